@@ -7,20 +7,21 @@ from __future__ import annotations
 
 import dataclasses
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from urllib.parse import quote, unquote
 
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_schema import MIRROR
-from quorepo.rpc.edge.access.grants import subjects_of
+from quorepo.rpc.edge.access.grants import may, subjects_of
 from quorepo.rpc.edge.access.mirror_records import PULL, decoded
 from quorepo.rpc.edge.access.ref_patterns import compile_patterns, is_literal, starts_of
 from quorepo.rpc.edge.reads.directory import Directory
-from quorepo.rpc.edge.request.rights import Identity, Resource
+from quorepo.rpc.edge.request.rights import ANYONE, Identity, Resource
 from quorepo.v1 import rule_pb2
 
 RULE = "rule"  # the kind in the table `policies`
 NOBODY = "~"  # the `caller_name` of a caller whom no rule can name
+_PUSHERS_SHOWN_MAX, _PUSHER_CHARACTERS_MAX = 5, 80  # each refused ref repeats them
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -44,6 +45,7 @@ class RefRule:
     max_repository_bytes: int = 0
     require_signatures: bool = False
     pushers: frozenset[str] = frozenset()
+    shown_pushers: str = ""  # for refusals; empty if the caller may not see them
     set_from: str = ""  # the folder or repository whose admins may change a stored rule
 
     def satisfies(self, other: RefRule) -> bool:
@@ -122,16 +124,51 @@ def pusher_names(directory: Directory, caller: str) -> tuple[str, ...]:
     return subjects_of(directory, "" if caller == NOBODY else unquote(caller))
 
 
-def rules_for(directory: Directory, identity: Identity, resource: Resource) -> tuple[RefRule, ...]:
-    """The rules by what this node knows now."""
+def rules_for(
+    directory: Directory, identity: Identity, resource: Resource, *, is_import: bool = False
+) -> tuple[RefRule, ...]:
+    """Returns the rules for this caller, by what this node knows now."""
     if not directory.is_in_use:
         return tuple(_of_token(identity, resource))
     names = pusher_names(directory, caller_name(identity))
+    stored = directory.remembered(_stored, directory, names, resource)
+    # Only writers can list rules, and readers see the errors of mirrors and imports.
+    if not all(rule.may_push for rule in stored) and (
+        identity.mirror or is_import or not may(directory, identity, "write", resource)
+    ):
+        stored = [dataclasses.replace(rule, shown_pushers="") for rule in stored]
     return (
         *directory.remembered(_of_mirror, directory, identity.mirror, resource.repository_id),
-        *directory.remembered(_stored, directory, names, resource),
+        *stored,
         *_of_token(identity, resource),
     )
+
+
+def who_can_push(rule: RefRule, applicable: Iterable[RefRule]) -> str:
+    """Returns the end of a refusal that names the rule's pushers, or "" if it shows none.
+
+    A pusher must satisfy all `applicable` rules, so it also mentions those that may exclude one.
+    """
+    if not rule.shown_pushers:
+        return ""
+    text = f": only {rule.shown_pushers} can push"
+    others = [
+        other
+        for other in applicable
+        if other.pushers and ANYONE not in other.pushers and not rule.pushers <= other.pushers
+    ]
+    if others:
+        text += f", if also allowed by {others[0].name} (only {others[0].shown_pushers})"
+    return f"{text} and by {len(others) - 1} more" if len(others) > 1 else text
+
+
+def _shown_pushers(pushers: Sequence[str]) -> str:
+    names = ", ".join(
+        name if len(name) <= _PUSHER_CHARACTERS_MAX else f"{name[:_PUSHER_CHARACTERS_MAX]}..."
+        for name in pushers[:_PUSHERS_SHOWN_MAX]
+    )
+    more = len(pushers) - _PUSHERS_SHOWN_MAX
+    return f"{names} and {more} more" if more > 0 else names
 
 
 def _of_mirror(directory: Directory, acting: bytes, repository_id: str) -> list[RefRule]:
@@ -172,6 +209,7 @@ def _stored(directory: Directory, names: tuple[str, ...], resource: Resource) ->
                 max_repository_bytes=rule.max_repository_bytes,
                 require_signatures=rule.require_signatures,
                 pushers=frozenset(rule.pushers),
+                shown_pushers=_shown_pushers(rule.pushers),
                 set_from=rule.set_from or path,
             )
         )

@@ -14,7 +14,7 @@ from quorepo.cluster.state.rows import RepositoryRow
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.grants import is_public, role_on
 from quorepo.rpc.edge.access.guard import Guard
-from quorepo.rpc.edge.access.ref_rules import RULE, RefRule, rules_for
+from quorepo.rpc.edge.access.ref_rules import RULE, RefRule, rules_for, who_can_push
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
 from quorepo.rpc.edge.callbacks.previews import Previews
@@ -73,7 +73,12 @@ class RepositoryRules:
         """
         ctx, resource = _request_context(), Resource(view.path, view.repository_id)
         ctx.require("write", resource)
-        for rule in rules_for(self._directory, ctx.identity, resource):
+        rules = rules_for(self._directory, ctx.identity, resource)
+
+        def applies(rule: RefRule) -> bool:
+            return rule.matches(_HEAD) or bool(rule.scope and rule.matches(command.expected_branch))
+
+        for rule in rules:
             # A detached HEAD is what clones check out, and no transaction has judged its commit.
             judges_commits = rule.no_force or rule.max_file_bytes or rule.require_signatures
             may_point = not (command.detached_oid and judges_commits)
@@ -83,10 +88,11 @@ class RepositoryRules:
                 command.any_old = False
                 command.expected_detached_oid = view.row.detached_head or b""
                 command.expected_branch = b"" if view.row.detached_head else view.row.head
-            if rule.matches(_HEAD) or (rule.scope and rule.matches(command.expected_branch)):
+            if applies(rule):
                 self._metrics.rule_refusals.labels("head").inc()
                 what = "detaching" if rule.may_push else "update by this user"
-                raise RefsRefused({_HEAD: f"{what} prohibited by {rule.name}"})
+                who = "" if rule.may_push else who_can_push(rule, filter(applies, rules))
+                raise RefsRefused({_HEAD: f"{what} prohibited by {rule.name}{who}"})
 
     async def ask_about_head(
         self, origin: Origin, view: RepositoryView, change: log_pb2.SetHead
@@ -116,7 +122,7 @@ class RepositoryRules:
             or callbacks_on(directory, resource.scopes) != callbacks
         ):
             raise Unavailable(
-                f"{view.path!r} or its callbacks changed meanwhile; HEAD was not changed",
+                f"{view.path!r} or its callbacks changed concurrently; HEAD was not changed",
                 next_step="try again",
             )
 
@@ -165,7 +171,7 @@ class RepositoryRules:
         self._check_move(source, new_path)  # rights and rules may have changed
         if self._callbacks_at_rename(source, new_path) != callbacks:
             raise Unavailable(
-                f"the callbacks of {view.path!r} changed meanwhile; it was not renamed",
+                f"the callbacks of {view.path!r} changed concurrently; it was not renamed",
                 next_step="try again",
             )
 

@@ -14,7 +14,7 @@ from quorepo.cluster.state.lfs_lookups import lfs_totals
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.git_settings import GitSection, is_hidden
 from quorepo.rpc.edge.access.commit_keys import CommitKeys
-from quorepo.rpc.edge.access.ref_rules import RefRule, pusher_names
+from quorepo.rpc.edge.access.ref_rules import RefRule, pusher_names, who_can_push
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
@@ -126,6 +126,7 @@ class RuleChecks:
         self, checker: RuleChecker, rules: Sequence[RefRule], changes: Sequence[RefChange]
     ) -> None:
         self._checker = checker
+        self._rules = rules
         self._matched = [(rule, [c for c in changes if rule.matches(c.name)]) for rule in rules]
         self.refused: dict[bytes, str] = {}
 
@@ -136,9 +137,12 @@ class RuleChecks:
         """
         for rule, changes in self._matched:
             for change in changes:
+                if change.name in self.refused:
+                    continue
                 old, new = change.expected, change.new
                 if not rule.may_push:
-                    self._refuse(change, rule, "pushers", "update by this user")
+                    who = who_can_push(rule, (r for r in self._rules if r.matches(change.name)))
+                    self._refuse(change, rule, "pushers", "update by this user", who)
                 elif new is None:
                     if old is not None and (rule.no_delete or rule.no_force):
                         self._refuse(change, rule, "delete", _DELETION)
@@ -164,13 +168,16 @@ class RuleChecks:
 
         `is_new`: the request brings the repository's first history, so it rewrites none.
         """
-        rules = [rule for rule, _changes in self._matched if rule.protects]
+        rules = [rule for rule in self._rules if rule.protects]
         if not rules:
             return
         replacements = [change for change in changes if change.name.startswith(_REPLACEMENTS)]
         if replacements and (rule := _against_replacements(rules, is_new)):
+            who = ""
+            if not (rule.may_push or rule.require_signatures):  # the latter stops pushers too
+                who = who_can_push(rule, (r for r in rules if r.is_for_history))
             for change in replacements:
-                self._refuse(change, rule, "replace", "replacing objects")
+                self._refuse(change, rule, "replace", "replacing objects", who)
         created = {
             change.name: change
             for change in changes
@@ -213,7 +220,7 @@ class RuleChecks:
                     rule, [rule], changes, before, "file_bytes", self._large_files
                 )
             if rule.require_signatures and changes:
-                trusted = [other for other, _ in self._matched if other.satisfies(rule)]
+                trusted = [other for other in self._rules if other.satisfies(rule)]
                 held: set[bytes] = set()
                 if is_restore and view:
                     for other in trusted:
@@ -292,9 +299,11 @@ class RuleChecks:
         timeout_s = self._checker.limits.worker_timeout_s
         return await self._checker.workers.run(job, self._objects, timeout_s)
 
-    def _refuse(self, change: RefChange, rule: RefRule, check: str, what: str) -> None:
+    def _refuse(
+        self, change: RefChange, rule: RefRule, check: str, what: str, who: str = ""
+    ) -> None:
         if change.name not in self.refused:
-            self.refused[change.name] = f"{what} prohibited by {rule.name}"
+            self.refused[change.name] = f"{what} prohibited by {rule.name}{who}"
             self._checker.metrics.rule_refusals.labels(check).inc()
 
 

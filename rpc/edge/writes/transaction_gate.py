@@ -129,7 +129,7 @@ class Gate:
 
         Raises:
             RefsRefused: the proposal is atomic, and a ref of it was refused.
-            Reverify: objects were pruned since they were verified.
+            Reverify: objects were pruned after they were verified.
             Rejected: what `RequestContext.require` and workers raise.
         """
         ctx, changes = proposal.origin.ctx, proposal.changes
@@ -198,7 +198,7 @@ class Gate:
             ctx.require_reads()  # the objects may come from another repository
         callbacks = callbacks_on(directory, resource.scopes)
         rules, quotas = (
-            rules_for(directory, ctx.identity, resource),
+            rules_for(directory, ctx.identity, resource, is_import=bool(proposal.final_path)),
             self._quotas.on(resource.path),
         )
         # git-lfs uploads after the advertisement, maybe to another node. A quota also counts the
@@ -237,7 +237,7 @@ class Gate:
         target, packs = proposal.verified.target, proposal.verified.packs
         walked = proposal.changes if terms.uses_lfs else changes
         if view and view.row.prune_epoch != target.prune_epoch and any(c.new for c in walked):
-            raise Reverify("objects were pruned since they were verified")
+            raise Reverify("objects were pruned after they were verified")
         stored = view.pack_digests if view else ()
         new = [] if proposal.is_begun else [pack for pack in packs if pack.digest not in stored]
         new = [*(proposal.ahead or ()), *new]

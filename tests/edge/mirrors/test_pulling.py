@@ -206,9 +206,12 @@ def test_its_changes_pass_the_gate(old, client, team):
     assert not client.refs.exists(old.path, "refs/heads/internal/secret")
     client.rules.set(old.path, "main", no_force=True)
     client.rules.set(old.path, "topic", no_delete=True)
+    client.rules.set(old.path, "closed", pushers="boss")
     old.work.git("commit", "--amend", "--message=rewritten")
-    old.push("main", ":topic", "main:free")
+    old.push("main", ":topic", "main:free", "main:closed")
     left = old.synced()
+    assert "boss" not in left.pop("refs/heads/closed")  # a mirror's readers may see the reason
+    old.push(":closed")
     assert [name for name in left if "prohibited by rule" in left[name]] == [MAIN, TOPIC]
     assert refs_of(old.here)["refs/heads/free"] == old.work.head()
     records = [one for page in client.audit.pages(old.path) for one in page.records]

@@ -10,8 +10,10 @@ from support.edge import TOKEN
 from support.git import refs_of, through_the_api
 from support.grpc_api import Refused
 from support.http_backend import backend, bare_clone
+from support.issuers import Platform
 from support.load.operators import ADA
 
+import quorepo
 from quorepo.errors import PermissionDenied, ReferenceMismatch
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
 from quorepo.rpc.edge.request.origin import Origin
@@ -42,7 +44,7 @@ def test_every_call_that_changes_a_ref_is_refused(api, admin, app, work, push):
     ]
     assert len(methods) >= 12
     for method in methods:
-        with pytest.raises(Refused, match=r"PERMISSION_DENIED.*prohibited by rule '\*'"):
+        with pytest.raises(Refused, match=r"PERMISSION_DENIED.*by rule '\*'.*: only boss can push"):
             call_any(api, method, requests[method.name])
     with denied("prohibited"):
         commit(admin, app, "main", b"x")
@@ -138,6 +140,21 @@ def test_a_repeat_keeps_its_answer_under_a_new_rule(admin, team, app):
     for path in (app, f"{team}forks/"):
         admin.rules.set(path, "*", pushers="boss")
     assert calls() == first
+
+
+def test_only_writers_learn_the_pushers(api, admin, team, app, work, tmp_path):
+    new, hidden = f"{team}strict/app", "by rule 'main' on '[^']*'; nothing was"
+    admin.rules.set(f"{team}strict/", "main", pushers="boss")
+    with denied("only boss can push"):
+        admin.repositories.fork(app, new)
+    platform = Platform(api, team.rstrip("/"))
+    token = platform.token(operations=["read", "create"], repositories=[team])
+    address = api.under_test.edge.config.listen.grpc
+    with quorepo.Client(address, token=token) as creator, denied(hidden):
+        creator.repositories.fork(app, new)
+    work.git("bundle", "create", str(tmp_path / "bundle"), "--all")
+    with denied(hidden):  # readers of the users file see the errors of all imports
+        admin.imports.from_bundle(new, tmp_path / "bundle")
 
 
 def test_head_is_under_the_rules_of_its_branch(admin, writer, app, work):

@@ -96,6 +96,7 @@ def test_a_repository_brings_no_rival_with_it(admin, team, app, work, create, tm
 def test_only_pushers_replace_objects(admin, writer, team, app, work, push, user, kind):
     oid = work.git("rev-parse", f"other{kind}").stdout.strip()  # main may gain it later
     name, why = f"refs/replace/{oid}", f"replacing objects prohibited by rule 'main' on {team!r}"
+    why += ": only admin can push"
     admin.rules.set(team, "main", no_force=True, pushers="admin")
     admin.rules.set(team, "tags/*", no_force=True)
     assert push(f"main:{name}", token=user.token) == {oid: why}

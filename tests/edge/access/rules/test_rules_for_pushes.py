@@ -38,6 +38,35 @@ def test_no_force_refuses_ref_by_ref(api, admin, team, app, work, push, user, tm
     assert refs_of(api.under_test.url(app)) == before | {"refs/heads/new": work.head()}
     admin.rules.remove(team, "*")
     assert push("+main", ":other", **via) == {}
+    admin.rules.set(team, "main", pushers=["@maintainers", "bob"])
+    assert push("+v1:main", **via)["main"] == (
+        f"update by this user prohibited by rule 'main' on {team!r}: "
+        "only @maintainers, bob can push"
+    )
+
+
+def test_a_refusal_names_a_bounded_number_of_pushers_and_rules(admin, team, app, push):
+    for pattern, pushers in {
+        "*": "@anyone",
+        "many": [f"u{number:02}" for number in range(100)],
+        "long": "ci:" + "x" * 256,
+        "r/*": ["bob", "eve"],
+        "r/wider": ["admin", "bob", "eve"],
+        "r/t*": ["admin", "eve"],
+        "r/three": ["admin", "eve"],
+    }.items():
+        admin.rules.set(app, pattern, pushers=pushers)
+    admin.rules.set(team, "*", no_delete=True)  # without pushers, it admits all writers
+    two = f"only bob, eve can push, if also allowed by rule 'r/t*' on {app!r} (only admin, eve)"
+    expected = {
+        "many": "only u00, u01, u02, u03, u04 and 95 more can push",
+        "long": f"only ci:{'x' * 77}... can push",
+        "r/wider": "only bob, eve can push",
+        "r/two": two,
+        "r/three": f"{two} and by 1 more",
+    }
+    refused = push("main:free", *(f"main:{name}" for name in expected))
+    assert {name: why.partition(": ")[2] for name, why in refused.items()} == expected
 
 
 def test_all_matching_rules_hold(admin, team, app, push):
@@ -136,7 +165,8 @@ def test_the_claim_refs_of_a_token(api, admin, team, app, work, push):
     work.commit("more")
     refused = push("main", "main:agent/1", "main:refs/tags/agent/2", "+main:other", token=token)
     assert refused.pop("other") == "non-fast-forward prohibited by the token's rule 'other'"
-    assert set(refused) == {"main", "agent/2"}
+    why = "update by this user prohibited by the token's claim 'refs'"
+    assert refused == {"main": why, "agent/2": why}
     assert push("main", token=mint(api, app, token, write=True))
     assert push("main:agent/3", token=platform.token(operations=["write"], refs=[]))
     admin.rules.set(app, "*", pushers="admin")  # the token's `sub`, which is no user of ours
