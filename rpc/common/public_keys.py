@@ -60,11 +60,11 @@ def openssh_line(content: str | bytes) -> str:
         raise ValueError(CERTIFICATE)
     if re.match("-----BEGIN (RSA )?PUBLIC KEY", text):
         raise ValueError(
-            "is no public key for SSH but PEM; convert it: ssh-keygen -i -m PKCS8 -f FILE"
+            "is PEM, not an SSH public key; convert it: ssh-keygen -i -m PKCS8 -f FILE"
         )
     keys = [_LINE.fullmatch(line) for line in text.split("\n")]
     if not keys[0] or not all(keys):
-        raise ValueError(f"is no public key; {_WANTED}")
+        raise ValueError(f"is not a public key; {_WANTED}")
     if len(keys) > 1:
         raise ValueError(f"holds {len(keys)} keys; {_WANTED}")
     if "-cert-" in keys[0][1]:

@@ -215,7 +215,7 @@ def _apply(objects: NewObjects, root: _Folder, action: Action) -> bytes | None:
         if action.path == source or action.path.startswith(source + b"/"):
             raise InvalidArgument(f"path {shown(source)} can't be moved into itself")
         if _find(root, action.path) is not None:
-            raise AlreadyExists(f"path {shown(action.path)} exists already")
+            raise AlreadyExists(f"path {shown(action.path)} already exists")
         _remove(root, source)
     mode, oid = found or (_FILE, b"")
     if mode == _FOLDER and (action.content is not None or action.mode):
@@ -247,7 +247,7 @@ def _expect(action: Action, source: bytes, found: tuple[int, bytes] | None) -> N
     if found is None and action.kind in ("update", "delete", "move", "chmod"):
         raise NotFound(f"path {shown(source)} does not exist")
     if found is not None and action.kind == "create":
-        raise AlreadyExists(f"path {shown(source)} exists already")
+        raise AlreadyExists(f"path {shown(source)} already exists")
     if action.expected and (found is None or found[1] != action.expected):
         actual = "not there" if found is None else found[1].hex()
         raise Rejected(f"path {shown(source)} is {actual}, expected {action.expected.hex()}")

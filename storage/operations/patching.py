@@ -173,7 +173,7 @@ class _Patcher:
             elif file.kind != "delete" and (
                 file.path in written or (file.path not in leaving and self._entry(file.path))
             ):
-                raise _misfit(file, "it exists already")
+                raise _misfit(file, "it already exists")
             if old is None and file.kind != "create":
                 raise _misfit(file, f"there is no file {shown(file.old_path)}")
             if new := self._patched(file, old):

@@ -250,7 +250,7 @@ def test_more_builds_than_slots_wait_until_their_queue_is_full(
             server.loop.call_soon_threadsafe(released.set)
         assert b"PACK" in first.result(timeout=PATIENCE_S)
         assert b"PACK" in second.result(timeout=PATIENCE_S)
-    assert b"ERR this node is busy: 1 fetches wait already (push.waiting_max)" in third
+    assert b"ERR this node is busy: 1 fetches are queued (push.waiting_max)" in third
     assert b"try again later, or try another node" in third
 
 

@@ -98,14 +98,14 @@ class AccessChanges:
 
         Raises:
             NotFound, AlreadyExists, MembersTooOld, Unavailable: nothing was changed.
-            OutcomeUnknown: repeat it with the same request id.
+            OutcomeUnknown: retry with the same request id.
         """
         command = origin.command()
         command.change_access.CopyFrom(change)
         command.level = _level_of(change)
         result = check_result(await self._core.propose(GROUP_DIRECTORY, command, timeout_s))
         if not result.HasField("access"):
-            raise Rejected("the request id is that of another request; nothing was changed")
+            raise Rejected("the request id belongs to another request; nothing was changed")
         if origin.ctx is not None and origin.ctx.identity.is_replicated:
             with contextlib.suppress(Unavailable):  # it would say that nothing happened
                 if await self.actors_of(origin) - {None, origin.actor}:
@@ -141,8 +141,8 @@ class AccessChanges:
                 status = await self._core.status(_STATUS_TIMEOUT_S)
             except Unavailable as error:  # as it is, this would say that nothing happened
                 raise OutcomeUnknown(
-                    f"the change is made, but which nodes have it is not known ({error.message})",
-                    next_step="repeat it with the same request id",
+                    f"the change was applied, but may not be on all nodes yet ({error.message})",
+                    next_step="retry with the same request id",
                 ) from error
             applied = {
                 view.node: group.applied_index
@@ -166,7 +166,7 @@ class AccessChanges:
                 await self.nodes_behind(result.log_index)
             except OutcomeUnknown as error:  # a key that has signed nothing changes nothing
                 raise Unavailable(
-                    f"could not make a signing key ({error.message})", next_step="try again"
+                    f"could not create a signing key ({error.message})", next_step="try again"
                 ) from error
         return directory.rows(access_lookups.signing_key)[0]
 
@@ -203,7 +203,7 @@ class AccessChanges:
             raise OutcomeUnknown(
                 f"{resource.path!r} was created, but {identity.user!r} may not be its admin "
                 f"({error.message})",
-                next_step="repeat it with the same request id, or ask an admin for the grant",
+                next_step="retry with the same request id, or ask an admin for the grant",
             ) from error
 
     def job(self) -> BackgroundJob:

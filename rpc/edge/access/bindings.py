@@ -94,7 +94,7 @@ def checked_binding(given: access_pb2.Binding, issuer_url: str) -> access_pb2.Bi
     """
     if given.ByteSize() > _BINDING_BYTES_MAX:
         raise InvalidArgument(
-            f"the binding has more than {_BINDING_BYTES_MAX} bytes", next_step="make it several"
+            f"the binding has more than {_BINDING_BYTES_MAX} bytes", next_step="split it up"
         )
     for each in given.conditions:
         texts = [*each.values, *each.globs]
@@ -108,7 +108,7 @@ def checked_binding(given: access_pb2.Binding, issuer_url: str) -> access_pb2.Bi
     if not any(names_an_owner(each, issuer_url) for each in given.conditions):
         claims, glob = owner_examples(issuer_url)
         raise InvalidArgument(
-            "this binding could match the jobs of strangers: everybody can have such claims",
+            "this binding could match other people's jobs: anyone can get such claims",
             next_step=f"add a claim that only your jobs have, such as {claims} or sub; "
             f"a glob must begin with your whole name, as {glob} does",
         )
@@ -153,7 +153,7 @@ def likely_mistakes(
     """Warnings about a binding that is valid, and may not do what its admin wants."""
     if not is_known(issuer_url):
         yield (
-            "quorepo does not know this issuer's claims; if strangers get tokens from it too, "
+            "quorepo does not know this issuer's claims; if outsiders get tokens from it too, "
             "check that the binding has a claim that only your own jobs or people can have"
         )
     for each in binding.conditions:
@@ -161,7 +161,7 @@ def likely_mistakes(
             yield f"the claim {each.claim!r} begins with a slash; a nested claim is written a/b"
         if odd := [value for value in each.values if re.search(r"[*,]|^\s|\s$", value)]:
             yield (
-                f"the claim {each.claim!r} must be {odd[0]!r} letter for letter; for a pattern "
+                f"the claim {each.claim!r} must be {odd[0]!r} exactly; for a pattern "
                 "use a glob, and for several values repeat the claim"
             )
     if "create" not in binding.operations:

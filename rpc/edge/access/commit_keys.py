@@ -119,7 +119,7 @@ class CommitKeys:
         """The signer for one job. Raises Unavailable without a key, and what workers raise."""
         if not self.server.private_key:
             raise Unavailable(
-                "a rule tells the server to sign, and this node has no key; nothing was changed",
+                "a rule tells the server to sign, but this node has no key; nothing was changed",
                 next_step="ask an operator to set git.signing_key_file on every node",
             )
         ids: set[str] = set()

@@ -94,12 +94,12 @@ class Cookies:
                 proof, ends_ms = msgspec.msgpack.decode(claims, type=tuple[Proof, int])
                 if self._directory.now_ms() < ends_ms:
                     return await self._logins.by_sealed(proof, "")
-        raise Unauthenticated("the sign-in has ended", next_step="sign in again")
+        raise Unauthenticated("the session has ended", next_step="sign in again")
 
     async def _secret_for(self, identity: Identity) -> bytes:
         """Returns the key for a caller's cookie. The first sign-in creates the cluster's key."""
         if identity.proof is None:
-            raise PermissionDenied("this token cannot sign in: it is good for one repository only")
+            raise PermissionDenied("this token cannot sign in: it is valid for only one repository")
         secret = await self._secret()
         if secret is None:
             with contextlib.suppress(Rejected, TimeoutError):  # `_secret` tells what came of it
@@ -107,7 +107,7 @@ class Cookies:
                     await self._access_changes.signing_key()
             secret = await self._secret()
         if secret is None:
-            raise Unavailable("could not make a signing key", next_step="try again")
+            raise Unavailable("could not create a signing key", next_step="try again")
         return secret
 
     async def _secret(self) -> bytes | None:

@@ -161,8 +161,8 @@ class Guard:
             return error
         may_open = not bans_on(self._directory, resource, "close_past")
         return PermissionDenied(
-            f"the past of {resource.path!r} is only for its writers: {error.message}",
-            next_step=error.next_step + ", or let an admin open the past to readers" * may_open,
+            f"only writers may read the past of {resource.path!r}: {error.message}",
+            next_step=error.next_step + ", or have an admin open the past to readers" * may_open,
         )
 
     def require(self, identity: Identity, action: Action, resource: Resource) -> None:
@@ -387,7 +387,7 @@ class Guard:
         if not self._directory.is_cut_off:
             return RepositoryNotFound(path)
         return Unavailable(
-            f"this node knows no repository {path!r}, and it hears no majority",
+            f"repository {path!r} is unknown to this node, which cannot reach a majority",
             next_step="use another node",
         )
 
@@ -403,13 +403,13 @@ class Guard:
             resource = self.as_seen(identity, resource)
             if self.may(identity, action, resource) or not self.may(identity, "read", resource):
                 return self._absent(resource.path)
-        what = f"do this ({action})" if resource == EVERYTHING else f"{action} {resource.path!r}"
+        what = f"{'administer' if action == 'admin' else action} {resource.path!r}"
         if not identity.is_within_limits(action, resource):
             missed = (each for limit in identity.limits for each in limit.missed)
             why = next((f": {why}" for why, other in missed if other.allows(action, resource)), "")
             return PermissionDenied(
                 f"this token of {identity.user!r} may not {what}{why}",
-                next_step="use a token that was made for it",
+                next_step="use a token that has this permission",
             )
         role = highest((identity.role, granted_role(self._directory, identity, resource)))
         needed = next(each for each in ROLES if action in ALLOWED[each])
@@ -417,6 +417,8 @@ class Guard:
         if identity.is_replicated:
             where = resource.path if resource.repository_id else resource.scopes[0]
             next_step = f"ask an admin for the role {needed!r} on {where!r}"
-        return PermissionDenied(
-            f"user {identity.user!r} has the role {role!r} and may not {what}", next_step=next_step
-        )
+        has_role = f"user {identity.user!r} has the role {role!r}"
+        message = f"{has_role} and may not {what}"
+        if resource == EVERYTHING:
+            message = f"this operation requires the role {needed!r} on '/', where {has_role}"
+        return PermissionDenied(message, next_step=next_step)

@@ -175,7 +175,7 @@ class _Guest:
         directory = self._guests.directory
         if directory.is_stale:
             raise Unavailable(
-                "this node has heard no majority for longer than auth.stale_max_s",
+                "this node has not reached a majority within auth.stale_max_s",
                 next_step="use another node",
             )
         found = callbacks_on(directory, (self._scope,))

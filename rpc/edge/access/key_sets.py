@@ -31,7 +31,7 @@ async def discovered_keys(sender: Sender, url: str) -> list[str]:
     if found.get("issuer") != url:
         raise InvalidArgument(
             f"{what} does not name exactly {url!r} as its 'issuer'",
-            next_step="use the claim 'iss' of its tokens as the URL, letter for letter",
+            next_step="use the exact 'iss' claim of its tokens as the URL",
         )
     where = found.get("jwks_uri")
     if not (
@@ -74,7 +74,7 @@ async def _get(sender: Sender, url: str, what: str) -> bytes:
     except Unavailable as error:
         raise InvalidArgument(
             f"cannot get {what}: {error.message}",
-            next_step="check the URL; if the issuer wants a credential, give its JWKS as a file",
+            next_step="check the URL; if the issuer needs a credential, give its JWKS as a file",
         ) from None
 
 

@@ -196,7 +196,7 @@ class Logins:
                 raise
             folder = folder_of(directory, path)
             if is_push:
-                cause = "a cache takes no pushes, uploads or locks with a forge's token"
+                cause = "a cache accepts no pushes, uploads or locks with a forge's token"
             elif folder and not cause:
                 cause = f"the forge does not decide who reads {asked!r}, and the token is unknown"
             elif not nearest_folder(directory, path):
@@ -274,7 +274,7 @@ class Logins:
         """The claims that a token inherits when this caller mints it."""
         proof = identity.proof
         if proof is None:
-            raise PermissionDenied(f"{identity.user!r} is no user of this cluster, and cannot mint")
+            raise PermissionDenied(f"{identity.user!r} is not a cluster user and cannot mint")
         maker: str | Issued = identity.account
         maker_id = proof.value[:ID_BYTES].hex()
         if proof.kind == "signed":
@@ -315,7 +315,7 @@ class Logins:
         except Unauthenticated as error:
             if directory.is_cut_off and is_ours:
                 raise Unavailable(
-                    f"{error.message}, as far as this node knows, and it hears no majority",
+                    f"{error.message}, as far as this node knows, but it cannot reach a majority",
                     next_step="use another node",
                 ) from None
             raise
@@ -324,7 +324,7 @@ class Logins:
         directory = self._directory
         if directory.is_cut_off and directory.is_stale:
             raise Unavailable(
-                "this node has heard no majority for longer than auth.stale_max_s, and lets in "
+                "this node has not reached a majority within auth.stale_max_s, and accepts "
                 "only the users of auth.tokens_file",
                 next_step="use another node",
             )
@@ -337,8 +337,8 @@ class Logins:
             raise ExpiredCredential(identity.user, proof)
         if now_ms < begins_ms:
             raise RefusedToken(
-                "the token is not valid yet, or expires later than its issuer's tokens may",
-                next_step="look at its claims 'nbf', 'iat' and 'exp', and at the issuer's clock",
+                "the token is not valid yet, or outlives its issuer's maximum lifetime",
+                next_step="check its 'nbf', 'iat' and 'exp' claims, and the issuer's clock",
                 actor=identity.user,
             )
         if used_ms is not None and used_ms // _DAY_MS < now_ms // _DAY_MS:
@@ -383,13 +383,11 @@ class Logins:
         is_revoked = any(self._is_revoked(claims, issuer.name, sub) for sub in subs)
         if is_revoked or key_id not in map(_key_id, issuer.public_keys):
             raise Unauthenticated(
-                "the token was revoked", next_step="get a new token, with a later claim 'iat'"
+                "the token was revoked", next_step="get a new token with a later 'iat' claim"
             )
         if issuer.audience not in ((claims.aud,) if isinstance(claims.aud, str) else claims.aud):
             # Any stranger has a valid token of a public issuer.
-            wanted = (
-                "the audience that its issuer has here" if issuer.url else repr(issuer.audience)
-            )
+            wanted = "the audience set for its issuer" if issuer.url else repr(issuer.audience)
             raise Unauthenticated(f"the token's claim 'aud' must be {wanted}")
         if claims.iat and claims.exp - claims.iat > issuer.life_max_s + _GRACE_MS / 1000:
             raise Unauthenticated(f"this issuer's tokens may live {issuer.life_max_s:g} s at most")
@@ -488,7 +486,7 @@ def _tokens(authorization: str) -> list[str]:
     """
     if len(authorization) > HEADER_CHARACTERS_MAX:
         raise Unauthenticated(
-            f"the authorization header is too long: it may have {HEADER_CHARACTERS_MAX} characters",
+            f"the authorization header is too long (over {HEADER_CHARACTERS_MAX} characters)",
             next_step="use a token with fewer claims; as a password it grows by a third",
         )
     scheme, _, value = authorization.strip().partition(" ")
@@ -501,7 +499,7 @@ def _tokens(authorization: str) -> list[str]:
     try:
         decoded = binascii.a2b_base64(value.strip(), strict_mode=True).decode("utf-8")
     except ValueError as error:  # binascii.Error, UnicodeDecodeError
-        raise Unauthenticated("the basic credential is not decodable") from error
+        raise Unauthenticated("the basic credential cannot be decoded") from error
     user, separator, password = decoded.partition(":")
     if not separator:
         raise Unauthenticated("the basic credential has no password", next_step=_NEXT_STEP)

@@ -141,7 +141,7 @@ class Minter:
     ) -> None:
         if not options.write:
             raise InvalidArgument(
-                "ref patterns limit what a token changes, and this token only reads",
+                "ref patterns limit what a token changes, but this token is read-only",
                 next_step="let it write; to limit what it reads, make a separate fork of some refs",
             )
         for pattern in patterns:
@@ -169,12 +169,12 @@ class Minter:
         return resources
 
     async def _require_level(self, level: int, version: str, what: str) -> None:
-        refusal = f"no token can {what} while a member runs a quorepo before {version}"
+        refusal = f"no token can {what} while a member runs a version before {version}"
         await self._directory.require_level(level, refusal)
 
 
 def checked_ttl_s(asked_s: float, default_s: float) -> float:
     """Returns a token's lifetime: as asked, or the default for 0. Raises InvalidArgument."""
     if not 0 <= asked_s <= _TTL_S_MAX:
-        raise InvalidArgument(f"a token lives between 0 s and 100 years, not {asked_s:g} s")
+        raise InvalidArgument(f"a token's TTL must be 0 s to 100 years, not {asked_s:g} s")
     return asked_s or default_s

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import json
 import math
+import shlex
 from typing import Literal, NamedTuple
 
 from quorepo.cluster.state import access_lookups
@@ -30,8 +31,8 @@ _BANS: dict[Kind, Ban] = {
 }
 _RESUME: dict[Kind, str] = {
     "callback": "access callback set",
-    "webhook": "webhook add PATH --replace ID",
-    "mirror": "mirror resume PATH",
+    "webhook": "webhook add {path} --replace {id}",
+    "mirror": "mirror resume {path}",
 }
 _OUTDATED = "a restore brought it back, after it had been removed or its URL had changed"
 _COUNT_INTERVAL_S = 15.0
@@ -95,7 +96,12 @@ class Owners:
         return json.dumps(_Owner(identity.user, created_ms, expires_ms)).encode()
 
     def admin_of(
-        self, record: bytes, kind: Kind, resource: Resource, needs: Action | None = None
+        self,
+        record: bytes,
+        kind: Kind,
+        resource: Resource,
+        needs: Action | None = None,
+        webhook_id: str = "",
     ) -> Identity:
         """Returns the current identity of the owner in `record`, who must still be an admin.
 
@@ -106,11 +112,13 @@ class Owners:
             Unavailable: this node cannot tell.
         """
         if self._directory.is_stale:
-            raise Unavailable("this node has heard no majority for longer than auth.stale_max_s")
+            raise Unavailable("this node has not reached a majority within auth.stale_max_s")
         owner = _Owner(*json.loads(record))
-        identity = self._identity(owner, kind)
+        is_deleted = resource.repository_id and resource.path == "/"
+        path = "PATH" if is_deleted else shlex.quote(resource.path)
+        identity = self._identity(owner, kind, _RESUME[kind].format(path=path, id=webhook_id))
         if not administers(self._directory, identity, resource):
-            raise _ended(owner, f"is no admin of {resource.path!r} any more")
+            raise _ended(owner, f"is no longer an admin of {resource.path!r}")
         if needs and not may(self._directory, identity, needs, resource):
             raise _ended(owner, f"may not {needs} {resource.path!r}, because of a narrower grant")
         self.require_no_ban(identity, kind, resource)
@@ -170,7 +178,7 @@ class Owners:
         """Returns the timeline, which each restore and recovery increases. Raises Unavailable."""
         return self._directory.timeline
 
-    def _identity(self, owner: _Owner, kind: Kind) -> Identity:
+    def _identity(self, owner: _Owner, kind: Kind, resume_command: str) -> Identity:
         name = owner.user
         if owner.created_ms is None:
             if (role := self._users_file.users.roles.get(name)) is None:
@@ -185,10 +193,10 @@ class Owners:
             raise _ended(owner, "is disabled")
         expires_ms = owner.expires_ms
         if 0 < expires_ms <= self._directory.now_ms():
-            expires_ms = self._extended_expiry_ms(owner, kind)
+            expires_ms = self._extended_expiry_ms(owner, kind, resume_command)
         return Identity(name, "none", name, expires_ms=expires_ms, is_replicated=True)
 
-    def _extended_expiry_ms(self, owner: _Owner, kind: Kind) -> int:
+    def _extended_expiry_ms(self, owner: _Owner, kind: Kind, resume_command: str) -> int:
         """Returns when the owner's last credential expires, or 0 for never. Raises OwnerExpired."""
         [period] = self._directory.rows(login_period, owner.user)
         has_no_gap = self._directory.level >= RENEWAL_LEVEL and period.since_ms <= owner.expires_ms
@@ -196,13 +204,13 @@ class Owners:
         if self._directory.now_ms() < period.until_ms and (has_no_gap or kind == "callback"):
             return 0 if period.until_ms == math.inf else int(period.until_ms)
         raise OwnerExpired(
-            f"user {owner.user!r} added it with a token that has expired; "
-            f"if you trust its URL, resume it with `quorepo {_RESUME[kind]}`"
+            f"the token that created it has expired (owner: {owner.user}); "
+            f"if you trust its URL, resume it with `quorepo {resume_command}`"
         )
 
 
 def _ended(owner: _Owner, why: str) -> PermissionDenied:
     return PermissionDenied(
-        f"user {owner.user!r}, who added it, {why}",
-        next_step="let an admin remove it, or take it over if its URL can be trusted",
+        f"its owner {owner.user!r} {why}",
+        next_step="ask an admin to remove it, or to take it over if its URL can be trusted",
     )

@@ -29,7 +29,7 @@ def checked_pattern(pattern: str) -> str:
     """Returns the pattern unchanged. Raises InvalidArgument if no ref can match it."""
     if not _is_valid(pattern):
         raise InvalidArgument(
-            f"{pattern[:80]!r} is no ref pattern",
+            f"{pattern[:80]!r} is not a valid ref pattern",
             next_step=advice_on(pattern)
             or f"write up to {_PATTERN_BYTES_MAX} bytes, such as main, 'release/*', "
             "'refs/tags/*' or '*'",
@@ -40,7 +40,7 @@ def checked_pattern(pattern: str) -> str:
 def checked_patterns(patterns: Sequence[str]) -> tuple[str, ...]:
     """The patterns of one request, each once. Raises InvalidArgument."""
     if len(patterns) > _PATTERNS_MAX:
-        raise InvalidArgument(f"{len(patterns)} ref patterns, at most {_PATTERNS_MAX} are taken")
+        raise InvalidArgument(f"{len(patterns)} ref patterns, at most {_PATTERNS_MAX} are allowed")
     for pattern in map(checked_pattern, patterns):
         if not pattern.isprintable() or "(?!)" in fnmatch.translate(pattern):
             raise InvalidArgument(

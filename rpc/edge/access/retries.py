@@ -175,8 +175,8 @@ class Retries:
                 raise foreign_request()
         except Unavailable as error:  # as it is, this would say that nothing happened
             raise OutcomeUnknown(
-                f"the answer cannot be given now ({error.message})",
-                next_step="repeat it with the same request id",
+                f"the result is currently unavailable ({error.message})",
+                next_step="retry with the same request id",
             ) from error
 
 
@@ -193,4 +193,4 @@ def _is_retry_of(stored: StoredResult, request: Any, ctx: RequestContext) -> boo
 
 def _applied_before(error: QuorepoError) -> AppliedBefore:
     refusal = error.message.removesuffix("; nothing was changed")
-    return AppliedBefore(f"this request was applied before; by now {refusal}")
+    return AppliedBefore(f"this request was applied before; now {refusal}")

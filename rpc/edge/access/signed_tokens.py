@@ -142,7 +142,9 @@ class UnknownKey(RefusedToken):
 def checked_operations(operations: Sequence[str]) -> tuple[str, ...]:
     """Returns the operations as a tuple. Raises InvalidArgument for an unknown one."""
     if unknown := sorted(set(operations) - set(OPERATIONS)):
-        raise InvalidArgument(f"operation {unknown[0][:80]!r} is none of {', '.join(OPERATIONS)}")
+        raise InvalidArgument(
+            f"operation {unknown[0][:80]!r} is not one of {', '.join(OPERATIONS)}"
+        )
     return tuple(operations)
 
 
@@ -190,7 +192,7 @@ def issuer_of(token: bytes) -> str:
     try:
         name = jwt.decode(token, options={"verify_signature": False}).get("iss")
     except (jwt.DecodeError, RecursionError):
-        raise Unauthenticated("the signed token is not decodable") from None
+        raise Unauthenticated("the signed token cannot be decoded") from None
     except jwt.PyJWTError as error:  # such as an unknown extension in `crit`
         raise Unauthenticated(f"the signed token's header: {str(error)[:100]!a}") from None
     if not isinstance(name, str) or not name.isascii():
@@ -207,7 +209,7 @@ def check_issued(token: bytes, record: bytes) -> tuple[Issued | Job, str]:
     named = _JWS.get_unverified_header(token).get("alg")
     if named not in _ISSUED_ALGORITHMS:
         raise Unauthenticated(
-            f"the token's algorithm {str(named)[:32]!a} is none of {', '.join(_ISSUED_ALGORITHMS)}"
+            f"token algorithm {str(named)[:32]!a} is not one of {', '.join(_ISSUED_ALGORITHMS)}"
         )
     issuer = access_pb2.Issuer.FromString(record)
     kind: type[Issued | Job] = Job if issuer.url else Issued
@@ -218,7 +220,7 @@ def check_issued(token: bytes, record: bytes) -> tuple[Issued | Job, str]:
             return claims, pem
     raise UnknownKey(
         "no registered key has signed this token",
-        next_step="compare its key, and its claim 'iss' letter for letter, with the issuer's",
+        next_step="check that its key and its 'iss' claim exactly match the issuer's",
     )
 
 
@@ -231,7 +233,7 @@ def check_minted(token: bytes, keys: Sequence[bytes]) -> Minted:
             if not claims.reach or len(claims.maker_id) != 2 * ID_BYTES:
                 break
             return claims
-    raise Unauthenticated("this token is of another cluster, or the signing key was replaced")
+    raise Unauthenticated("this token is from another cluster, or the signing key was replaced")
 
 
 def sign(claims: Minted, key: bytes) -> str:
@@ -262,7 +264,7 @@ def public_key(pem: str) -> tuple[_PublicKey, Sequence[str]]:
     try:
         key = serialization.load_pem_public_key(pem.encode())
     except (ValueError, UnsupportedAlgorithm):
-        raise InvalidArgument("this is no public key in PEM format", next_step=next_step) from None
+        raise InvalidArgument("this is not a public key (PEM)", next_step=next_step) from None
     if isinstance(key, ed25519.Ed25519PublicKey):
         return key, _FOR_ED25519
     if isinstance(key, ec.EllipticCurvePublicKey) and isinstance(key.curve, ec.SECP256R1):

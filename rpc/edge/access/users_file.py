@@ -237,8 +237,8 @@ def ssh_key(content: object, what: str) -> bytes:
         key = load_ssh_public_key(line.encode())
     except (ValueError, UnsupportedAlgorithm):
         raise ValueError(
-            f"{what} is no public key; it must be a line as in ~/.ssh/id_ed25519.pub"
+            f"{what} is not a public key; expected a line as in ~/.ssh/id_ed25519.pub"
         ) from None
     if isinstance(key, rsa.RSAPublicKey) and key.key_size < _RSA_BITS_MIN:
-        raise ValueError(f"{what} has {key.key_size} bits; RSA needs {_RSA_BITS_MIN} at least")
+        raise ValueError(f"{what} has {key.key_size} bits; RSA needs at least {_RSA_BITS_MIN}")
     return binascii.a2b_base64(line.split()[1])

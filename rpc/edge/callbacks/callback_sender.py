@@ -196,7 +196,7 @@ class Sender:
         except TimeoutError:
             self._metrics.callbacks.labels(kind, "busy").inc()
             raise Unavailable(
-                f"too many requests wait for the callback of {path!r} (callbacks.concurrent_max)",
+                f"too many requests queued for the callback of {path!r} (callbacks.concurrent_max)",
                 next_step="try again later",
             ) from None
         try:
@@ -337,7 +337,7 @@ def _reason(error: Exception, timeout_s: float, expected: type[Answer]) -> str:
     if isinstance(error, ValidationError):
         where = error.errors()[0]["loc"]
         if not where:
-            return "its answer is no JSON object"
+            return "its answer is not a JSON object"
         if where[0] in expected.model_fields:
             return f"the field {where[0]!r} of its answer is missing or not allowed"
         return "its answer has an unknown field"

@@ -204,7 +204,7 @@ class PreviewReader:
         Raises Unauthenticated once the callback has answered.
         """
         if self.has_ended:
-            raise Unauthenticated("this token ended with the callback's answer")
+            raise Unauthenticated("this token expired when the callback answered")
         limit = Limit(ALLOWED["read"], repository_ids=frozenset({self.preview.repository_id}))
         return Identity(self._actor, "read", limits=(limit,), is_replicated=True, revalidator=self)
 

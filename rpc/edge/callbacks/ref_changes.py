@@ -105,7 +105,7 @@ class Callbacks:
                 if isinstance(error, CallbackStopped):  # a no, because a repeat would not help
                     return f"declined, because {error.message}: {error.next_step}"
                 raise
-            answer = Answer(allow=True, message=f"warning: {error.message}; going on without it")
+            answer = Answer(allow=True, message=f"warning: {error.message}; continuing without it")
         message, ctx = answer.message or "", origin.ctx
         if message and ctx is not None and message not in ctx.messages:
             ctx.messages += (message,)

@@ -546,7 +546,7 @@ class _Deadline:
 
 def _unknown(doubt: str) -> OutcomeUnknown:
     return OutcomeUnknown(
-        f"the outcome is not known: {doubt}", next_step="look at the refs, or repeat it"
+        f"the outcome is not known: {doubt}", next_step="check the refs, or retry"
     )
 
 

@@ -83,8 +83,8 @@ def after_commit(what: str) -> Iterator[None]:
         yield
     except Unavailable as error:
         raise OutcomeUnknown(
-            f"the change is made, but {what} is not known ({error.message})",
-            next_step="repeat it with the same request id",
+            f"the change was applied, but {what} is not known ({error.message})",
+            next_step="retry with the same request id",
         ) from error
 
 
@@ -511,8 +511,8 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         answer = await self._commit(request, context, change)
         if is_literal:
             answer.warnings.append(
-                f"this ends only tokens whose claim 'sub' itself begins with '{name}:'; for a name "
-                "from the audit, repeat the command without that part"
+                f"this revokes only tokens whose claim 'sub' itself begins with '{name}:'; for a "
+                "name from the audit, rerun the command without that part"
             )
         answer.warnings.append(f"the tokens that {name!r} signs from now on still give access")
         return answer

@@ -138,7 +138,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
             raise LimitExceeded(
                 f"{len(request.items)} items, api.batch_objects_max is {api.batch_objects_max}",
                 limit="api.batch_objects_max",
-                next_step="ask in several requests",
+                next_step="split it into several requests",
             )
         for item in request.items:
             if bool(item.oid) == bool(item.path):
@@ -159,7 +159,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
                     raise LimitExceeded(
                         f"the blobs exceed api.batch_bytes_max ({api.batch_bytes_max}) together",
                         limit="api.batch_bytes_max",
-                        next_step="ask in several requests, or set blob_bytes_max",
+                        next_step="split it into several requests, or set blob_bytes_max",
                     )
                 digest.update(blob.data)
                 has_chunks = sent and len(blob.data) < blob.size

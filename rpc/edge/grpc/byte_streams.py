@@ -57,13 +57,13 @@ class ByteRequest:
                 raise InvalidArgument(f"message {part or 'without a part'!r} is out of place")
             if len(message.chunk) > CHUNK_BYTES_MAX:
                 raise InvalidArgument(
-                    f"a chunk has {len(message.chunk)} bytes, at most {CHUNK_BYTES_MAX} are taken"
+                    f"a chunk has {len(message.chunk)} bytes, at most {CHUNK_BYTES_MAX} are allowed"
                 )
             digest.update(message.chunk)
             if held and message.chunk:
                 yield held
             held = message.chunk or held
-        raise InvalidArgument("the stream was cut: its last message must be sha256")
+        raise InvalidArgument("the stream is truncated: its last message must be sha256")
 
 
 class StreamReply:

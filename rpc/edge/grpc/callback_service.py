@@ -59,7 +59,7 @@ class CallbackService(callback_pb2_grpc.CallbackServiceServicer):
         if not _SECRET_CHARACTERS_MIN <= len(request.secret) <= _SECRET_CHARACTERS_MAX:
             raise InvalidArgument(
                 f"a secret has {_SECRET_CHARACTERS_MIN} to {_SECRET_CHARACTERS_MAX} characters",
-                next_step="make one: openssl rand -hex 32",
+                next_step="generate one: openssl rand -hex 32",
             )
         flags = [name for name in _FLAGS if getattr(callback, name)]
         policy.summary = ", ".join([callback.url, *flags])

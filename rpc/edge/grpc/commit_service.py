@@ -395,7 +395,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
             commit = commit_named(history, view, request.commit)
             entry = objects.entry_at(history, history.root_of(commit)[1], path)
             if entry.type != BLOB:
-                raise InvalidArgument(f"path {entry.path!r} is no file")
+                raise InvalidArgument(f"path {entry.path!r} is not a file")
             return streams.Blame(
                 commit=commit,
                 blob=entry.oid,
@@ -461,7 +461,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
             raise LimitExceeded(
                 f"{len(request.revisions)} revisions, api.batch_objects_max is {at_most}",
                 limit="api.batch_objects_max",
-                next_step="ask in several requests",
+                next_step="split it into several requests",
             )
         view = await self._views.open(context, request.repository, request.consistency)
 
@@ -488,7 +488,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
                 f"the revisions lead past more than {passed_max} commits, which is the most where "
                 f"api.batch_objects_max is {at_most}",
                 limit="api.batch_objects_max",
-                next_step="ask in several requests, or name objects by their ids",
+                next_step="split it into several requests, or name objects by their ids",
             ) from None
 
     async def ListFiles(

@@ -113,7 +113,7 @@ class CommitStream:
                 self._add(piece)
                 digest.update(piece)
                 yield piece
-        raise InvalidArgument("the stream was cut: its last message must be sha256")
+        raise InvalidArgument("the stream is truncated: its last message must be sha256")
 
     def operation(
         self, parents: list[bytes], spool: Upload, author: bytes, committer: bytes, message: bytes
@@ -150,7 +150,7 @@ class CommitStream:
             raise LimitExceeded(
                 f"more actions than api.commit_files_max ({self._limits.commit_files_max})",
                 limit="api.commit_files_max",
-                next_step="make several commits of them",
+                next_step="split them into several commits",
             )
         kind = _KINDS.get(action.kind)
         if kind is None:

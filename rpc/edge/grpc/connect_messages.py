@@ -91,7 +91,7 @@ class Codec(HttpBody):
             async with asyncio.timeout(_STRANGERS_TIMEOUT_S):
                 self._held = await anext(self, None)
         except TimeoutError:
-            raise Unavailable(f"no request came within {_STRANGERS_TIMEOUT_S:g} s") from None
+            raise Unavailable(f"no request arrived within {_STRANGERS_TIMEOUT_S:g} s") from None
         self._bytes_max = _BODY_BYTES_MAX
         return self._held
 
@@ -149,7 +149,7 @@ class Codec(HttpBody):
             raise self._too_large()
         data = await self._read(size)
         if len(prefix) + len(data) < _PREFIX.size + size:
-            raise InvalidArgument("an envelope is cut short")
+            raise InvalidArgument("an envelope is truncated")
         if flags and data:  # a few bytes may take 20 ms
             loop = asyncio.get_running_loop()
             return await loop.run_in_executor(self._threads, _inflated, data, self._bytes_max)
@@ -168,7 +168,7 @@ class Codec(HttpBody):
         except TimeoutError:
             raise Unavailable(f"nothing was sent for {_READ_TIMEOUT_S:g} s") from None
         except web.RequestPayloadError:
-            raise InvalidArgument("the body is cut short or wrongly compressed") from None
+            raise InvalidArgument("the body is truncated or wrongly compressed") from None
         except ConnectionError:  # the client is gone, which is no failure of the node
             raise asyncio.CancelledError from None
         return bytes(data)
@@ -218,5 +218,5 @@ def _inflated(data: bytes, bytes_max: int) -> bytes:
     except zlib.error:
         raise InvalidArgument("a compressed envelope must be gzip") from None
     if len(data) <= bytes_max and (inflater.unused_data or not inflater.eof):
-        raise InvalidArgument("a compressed envelope is cut short, or goes on after its end")
+        raise InvalidArgument("a compressed envelope is truncated or has trailing data")
     return data

@@ -89,7 +89,7 @@ class EventService(event_pb2_grpc.EventServiceServicer):
             is_capped = self._at_most < self._api.watchers_max
             why = "half its limit of open files" if is_capped else "api.watchers_max"
             raise LimitExceeded(
-                f"this node serves {self._at_most} watchers already ({why})",
+                f"this node already serves {self._at_most} watchers ({why})",
                 limit="api.watchers_max",
                 next_step="watch on another node",
             )

@@ -176,7 +176,9 @@ class Integrations:
         if found.kind == "callback" and (why := self._owners.why_stopped(Callback.of(found.row))):
             return why
         try:
-            owner = self._owners.admin_of(found.owner, found.kind, found.resource)
+            owner = self._owners.admin_of(
+                found.owner, found.kind, found.resource, webhook_id=found.row.name
+            )
             if banned is not None:
                 self._owners.require_no_ban(owner, found.kind, banned)
         except PermissionDenied as error:
@@ -199,6 +201,6 @@ def _parsed(kind: Kind, path: str, row: PolicyRow) -> Found:
 
 
 def _effect(callback: Callback) -> str:
-    pushes = "go on without it" if callback.fail_open else "are refused"
-    logins = " and its users are shut out" if callback.authenticates else ""
+    pushes = "continue without it" if callback.fail_open else "are refused"
+    logins = " and its users are locked out" if callback.authenticates else ""
     return f"; pushes {pushes}{logins} until an admin sets it again or removes it"

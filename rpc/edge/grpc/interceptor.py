@@ -484,7 +484,7 @@ def _decoded(request: Any, change: Change | None) -> Any:
     """Counts a request, and gives it an id if it has none. Raises if it could not be decoded."""
     if isinstance(request, _Undecodable):
         kind = request.method.rpartition("/")[2]
-        raise InvalidArgument(f"what was sent is no {kind} request: it can't be decoded")
+        raise InvalidArgument(f"the {kind} request can't be decoded")
     count_received(request.ByteSize())
     if change is not None and change.request is None and request.HasField("header"):
         change.request = request.header
@@ -560,7 +560,7 @@ class Requests:
             async with asyncio.timeout(timeout_s):
                 self._held = await anext(self, None)
         except TimeoutError:
-            raise Unavailable(f"no request came within {timeout_s} s") from None
+            raise Unavailable(f"no request arrived within {timeout_s} s") from None
         return self._held
 
 

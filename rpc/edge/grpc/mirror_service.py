@@ -154,7 +154,7 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
         interval_s = _interval_s(given.interval_s)
         if self.directory.level < OUTSIDE_LEVEL:
             raise MembersTooOld(
-                "mirrors cannot be added while a member runs a quorepo before 0.6.0",
+                "mirrors cannot be added while a member runs a version before 0.6.0",
                 next_step=FINISH_UPGRADE,
             )
         return MirrorRecord(
@@ -296,7 +296,7 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
             if now.state.answered >= asked or self.permits.waits(now):
                 return self._message(now)
             await asyncio.sleep(_POLL_S)
-        raise Unavailable("this node is stopping; the run goes on", next_step="ask another node")
+        raise Unavailable("this node is stopping; the run continues", next_step="ask another node")
 
     async def ListMirrors(
         self, request: pb.ListMirrorsRequest, context: Context
@@ -416,7 +416,7 @@ def _folder_options(resource: Resource, given: pb.MirrorFolder) -> FolderOptions
             )
     if (decides := given.forge_decides) and not given.repositories:
         raise InvalidArgument(
-            "--forge-decides needs --only, or strangers could store all that the forge serves",
+            "--forge-decides needs --only, or anyone could store everything the forge serves",
             next_step="name your repositories, such as --only 'acme/*'",
         )
     if decides and given.max_age_s > VERDICT_S:

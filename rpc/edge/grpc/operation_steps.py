@@ -100,7 +100,7 @@ class OperationSteps:
         tip = view.refs.get(ref)
         if tip and not ref.startswith(b"refs/heads/") and await self.commit(view, ref) != tip:
             raise InvalidArgument(
-                f"{shown(ref)} is no commit but an annotated tag",
+                f"{shown(ref)} is an annotated tag, not a commit",
                 next_step="set destination.start to replace the tag",
             )
         return tip

@@ -68,7 +68,7 @@ def check_count(api: ApiSection, count: int, what: str) -> None:
         raise LimitExceeded(
             f"{count} {what}, api.revisions_max is {api.revisions_max}",
             limit="api.revisions_max",
-            next_step="ask in several requests",
+            next_step="split it into several requests",
         )
 
 

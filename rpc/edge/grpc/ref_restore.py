@@ -189,8 +189,8 @@ class RefRestores:
             )
         except Unavailable as error:  # as it is, this would say that nothing happened
             raise OutcomeUnknown(
-                f"the answer cannot be given now ({error.message})",
-                next_step="repeat it with the same request id",
+                f"the result is currently unavailable ({error.message})",
+                next_step="retry with the same request id",
             ) from error
         hidden = self._visible_refs.hidden_from(caller())
         changes = [

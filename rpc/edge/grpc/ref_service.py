@@ -446,4 +446,4 @@ def _check_commit(view: RepositoryView, oid: bytes, withheld: set[bytes]) -> Non
     if oid not in view.packs or oid in withheld:
         raise NotFound(f"object {oid.hex()} is not in {view.path!r}")
     if view.packs.object_type(oid) != COMMIT:
-        raise InvalidArgument(f"HEAD must point to a commit, {oid.hex()} is none")
+        raise InvalidArgument(f"HEAD must point to a commit, not to {oid.hex()}")

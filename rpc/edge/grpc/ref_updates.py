@@ -396,7 +396,7 @@ def _check_objects(
             raise NotFound(f"object {change.new.hex()} is not in {view.path!r}")
         if change.name.startswith(_BRANCHES) and view.packs.object_type(change.new) != COMMIT:
             raise InvalidArgument(
-                f"branch {_text(change.name)!r} must point to a commit, {change.new.hex()} is none"
+                f"branch {_text(change.name)!r} must point to a commit, not to {change.new.hex()}"
             )
 
 

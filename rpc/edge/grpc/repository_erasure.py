@@ -58,7 +58,7 @@ class RepositoryErasures:
         except QuorepoError as error:
             raise OutcomeUnknown(
                 f"the prune is done, but the nodes may still keep the old packs: {error.message}",
-                next_step="repeat the request",
+                next_step="retry the request",
             ) from error
         return outcome, erasure
 

@@ -88,7 +88,7 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
             others = [other for other in others if other.set_from not in ("", resource.path)]
         if len(others) >= _RULES_PER_PATH_MAX:
             raise Rejected(
-                f"{resource.path!r} has {_RULES_PER_PATH_MAX} rules already",
+                f"{resource.path!r} already has {_RULES_PER_PATH_MAX} rules",
                 next_step="remove a rule, or cover several refs with one pattern",
             )
         policy = self._policy(resource, pattern)
@@ -100,7 +100,7 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
                 report.ClearField("warnings")  # that no ref matches: the folder may well be empty
             else:
                 what = "the quota" if has_quota(rule) else "the ban"
-                report.warnings.append(f"{what} holds for all refs, not only for {pattern!r}")
+                report.warnings.append(f"{what} applies to all refs, not only to {pattern!r}")
         if has_ban(rule) and resource.repository_id:
             report.warnings.append("a fork of this repository has no ban; set it on the folder")
         for row in stored:
@@ -318,7 +318,7 @@ def _checked_pusher(name: str) -> str:
         source = normalize_scope(f"{folder}/") if slash else ""
     if not (source and 0 < len(sub) <= _SUB_CHARACTERS_MAX and sub.isprintable()):
         raise InvalidArgument(
-            f"{name[:80]!r} is no pusher",
+            f"{name[:80]!r} is not a valid pusher",
             next_step="write ISSUER:SUB, or PATH/:NAME for a callback's user; * stands for all",
         )
     return f"{source}:{sub}"

@@ -223,7 +223,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         with after_commit("which integrations the user owns"):
             if owned := await self._integrations.of_user(request.user):
                 answer.warnings.append(
-                    f"a revocation does not end the callbacks, webhooks and mirrors of "
+                    f"a revocation does not stop the callbacks, webhooks and mirrors of "
                     f"{request.user!r}: check {len(owned)} in `quorepo user show {request.user}`"
                 )
                 answer.warnings.extend(self._integrations.stopped(owned))
@@ -494,7 +494,7 @@ def _openpgp_key(request: user_pb2.AddKeyRequest) -> entries.AddCredential:
 def _key_warnings(certificate: bytes) -> list[str]:
     warnings = [f"key {one} is revoked" for one in revoked_keys(certificate)]
     if problem := standing_of(certificate)[1]:
-        warnings.append(f"this key counts for no new commit: {problem}")
+        warnings.append(f"this key is not valid for new commits: {problem}")
     return warnings
 
 

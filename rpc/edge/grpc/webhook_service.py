@@ -171,7 +171,7 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
             raise _unlisted()
         if found.state == "delivered":
             raise InvalidArgument(
-                f"{found.id} is delivered already",
+                f"{found.id} was already delivered",
                 next_step="look for a failing one: quorepo webhook deliveries",
             )
         name = f"{webhook.id}/{request.delivery}"
@@ -187,7 +187,7 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         name, others = hashlib.sha256(request_id.encode()).hexdigest()[:12], self._ids(resource)
         if name not in others and len(others) >= _PER_PATH_MAX:
             raise LimitExceeded(
-                f"{resource.path!r} has {_PER_PATH_MAX} webhooks already",
+                f"{resource.path!r} already has {_PER_PATH_MAX} webhooks",
                 limit="webhooks of a path",
                 next_step="remove one",
             )
@@ -285,7 +285,7 @@ def _check(stored: StoredWebhook, config: CallbacksSection) -> None:
     if not _SECRET_CHARACTERS_MIN <= len(stored.secret) <= _SECRET_CHARACTERS_MAX:
         raise InvalidArgument(
             f"a secret has {_SECRET_CHARACTERS_MIN} to {_SECRET_CHARACTERS_MAX} characters",
-            next_step="make one: openssl rand -hex 32",
+            next_step="generate one: openssl rand -hex 32",
         )
     signing_key(stored.secret.encode())
     if not set(stored.events) <= set(_EVENTS):

@@ -217,9 +217,9 @@ class LfsTransfers:
 
 def _checked(batch: _Batch) -> list[LfsFile | QuorepoError]:
     if batch.hash_algo not in (None, "", "sha256"):
-        raise Rejected(f"hash_algo {batch.hash_algo[:32]!a} is not served, only 'sha256' is")
+        raise Rejected(f"hash_algo {batch.hash_algo[:32]!a} is not supported; use 'sha256'")
     if batch.transfers and "basic" not in batch.transfers:
-        raise WrongContent("only the transfer 'basic' is served")
+        raise WrongContent("only the 'basic' transfer is supported")
     if len(batch.objects) > _FILES_MAX:
         raise LimitExceeded(
             f"the batch has {len(batch.objects)} files; at most {_FILES_MAX} are allowed",

@@ -167,10 +167,10 @@ class SmartHttp:
             message = "this request is not part of the Git LFS API that is served here"
             return web.json_response({"message": message}, status=501, content_type=LFS_TYPE)
         if "/objects/" in request.path or last in ("HEAD", "alternates", "packs"):
-            return _text(403, "the dumb HTTP protocol is not served; use git 1.6.6 or newer")
+            return _text(403, "the dumb HTTP protocol is not supported; use git 1.6.6 or newer")
         if request.method not in ("GET", "HEAD", "POST"):
             return _text(
-                405, f"method {request.method} is not served", {"Allow": "GET, HEAD, POST"}
+                405, f"method {request.method} is not supported", {"Allow": "GET, HEAD, POST"}
             )
         if request.path.rstrip("/").endswith(".git"):  # a person opened a clone URL
             # Built as a string, because the client may send any host.
@@ -183,9 +183,9 @@ class SmartHttp:
         """Serves GET info/refs, the advertisement of refs and capabilities."""
         service = request.query.get("service")
         if service is None:
-            return _text(403, "the dumb HTTP protocol is not served; use git 1.6.6 or newer")
+            return _text(403, "the dumb HTTP protocol is not supported; use git 1.6.6 or newer")
         if service not in _ACTIONS:
-            return _text(403, f"service {service[:64]!r} is not served")
+            return _text(403, f"service {service[:64]!r} is not supported")
         reply = HttpReply(request, service, self._metrics.bytes_sent.labels(service).inc)
         with _record(request, service, is_read=True):
             async with self._admitted(request, service, reply) as (path, _identity):
@@ -309,7 +309,7 @@ class SmartHttp:
             return _text(415, f"expected content type {expected!r}, got {request.content_type!r}")
         encoding = request.headers.get("Content-Encoding", "identity").lower()
         if encoding not in _ENCODINGS:
-            return _text(415, f"content encoding {encoding[:64]!r} is not known; use gzip or none")
+            return _text(415, f"unsupported content encoding {encoding[:64]!r}; use gzip or none")
         self._refuse_large(request, service)
         metrics = self._metrics
         idle_s = self._limits.request_idle_s
@@ -394,7 +394,7 @@ class SmartHttp:
         if request.version < HttpVersion11:  # it would take the first line for the answer
             return None
         if request.headers.get("Expect", "").lower() != "100-continue":
-            return _text(417, "only 'Expect: 100-continue' is known")
+            return _text(417, "only 'Expect: 100-continue' is supported")
         await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         # What follows is the first line of the real answer.
         request.writer.output_size = 0
@@ -593,7 +593,7 @@ class Body(AsyncIterator[bytes]):
         except zlib.error as error:
             raise InvalidArgument(f"the request body is not valid gzip: {error}") from error
         if self._inflater is not None and not self._inflater.eof:
-            raise InvalidArgument("the request body ends in the middle of its gzip")
+            raise InvalidArgument("the request body's gzip stream is truncated")
         raise StopAsyncIteration
 
 

@@ -24,7 +24,7 @@ _SENT_BYTES_MAX = 16 * 1024 * 1024  # by one call, which holds a thread
 def checked_oid(text: str) -> bytes:
     """The id of a file. Raises WrongContent."""
     if not _OID.fullmatch(text):
-        raise WrongContent(f"{text[:80]!a} is no LFS id, which has 64 lowercase hex digits")
+        raise WrongContent(f"{text[:80]!a} is not an LFS id (64 lowercase hex digits)")
     return bytes.fromhex(text)
 
 

@@ -313,7 +313,7 @@ class LfsFiles:
         """Raises MembersTooOld unless all members support LFS files."""
         if self.directory.level < SINCE["add_lfs_files"]:
             raise MembersTooOld(
-                "the cluster takes no LFS files while a member runs a quorepo before 0.4.0",
+                "the cluster takes no LFS files while a member runs a version before 0.4.0",
                 next_step=FINISH_UPGRADE,
             )
 
@@ -326,7 +326,7 @@ class LfsFiles:
 
     def _check_open(self, path: str, view: RepositoryView | None) -> None:
         if any(limit.refs == () for limit in caller().limits):
-            raise PermissionDenied("this token may change no ref, and so no LFS file or lock")
+            raise PermissionDenied("this token may not change any ref, LFS file or lock")
         self.push_slots.check_open()
         self.check_level()
         if view is not None and view.row.read_only:

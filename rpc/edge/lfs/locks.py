@@ -54,7 +54,7 @@ class LfsLocks:
         if _WINDOWS_PATH.search(path):  # `unlock` takes it, because older nodes made such locks
             raise InvalidArgument(
                 f"{path[:200]!a} has a backslash or a drive, so its lock would protect no file",
-                next_step="name it from the root of the repository with /, as in art/cover.psd",
+                next_step="give a path from the repository's root with /, as in art/cover.psd",
             )
         view = await self._changeable(repository)
         command = self.origins.new(caller().user).command()
@@ -160,8 +160,8 @@ def _check_path(path: str) -> None:
     """Raises InvalidArgument unless the path is as git stores it: no other can match a push."""
     if _UNPRINTABLE.search(path) or not {"", ".", ".."}.isdisjoint(path.split("/")):
         raise InvalidArgument(
-            f"{path[:200]!a} is no path of a file",
-            next_step="name it from the root of the repository, as in art/cover.psd",
+            f"{path[:200]!a} is not a valid file path",
+            next_step="give a path from the repository's root, as in art/cover.psd",
         )
     if len(path.encode()) > _PATH_BYTES_MAX:
         raise InvalidArgument(f"the path of a lock has at most {_PATH_BYTES_MAX} bytes")

@@ -96,7 +96,7 @@ class TransferTokens:
             async with asyncio.timeout(_NEW_KEY_S):
                 return await self._access_changes.signing_key()
         except TimeoutError as error:
-            raise Unavailable("could not make a signing key", next_step="try again") from error
+            raise Unavailable("could not create a signing key", next_step="try again") from error
 
     async def confirmations(
         self, header: str, path: str, oids: Collection[bytes]
@@ -141,7 +141,7 @@ class TransferTokens:
             claims = self._opened(header)
         if claims is None:
             raise Unauthenticated(
-                "this transfer token is of another cluster, or the signing key was replaced",
+                "this transfer token is from another cluster, or the signing key was replaced",
                 next_step=_NEXT_STEP,
             )
         if claims.ends_s * 1000 <= directory.now_ms():

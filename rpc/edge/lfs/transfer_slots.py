@@ -63,6 +63,6 @@ class TransferSlots:
         except TimeoutError:
             self._refused()
             raise Unavailable(
-                f"busy: the LFS transfer waited {_WAIT_S:g} s for its turn (workers.queue_max)",
+                f"busy: the LFS transfer waited {_WAIT_S:g} s in the queue (workers.queue_max)",
                 next_step="try again later, or try another node",
             ) from None

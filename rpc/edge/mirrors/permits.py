@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import shlex
 from collections.abc import AsyncIterator
 
 from quorepo.cluster.state.mirror_lookups import mirrors_of
@@ -77,7 +78,7 @@ class Permits:
         await self.states.confirm()
         now = self.current(mirror)
         if why := self.waits(now):
-            raise PermissionDenied(why, next_step="quorepo mirror resume PATH")
+            raise PermissionDenied(why, next_step=f"quorepo mirror resume {shlex.quote(now.path)}")
         owner = self.owners.admin_of(now.record.owner, "mirror", now.resource)
         return dataclasses.replace(owner, mirror=now.lineage.encode())
 

@@ -33,7 +33,7 @@ async def anonymous_slot(
                     await stack.enter_async_context(slots.slot(address))
         except (Unavailable, TimeoutError):
             raise AnonymousSlotsFull(
-                f"busy: too many visitors without a sign-in {doing}",
+                f"busy: too many anonymous users {doing}",
                 next_step="sign in, or try again in a few seconds",
             ) from None
         yield
@@ -58,7 +58,7 @@ class DownloadSlots:
         async with contextlib.AsyncExitStack() as stack:
             user, ctx = user_served(), current_request()
             if ctx is not None and user == ANYONE:
-                doing = f"download {self._what}"
+                doing = f"are downloading {self._what}"
                 slot = anonymous_slot(self._strangers, ctx.client, _WAIT_S, doing)
                 await stack.enter_async_context(slot)
             elif self._users is not None:

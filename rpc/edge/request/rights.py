@@ -171,7 +171,7 @@ def checked_name(name: str, what: str) -> str:
     """The name of a user, a group or an issuer. Raises InvalidArgument."""
     if not NAME.fullmatch(name):
         raise InvalidArgument(
-            f"{name[:80]!r} is not usable as the name of {what}",
+            f"{name[:80]!r} is not a valid name for {what}",
             next_step="use up to 64 letters, digits, '.', '_' and '-', a letter or digit first",
         )
     return name

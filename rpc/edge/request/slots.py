@@ -137,7 +137,7 @@ class RequestSlots:
         self.check_open()
         user = user_served()
         if not (self._slots.shares.has_room(user) or self._waiting.has_room(user)):
-            raise self._busy("push.waiting_max", f"{self._waiting.taken} {self._MANY} wait already")
+            raise self._busy("push.waiting_max", f"{self._waiting.taken} {self._MANY} are queued")
 
     @contextlib.asynccontextmanager
     async def take(self) -> AsyncIterator[None]:
@@ -170,10 +170,10 @@ class RequestSlots:
         deadline = math.inf if ctx is None else ctx.deadline
         while not waiter.given.done():
             if now() >= too_long_at:
-                why = f"the {self._ONE} waited {self._wait_s:g} s for its turn"
+                why = f"the {self._ONE} waited {self._wait_s:g} s in the queue"
                 raise self._busy(self._WAIT_KEY, why)
             if now() >= deadline:
-                raise self._busy("deadline", "the call's time was over before its turn")
+                raise self._busy("deadline", "deadline exceeded while queued")
             pause_s = min(_REVIEW_INTERVAL_S, too_long_at - now(), deadline - now())
             await asyncio.wait([waiter.given], timeout=pause_s)
             self.check_open()
@@ -203,12 +203,12 @@ class PushSlots(RequestSlots):
         # Balancers still send clones to a drained node.
         if self.drained and not ((ctx := current_request()) and ctx.fills_cache):
             raise NotAcceptingWork(
-                "this node is drained and takes no pushes; nothing was changed",
+                "this node is drained and accepts no pushes; nothing was changed",
                 next_step="use another node",
             )
         if self.problem:
             raise Unavailable(
-                f"{self.problem}: it takes no pushes; nothing was changed",
+                f"{self.problem}: it accepts no pushes; nothing was changed",
                 next_step="use another node, and tell its operator: quorepo cluster health",
             )
 

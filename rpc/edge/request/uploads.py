@@ -100,7 +100,7 @@ class Incoming:
         if pace < self._bytes_per_s_min:
             key = "limits.request_bytes_per_s_min"
             raise LimitExceeded(
-                f"the request arrives too slowly: {pace:.0f} bytes/s in the last "
+                f"the upload is too slow: {pace:.0f} bytes/s in the last "
                 f"{self._waited_s:.0f} s, {key} is {self._bytes_per_s_min}; nothing was changed",
                 limit=key,
                 next_step=f"try again on a faster connection, or ask the operator to lower {key}",
@@ -144,7 +144,7 @@ class Incoming:
                     )
                 if total > _SMALL_BODY_BYTES and _Bodies.held_bytes > _BODIES_BYTES_MAX:
                     raise Unavailable(
-                        "this node is busy: it reads too many large requests already",
+                        "this node is busy: it is receiving too many large requests",
                         next_step="try again later, or try another node",
                     )
                 pieces.append(piece)
@@ -243,7 +243,7 @@ class Upload:
                     view = view[os.write(self._descriptor, view) :]
             except OSError as error:
                 if error.errno in (errno.ENOSPC, errno.EDQUOT):
-                    raise StorageFull("no room for the pack on this node's disk") from error
+                    raise StorageFull("no space for the pack on this node's disk") from error
                 raise
 
     def _close(self) -> None:

@@ -67,12 +67,12 @@ def derive_host_keys(ca_key_file: Path, types: Sequence[str] = ()) -> dict[str, 
         key = serialization.load_pem_private_key(pem, password=None)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
         raise ConfigError(
-            f"cluster.tls.ca_key_file {ca_key_file} is no private key in PEM, or is encrypted",
+            f"cluster.tls.ca_key_file {ca_key_file} is not a PEM private key, or is encrypted",
             next_step="copy the CA's key from another node",
         ) from error
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise ConfigError(
-            "no SSH host key can be derived from cluster.tls.ca_key_file, which is no EC key",
+            "no SSH host key can be derived from cluster.tls.ca_key_file, which is not an EC key",
             next_step="set ssh.host_key_file, the same file on all nodes",
         )
     number = key.private_numbers().private_value
@@ -107,6 +107,6 @@ def _key_type(source: str, content: bytes) -> str:
             next_step="convert it: puttygen FILE -O private-openssh -o NEW_FILE",
         )
     raise ConfigError(
-        f"{source} holds no private key that is not encrypted",
-        next_step="make one: ssh-keygen -t ed25519 -N '' -f FILE",
+        f"{source} contains no unencrypted private key",
+        next_step="generate one: ssh-keygen -t ed25519 -N '' -f FILE",
     )

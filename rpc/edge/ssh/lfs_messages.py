@@ -80,7 +80,7 @@ class Requests:
     async def _packet(self) -> Packet:
         while (packet := self._reader.next_packet()) is None:
             if not (piece := await self._incoming.read()):
-                raise InvalidArgument("protocol error: the request was broken off")
+                raise InvalidArgument("protocol error: the request is truncated")
             self._reader.feed(piece)
         self._is_inside = packet is not Marker.FLUSH
         return packet

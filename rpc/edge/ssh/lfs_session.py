@@ -184,11 +184,11 @@ class _Transfer:
             case "unlock", "upload":
                 return await self._unlock(request)
         asked = f"{request.verb} {request.subject}".strip()[:80]
-        raise InvalidArgument(f"a session for {self._command.operation}s does not serve {asked!a}")
+        raise InvalidArgument(f"a session for {self._command.operation}s does not allow {asked!a}")
 
     async def _batch(self, request: Request) -> bytes:
         if (algorithm := request.arguments.get("hash-algo", "sha256")) != "sha256":
-            raise InvalidArgument(f"hash-algo {algorithm[:32]!a} is not served, only 'sha256' is")
+            raise InvalidArgument(f"hash-algo {algorithm[:32]!a} is not supported; use 'sha256'")
         files = [_file(*line.split(" ")[:2]) for line in await self._requests.lines()]
         async with self._command.question("lfs_batch"):
             if self._command.operation == "download":

@@ -107,7 +107,7 @@ class Client:
         while (section := self._sections.take(or_done=or_done)) is None:
             if not (piece := await self._incoming.read()):
                 if self._sections.is_begun:
-                    raise InvalidArgument("protocol error: the request was broken off")
+                    raise InvalidArgument("protocol error: the request is truncated")
                 return b""
             self._sections.feed(piece)
         return section

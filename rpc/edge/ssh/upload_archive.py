@@ -91,9 +91,9 @@ def _parse(arguments: Sequence[bytes], view: RepositoryView) -> Archive:
             prefix = value
         elif option not in (b"-v", b"--verbose") and not argument[1:].isdigit():
             shown = argument[:64].decode("utf-8", "backslashreplace")
-            raise InvalidArgument(f"git archive --remote has no {shown!a} here")
+            raise InvalidArgument(f"git archive --remote does not support {shown!a}")
     if not kind:
-        raise InvalidArgument(f"the formats of archives are {', '.join(sorted(_KINDS))}")
+        raise InvalidArgument(f"the archive formats are {', '.join(sorted(_KINDS))}")
     if not names:
         raise InvalidArgument("git archive needs a ref")
     ref, colon, folder = names[0].partition(b":")

@@ -204,7 +204,7 @@ class Site:
         if page.identity.user:
             return contextlib.nullcontext()
         address = page.request.remote or ""
-        return anonymous_slot(self._strangers, address, _STRANGERS_WAIT_S, "ask for pages")
+        return anonymous_slot(self._strangers, address, _STRANGERS_WAIT_S, "are requesting pages")
 
     async def _repository_page(
         self, route: Route, asked: str, rest: bytes, page: Page

@@ -76,11 +76,11 @@ class Deliverer:
         """
         scope, record = webhook.scope, webhook.stored.owner
         if scope.endswith("/"):
-            return self._owners.admin_of(record, "webhook", Resource(scope))
+            return self._owners.admin_of(record, "webhook", Resource(scope), webhook_id=webhook.id)
         path = self._path(scope)
         try:
             return self._owners.admin_of(
-                record, "webhook", Resource(path or last_path or "/", scope)
+                record, "webhook", Resource(path or last_path or "/", scope), webhook_id=webhook.id
             )
         except PermissionDenied as error:
             if path or (last_path and isinstance(error, OwnerExpired)):  # the event must wait

@@ -57,7 +57,7 @@ class BranchQueues:
             line.holder = ticket
         elif not has_room(self._waiting_max, line.waiting.values(), user):
             raise Unavailable(
-                f"{len(line.waiting)} others wait for their turn to change this branch already "
+                f"{len(line.waiting)} other requests are already queued for this branch "
                 "(api.branch_writers_max); nothing was changed",
                 next_step="try again in a few seconds",
             )
@@ -82,9 +82,9 @@ class BranchQueues:
                 await ticket
         except TimeoutError:
             raise Unavailable(
-                f"{before} others came before this request to change the same branch, and its time "
-                "was over before its turn; nothing was changed",
-                next_step="try again with the same request id, and a longer timeout",
+                f"deadline exceeded while queued for the branch ({before} ahead in the queue); "
+                "nothing was changed",
+                next_step="retry with the same request id and a longer timeout",
             ) from None
 
     def _end(self, thing: Hashable, line: _Line, ticket: asyncio.Future[None], user: str) -> None:

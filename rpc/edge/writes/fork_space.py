@@ -60,7 +60,7 @@ class ForkSpace:
                     else ""
                 )
                 raise StorageFull(
-                    f"no room for a fork of {source.path!r}: {why}{lack}; nothing was changed",
+                    f"no disk space to fork {source.path!r}: {why}{lack}; nothing was changed",
                     next_step="enlarge the disks of the nodes, or free space on them",
                 )
             yield

@@ -285,7 +285,7 @@ class Landings:
             raise no_branch(branch)
         for one in line:
             if one.verified.target.prune_epoch != view.row.prune_epoch:
-                one.settle(Reverify("objects were pruned since they were verified"))
+                one.settle(Reverify("objects were pruned after they were verified"))
         if not _still_waiting(line):
             return
         batch = line[: 1 if line[0].goes_alone else _PUSHES_MAX]
@@ -516,7 +516,7 @@ def _still_waiting(line: list[_Waiting]) -> bool:
     """Takes the pushes out of the line that have their answer, or whose time is over."""
     for one in line:
         if time.monotonic() > one.deadline:
-            problem = "others kept changing the branch until the time was over; nothing was changed"
+            problem = "timed out: other writers kept changing the branch; nothing was changed"
             one.settle(Unavailable(problem, next_step="push again"))
     line[:] = [one for one in line if not one.answer.done()]
     return bool(line)

@@ -85,7 +85,7 @@ class Turns:
             await self.core.propose(self.reservation.group, command, PROPOSE_TIMEOUT_S)
         except OutcomeUnknown as error:  # no push was in the entry
             raise Unavailable(
-                "no majority gave this node a turn at the branch; nothing was changed",
+                "could not reach a majority to queue for the branch; nothing was changed",
                 next_step="push again",
             ) from error
         await self.states.confirm()

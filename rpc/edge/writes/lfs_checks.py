@@ -45,7 +45,7 @@ _ABSENT = (
     "then push again"
 )
 _WRONG_SIZE = (
-    "LFS pointers give another size than their files have: {}; `quorepo lfs files` shows the "
+    "LFS pointers do not match the sizes of their files: {}; `quorepo lfs files` shows the "
     "sizes: correct the pointers in the commits that add them"
 )
 _LOCKED = "changes locked files: {}; ask the owner to unlock them"

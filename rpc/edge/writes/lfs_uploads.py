@@ -237,7 +237,7 @@ async def _on_disk(work: Callable[[list[bytes]], None], batch: list[bytes]) -> N
         await asyncio.to_thread(work, batch)
     except OSError as error:
         if error.errno in NO_ROOM:
-            raise StorageFull(f"no room for the LFS file: {error.strerror}") from error
+            raise StorageFull(f"no disk space for the LFS file: {error.strerror}") from error
         raise Unavailable(f"this node cannot write the LFS file: {error.strerror}") from error
 
 

@@ -196,8 +196,8 @@ class NewRepositories:
         limits = self._limits
         if not content.refs:
             raise InvalidArgument(
-                "there is no branch or tag to make a repository of",
-                next_step="make a branch in the source, and bundle with --all",
+                "there is no branch or tag to create a repository from",
+                next_step="create a branch in the source, and bundle with --all",
             )
         if len(content.refs) > limits.refs_per_push_max:
             raise LimitExceeded(
@@ -229,7 +229,7 @@ class NewRepositories:
         Raises:
             CorruptPack, InvalidArgument, LimitExceeded, StorageFull, Unavailable, AlreadyExists:
                 nothing was made.
-            OutcomeUnknown: repeat it with the same request id.
+            OutcomeUnknown: retry with the same request id.
         """
         await self.check_refs(content)
         target = Target(path, None, content.object_format)
@@ -397,8 +397,8 @@ class NewRepositories:
             return await self.made(origin)
         except Unavailable as error:
             raise OutcomeUnknown(
-                f"whether another attempt at this request made it is not known: {error.message}",
-                next_step="repeat it with the same request id",
+                f"another attempt at this request may have created it: {error.message}",
+                next_step="retry with the same request id",
             ) from error
 
     @contextlib.contextmanager
@@ -444,7 +444,7 @@ def _naming_shallow_sources() -> Iterator[None]:
         raise CorruptPack(
             f"the source is shallow: its history lacks commit {error.metadata['missing']}; "
             "nothing was made",
-            next_step="run `git fetch --unshallow` in the source, or take a complete clone",
+            next_step="run `git fetch --unshallow` in the source, or use a full clone",
             **error.metadata,
         ) from error
 
@@ -466,7 +466,7 @@ def _changes(content: Content) -> list[RefChange]:
 
 
 def _exists(path: str) -> AlreadyExists:
-    return AlreadyExists(f"repository {path!r} exists already; nothing was made")
+    return AlreadyExists(f"repository {path!r} already exists; nothing was made")
 
 
 def _shown(name: bytes) -> str:

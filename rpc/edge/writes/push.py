@@ -682,8 +682,8 @@ class _Push:
             ]
         for other in others[:_WARNINGS_MAX]:
             self._outcome.explanation += (
-                f"warning: this push made {self._path!r}, and there is {other!r}, which "
-                "differs in upper and lower case alone\n"
+                f"warning: this push created {self._path!r}, which differs only in case "
+                f"from {other!r}\n"
             )
 
     def _progress(self, alive: Liveness) -> Callable[[str], None]:

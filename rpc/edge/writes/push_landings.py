@@ -23,7 +23,7 @@ from quorepo.storage.git.receive_pack import Ng, Ok
 
 _BRANCHES = b"refs/heads"
 _TOO_OLD = (
-    "no push can land while a member runs a quorepo before 0.5.0; push to the branch itself, or "
+    "no push can land while a member runs a version before 0.5.0; push to the branch itself, or "
     "upgrade all nodes"
 )
 _NOT_ATOMIC = "a push that lands can't be atomic with other refs; push it alone"

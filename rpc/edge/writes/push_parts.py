@@ -34,7 +34,7 @@ from quorepo.storage.errors import (
 from quorepo.storage.git.receive_pack import Ng, Ok
 from quorepo.storage.objectformat import ObjectFormat
 
-_NOT_TRIED = "not tried, because the outcome of refs before it is not known; push again"
+_NOT_TRIED = "not tried, because the outcome of earlier refs is unknown; push again"
 _GONE = "its repository was deleted after the first refs of this push were set"
 _OF_PACKS = (CorruptPack, InvalidArgument, LimitExceeded, StorageFull)
 
@@ -84,7 +84,7 @@ class PushParts:
         refs that are still open.
 
         Raises:
-            Rejected: the request id is that of another push.
+            Rejected: the request id belongs to another push.
         """
         names: dict[bytes, int] = {}
         last, more = b"", True
@@ -198,7 +198,7 @@ class PushParts:
             Rejected: the result names other refs, so it belongs to another push.
         """
         if any(ref.name not in names for ref in result.refs):
-            raise Rejected("the request id is that of another push; nothing was changed")
+            raise Rejected("the request id belongs to another push; nothing was changed")
         self.revision = result.revision
         for ref in result.refs:
             position = names[ref.name]

@@ -57,7 +57,7 @@ class QuotaExceeded(PermissionDenied):
     """
 
     def __init__(self, why: str, folder: str, hint: str = "", excess_bytes: int = 0) -> None:
-        advice = f"make room in {folder!r}, or ask an admin for more{hint}"
+        advice = f"free up space in {folder!r}, or ask an admin for more{hint}"
         super().__init__(f"{why}; nothing was changed", next_step=advice)
         self.why, self.folder, self.excess_bytes = why, folder, excess_bytes
 
@@ -260,7 +260,7 @@ class Quotas:
             else:
                 continue
             is_new = check == "total_bytes" and not self._tallies.has(folder, repository_id)
-            hint = "; a fork counts with all packs of its source, unless it is separate" * is_new
+            hint = "; a fork is charged for its source's packs, unless it is separate" * is_new
             self._metrics.rule_refusals.labels(check).inc()
             excess = used + more - bytes_max if check == "total_bytes" else 0
             return QuotaExceeded(f"{what} prohibited by {name}", folder, hint, excess)

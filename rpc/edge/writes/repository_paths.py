@@ -62,7 +62,7 @@ class Repositories:
             AlreadyExists: the path names a repository, created by another request.
             InvalidArgument: bad path or branch name.
             Unavailable: certainly not created.
-            OutcomeUnknown: repeat it with the same request id.
+            OutcomeUnknown: retry with the same request id.
         """
         path = normalize_path(path)
         self._reads.check_new_path(path)
@@ -99,7 +99,7 @@ class Repositories:
         Raises:
             NotFound: there is none, or the path no longer names the repository `only_id`.
             Unavailable: certainly not deleted.
-            OutcomeUnknown: repeat it with the same request id.
+            OutcomeUnknown: retry with the same request id.
         """
         path = normalize_path(path)
         reservation = await self.resolve(path)
@@ -140,13 +140,13 @@ class Repositories:
             view = await self._reads.find(path)
         except Unavailable as error:
             raise OutcomeUnknown(
-                f"created, but no leader confirms it any more ({error.message})",
-                next_step="repeat it with the same request id",
+                f"created, but no leader could confirm it ({error.message})",
+                next_step="retry with the same request id",
             ) from error
         if view is None or view.repository_id != repository_id:
             raise AppliedBefore(
-                f"this request made repository {path!r} with id {repository_id}, which was renamed "
-                "or deleted since"
+                f"this request created repository {path!r} with id {repository_id}, which has "
+                "since been renamed or deleted"
             )
         return view
 

@@ -107,7 +107,7 @@ class Reservations:
         Raises:
             AlreadyExists: the path names a repository, made by another request.
             Unavailable: certainly not made.
-            OutcomeUnknown: repeat it with the same request id.
+            OutcomeUnknown: retry with the same request id.
         """
         await self._admit(path, "", source_id)
         async for attempt, left_s in _attempts(timeout_s):
@@ -120,7 +120,7 @@ class Reservations:
             except AlreadyExists:
                 # It may have been taken back meanwhile, to another path.
                 if await self._holder(path) == reservation:
-                    raise AlreadyExists(f"repository {path!r} exists already") from None
+                    raise AlreadyExists(f"repository {path!r} already exists") from None
             except RepositoryDeleted:
                 await self.free(reservation, origin, left_s)
         raise _busy(path)
@@ -156,7 +156,7 @@ class Reservations:
         Raises:
             NotFound: there is none, or its tombstone is all there is.
             Unavailable: certainly not deleted.
-            OutcomeUnknown: repeat it with the same request id.
+            OutcomeUnknown: retry with the same request id.
         """
         command = origin.at(Step.DELETE).command()
         command.delete_repository.repository_id = reservation.repository_id
@@ -191,7 +191,7 @@ class Reservations:
             NotFound: the path does not name the repository, or it was deleted since.
             AlreadyExists: the new path names another one.
             Unavailable: certainly not renamed.
-            OutcomeUnknown: repeat it with the same request id.
+            OutcomeUnknown: retry with the same request id.
         """
         await self._admit(new_path, reservation.repository_id, reservation.repository_id)
         async for attempt, left_s in _attempts(timeout_s):
@@ -223,7 +223,7 @@ class Reservations:
             AlreadyExists: the path names another repository.
             NotDeleted, RetentionOver: and nothing was changed.
             Unavailable: certainly not taken back.
-            OutcomeUnknown: repeat it with the same request id.
+            OutcomeUnknown: retry with the same request id.
         """
         await self._admit(reservation.path, reservation.repository_id, reservation.repository_id)
         async for _, left_s in _attempts(timeout_s):
@@ -239,8 +239,8 @@ class Reservations:
                     if await self.free(held, origin, left_s):
                         continue
                     raise AlreadyExists(
-                        f"path {reservation.path!r} names another repository by now",
-                        next_step="give another path",
+                        f"path {reservation.path!r} now belongs to another repository",
+                        next_step="choose another path",
                     )
                 command = origin.command()
                 command.undelete_repository.repository_id = reservation.repository_id
@@ -315,6 +315,6 @@ async def _attempts(timeout_s: float) -> AsyncIterator[tuple[int, float]]:
 def _busy(path: str) -> Unavailable:
     """The error after the last attempt."""
     return Unavailable(
-        f"other requests create, delete or undelete {path!r} at the same time",
+        f"concurrent requests are creating, deleting or undeleting {path!r}",
         next_step="try again",
     )

@@ -262,9 +262,9 @@ class Operations:
             attempt += 1
             if left_s(math.inf) <= _TIME_LEFT_S_MIN:
                 raise Unavailable(
-                    f"others changed the ref before each of {attempt} attempts, and the time is "
-                    "over; nothing was changed",
-                    next_step="try again with the same request id, and a longer timeout",
+                    f"timed out: other writers changed the ref before each of {attempt} "
+                    "attempts; nothing was changed",
+                    next_step="retry with the same request id and a longer timeout",
                 )
 
     async def _confirm(self, confirmed: asyncio.Task[None] | None, left_s: LeftS) -> None:
@@ -312,7 +312,7 @@ class Operations:
 
         async def verify(_target: Target) -> Verified:
             raise Unavailable(
-                "objects were pruned meanwhile", next_step="repeat it with the same request id"
+                "objects were pruned concurrently", next_step="retry with the same request id"
             )
 
         with Phase("commit", self._metrics.operation_phase("commit")):

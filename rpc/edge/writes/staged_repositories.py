@@ -127,7 +127,7 @@ class StagedRepositories:
 
         Raises:
             AlreadyExists: the path names another repository by now.
-            OutcomeUnknown: repeat it with the same request id. Else as `fill`.
+            OutcomeUnknown: retry with the same request id. Else as `fill`.
         """
         try:
             await self._reservations.rename(reservation, path, counter, origin.another())

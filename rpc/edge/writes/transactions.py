@@ -141,7 +141,7 @@ class Transactions:
             reservation.path, reservation.repository_id
         ):
             raise AppliedBefore(
-                f"this request id made {reservation.path!r}, which was renamed since"
+                f"this request id created {reservation.path!r}, which was later renamed"
             )
         return reservation
 
@@ -157,8 +157,8 @@ class Transactions:
                     await self._core.replicate_pack(group, repository_id, pack, timeout_s)
         except TimeoutError:
             raise Unavailable(
-                "no majority had the pack by the call's deadline; nothing was changed",
-                next_step="try again with a later deadline, or ask quorepo cluster health",
+                "deadline exceeded before a majority had the pack; nothing was changed",
+                next_step="retry with a later deadline, or run quorepo cluster health",
             ) from None
 
     async def commit(
@@ -281,7 +281,7 @@ class Transactions:
                 break
             if (timeout_s := ends - time.monotonic()) <= 0:
                 raise Unavailable(
-                    "others changed the refs before each attempt; nothing was changed",
+                    "other writers changed the refs before each attempt; nothing was changed",
                     next_step="try again",
                 )
             proposal = dataclasses.replace(proposal, origin=origin.attempt(attempt))
@@ -358,7 +358,7 @@ def _missed_a_pin(changes: Sequence[RefChange], result: log_pb2.TransactionResul
 
 
 def _gone(target: Target) -> NotFound:
-    return NotFound(f"repository {target.path!r} was deleted meanwhile")
+    return NotFound(f"repository {target.path!r} was deleted concurrently")
 
 
 def transaction_command(proposal: Proposal, verdict: Verdict) -> log_pb2.Command:

@@ -221,7 +221,7 @@ class Verification:
                 await asyncio.to_thread(share, staged, upload, layout.copies, f"pack-{staged.name}")
             return await self.verify_upload(target, upload, held=ingested.pack)
         except FileNotFoundError as error:  # the same pack, pushed elsewhere, took it along
-            raise Unavailable("the pack is not staged any more", next_step="push again") from error
+            raise Unavailable("the pack is no longer staged", next_step="push again") from error
         except CopyFailed as error:
             raise Unavailable(str(error), next_step="push again") from error
         finally:

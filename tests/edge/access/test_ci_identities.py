@@ -194,7 +194,7 @@ def test_a_token_gives_itself_nothing(api, ci, team, app):
     ],
 )
 def test_a_binding_for_everybody_is_refused(client, ci, app, conditions):
-    with pytest.raises(errors.InvalidArgument, match="everybody"):
+    with pytest.raises(errors.InvalidArgument, match="anyone can get"):
         client.access.bind(ci.name, "wide", repositories=app, **conditions)
 
 
@@ -218,7 +218,7 @@ def test_a_public_issuer_needs_a_claim_that_is_known_to_name_an_owner(url):
         ("sub", "globs", "repository_owner_id:65*"),
         ("sub", "globs", "*@acme/*"),
     ):
-        with pytest.raises(InvalidArgument, match="everybody"):
+        with pytest.raises(InvalidArgument, match="anyone can get"):
             check(*wide)
 
 

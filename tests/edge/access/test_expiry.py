@@ -213,7 +213,8 @@ def test_an_idle_webhook_stops_with_the_last_token_and_loses_nothing(api, client
                 api.pass_days(40)
             else:
                 revoke_token(api, last)
-            eventually(lambda: "--replace" in next(iter(client.webhooks.list(path))).problem)
+            command = f"`quorepo webhook add {path} --replace {hook.id}`"
+            eventually(lambda: command in next(iter(client.webhooks.list(path))).problem)
             client.users.create_token(lead.user)
             work.git("push", api.under_test.url(path), "main:waited")
             eventually(lambda: "failing" in states())

@@ -47,7 +47,7 @@ def test_a_key_of_putty_is_the_same_key(files, encoding):
 def test_a_damaged_or_doubled_key_is_refused(files):
     putty = files["putty"]
     for text in (putty[:-20], putty.replace("AAAA", "AA*A"), f"from=x {files['line']}"):
-        with pytest.raises(ValueError, match="is no public key"):
+        with pytest.raises(ValueError, match="is not a public key"):
             openssh_line(text)
     with pytest.raises(ValueError, match="holds 2 keys"):
         openssh_line(putty * 2)

@@ -125,13 +125,13 @@ def test_what_derives_from_the_token_keeps_the_limit(api, admin, app):
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ({"refs": "a..b"}, "is no ref pattern"),
-        ({"refs": ""}, "is no ref pattern"),
+        ({"refs": "a..b"}, "is not a valid ref pattern"),
+        ({"refs": ""}, "is not a valid ref pattern"),
         ({"refs": "^agent/.*$"}, "another tool's syntax"),
         ({"refs": "v[9-0]"}, "empty range"),
         ({"refs": "a\u200bb"}, "unprintable"),
         ({"refs": []}, "refs is empty"),
-        ({"refs": "main", "write": False}, "only reads"),
+        ({"refs": "main", "write": False}, "is read-only"),
         ({"refs": ["main"] * 101}, "at most 100"),
         ({"refs": [f"{n:0200}" for n in range(20)]}, "its ref patterns"),
     ],

@@ -40,7 +40,7 @@ def test_the_right_ends_with_that_of_the_user(api, team):
     revoke_token(api, made)
     assert acts_as(api, owner, folder) == user
     grant(api, user, "write", folder)
-    assert "is no admin of" in acts_as(api, owner, folder)
+    assert "is no longer an admin of" in acts_as(api, owner, folder)
     api.call(api.users.DisableUser, user_pb2.DisableUserRequest(user=user))
     assert acts_as(api, owner, folder).endswith("is disabled")
     api.call(api.users.RemoveUser, user_pb2.RemoveUserRequest(user=user))

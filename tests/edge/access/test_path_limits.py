@@ -82,7 +82,7 @@ def test_a_tenants_rules_do_not_keep_a_limit_out(client, tenant, folder, monkeyp
     tenant.rules.set(folder, "main", max_file_bytes=1)
     client.rules.set(folder, "*", max_repositories=1)
     for caller in (client, tenant):
-        with pytest.raises(errors.ApiError, match="1 rules already"):
+        with pytest.raises(errors.ApiError, match="already has 1 rules"):
             caller.rules.set(folder, "next", max_file_bytes=1)
 
 

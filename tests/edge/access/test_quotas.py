@@ -110,7 +110,7 @@ def test_over_the_quota_a_push_may_still_do_what_adds_nothing(api, client, team,
     url, first = api.under_test.url(f"{team}/app"), work.commit("first")
     work.git("push", url, "main", "main:old")
     told = client.rules.set(f"{team}/", "other", max_total_bytes=1)
-    assert told.warnings[-1] == "the quota holds for all refs, not only for 'other'"
+    assert told.warnings[-1] == "the quota applies to all refs, not only to 'other'"
     work.git("push", url, "main:new")
     used = client.rules.usage(team).total_bytes
     work.commit("second")

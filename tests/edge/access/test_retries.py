@@ -67,7 +67,7 @@ def test_the_id_of_a_creation_lets_no_push_into_the_moved_repository(api, team):
     api.call(api.repositories.CreateRepository, request)
     rename(api, request.path, f"{team}-secret")
     user = add_user(api, "write", f"{team}/")
-    assert "renamed since" in push(api, request.path, request.request_id, user.token)
+    assert "later renamed" in push(api, request.path, request.request_id, user.token)
     assert refs_of(api.under_test.url(f"{team}-secret")) == {}
 
 

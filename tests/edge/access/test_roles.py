@@ -62,3 +62,5 @@ def test_a_role_may_do_its_part(api: Api, role: Role, path: str) -> None:
         assert caught.value.code == "PERMISSION_DENIED"
         assert f"has the role {role!r}" in caught.value.text
         assert f"use a token with the role {needed!r}" in caught.value.text
+    if role != "admin":  # the last call is for the whole cluster
+        assert "this operation requires the role 'admin' on '/'" in caught.value.text

@@ -48,7 +48,7 @@ def test_git_pushes_with_a_token_of_an_issuer(api, team, app, work, algorithm):
         ({"nbf": 500}, "not valid yet"),
         ({"iat": 500}, "not valid yet"),
         ({"exp": 100_000}, "86400 s at most"),
-        ({"exp": 100_000, "iat": None}, "expires later than"),
+        ({"exp": 100_000, "iat": None}, "maximum lifetime"),
         ({"sub": None}, "'sub'"),
         ({"sub": "a\nb"}, "'sub'"),
         ({"iss": None}, "'iss'"),
@@ -83,7 +83,7 @@ def test_a_wrong_header_and_null_are_refused_by_name(api, team, app):
     platform, request = Platform(api, team), repository_pb2.GetRepositoryRequest(path=app)
     nulls = ("refs", "repositories", "repository_ids", "operations", "iat", "nbf", "aud")
     for words, token in (
-        ("algorithm 'PS256' is none of", signed(platform, {"alg": "PS256"})),
+        ("algorithm 'PS256' is not one of", signed(platform, {"alg": "PS256"})),
         ("algorithm", signed(platform, {"alg": ["EdDSA"]})),
         ("no registered key", signed(platform, {"alg": "ES256"})),
         ("bound-to", signed(platform, {"crit": ["bound-to"], "bound-to": "x"})),

@@ -106,8 +106,8 @@ def test_with_fail_open_pushes_go_on_without_it(admin, tenant, lead, forge, app,
     push("main", token=lead.token)
     tenant.callbacks.set(app, forge.url, secret=SECRET, fail_open=True)
     *_, warning = admin.users.remove(lead.user).warnings
-    assert "pushes go on without it" in warning
-    assert "is stopped; going on without it" in push("main:next").stderr
+    assert "pushes continue without it" in warning
+    assert "is stopped; continuing without it" in push("main:next").stderr
     assert forge.asked == []
 
 

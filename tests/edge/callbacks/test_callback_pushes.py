@@ -226,9 +226,9 @@ FAULTS = {
     "500": (lambda hook: raw(ALLOW, 500), "status 500"),
     "redirect": (lambda hook: raw(ALLOW, 307, f"Location: {hook.url}"), "status 307"),
     "10 MB": (lambda hook: raw(ALLOW + b" " * 10_000_000), "more than 65536 bytes"),
-    "gzip": (lambda hook: raw(gzip.compress(ALLOW), 200, "Content-Encoding: gzip"), "no JSON"),
-    "html": (lambda hook: raw(b"<p>intranet</p>"), "no JSON"),
-    "deep": (lambda hook: raw(b"[" * 60_000), "no JSON"),
+    "gzip": (lambda hook: raw(gzip.compress(ALLOW), 200, "Content-Encoding: gzip"), "not a JSON"),
+    "html": (lambda hook: raw(b"<p>intranet</p>"), "not a JSON"),
+    "deep": (lambda hook: raw(b"[" * 60_000), "not a JSON"),
     "no bool": (lambda hook: {"allow": "true"}, "field 'allow'"),
     "no HTTP": (lambda hook: [b"intranet\r\n\r\n"], "HTTP response was incomplete"),
 }

@@ -61,7 +61,7 @@ def test_bundles_and_archives(
     assert refs_of(api.under_test.url(path)) == refs_of(str(work.path))
     again = run("repo", "unbundle", path, str(file))
     assert again.exit_code == 1
-    assert "exists already" in again.stderr
+    assert "already exists" in again.stderr
 
     out = tmp_path / "out.bundle"
     told = json.loads(run("repo", "bundle", path, str(out), "-o", "json").stdout)

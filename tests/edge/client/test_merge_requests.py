@@ -91,7 +91,7 @@ def test_a_ref_that_names_no_commit_is_replaced_but_not_built_on(client, path, w
     on_tag = operation_pb2.MergeRequest(
         repository=path, source=b"topic", destination={"ref": b"refs/tags/v1"}
     )
-    with pytest.raises(errors.InvalidArgument, match="is no commit"):
+    with pytest.raises(errors.InvalidArgument, match="not a commit"):
         client.call(on_tag)
     made = client.operations.merge(path, "v1", "topic", author=ADA, to_ref="refs/tags/v1")
     assert refs()["refs/tags/v1"] == made.commit_oid

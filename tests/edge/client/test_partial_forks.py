@@ -193,7 +193,7 @@ def test_a_separate_fork_may_take_several_entries(api, client, source, path, mon
     assert names(client, path) == ["heads/release/1", "heads/release/2", "tags/v1"]
     assert made.revision.counter == 3
     assert client.repositories.fork(SOURCE, path, **options) == made
-    with pytest.raises(errors.ApiError, match="that of another request"):
+    with pytest.raises(errors.ApiError, match="belongs to another request"):
         client.repositories.fork(SOURCE, f"{path}-other", **options)
 
 

@@ -300,9 +300,9 @@ MISTAKES = [
     ("Diff", envelope(1, BOMB), FRAMED | GZIP, TOO_LARGE),
     ("Diff", b"\0\xff\xff\xff\xff", FRAMED, TOO_LARGE),
     ("Diff", envelope(1, SMALL), FRAMED, INVALID + "flags"),
-    ("Diff", envelope(1, SMALL[:-4]), FRAMED | GZIP, INVALID + "cut short"),
+    ("Diff", envelope(1, SMALL[:-4]), FRAMED | GZIP, INVALID + "truncated"),
     ("Diff", envelope(1, b"{}"), FRAMED | GZIP, INVALID + "gzip"),
-    ("Diff", envelope(0, b"{}")[:-1], FRAMED, INVALID + "cut short"),
+    ("Diff", envelope(0, b"{}")[:-1], FRAMED, INVALID + "truncated"),
     ("CommitFiles", envelope(0, b"{}{}"), FRAMED, INVALID + "exactly one"),
 ]
 

@@ -255,7 +255,7 @@ def test_a_message_above_four_mebibytes(api: Api, name: str) -> None:
 def test_bytes_that_are_no_message(api: Api, name: str) -> None:
     error = refused(api, name, b"\xff\xff\xff")
     assert error.code == "INVALID_ARGUMENT"
-    assert "is no" in error.text
+    assert "request can't be decoded" in error.text
 
 
 OF_MEMBERS = sorted(

@@ -198,7 +198,7 @@ def test_a_merge_whose_time_ends_in_the_queue_is_refused_for_certain(api, path, 
     with api.under_test.push_slots_held():
         error = api.refused(api.operations.Merge, merge(path))
     assert (error.code, error.info.metadata["conclusion"]) == ("UNAVAILABLE", "rejected")
-    assert "the call's time was over before its turn" in error.text
+    assert "deadline exceeded while queued" in error.text
 
 
 def test_sha256_repository_is_merged_too(api: Api, path: str, tmp_path: Path) -> None:

@@ -458,7 +458,7 @@ def test_a_commit_that_a_prune_overtakes_is_refused_and_made_when_repeated(
             assert run_upkeep(api, path, "prune", grace_s=0.0).objects_dropped == 3
         finally:
             api.under_test.loop.call_soon_threadsafe(hold.set)
-        assert "UNAVAILABLE: objects were pruned meanwhile" in str(first.result())
+        assert "UNAVAILABLE: objects were pruned concurrently" in str(first.result())
     assert refs_of(url)["refs/heads/main"] == kept
     made = commit(api, head, file).commit_oid
     git("clone", "--quiet", url, str(work.path / "clone"))

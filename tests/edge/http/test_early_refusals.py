@@ -97,7 +97,7 @@ def test_an_unknown_encoding_is_named(strict: EdgeUnderTest, path: str) -> None:
     headers = {"Content-Type": PUSH_TYPE, "Content-Encoding": "x-secret"}
     answer = request(strict, "POST", f"/{path}/git-receive-pack", b"0000", headers)
     assert answer.status == 415
-    assert b"'x-secret' is not known" in answer.body
+    assert b"unsupported content encoding 'x-secret'" in answer.body
 
 
 def test_git_lfs_is_told_what_is_not_served(server: EdgeUnderTest, path: str) -> None:

@@ -207,7 +207,7 @@ async def test_a_pace_is_judged_after_two_minutes(
 
     incoming = Incoming(arriving(), StorageLimits().request_idle_s)
     incoming.expect(StorageLimits().request_bytes_per_s_min)
-    with contextlib.nullcontext() if is_borne else pytest.raises(LimitExceeded, match="too slowly"):
+    with contextlib.nullcontext() if is_borne else pytest.raises(LimitExceeded, match="too slow"):
         while await incoming.read():
             now_s += 1000  # of our own: not the client's fault
 

@@ -100,7 +100,7 @@ def test_bad_paths_and_too_many_locks_are_refused_with_the_cause(users, monkeypa
     alice = users[0]
     for bad in ("", "/a", "a/", "a//b", "../a", "a/./b", "a\nb", "a\0"):
         status, text = message(alice.locks("", {"path": bad}))
-        assert (status, "is no path of a file" in text) == (400, True)
+        assert (status, "is not a valid file path" in text) == (400, True)
     for bad in ("art\\cover.psd", "C:/art/cover.psd"):
         status, text = message(alice.locks("", {"path": bad}))
         assert (status, "a backslash or a drive" in text) == (400, True)

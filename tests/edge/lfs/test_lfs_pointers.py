@@ -95,7 +95,7 @@ def test_from_the_first_file_on_new_pointers_need_their_files(repository, work):
     repository.lfs.upload(b"b")
     assert repository.push("main") == ""
     work.commit("wrong", {"c.bin": pointer(b"a").replace(b"size 1", b"size 2")})
-    assert "another size than their files have: 'c.bin'" in repository.push("main")
+    assert "do not match the sizes of their files: 'c.bin'" in repository.push("main")
 
 
 def test_a_config_that_names_another_node_does_not_end_the_check(repository, work, monkeypatch):

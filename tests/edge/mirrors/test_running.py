@@ -233,7 +233,7 @@ def test_it_waits_when_its_owner_loses_the_right(api, old, endpoint, team):
             revoke(api, owner.user, held.path)
     old.served.seen.clear()
     wait = arrives(old)
-    assert "is no admin of" in old.status().waits
+    assert "is no longer an admin of" in old.status().waits
     eventually(lambda: old.path in finding(api), what="the finding")
     assert finding(api, reader.token).endswith(": 1")
     assert old.served.seen == []

@@ -333,7 +333,7 @@ def test_what_a_restore_lost_is_refused(own, oids):
 
 def test_the_past_is_for_writers_until_an_admin_opens_it(api, client, endpoint, repo):
     reader, writer, admin = (add_user(api, role, repo.path) for role in ("read", "write", "admin"))
-    assert "only for its writers" in repo.refusal("1.1", reader.token)
+    assert "only writers may read" in repo.refusal("1.1", reader.token)
     assert refs_of(repo.url("1.1", writer.token))
     with pytest.raises(errors.PermissionDenied):
         open_past(endpoint, writer, repo.path)
@@ -345,7 +345,7 @@ def test_the_past_is_for_writers_until_an_admin_opens_it(api, client, endpoint, 
     grant(api, reader.user, "read", fork)
     assert access.reading(api, f"{fork}.git/at/1.0", reader.token) == "PERMISSION_DENIED"
     client.repositories.update(repo.path, past_open=False)
-    assert "only for its writers" in repo.refusal("1.1", reader.token)
+    assert "only writers may read" in repo.refusal("1.1", reader.token)
 
     def audited():
         pages = client.audit.pages(repo.path, user=reader.user, kinds=["read", "refusal"])
@@ -418,7 +418,7 @@ def test_lfs_files_and_archives_of_a_moment_come_over_http_and_ssh(tmp_path):
         archive = git("archive", f"--remote={over_ssh}", "main", environment=writer).stdout
         assert git("ls-remote", http, "main").stdout[:40] in archive
         for url, key, words in (
-            (over_ssh, "read", "only for its writers"),
+            (over_ssh, "read", "only writers may read"),
             (ssh.url("app.git/at/2001-01-01T00:00Z"), "write", "the oldest moment"),
         ):
             environment = with_key(ssh.keys[key])

@@ -70,7 +70,7 @@ def test_a_zip_is_one(ssh, pushed):
     [
         (("nothing",), "no such ref: nothing"),
         (("main", "not/there"), "not/there"),
-        (("--format=rar", "main"), "formats of archives"),
+        (("--format=rar", "main"), "archive formats"),
         (("main", "--prefix"), "--prefix needs a value"),
         (("main", "src/../../z"), "../z"),
     ],

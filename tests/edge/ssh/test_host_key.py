@@ -92,14 +92,14 @@ def test_a_key_that_cannot_be_used_is_named(tmp_path: Path) -> None:
         offered(host_key_file=tmp_path / "none")
     with pytest.raises(ConfigError, match=r"ssh\.host_key_file .* is open to other users"):
         offered(host_key_file=private(tmp_path / "open", b"key", 0o644))
-    with pytest.raises(ConfigError, match="holds no private key"):
+    with pytest.raises(ConfigError, match="no unencrypted private key"):
         offered(host_key_files=[private(tmp_path / "wrong", b"key")])
     pem = rsa.generate_private_key(65537, 2048).private_bytes(
         serialization.Encoding.PEM,
         serialization.PrivateFormat.PKCS8,
         serialization.NoEncryption(),
     )
-    with pytest.raises(ConfigError, match="is no EC key"):
+    with pytest.raises(ConfigError, match="is not an EC key"):
         offered(private(tmp_path / "rsa", pem))
 
 

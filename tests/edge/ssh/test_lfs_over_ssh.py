@@ -80,22 +80,22 @@ def test_a_file_goes_there_and_back(ssh, path):
 def test_bad_requests_get_their_reason_and_the_session_goes_on(ssh, path):
     requests = {
         "limits.lfs_file_bytes_max": batch(size=1_000_001),
-        "is no LFS id": batch(name="../x"),
+        "is not an LFS id": batch(name="../x"),
         "is not a number": batch(size=-1),
         "status 200": batch(),
         "its bytes have the SHA-256": put(CONTENT[::-1]),
         "more arrived": put(CONTENT * 9),
         "5 arrived": put(b"short"),
-        "does not serve 'get-object": ask(f"get-object {FILE}"),
-        "does not serve 'version 2'": ask("version 2"),
-        "only 'sha256'": ask("batch", "hash-algo=sha1", body=[]),
-        "no path of a file": ask("lock"),
+        "does not allow 'get-object": ask(f"get-object {FILE}"),
+        "does not allow 'version 2'": ask("version 2"),
+        "use 'sha256'": ask("batch", "hash-algo=sha1", body=[]),
+        "not a valid file path": ask("lock"),
     }
     told = session(ssh, "write", path, "upload", *requests.values())
     for words, answer in zip(requests, told, strict=True):
         assert words in answer
     broken = run(ssh, "write", f"git-lfs-transfer {path} upload", put()[:-4])
-    assert (broken.returncode, b"broken off" in broken.stderr) == (128, True)
+    assert (broken.returncode, b"truncated" in broken.stderr) == (128, True)
     assert Lfs(ssh.server.address, path).codes("download", CONTENT) == [404]
     assert b"neither a download" in run(ssh, "write", f"git-lfs-transfer {path} delete").stderr
 

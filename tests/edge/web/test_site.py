@@ -225,7 +225,7 @@ def test_a_flood_of_strangers_is_refused_and_others_are_served(api, stranger, ad
         flood = [pool.submit(stranger.get, f"/{public}.git/held") for _ in range(40)]
         try:
             refused = next(concurrent.futures.as_completed(flood)).result()
-            assert (refused.status, "without a sign-in" in refused.text) == (503, True)
+            assert (refused.status, "anonymous users" in refused.text) == (503, True)
             assert admin.get(f"/{public}.git/echo").status == 200
             git("ls-remote", f"http://{stranger.address}/{public}.git")
         finally:

@@ -147,7 +147,7 @@ def test_a_refused_event_holds_its_repository_until_a_skip(
         assert receiver.wait(3)[2].id == bad.id
         assert client.webhooks.test(folder).state == "delivered"
         [done, *_] = until(lambda: [d for d in client.webhooks.deliveries(folder) if not d.error])
-    with pytest.raises(errors.InvalidArgument, match="delivered already"):
+    with pytest.raises(errors.InvalidArgument, match="already delivered"):
         client.webhooks.skip(folder, delivery=done.id)
 
 
@@ -336,7 +336,7 @@ def test_a_webhook_stops_with_its_owners_right(api, client, endpoint, team, rece
     assert "webhook_stuck" in {problem.kind for problem in judge(status).problems}
     assert team not in str(status)  # the cluster page shows this one
     assert added.id in finding
-    assert "is no admin" in finding
+    assert "is no longer an admin" in finding
     for token, is_told in ((TOKEN, True), (add_user(api, "read", "/").token, False)):
         status = api.call(ClusterServiceStub(api.channel).GetStatus, GetStatusRequest(), token)
         [told] = [one.what for one in judge(status).problems if one.kind == "webhook_stuck"]

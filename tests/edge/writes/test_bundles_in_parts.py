@@ -217,7 +217,7 @@ def test_a_repository_that_came_to_the_path_meanwhile_is_not_touched(
     before(
         "rename_path", 1, lambda: edge.repositories.create(path, origin=edge.origins.new("other"))
     )
-    with pytest.raises(Refused, match="exists already; nothing was made"):
+    with pytest.raises(Refused, match="already exists; nothing was made"):
         create(api, path)
     assert refs_of(api.under_test.url(path)) == {}
     assert not unfinished(api)

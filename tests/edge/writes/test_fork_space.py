@@ -48,7 +48,7 @@ def leave(api, monkeypatch):
 
 def refusal(api, client, source):
     entries = len(api.under_test.core.entries)
-    with pytest.raises(errors.ApiError, match="no room for a fork") as caught:
+    with pytest.raises(errors.ApiError, match="no disk space to fork") as caught:
         client.repositories.fork(source, f"{source}-refused")
     assert caught.value.reason == "STORAGE_FULL"
     assert len(api.under_test.core.entries) == entries

@@ -33,7 +33,7 @@ def test_a_name_that_differs_from_another_in_case_alone_is_made_with_a_warning(
     assert "warning" not in work.git("push", server.url(path), "main").stderr
     mistyped = path.title()
     told = work.git("push", server.url(mistyped), "main").stderr
-    warning = f"this push made '{mistyped}', and there is '{path}', which differs in upper and"
+    warning = f"this push created '{mistyped}', which differs only in case from '{path}'"
     assert f"remote: warning: {warning}" in told
     work.commit("second")
     assert "warning" not in work.git("push", server.url(mistyped), "main").stderr

@@ -131,7 +131,7 @@ def test_users_take_turns_and_a_full_queue_keeps_a_place_for_others(api):
 
     (refusal,) = filter(None, api.under_test.do(write_all()))
     assert isinstance(refusal, Unavailable)
-    assert "3 pushes wait already (push.waiting_max); nothing was changed" in str(refusal)
+    assert "3 pushes are queued (push.waiting_max); nothing was changed" in str(refusal)
     assert served == ["a1", "b1", "c1", "a2", "a3", "a4"]
     assert b'busy_refusals_total{limit="push.waiting_max"} 1.0' in edge.metrics.text()
 

@@ -271,7 +271,7 @@ def test_a_repository_deleted_meanwhile_is_told_per_ref(server: EdgeUnderTest, p
         server.core.hold = None
         server.core.holding.clear()
     assert answer.report()[1].startswith("ng refs/tags/other repository")
-    assert "deleted meanwhile" in answer.report()[1]
+    assert "deleted concurrently" in answer.report()[1]
 
 
 def test_an_unexpected_failure_is_reported_and_the_connection_kept(
@@ -458,7 +458,7 @@ def test_a_busy_node_says_so(small: EdgeUnderTest, small_path: str) -> None:
         eventually(small.core.holding.is_set, what="the first push is proposed")
         answer = push(small, small_path, GOOD)
         assert answer.report()[0] == "unpack ok"
-        assert "busy: the push waited 0.05 s for its turn (push.wait_s)" in answer.report()[1]
+        assert "busy: the push waited 0.05 s in the queue (push.wait_s)" in answer.report()[1]
         small.loop.call_soon_threadsafe(small.core.hold.set)
         assert connection.recv(4096).startswith(b"HTTP/1.1 200")
         connection.close()

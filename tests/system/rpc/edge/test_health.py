@@ -146,7 +146,7 @@ def test_a_drained_node_leads_nothing_and_takes_no_pushes(reused_cluster: Demo, 
         # Always something new: what it has already git does not push again.
         ref = f"main:refs/heads/try-{next(names)}"
         push = work.git("push", "-q", demo.url("n2", "team/repo"), ref, check=False)
-        return "is drained and takes no pushes" in push.stderr
+        return "is drained and accepts no pushes" in push.stderr
 
     eventually(refused, what="n2 refuses pushes")
     work.git("push", "-q", demo.url("n1", "team/repo"), "main")

@@ -216,7 +216,7 @@ def test_a_taken_port_is_named_before_anything_starts(tmp_path: Path) -> None:
     [
         ([], "already in use"),
         (["--data-dir", "named"], "already in use"),
-        (["--ssh-key", __file__], "is no public key"),
+        (["--ssh-key", __file__], "is not a public key"),
         (["--set", "wrong"], "cannot set"),
     ],
 )
@@ -344,6 +344,6 @@ def test_a_key_is_let_in_beside_the_users_that_are_there(tmp_path: Path) -> None
         offered = offered_algorithms(config.ssh, config.cluster.tls.ca_key_file)
         assert all(name.startswith("aes") for name in offered.ciphers)
     before = tokens.read_text()
-    with pytest.raises(ConfigError, match=r"is no public key; .*nothing was started"):
+    with pytest.raises(ConfigError, match=r"is not a public key; .*nothing was started"):
         prepare(tmp_path, ssh_key="ssh-ed25519 wrong")
     assert tokens.read_text() == before

@@ -305,7 +305,7 @@ REFUSED = {
     "'text'.*no hunk follows": DIFF,
     "'x'.*does not fit its header": DIFF.replace(b"a/text b/text", b"a/x b/x") + HUNK,
     "there is no file 'x'": DIFF.replace(b"text", b"x") + HUNK,
-    "'text'.*exists already": new_file(b"text"),
+    "'text'.*already exists": new_file(b"text"),
     "'text'.*more content": b"diff --git a/text b/text\ndeleted file mode 100644\n",
     "'x' does not give the content": new_file(b"x") + b"index 0000000..1234567\n",
     "'link'.*another kind": b"diff --git a/link b/link\nold mode 100644\nnew mode 100755\n",

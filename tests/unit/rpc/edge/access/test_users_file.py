@@ -50,11 +50,11 @@ def test_what_is_no_usable_key_is_refused(tmp_path: Path) -> None:
     good = line(ed25519.Ed25519PrivateKey.generate())
     weak = line(rsa.generate_private_key(65537, 1024))
     for keys, expected in [
-        (["ssh-ed25519 AAAA"], "SSH key 1 of 'dev' is no public key"),
-        ([good, ""], "SSH key 2 of 'dev' is no public key"),
-        ([good, 7], "SSH key 2 of 'dev' is no public key"),
+        (["ssh-ed25519 AAAA"], "SSH key 1 of 'dev' is not a public key"),
+        ([good, ""], "SSH key 2 of 'dev' is not a public key"),
+        ([good, 7], "SSH key 2 of 'dev' is not a public key"),
         (["ssh-dss AAAA"], "is a DSA key"),
-        ([weak], "has 1024 bits; RSA needs 2048"),
+        ([weak], "has 1024 bits; RSA needs at least 2048"),
         ([good, good], "an SSH key is listed twice"),
         (good, "must be a list"),
     ]:

@@ -54,5 +54,5 @@ def test_a_rename_that_others_always_overtake_ends_and_may_be_repeated() -> None
     reservations = Reservations(core, holder, applied, AsyncMock())
     origin = Mock(Origin, command=log_pb2.Command)
     origin.step.return_value = origin
-    with pytest.raises(Unavailable, match="'new' at the same time"):
+    with pytest.raises(Unavailable, match=r"concurrent requests .* 'new'"):
         asyncio.run(reservations.rename(Reservation("old", "id", 1), "new", 1, origin, 0.02))
