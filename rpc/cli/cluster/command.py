@@ -7,6 +7,7 @@ from typing import Any
 
 import click
 
+from quorepo.rpc.cli.cluster.check.command import check
 from quorepo.rpc.cli.cluster.debug_bundle import debug_bundle
 from quorepo.rpc.cli.cluster.recover import recover
 from quorepo.rpc.cli.cluster.rewind_time import rewind_time
@@ -232,6 +233,7 @@ def _cell(value: Any) -> Any:
     return ", ".join(value) if isinstance(value, list) else value
 
 
+command.add_command(check)
 command.add_command(verify)
 command.add_command(recover)
 command.add_command(rewind_time)

@@ -26,6 +26,7 @@ from quorepo.rpc.common.units import DAY_S
 if TYPE_CHECKING:
     from quorepo import Client
     from quorepo.errors import ApiError
+    from quorepo.rpc.client.options import ClientOptions
     from quorepo.storage.errors import QuorepoError
 
 # Nodes of every release write the conclusion into many messages, and it must not be printed twice.
@@ -40,6 +41,17 @@ def api_client(settings: Settings, *, one_node: bool = False) -> Iterator[Client
         Failure: in place of an error of the client.
     """
     from quorepo import Client, errors
+
+    try:
+        with Client.with_options(client_options(settings, one_node=one_node)) as client:
+            yield client
+    except errors.ApiError as error:
+        raise failure_of(error, settings) from error
+
+
+def client_options(settings: Settings, *, one_node: bool = False) -> ClientOptions:
+    """Returns the options of a client with these settings. Raises Failure."""
+    from quorepo import errors
     from quorepo.rpc.client.options import make_options
 
     token, timeout_s = settings.token(), settings.timeout_s
@@ -54,11 +66,7 @@ def api_client(settings: Settings, *, one_node: bool = False) -> Iterator[Client
     options = dataclasses.replace(options, one_node=one_node, on_warning=_warning_printer())
     if is_login(settings.token_file):  # `mcp` and `top` outlive an ID token
         options = dataclasses.replace(options, token_source=lambda: _token_of_call(settings))
-    try:
-        with Client.with_options(options) as client:
-            yield client
-    except errors.ApiError as error:
-        raise failure_of(error, settings) from error
+    return options
 
 
 def _warning_printer() -> Callable[[str], None] | None:

@@ -1,0 +1,139 @@
+"""Records what was pushed, acknowledged and read. Does no I/O and reads no clock."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections import Counter
+from collections.abc import Mapping, Sequence
+
+from quorepo.rpc.cli.cluster.check.protocol import WrongData, excerpt
+
+_RECORD_BYTES = 41  # an object id and a separator
+_CAUSES_MAX = 3
+_OUTAGE_S_MIN = 1.0  # a shorter wait without a failure is only latency
+
+
+class Branch:
+    """A chain of commits with one writer. The commits are numbered, and the root is 0.
+
+    Each push requires its parent as the old value, so no later push can hide a lost one, and the
+    last tip accounts for the whole history.
+    """
+
+    def __init__(self, name: str, root: bytes) -> None:
+        self.ref = f"refs/heads/{name}".encode()
+        self.seen = 0  # the newest commit that any listener has shown
+        self.floor = 0  # the newest that was acknowledged or shown; a later read must have it
+        self._oids, self._acknowledged = bytearray(), bytearray()  # compact, for runs of days
+        self.append(root)
+
+    def __len__(self) -> int:
+        return len(self._acknowledged)
+
+    def append(self, oid: bytes) -> None:
+        """Adds the next commit, before it is pushed."""
+        self._oids += oid + b" "
+        self._acknowledged.append(False)
+
+    def oid(self, number: int) -> bytes:
+        """Returns a commit's id."""
+        return bytes(self._oids[number * _RECORD_BYTES : (number + 1) * _RECORD_BYTES - 1])
+
+    def acknowledge(self, number: int) -> None:
+        """Records that a commit's push was acknowledged."""
+        self._acknowledged[number] = True
+        self.floor = max(self.floor, number)
+
+    def observe(self, refs: Mapping[bytes, bytes]) -> int:
+        """Records and returns the number of the tip in `refs`; -1 if the branch is missing."""
+        if self.ref not in refs:
+            return -1
+        number, rest = divmod(self._oids.rfind(refs[self.ref] + b" "), _RECORD_BYTES)
+        if rest:
+            raise WrongData(f"{self.ref.decode()} has the foreign commit {excerpt(refs[self.ref])}")
+        self.seen, self.floor = max(self.seen, number), max(self.floor, number)
+        return number
+
+    def acknowledged_after(self, number: int) -> int:
+        """Counts the acknowledged pushes that a branch with this tip lacks."""
+        return self._acknowledged.count(True, number + 1)
+
+
+@dataclasses.dataclass(slots=True)
+class Tally:
+    """The outcomes of one listener's pushes, or of its reads."""
+
+    ok: int = 0
+    failed: int = 0
+    unknown: int = 0
+    is_failing: bool = False  # the last request did not succeed
+    waiting_since_s: float = math.inf  # the start of the first push after the last success
+    causes: list[str] = dataclasses.field(default_factory=list)
+    latencies_ms: Counter[float] = dataclasses.field(default_factory=Counter)
+
+    def succeed(self, took_s: float) -> None:
+        """Counts a success. Three digits of its latency are kept, which bounds the memory."""
+        self.ok += 1
+        self.is_failing, self.waiting_since_s = False, math.inf
+        self.latencies_ms[float(f"{took_s * 1000:.3g}")] += 1
+
+    def fail(self, cause: str, *, is_unknown: bool = False) -> None:
+        """Counts a failure or an unknown outcome, and keeps the first causes and the last."""
+        if is_unknown:
+            self.unknown += 1
+        else:
+            self.failed += 1
+        self.is_failing = True
+        if cause not in self.causes:
+            self.causes[_CAUSES_MAX - 1 :] = [cause]
+
+    def percentile_ms(self, percent: int) -> float | None:
+        """Returns a percentile of the latencies; None without a success."""
+        left = math.ceil(self.ok * percent / 100)
+        for latency_ms, count in sorted(self.latencies_ms.items()):
+            left -= count
+            if left <= 0:
+                return latency_ms
+        return None
+
+
+class StaleReads:
+    """Counts the reads that lacked a commit which the cluster is known to have had.
+
+    A read is only suspect until some listener shows that commit, because the push may be lost.
+    """
+
+    def __init__(self) -> None:
+        self._stale = 0
+        self._suspects: Counter[frozenset[tuple[Branch, int]]] = Counter()
+
+    def record(self, floors: Mapping[Branch, int], tips: Mapping[Branch, int]) -> None:
+        """Compares the tips that a read showed with the floors from before it began."""
+        if behind := frozenset((one, tip) for one, tip in tips.items() if tip < floors[one]):
+            self._suspects[behind] += 1
+
+    def count(self) -> int:
+        """Returns how many reads are known to be stale by now."""
+        for behind in list(self._suspects):
+            if any(tip < branch.seen for branch, tip in behind):
+                self._stale += self._suspects.pop(behind)
+        return self._stale
+
+
+class Outage:
+    """The longest time in which all of some listeners kept their pushes waiting or failing."""
+
+    def __init__(self, pushes: Sequence[Tally]) -> None:
+        self._pushes = pushes
+        self.longest_s = 0.0
+
+    def is_ongoing(self) -> bool:
+        """Returns whether the last push of every listener failed."""
+        return all(one.is_failing for one in self._pushes)
+
+    def update(self, now_s: float) -> None:
+        """Extends the outage until now. Call it before a success is counted, and at the end."""
+        length_s = now_s - max(one.waiting_since_s for one in self._pushes)
+        if length_s >= _OUTAGE_S_MIN or self.is_ongoing():
+            self.longest_s = max(self.longest_s, length_s)

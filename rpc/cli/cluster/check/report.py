@@ -1,0 +1,129 @@
+"""Turns a finished run into a verdict and a document, and prints that as a table."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from quorepo.rpc.cli.cluster.check.ledger import Outage, Tally
+from quorepo.rpc.cli.cluster.check.protocol import WrongData
+from quorepo.rpc.cli.cluster.check.workload import Probe, Workload
+from quorepo.rpc.cli.common.output import print_table, say
+
+
+def make_report(
+    run: Workload, final_refs: Mapping[bytes, bytes] | None, *, is_interrupted: bool
+) -> dict[str, Any]:
+    """Returns the results. `final_refs` is a linearizable read after the run, if one succeeded."""
+    probes = [*run.probes, *run.large]
+    lost: dict[Probe, int] = {}
+    problems = []
+    if final_refs is not None:
+        for one in probes:
+            try:
+                lost[one] = one.branch.acknowledged_after(one.branch.observe(final_refs))
+            except WrongData as error:
+                problems.append(str(error))
+    for one in probes:
+        counts = {
+            "lost acknowledged pushes": lost.get(one),
+            "stale reads": one.stale.count(),
+            "reads with wrong data": one.wrong_reads,
+        }
+        problems += [f"{one.listener}: {what}: {count}" for what, count in counts.items() if count]
+    is_unverified = final_refs is None and not problems
+    problems += _failures(run)
+    if is_unverified:
+        verdict = "unverified"
+    elif problems:
+        verdict = "failed"
+    else:
+        verdict = "interrupted" if is_interrupted else "passed"
+    return {
+        "verdict": verdict,
+        "problems": problems,
+        "acknowledged_pushes": sum(one.pushes.ok for one in probes),
+        "failed_pushes": sum(one.pushes.failed for one in probes),
+        "unknown_pushes": sum(one.pushes.unknown for one in probes),
+        "lost_pushes": sum(lost.values()) if len(lost) == len(probes) else None,
+        "stale_reads": sum(one.stale.count() for one in probes),
+        "outage": _outage(run.outage),
+        "outages": {place: _outage(one) for place, one in run.outages.items()},
+        "listeners": [_row(one, lost.get(one)) for one in run.probes],
+        "large_pushes": [
+            {**_row(one, lost.get(one)), "bytes": one.size_bytes} for one in run.large
+        ],
+    }
+
+
+def _failures(run: Workload) -> Iterator[str]:
+    """Yields the failures that count. With a duration, a listener may fail and recover."""
+    for one in run.probes:
+        tallies = {"pushes": one.pushes, "reads": one.reads}
+        if failing := [what for what, tally in tallies.items() if tally.is_failing]:
+            yield f"{one.listener}: {' and '.join(failing)} were failing when the check ended"
+    for one in run.large:
+        if one.pushes.is_failing:
+            yield (
+                f"{one.listener}: the large push was not acknowledged; "
+                "check the proxy's size limit and timeouts, and the cluster's quotas"
+            )
+        if one.reads.failed:
+            yield f"{one.listener}: the large push could not be fetched everywhere"
+
+
+def _outage(outage: Outage) -> dict[str, Any]:
+    return {"longest_s": round(outage.longest_s, 1), "ongoing": outage.is_ongoing()}
+
+
+def _row(probe: Probe, lost: int | None) -> dict[str, Any]:
+    return {
+        "node": probe.listener.node,
+        "protocol": probe.listener.protocol,
+        "address": probe.listener.address,
+        "pushes": {**_tally(probe.pushes), "unknown": probe.pushes.unknown, "lost": lost},
+        "reads": {**_tally(probe.reads), "stale": probe.stale.count()},
+    }
+
+
+def _tally(tally: Tally) -> dict[str, Any]:
+    return {
+        "ok": tally.ok,
+        "failed": tally.failed,
+        "p50_ms": tally.percentile_ms(50),
+        "p99_ms": tally.percentile_ms(99),
+        "max_ms": tally.percentile_ms(100),
+        "errors": tally.causes,
+    }
+
+
+def print_report(report: dict[str, Any]) -> None:
+    """Prints the document for people, with the verdict last."""
+    rows, lines = [], []
+    for row in (*report["listeners"], *report["large_pushes"]):
+        place, kind = row["node"] or row["address"], "large" if "bytes" in row else row["protocol"]
+        cells = [place, kind]
+        for what, tally in (("push", row["pushes"]), ("read", row["reads"])):
+            total = tally["ok"] + tally["failed"] + tally.get("unknown", 0)
+            cells.append(f"{tally['ok']} of {total}")
+            cells.append(f"{tally['p50_ms']:.0f} / {tally['max_ms']:.0f}" if tally["ok"] else "-")
+            lines += [f"error: {place} ({kind}): {what}: {cause}" for cause in tally["errors"]]
+        rows.append(cells)
+    print_table("", ["through", "kind", "pushes", "p50 / max ms", "reads", "p50 / max ms"], rows)
+    lost = (
+        "losses NOT verified" if report["lost_pushes"] is None else f"{report['lost_pushes']} lost"
+    )
+    outages = [
+        f"{place} {one['longest_s']:g} s" + (" (ongoing)" if one["ongoing"] else "")
+        for place, one in (("cluster", report["outage"]), *report["outages"].items())
+    ]
+    lines += [
+        f"pushes: {report['acknowledged_pushes']} acknowledged, {lost}, "
+        f"{report['failed_pushes']} failed, {report['unknown_pushes']} with unknown outcome",
+        f"stale reads: {report['stale_reads']}",
+        f"longest outage: {', '.join(outages)}",
+        *(f"skipped: {one}" for one in report["skipped"]),
+        *(f"problem: {one}" for one in report["problems"]),
+        f"result: {report['verdict']}",
+    ]
+    say("\n".join(lines))
