@@ -69,6 +69,7 @@ def test_install_push_as_the_notes_say_and_upgrade_under_pushes(tmp_path):
         notes = reader.plane.helm("get", "notes", "git", "-n", "git").stdout
         commands = re.search(r"The way to the first push:\n\n(.*?)\n\n", notes, re.DOTALL)[1]
         assert "[new branch]" in reader.type(commands)
+        reader.follow("Check the cluster")
         refuse_a_wrong_configuration(reader)
         upgrade_under_pushes(reader)
         assert "no member has to go" in reader.type(f"{HOOK_LOG} -c quorepo")

@@ -150,13 +150,15 @@ class Workload:
 
     async def _keep_pushing(self, probe: Probe, began_s: float) -> None:
         next_s = began_s + _INTERVAL_S * self.probes.index(probe) / len(self.probes)
-        while self.duration_s is None or max(next_s, time.monotonic()) < began_s + self.duration_s:
+        is_done = False
+        while not is_done:
             await asyncio.sleep(next_s - time.monotonic())
             next_s = time.monotonic() + _INTERVAL_S
             await probe.push(self._timeout_s, self._after_push)
-            is_done = probe.pushes.is_failing or probe.pushes.ok == _QUICK_PUSHES
-            if self.duration_s is None and is_done:
-                return
+            if self.duration_s is None:
+                is_done = probe.pushes.is_failing or probe.pushes.ok == _QUICK_PUSHES
+            else:
+                is_done = max(next_s, time.monotonic()) >= began_s + self.duration_s
 
     def _after_push(self) -> None:
         for outage in (self.outage, *self.outages.values()):

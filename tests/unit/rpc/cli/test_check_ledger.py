@@ -1,0 +1,59 @@
+"""What `cluster check` concludes from the nodes' addresses and answers."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from quorepo.rpc.cli.cluster.check import protocol
+from quorepo.rpc.cli.cluster.check.ledger import Branch, Outage, StaleReads, Tally
+from quorepo.rpc.cli.cluster.check.listeners import Listener, choose_listeners
+from quorepo.storage.git.pktline import FLUSH, encode
+
+
+def test_a_missing_push_is_stale_only_once_it_is_known_to_be_stored():
+    branch, reads = Branch("b", b"0" * 40), StaleReads()
+    branch.append(b"1" * 40)
+    branch.acknowledge(1)
+    reads.record({branch: branch.floor}, {branch: 0})
+    assert (reads.count(), branch.acknowledged_after(0)) == (0, 1)
+    tip = branch.observe({branch.ref: b"1" * 40})
+    assert (reads.count(), branch.acknowledged_after(tip)) == (1, 0)
+    assert branch.acknowledged_after(branch.observe({})) == 1
+    with pytest.raises(protocol.WrongData):
+        branch.observe({branch.ref: b"2" * 40})
+
+
+def test_an_outage_lasts_only_while_all_listeners_wait():
+    dead, other = Tally(waiting_since_s=0, is_failing=True), Tally(waiting_since_s=59.9)
+    outage = Outage([dead, other])
+    outage.update(60)
+    assert outage.longest_s == 0
+    other.waiting_since_s = 61
+    outage.update(64)
+    assert (outage.longest_s, outage.is_ongoing()) == (3, False)
+
+
+def test_a_shared_address_is_no_node_and_an_unencrypted_one_gets_no_token():
+    urls = {"a": "https://lb.invalid", "b": "https://lb.invalid", "c": "http://c.invalid"}
+    nodes = [
+        SimpleNamespace(name=name, http_url=url, member="voter", draining=False)
+        for name, url in urls.items()
+    ]
+    listeners, skipped = choose_listeners(nodes, {"grpc": "no", "ssh": "no"}, has_tls=True)
+    assert listeners == [Listener(None, "http", urls["a"])]
+    assert "a, b individually" in skipped[0]
+    assert "expose the token" in skipped[1]
+
+
+def test_a_valid_pack_must_contain_the_wanted_commit():
+    oid, request = protocol.make_push(b"refs/heads/b", b"1" * 40, 10)
+    answer = encode(b"\1" + request[request.index(b"PACK") :]) + FLUSH
+    protocol.check_pack(answer, {oid})
+    with pytest.raises(protocol.WrongData):
+        protocol.check_pack(answer, {oid, b"1" * 40})
+
+
+@pytest.mark.parametrize("answer", [b"", b"<html>Log in</html>", encode(b"# service\n") + FLUSH])
+def test_an_answer_without_refs_is_a_failure_and_no_stale_read(answer):
+    with pytest.raises(protocol.RequestFailed):
+        protocol.parse_refs(answer)
