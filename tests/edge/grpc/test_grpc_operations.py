@@ -306,7 +306,7 @@ def test_wrong_action_is_named_and_leaves_nothing(
 
 def test_wrong_streams_leave_nothing(api: Api, pushed: str, work: WorkTree) -> None:
     first = action("WRITE", "a", b"a")
-    assert "cut" in refused(api, header(pushed), first, cut=True).text
+    assert "truncated" in refused(api, header(pushed), first, cut=True).text
     for stream in (
         [REQUEST(action=first)],
         [REQUEST(header=header(pushed)), REQUEST(chunk=b"x"), REQUEST(sha256=b"")],
