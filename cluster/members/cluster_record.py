@@ -20,14 +20,14 @@ log = logging.getLogger(__name__)
 
 # Next steps, for the log and for `quorepo status`.
 MEND_THE_RECORD = (
-    "the log of this node says why; the node keeps asking. The ConfigMap of "
-    "cluster.kubernetes_record must exist, and the pod's service account must get and update it"
+    "the log of this node says why; the node keeps retrying. The ConfigMap of "
+    "cluster.kubernetes_record must exist, and the pod's service account needs get and update on it"
 )
 FIND_THE_CLUSTER = (
     "if a node still has its volume, start it: with a majority of such nodes, quorepo node replace "
     "takes the empty nodes back; without one, run quorepo cluster recover on one of them. If no "
-    "volume is left: quorepo restore. Only to give up all that was stored: delete the volumes of "
-    "all nodes, and create the ConfigMap of cluster.kubernetes_record anew, empty"
+    "volume is left: quorepo restore. Only to discard all stored data: delete the volumes of all "
+    "nodes, and recreate the ConfigMap of cluster.kubernetes_record with no data"
 )
 
 _KEEP_INTERVAL_S = 60.0

@@ -34,7 +34,7 @@ _COMMIT_LINK = re.compile(r'href="[^"]*/commit/([0-9a-f]{40,64})"')
 # Gitea gives up on last commits after a second, and the browser then asks for them.
 _SECOND_REQUEST = re.compile(r'hx-post="([^"]*/lastcommit/[^"]*)"')
 _ITS_TOKEN = re.compile(r'"x-csrf-token": "([^"]*)"')
-_GOES_ON = ">Search on.</a>"  # our link for the same case
+_GOES_ON = ">Continue searching.</a>"  # our link for the same case
 _DIRECT = urllib.request.build_opener(
     urllib.request.ProxyHandler({}), urllib.request.HTTPCookieProcessor()
 )

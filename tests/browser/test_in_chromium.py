@@ -226,7 +226,7 @@ def test_the_cluster_page_shows_the_backup_and_a_push_that_runs_on_another_node(
             "Content-Length": "1000",
         }
         other.request("POST", f"/{HOSTILE}.git/git-receive-pack", b"00", headers)  # never ends
-        wait_for(visitor, f"push {HOSTILE} admin n2", "Oldest moment")
+        wait_for(visitor, f"push {HOSTILE} admin n2", "Restorable from")
     visitor.inspect()
 
 
@@ -249,7 +249,7 @@ def test_without_a_majority_the_cluster_page_has_the_words_of_cluster_health(vis
         cluster.kill(name)
     visitor = visit(PAUSED, node=survivor, stranger=True)
     visitor.sign_in(cluster.token)
-    wait_for(visitor, "no majority (3 voters, 1 reachable", "are missing")
+    wait_for(visitor, "no majority (3 voters, 1 reachable", "are not shown")
     eventually(
         lambda: visitor.tab.reload()
         and all(line in visitor.text() for line in words_of_health(cluster, survivor)),
@@ -263,7 +263,7 @@ def test_without_a_majority_the_cluster_page_has_the_words_of_cluster_health(vis
     core = cluster.child_pid(survivor, "core")
     os.kill(core, signal.SIGSTOP)
     try:
-        wait_for(visitor, "core is not running", "role not known")
+        wait_for(visitor, "core is not running", "role unknown")
         visitor.inspect()
     finally:
         os.kill(core, signal.SIGCONT)

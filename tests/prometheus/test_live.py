@@ -276,7 +276,7 @@ def test_the_dashboard_says_what_became_of_the_cluster(cluster, users, prometheu
     """The last test here: it leaves one node of three."""
 
     def shows(verdict, next_failure, *served):
-        titles = ("The cluster is", "The next failure", "Who serves")
+        titles = ("Cluster health", "The next failure", "Service by node")
         wanted = ([verdict], [next_failure], sorted(served))
         eventually(
             lambda: tuple(words(prometheus, title) for title in titles) == wanted,
@@ -284,7 +284,7 @@ def test_the_dashboard_says_what_became_of_the_cluster(cluster, users, prometheu
         )  # fmt: skip
 
     everything, nothing = "pushes and clones", "does not answer"
-    shows("healthy", "costs nothing", everything, everything, everything)
+    shows("healthy", "is tolerated", everything, everything, everything)
     start = time.time()
     users.end()
     cluster.kill("n3")

@@ -101,12 +101,12 @@ def _of_nodes(
         what = f"{node} has no backup.url: nothing is archived while it leads"
         yield _warning("backup_differs", what, same)
     if len(variants) > 1:
-        sides = " against ".join(", ".join(nodes) for nodes in variants.values())
+        sides = " versus ".join(", ".join(nodes) for nodes in variants.values())
         yield _warning("backup_differs", f"backup.url differs between the nodes: {sides}", same)
     for node, report in sorted(reports.items()):
         if report.silent_ms > _SILENT_MS_MAX:
             what = f"the archiver of {node} has been silent for {report.silent_ms // 1000} s"
-            yield _warning("backup_failing", what, f"look at the log of {node}")
+            yield _warning("backup_failing", what, f"check the log of {node}")
         for one in {problem.what: problem for problem in report.problems}.values():
             what, detail = f"backup on {node}: {one.what}", one.detail if for_admin else ""
             kind = "backup_gap" if one.tells_of_loss else "backup_failing"
@@ -120,7 +120,7 @@ def _of_gap(
     if progress.gap and progress.broken_ms:
         yield _warning("backup_gap", what, "quorepo backup now waits for the base that closes it")
     elif progress.gap and now_ms - progress.gap_ms < _GAP_SHOWN_MS:
-        step = "nothing: a new base has closed it; quorepo backup list shows the moments left"
+        step = "no action: a new base has closed it; quorepo backup list shows what is restorable"
         yield backup_pb2.BackupProblem(
             kind="backup_gap", severity="info", what=what, next_step=step
         )
@@ -156,5 +156,5 @@ def _of_verification(
         what = "the last verification of the backup failed"
         yield _warning("backup_unsound", what, "quorepo backup now, then quorepo backup verify")
     elif config.verify_interval_s and survey.size_bytes and is_late:
-        what = f"the backup was not verified for {age_s / 3600:.0f} hours"
+        what = f"the backup has not been verified for {age_s / 3600:.0f} hours"
         yield _warning("backup_unverified", what, "quorepo backup verify")

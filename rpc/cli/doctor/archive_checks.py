@@ -25,7 +25,7 @@ def check_archive(machine: Machine) -> Iterator[Finding]:
         return
     folder = StoreUrl.parse(backup.url).folder
     if folder and folder.exists() and not os.access(folder, os.W_OK):
-        yield Finding(_NUMBER, "warning", f"{folder} is not writable", "give it to the node's user")
+        yield Finding(_NUMBER, "warning", f"{folder} is not writable", "chown it to the node user")
     try:
         yield _of_owner(machine)
     except ConfigError as error:
@@ -56,7 +56,7 @@ def _of_owner(machine: Machine) -> Finding:
         NodeIdentity.open(node.data_dir, node.name, start=False).cluster_id if has_started else ""
     )
     if own_id and own_id != newest.cluster_id:
-        step = "give each cluster a backup.url of its own; stop a cluster that was superseded"
+        step = "give each cluster its own backup.url; stop a cluster that was superseded"
         return Finding(_NUMBER, "warning", f"{what}, and this node to {own_id}", step)
     return Finding(_NUMBER, "ok", what)
 
@@ -82,7 +82,7 @@ def check_tier(machine: Machine) -> Iterator[Finding]:
     else:
         where = StoreUrl.parse(tier.url).location
         if tier_id is None:
-            step = "quorepo tier enable; if it is enabled already, check tier.url and the mount"
+            step = "quorepo tier enable; if it is already enabled, check tier.url and the mount"
             yield Finding(_OF_TIER, "warning", f"{where} has no tier", step)
         else:
             yield Finding(_OF_TIER, "ok", f"{where} is tier {tier_id.hex()}")

@@ -65,8 +65,8 @@ def check_data_directory(machine: Machine) -> Iterator[Finding]:
             yield Finding(
                 2,
                 "error",
-                f"{path} does not exist and {parent} may not be written",
-                f"mkdir -m 700 {path} and give it to the user that runs the node",
+                f"{path} does not exist and {parent} is not writable",
+                f"mkdir -m 700 {path} and chown it to the user that runs the node",
             )
         return
     status = path.stat()
@@ -75,19 +75,19 @@ def check_data_directory(machine: Machine) -> Iterator[Finding]:
             2,
             "error",
             f"the file system of {path} is read-only",
-            "dmesg tells whether the disk failed; then mount it for writing, or replace it",
+            "check dmesg for disk errors; then remount the disk read-write, or replace it",
         )
     elif not os.access(path, os.R_OK | os.W_OK | os.X_OK):
         yield Finding(
             2,
             "error",
-            f"this user may not write {path} (owner {status.st_uid})",
+            f"this user cannot write to {path} (owner {status.st_uid})",
             "run doctor as the user that runs the node, or chown the directory to it",
         )
     if status.st_mode & 0o077:
         mode = stat.S_IMODE(status.st_mode)
         yield Finding(
-            2, "warning", f"{path} is open to other users (mode {mode:04o})", f"chmod 700 {path}"
+            2, "warning", f"{path} is accessible to others (mode {mode:04o})", f"chmod 700 {path}"
         )
     # Owners first: the advice for a file that cannot be read would be to replace the disk.
     problem = (
@@ -99,7 +99,7 @@ def check_data_directory(machine: Machine) -> Iterator[Finding]:
         yield problem
         return
     state = f"in use by process {machine.core_pid}" if machine.running else "the node is stopped"
-    yield Finding(2, "ok", f"{path}: of {name}, {state}")
+    yield Finding(2, "ok", f"{path}: belongs to {name}, {state}")
 
 
 def _wrong_owner(data_dir: Path) -> Finding | None:
@@ -150,7 +150,7 @@ def _noted_error(path: Path, config: Path) -> Finding | None:
         return Finding(2, "error", str(error), "check the directory's permissions, and its disk")
     if note is None:
         return None
-    what = f"the node does not start: {disk_error.finding(path, note)}"
+    what = f"the node cannot start: {disk_error.finding(path, note)}"
     return Finding(2, "error", what, disk_error.next_step(config))
 
 
@@ -184,14 +184,14 @@ def _identity_problem(path: Path, name: str) -> Finding | None:
         return Finding(
             2,
             "error",
-            f"{path} has format {version}, this program knows up to {FORMAT_VERSION}",
+            f"{path} has format {version}, but this release supports only up to {FORMAT_VERSION}",
             "run the newer quorepo",
         )
     if owner != name:
         return Finding(
             2,
             "error",
-            f"{path} belongs to node {owner!r}, the configuration says {name!r}",
+            f"{path} belongs to node {owner!r}, but the configuration says {name!r}",
             "correct node.name or node.data_dir",
         )
     return None
@@ -204,7 +204,7 @@ def check_machine(machine: Machine) -> Iterator[Finding]:
         good = False
         yield Finding(15, "error" if found.prevents else "warning", found.what, found.next_step)
     if good:
-        kind = file_system(data_dir) or "a file system that is not known"
+        kind = file_system(data_dir) or "unknown file system"
         yield Finding(15, "ok", f"Linux, SQLite {sqlite3.sqlite_version}, {kind}")
 
 
@@ -218,7 +218,7 @@ def check_sync_latency(machine: Machine) -> Iterator[Finding]:
             3,
             "error",
             f"cannot write and sync in {folder}: {error.strerror}",
-            "is the disk mounted, writable and not full?",
+            "check that the disk is mounted, writable and not full",
         )
         return
     middle, worst = taken[len(taken) // 2], taken[-1]
@@ -234,8 +234,8 @@ def check_sync_latency(machine: Machine) -> Iterator[Finding]:
         yield Finding(
             3,
             "warning",
-            f"{numbers}: every push waits for it",
-            "use an SSD with power-loss protection, or move what else uses this disk",
+            f"{numbers}: every push waits for a sync",
+            "use an SSD with power-loss protection, or move other workloads off this disk",
         )
     else:
         yield Finding(3, "ok", numbers)
@@ -274,11 +274,11 @@ def check_free_space(machine: Machine) -> Iterator[Finding]:
     status = os.statvfs(folder)
     free, whole = status.f_bavail * status.f_frsize, status.f_blocks * status.f_frsize
     numbers = f"{_gib(free)} of {_gib(whole)} free, reserve {_gib(reserve)}"
-    step = f"free space or enlarge the disk of {folder}; then writes resume automatically"
+    step = f"free up space or enlarge the disk of {folder}; then writes resume automatically"
     # A disk that is a cache fills up to the room that the operator chose.
     is_chosen = machine.config.tier.url and machine.config.tier.free_bytes_min is not None
     if free < reserve:
-        yield Finding(4, "error", f"{numbers}: this node takes no pushes and leads no group", step)
+        yield Finding(4, "error", f"{numbers}: this node refuses pushes and leads no group", step)
     elif free < 2 * reserve or (free * 10 < whole and not is_chosen):
         yield Finding(4, "warning", numbers, step)
     else:
@@ -288,8 +288,8 @@ def check_free_space(machine: Machine) -> Iterator[Finding]:
         yield Finding(
             4,
             "error",
-            f"{status.f_favail} of {status.f_files} inodes free, reserve {inodes}: this node takes "
-            "no pushes and leads no group",
+            f"{status.f_favail} of {status.f_files} inodes free, reserve {inodes}: this node "
+            "refuses pushes and leads no group",
             f"remove small files from the file system of {folder} (df -i); then writes resume "
             "automatically",
         )
@@ -306,19 +306,19 @@ def check_open_files(machine: Machine) -> Iterator[Finding]:
     """Checks the open-file limit of the running node, or of this shell if the node is stopped."""
     needed = 2 * 5 * machine.config.limits.open_packs_max + _FILES_BESIDE_PACKS
     soft = resource.getrlimit(resource.RLIMIT_NOFILE)[1]  # a node takes what it may have
-    whose = "of this shell (the node is stopped)"
+    whose = "for this shell (the node is stopped)"
     if machine.core_pid:
         found = _limit_of(machine.core_pid)
         if found is None:
             yield Finding(
                 5,
                 "skipped",
-                f"may not look at process {machine.core_pid}",
+                f"no permission to inspect process {machine.core_pid}",
                 "run doctor as the user that runs the node",
             )
             return
-        soft, whose = found, f"of process {machine.core_pid}"
-    step = "set LimitNOFILE=65536 in the systemd unit, or ulimit -n 65536 before the start"
+        soft, whose = found, f"for process {machine.core_pid}"
+    step = "set LimitNOFILE=65536 in the systemd unit, or ulimit -n 65536 before starting"
     if soft < needed:
         what = f"{soft} {whose}; limits.open_packs_max alone needs {needed}"
         yield Finding(5, "error" if machine.running else "warning", what, step)

@@ -24,7 +24,7 @@ def check_edge_load(machine: Machine) -> Iterator[Finding]:
     except OSError:  # the process has ended, or is hidden from this user or container
         cores = None
     if cores is None:
-        yield Finding(18, "skipped", "found no running edge", "run doctor while the node is busy")
+        yield Finding(18, "skipped", "no running edge found", "run doctor while the node is busy")
         return
     fronts = sum(b"quorepo.rpc.node.front_main" in words for words in commands.values())
     what = f"the edge uses {cores:.0%} of a core; fronts: {fronts}"

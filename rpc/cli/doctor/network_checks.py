@@ -90,15 +90,15 @@ def check_addresses(machine: Machine) -> Iterator[Finding]:
                 yield Finding(
                     10,
                     "error",
-                    f"the node runs, but nothing answers at listen.{name} {address}: {reason}",
-                    "look at its log: does one of its processes keep restarting?",
+                    f"the node is up, but nothing answers at listen.{name} {address}: {reason}",
+                    "check its log for a process that keeps restarting",
                 )
             else:
                 yield Finding(
                     10,
                     "error",
                     f"listen.{name} {address} cannot be used: {reason}",
-                    f"ss -ltnp 'sport = :{port}' shows who listens there; or change listen.{name}",
+                    f"ss -ltnp 'sport = :{port}' shows what uses the port; or change listen.{name}",
                 )
         else:
             good.append(name)
@@ -120,7 +120,7 @@ def check_peers(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]:
         context.load_verify_locations(tls.ca_file)
         context.load_cert_chain(tls.certificate_file, tls.key_file)
     except (OSError, ssl.SSLError) as error:
-        yield Finding(11, "skipped", f"no usable certificate of this node ({error})", "see check 7")
+        yield Finding(11, "skipped", f"no usable peer certificate ({error})", "see check 7")
         return
     context.set_alpn_protocols(["h2"])
 
@@ -131,23 +131,23 @@ def check_peers(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]:
             return Finding(
                 11,
                 "error",
-                f"{other.name} at {other.peer} shows a certificate that is not its "
-                f"own or not signed by our CA: {error.verify_message}",
-                "is the address that of another node or cluster? All nodes need one CA",
+                f"{other.name} at {other.peer} presents a certificate that is not its own or not "
+                f"signed by our CA: {error.verify_message}",
+                "check that the address is not another node's, and that all nodes use the same CA",
             )
         except ssl.SSLError as error:
             return Finding(
                 11,
                 "error",
                 f"{other.name} at {other.peer} refuses our certificate: {error.reason}",
-                "all nodes need certificates of one CA, see check 7",
+                "all nodes need certificates from the same CA; see check 7",
             )
         except (OSError, ValueError) as error:
             return Finding(
                 11,
                 "error",
                 f"{other.name} at {other.peer}: {error.args[-1]}",
-                f"is {other.name} running, and does every firewall let this port through?",
+                f"check that {other.name} is running and that no firewall blocks this port",
             )
         return Finding(
             11, "ok", f"{other.name} at {other.peer}: certificate of {node_dns_name(other.name)}"
@@ -180,7 +180,7 @@ def check_heard(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]:
         yield Finding(
             12,
             "skipped",
-            "no access token to ask the others with",
+            "no access token for querying the other nodes",
             "pass --token-file FILE, or export QUOREPO_TOKEN=…",
         )
         return
@@ -197,9 +197,9 @@ def check_heard(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]:
             return Finding(
                 12,
                 "error",
-                f"{other.name} cannot be asked at {other.grpc}: {error.code.lower()}",
-                f"is {other.name} running? systemctl status "
-                f"quorepo@{other.name}; is the token known there?",
+                f"cannot query {other.name} at {other.grpc}: {error.code.lower()}",
+                f"check that {other.name} is running (systemctl status quorepo), and that it "
+                "accepts the token",
             )
         replicas = [r for group in status.groups for r in group.replicas if r.node == own]
         if not replicas:
@@ -207,16 +207,17 @@ def check_heard(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]:
                 12,
                 "warning",
                 f"{other.name} does not count {own} as a member",
-                "was this node removed, or is it of another cluster? quorepo status",
+                "this node may have been removed, or belong to another cluster; run quorepo status",
             )
         if not all(replica.connected for replica in replicas):
             return Finding(
                 12,
                 "error",
-                f"{other.name} has no connection with {own}",
-                f"can {other.name} reach {machine.config.advertise.peer_address}? Run doctor there",
+                f"{other.name} has no connection to {own}",
+                f"run doctor on {other.name}; it must reach "
+                f"{machine.config.advertise.peer_address}",
             )
-        return Finding(12, "ok", f"{other.name} hears {own}")
+        return Finding(12, "ok", f"{other.name} is connected to {own}")
 
     yield from _each(others, ask)
     if not others:
@@ -234,14 +235,14 @@ def _not_asked(machine: Machine, other: Other) -> Finding | None:
         if stays_here(other.peer):
             return None
         return Finding(
-            12, "skipped", f"{other.name} serves gRPC on its own machine only ({other.grpc})", there
+            12, "skipped", f"{other.name} serves gRPC on loopback only ({other.grpc})", there
         )
     if machine.config.grpc.tls is None:
         return Finding(
             12,
             "skipped",
-            f"{other.name} is not asked at {other.grpc}: without TLS anyone on the way could read "
-            "the access token",
+            f"{other.name} was not queried at {other.grpc}: without TLS, the access token could be "
+            "intercepted",
             f"add [grpc.tls] to the configuration of this node, or {there}",
         )
     return None
@@ -276,7 +277,7 @@ def check_versions(machine: Machine, others: Sequence[Other]) -> Iterator[Findin
         )
     else:
         known = sum(bool(other.version) for other in others)
-        yield Finding(9, "ok", f"{__version__}, as {known} other node(s)")
+        yield Finding(9, "ok", f"{__version__}, the same as {known} other node(s)")
 
 
 def check_clocks(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]:
@@ -302,7 +303,7 @@ def check_clocks(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]
                 "see check 11",
             )
         text = f"{other.name} is {abs(skew):.1f} s {'ahead' if skew > 0 else 'behind'}"
-        step = "is chrony or systemd-timesyncd running on both? timedatectl"
+        step = "run timedatectl on both nodes; chrony or systemd-timesyncd must be running"
         if abs(skew) > _SKEW_ERROR_S:
             return Finding(13, "error", f"{text}: certificates and request ids depend on it", step)
         if abs(skew) > _SKEW_WARNING_S:
@@ -346,8 +347,8 @@ def _each(others: Sequence[Other], ask: Callable[[Other], Finding]) -> Iterator[
 def check_cluster(machine: Machine) -> Iterator[Finding]:
     """Checks the cluster's health through the node on this machine."""
     if not machine.running or not machine.token:
-        why = "no access token to ask the node with" if machine.running else "the node is stopped"
-        yield Finding(14, "skipped", why, "quorepo cluster health, with any node that runs")
+        why = "no access token to query the node" if machine.running else "the node is stopped"
+        yield Finding(14, "skipped", why, "run quorepo cluster health on any running node")
         return
     address, server_name = own_endpoint(machine.config)
     try:
@@ -358,8 +359,8 @@ def check_cluster(machine: Machine) -> Iterator[Finding]:
         yield Finding(
             14,
             "error",
-            f"the node cannot be asked at {machine.config.listen.grpc}: {error.code.lower()}",
-            "look at its log; is the token known there?",
+            f"cannot query the node at {machine.config.listen.grpc}: {error.code.lower()}",
+            "check its log, and that it accepts the token",
         )
         return
     judgement = judge(status)

@@ -42,8 +42,8 @@ def check_secret_files(machine: Machine) -> Iterator[Finding]:
             yield Finding(
                 6,
                 "error",
-                f"{key} {path} is open to other users (mode {mode:04o})",
-                f"{step}; others may have read it: consider a new secret",
+                f"{key} {path} is accessible to others (mode {mode:04o})",
+                f"{step}; others may have read the secret, so consider rotating it",
             )
     if machine.config.git.signing_key_file not in (None, *exposed):
         yield from _check_signing_key(machine)
@@ -94,8 +94,8 @@ def check_peer_certificate(machine: Machine) -> Iterator[Finding]:
         yield Finding(
             7,
             "info",
-            f"{tls.certificate_file} is not there yet; the node gets it when "
-            "it joins or bootstraps its cluster",
+            f"{tls.certificate_file} does not exist yet; the node gets it when it joins or "
+            "bootstraps its cluster",
         )
         return
     try:
@@ -106,7 +106,7 @@ def check_peer_certificate(machine: Machine) -> Iterator[Finding]:
             "error",
             error.message,
             error.next_step
-            or "put a certificate of the cluster CA there, or the node does not start",
+            or "put a certificate from the cluster CA there, or the node will not start",
         )
         return
     yield _expiry(

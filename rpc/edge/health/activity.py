@@ -84,7 +84,7 @@ class ProcessActivity:
         if request.cancellable:
             reason = CancelledByAdmin(
                 f"the admin {admin!r} cancelled this request; nothing was changed",
-                next_step="ask that admin before you repeat it",
+                next_step="ask that admin before you retry",
             )
             if operation is None:
                 ctx.end(reason)
@@ -188,7 +188,7 @@ class Activity:
         answer = self.own.cancel(request_id, admin) or await self._fronts.cancel(request_id, admin)
         if answer is None:
             raise NotFound(
-                f"request {request_id!r} does not run, so nothing was cancelled",
+                f"request {request_id!r} is not running, so nothing was cancelled",
                 next_step="list the running requests with: quorepo top",
             )
         return answer

@@ -20,14 +20,14 @@ _STEPS = {
     "ca.pem to all clients, and to the nodes that lack the CA's key",
     "record": 'renew that ConfigMap and the clients\' ca.pem: see "Extend the CA" in the manual',
     "signing": "extend or change that key, and restart one node at a time",
-    "node": "on a node with the CA's key: quorepo certificate renew; on another, put a new one "
+    "node": "on a node with the CA's key: quorepo certificate renew; on others, put a new one "
     "into cluster.tls.certificate_file. No restart is needed",
 }
 _HANDSHAKE_STEPS = {
     "peer": "on both nodes, check the clock and run quorepo certificate show: they need valid "
-    "certificates of one CA. Before 0.9.0, a node renews its certificate only when it restarts",
+    "certificates from the same CA. Before 0.9.0, a node renews its certificate only at startup",
     "gRPC": "the certificate of [grpc.tls] must be valid and name the advertised host, and its CA "
-    "must be in grpc.tls.ca_file of the calling node; quorepo doctor on both",
+    "must be in grpc.tls.ca_file of the calling node; run quorepo doctor on both nodes",
 }
 
 
@@ -55,12 +55,12 @@ def _of_certificates(certificates: Sequence[cluster_pb2.CertificateStatus]) -> I
     for one in certificates:
         subject = _SUBJECTS.get(one.use, f"the {one.use} certificate")
         if one.unusable:
-            what = f"the files of {subject} are not usable, and the node would not start with them"
-            step = "there: quorepo config validate --files; the previous certificate stays in use"
+            what = f"the files of {subject} are not usable, so a restart would fail"
+            step = "on that node: quorepo config validate --files; the old certificate stays in use"
             yield Problem("certificate_unusable", "warning", what, step)
         elif one.renewal_fails:
             what = f"the automatic renewal of {subject} fails"
-            step = 'the log has the cause, in "certificate not renewed"; the node keeps retrying'
+            step = 'search the log for "certificate not renewed"; the node keeps retrying'
             yield Problem("certificate_unusable", "info", what, step)
         is_authority = one.use in _AUTHORITIES
         # A certificate cannot outlast its CA, so then only the CA's extension helps.

@@ -194,7 +194,7 @@ def judge(status: cluster_pb2.GetStatusResponse) -> Judgement:
     ]
     if services and not any(one.clones for one in services) and _verdict(problems) != "unavailable":
         step = "after a start or an election, wait a few seconds; otherwise see the other problems"
-        problems.insert(0, Problem("nothing_served", "critical", "no node serves", step))
+        problems.insert(0, Problem("nothing_served", "critical", "no node is serving", step))
     if is_refused(-_log_time_ahead_s(status)):
         services = [
             dataclasses.replace(one, pushes=False, why="log time is ahead") if one.pushes else one
@@ -228,7 +228,7 @@ def _of_a_cluster_given_up(
     return [
         dataclasses.replace(first, next_step=leave_old_cluster(status)),
         *(
-            dataclasses.replace(p, next_step="nothing: another cluster has taken over")
+            dataclasses.replace(p, next_step="no action: another cluster has taken over")
             for p in rest
         ),
     ]
@@ -324,7 +324,7 @@ def _of_the_cluster(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
         yield Problem(
             "no_group",
             "critical",
-            f"{asked} takes part in no group ({phase or 'phase not known'}): it serves nothing",
+            f"{asked} is not in any Raft group ({phase or 'phase unknown'}): it serves nothing",
             _into_a_group(asked, own.peer_address, phase),
         )
     versions: dict[str, list[str]] = {}
@@ -353,7 +353,7 @@ def _into_a_group(name: str, peer_address: str, phase: str) -> str:
             f"on another node: quorepo node add {name} --peer-address {peer_address}; at a second "
             "site, with --learner"
         )
-    return f"look at the log of {name}; quorepo doctor --config FILE on it says what is missing"
+    return f"check {name}'s log, and run quorepo doctor --config FILE on it"
 
 
 def _of_fences(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
@@ -364,7 +364,7 @@ def _of_fences(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
         yield Problem(
             "no_lease",
             "warning" if any(service_of(node).pushes for node in nodes) else "critical",
-            f"no lease, and so no writes, at {', '.join(node.name for node in without)}: "
+            f"no lease on {', '.join(node.name for node in without)}, so writes are refused: "
             f"{without[0].condition.lease_problem}",
             "make backup.url reachable from the node; writes then resume automatically",
         )
@@ -389,7 +389,7 @@ def _of_tier(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
 
 def _of_mirrors(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
     if count := status.troubled_mirrors:
-        what = f"mirrors that wait for an admin, fail, or are incomplete: {count}"
+        what = f"mirrors that need an admin, are failing, or are incomplete: {count}"
         if paths := status.troubled_mirror_paths:
             what += f" ({', '.join(paths)}{', …' if count > len(paths) else ''})"
         advice = "quorepo mirror status [PATH]; it lists them all, with their causes"
@@ -408,9 +408,9 @@ def _of_settings(nodes: Iterable[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
                 "settings_differ",
                 "warning",
                 f"{key} differs between nodes (one value on {listed})",
-                "during a rolling change, go on with the next node. Otherwise compare the files "
-                "with quorepo config show, and correct them. Each key but git.fsck then needs a "
-                "restart, one node at a time, also where the file is right already",
+                "during a rolling change, continue with the next node. Otherwise compare the files "
+                "with quorepo config show, and correct them. Every key except git.fsck then needs "
+                "a restart, one node at a time, even where the file is already correct",
             )
 
 
@@ -423,8 +423,8 @@ def _of_users(nodes: Iterable[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
             yield Problem(
                 "users_file_unusable",
                 "warning",
-                f"auth.tokens_file of {node.name} is not usable: its former users stay in force, "
-                "and the node would not start",
+                f"auth.tokens_file of {node.name} is not usable: the previous users remain in "
+                "effect, and a restart would fail",
                 f"on {node.name}: quorepo config validate --files; it says what to fix",
             )
         if node.stuck_webhooks:
@@ -432,8 +432,8 @@ def _of_users(nodes: Iterable[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
                 "webhook_stuck",
                 "warning",
                 f"webhooks need an admin: {'; '.join(node.stuck_webhooks)}",
-                "quorepo webhook deliveries PATH --id ID; then fix the receiver. If its owner's "
-                "right has ended, remove the webhook unless you trust its URL",
+                "quorepo webhook deliveries PATH --id ID; then fix the receiver. If its owner has "
+                "lost access, remove the webhook unless you trust its URL",
             )
         if node.stopped_callbacks:
             yield Problem(
@@ -441,24 +441,24 @@ def _of_users(nodes: Iterable[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
                 "warning",
                 f"stopped callbacks: {node.stopped_callbacks}; pushes to their paths are refused, "
                 "or go unchecked with --fail-open",
-                "quorepo access callback list tells which and why; set them again or remove them",
+                "quorepo access callback list shows which and why; set them again or remove them",
             )
         if node.failing_issuers:
             yield Problem(
                 "issuer_keys_old",
                 "warning",
-                f"{node.name} could not fetch the keys of issuer {', '.join(node.failing_issuers)} "
-                "for an hour: it may refuse tokens of a new key, and accept those of a "
-                "withdrawn one",
-                f'the log of {node.name} has the cause, in "issuer\'s keys not refreshed"',
+                f"{node.name} has failed to fetch the keys of issuer "
+                f"{', '.join(node.failing_issuers)} for an hour: it may refuse tokens signed with "
+                "a new key, and still trust a withdrawn key",
+                f'search the log of {node.name} for "issuer\'s keys not refreshed"',
             )
         if node.file_users_only:
             yield Problem(
                 "file_users_only",
                 "warning",
-                f"{node.name} has heard no majority for longer than auth.stale_max_s: it lets in "
-                "only the users of auth.tokens_file",
-                f"bring a majority back, or fix the network of {node.name}",
+                f"{node.name} has not reached a majority for longer than auth.stale_max_s: only "
+                "the users in auth.tokens_file can log in",
+                f"bring a majority back, or fix {node.name}'s network connection",
             )
     if len(variants) > 1:
         listed = "; another on ".join(", ".join(names) for names in variants.values())
@@ -510,8 +510,8 @@ def _of_clocks(offsets_s: Mapping[str, float]) -> Iterator[Problem]:
             "warning",
             f"the clock of {name} is {clock_text(offset_s)}"
             + (": pushes there are refused" if is_refused(offset_s) else ""),
-            f"compare it with a clock that you trust: timedatectl on {name}; is chrony or "
-            "systemd-timesyncd running?",
+            f"compare timedatectl on {name} with a trusted clock, and check that chrony or "
+            "systemd-timesyncd is running",
         )
 
 
@@ -533,15 +533,15 @@ def _of_log_time(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
             f"log time is {clock_text(ahead_s, 'all nodes')}: tokens expire early"
             + (", and writes are refused" if is_refused(-ahead_s) else ""),
             "check timedatectl on each node, and correct a clock that is behind. If the clocks are "
-            "right, use an admin token from auth.tokens_file for: quorepo cluster rewind-time",
+            "right, use an admin token from auth.tokens_file to run: quorepo cluster rewind-time",
         )
     elif pauses:
         yield Problem(
             "deletion_paused",
             "info",
             f"time-based deletion pauses on {', '.join(pauses)} for up to "
-            f"{math.ceil(max(pauses.values()) / 60)} more minutes, after a downtime or a time jump",
-            "nothing if timedatectl shows the right date there; otherwise correct the clock now",
+            f"{math.ceil(max(pauses.values()) / 60)} more minutes, after downtime or a clock jump",
+            "no action if timedatectl shows the right date there; otherwise correct the clock now",
         )
 
 
@@ -552,7 +552,7 @@ def _of_node(
         yield Problem(
             "learner_behind",
             "warning",
-            f"the learner {node.name} may lack the writes of the last {node.behind_s:.0f} s",
+            f"the learner {node.name} may be missing the last {node.behind_s:.0f} s of writes",
             f"check the link between {node.name} and the voters, and its disk",
         )
     if node.failing_jobs and _member(node):
@@ -561,8 +561,7 @@ def _of_node(
             "warning",
             f"background jobs keep failing on {node.name}, so their work is not done there: "
             f"{', '.join(node.failing_jobs)}",
-            f'the log of {node.name} has the cause, in "background job failed"; the node tries '
-            "again by itself",
+            f'search the log of {node.name} for "background job failed"; the node keeps retrying',
         )
     if node.overdue_jobs and _member(node):
         yield Problem(
@@ -595,30 +594,30 @@ def _of_node(
 def _for_a_silent_node(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> str:
     if any(one.peer == node.name for other in status.nodes for one in other.failed_handshakes):
         return "fix the TLS handshake with it"
-    step = f"is it running? {_how_to_start(node)}; its log says why it ended"
+    step = _how_to_start(node)
     if heard_by := sorted(one for one, peer in round_trips(status) if peer == node.name):
         step += (
-            f". It answered {', '.join(heard_by)} seconds ago: if it runs, check the link between "
-            f"{status.answered_by} and {node.name}"
+            f". It answered {', '.join(heard_by)} seconds ago: if it is running, check the link "
+            f"between {status.answered_by} and {node.name}"
         )
     return step
 
 
 def _how_to_start(node: cluster_pb2.NodeStatus) -> str:
     if stays_here(node.grpc_address):
-        return "Start it as it was started"
+        return f"check {node.name}'s log, and start it if it has stopped"
     if pod := re.match(r"([^.]+)\.[^.]+\.([^.]+)\.svc\.", node.grpc_address):
-        return f"Look at its pod: kubectl -n {pod[2]} describe pod {pod[1]}"
-    return f"On {node.name}: systemctl status quorepo, then systemctl start quorepo"
+        return f"kubectl -n {pod[2]} describe pod {pod[1]}; check the pod's log too"
+    return f"on {node.name}: systemctl status quorepo; check its log, then systemctl start quorepo"
 
 
 def _for_a_removed_node(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> str:
     if node.name == status.answered_by:
-        return f"stop {node.name}: what is on its disk belongs to no cluster any more"
+        return f"stop {node.name}: its data no longer belongs to this cluster"
     if node.phase == NodePhase.WAITS_FOR_ADD:
         return come_back(node, status)
     return (
-        f"to add it again: {come_back(node, status)}. If it is not to come back, leave it stopped: "
+        f"to add it again: {come_back(node, status)}. To retire it, leave it stopped and run: "
         f"quorepo node remove {node.name}"
     )
 
@@ -628,19 +627,19 @@ def _second_cluster(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusR
     asked, other = status.answered_by, node.other_cluster_id
     if node.other_cluster_removed_us:
         what = (
-            f"{node.name} belongs to cluster {other}, which was recovered without {asked}: what is "
-            f"pushed to {asked} is not there"
+            f"{node.name} belongs to cluster {other}, which was recovered without {asked}: pushes "
+            f"to {asked} do not reach that cluster"
         )
         step = leave_old_cluster(status)
     elif not _member(node):
         what = (
-            f"{node.name} was removed from this cluster, and serves another one ({other}): what is "
-            "pushed there is not here"
+            f"{node.name} was removed from this cluster, and serves another one ({other}): its "
+            "pushes do not reach this one"
         )
         step = come_back(node, status)
     else:
-        what = f"{node.name} belongs to another cluster ({other}): what is pushed there is not here"
-        step = f"stop {node.name}, or {asked}: whichever your users should not push to"
+        what = f"{node.name} belongs to another cluster ({other}): its pushes do not reach this one"
+        step = f"stop {node.name} or {asked}, whichever your users should not push to"
     return Problem("second_cluster", "critical", what, step)
 
 
@@ -651,10 +650,10 @@ def _of_disk(node: cluster_pb2.NodeStatus, *, is_cache: bool) -> Iterator[Proble
             "disk_stalled",
             "warning",
             f"the disk of {name} has not finished a write for "
-            f"{condition.write_stalled_ms / 1000:.0f} s: {name} does not count for the majority",
+            f"{condition.write_stalled_ms / 1000:.0f} s: {name} does not count toward the majority",
             f"on {name}: dmesg, iostat -x 1; if the disk is broken: "
-            f"{advice_to_empty(name, is_damaged=True)}; start {name} on a sound disk; "
-            f"quorepo node replace {name}",
+            f"{advice_to_empty(name, is_damaged=True)}; start {name} on a healthy disk; quorepo "
+            f"node replace {name}",
         )
     elif condition.disk_lacks:
         inodes = condition.disk_lacks == "inodes"
@@ -665,11 +664,10 @@ def _of_disk(node: cluster_pb2.NodeStatus, *, is_cache: bool) -> Iterator[Proble
             "disk_full",
             "warning",
             f"the disk of {name} is full ({left} free, less than "
-            f"storage.reserve_{condition.disk_lacks}): {name} takes no pushes"
-            + (", and does not count for the majority" if condition.disk_full else ""),
-            f"on {name}: {'df -i' if inodes else 'df'}; free space below its data directory, or "
-            "enlarge the disk; it resumes automatically"
-            + (_WHAT_A_CACHE_KEEPS if is_cache else ""),
+            f"storage.reserve_{condition.disk_lacks}): {name} refuses pushes"
+            + (", and does not count toward the majority" if condition.disk_full else ""),
+            f"on {name}: {'df -i' if inodes else 'df'}; free up space on its data disk, or enlarge "
+            "the disk; the node resumes automatically" + (_WHAT_A_CACHE_KEEPS if is_cache else ""),
         )
 
 
@@ -682,7 +680,7 @@ def _of_part(
         yield Problem(
             "drained",
             "info",
-            f"{name} is drained: it leads nothing and takes no pushes",
+            f"{name} is drained: it leads no group and refuses pushes",
             f"quorepo node undrain {name}, once its maintenance is over",
         )
     elif node.member == "learner":
@@ -699,33 +697,33 @@ def _of_part(
         yield Problem(
             "packs_missing",
             "warning",
-            f"{name} lacks {node.packs_missing} of {node.packs_total} packs "
-            f"({node.missing_bytes / 2**20:.1f} MiB): its disk lost them, and it fetches "
-            "them from the other nodes",
-            "quorepo status -W shows how far it is; if they stay missing: quorepo cluster "
-            "verify names them",
+            f"{name} is missing {node.packs_missing} of {node.packs_total} packs "
+            f"({node.missing_bytes / 2**20:.1f} MiB): its disk lost them, and it is fetching them "
+            "from the other nodes",
+            "quorepo status -W shows the progress; if they stay missing, quorepo cluster verify "
+            "names them",
         )
     elif not node.ready and status.groups and not node.serves_without_majority:
         yield Problem(
             "node_not_ready",
             "warning",
-            f"{name} answers but does not serve ({_why_not_ready(node)})",
+            f"{name} is reachable but not serving ({_why_not_ready(node)})",
             f"it has no data; to make it a member again: quorepo node replace {name}"
             if node.phase == NodePhase.WAITS_FOR_REPLACE
             else f"quorepo --endpoint {node.grpc_address} status; it serves once every group has a "
-            "leader it can reach and it has caught up; if it stays so, look at its log",
+            "leader it can reach and it has caught up; if this persists, check its log",
         )
 
 
 def _learner(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> Problem:
     name, how_far = node.name, f"{node.catch_up.doing or 'waiting'}, {node.catch_up.percent} %"
     promote = f"quorepo node promote {name}"
-    step = f"it votes once it has caught up; one that was kept a learner: {promote}"
+    step = f"it votes once it has caught up; if it was added as a permanent learner: {promote}"
     if not all(group.leader for group in status.groups):
-        how_far, step = "not known how far behind", "nothing, until there is a majority"
+        how_far, step = "lag unknown", "no action until there is a majority"
     elif node.phase == NodePhase.SERVING:  # only a learner that is kept one serves
-        step = f"nothing, if it is to stay one. To give it a vote: {promote}"
-    what = f"{name} is a learner ({how_far}): it does not count for the majority"
+        step = f"no action if it should remain a learner. To make it a voter: {promote}"
+    what = f"{name} is a learner ({how_far}): it does not count toward the majority"
     return Problem("learner", "info", what, step)
 
 
@@ -759,7 +757,7 @@ class _Votes:
 
     def __str__(self) -> str:
         reachable = f"{len(self.voters)} voters, {len(self.voters) - len(self.silent)} reachable"
-        idle = f", {', '.join(self.idle)} stores nothing" if self.idle else ""
+        idle = f", {', '.join(self.idle)} cannot write" if self.idle else ""
         lagging = f", {', '.join(self.lagging)} behind" if self.lagging else ""
         return f"{reachable}{idle}{lagging}, majority {self.majority}"
 
@@ -815,21 +813,21 @@ def _of_group(
         yield Problem(
             "no_majority",
             "critical",
-            f"no majority ({votes}): no push, no up-to-date read",
+            f"no majority ({votes}): pushes and up-to-date reads fail",
             _to_a_majority(votes, status),
         )
     elif not group.leader:
         yield Problem(
             "no_leader",
             "critical",
-            f"no leader ({votes}): pushes wait for one",
-            "an election takes seconds: quorepo status -W; if none is found, the nodes cannot "
-            "reach each other: quorepo doctor --config FILE on each",
+            f"no leader ({votes}): pushes wait for an election",
+            "an election takes seconds: quorepo status -W; if no leader is elected, the nodes "
+            "cannot reach each other: run quorepo doctor --config FILE on each",
         )
     elif votes.lagging and votes.spare <= 0:
         if votes.spare < 0:
             yield _majority_behind(group.leader, votes, status)
-        step = f"stop no other voter before {', '.join(votes.lagging)} has caught up"
+        step = f"do not stop another voter until {', '.join(votes.lagging)} has caught up"
         yield Problem("next_failure", "warning", f"tolerates no further failure ({votes})", step)
     elif votes.working == votes.majority and len(votes.voters) > 1:
         away = [*votes.silent, *votes.idle]
@@ -859,15 +857,15 @@ def _majority_behind(leader: str, votes: _Votes, status: cluster_pb2.GetStatusRe
     reads = any(node.name == leader and service_of(node).clones for node in status.nodes)
     steps = [
         *(f"start {name}" for name in votes.silent),
-        *(f"make the disk of {name} work again" for name in votes.idle),
+        *(f"fix the disk of {name}" for name in votes.idle),
         f"wait until {', '.join(votes.lagging)} has caught up",
     ]
     return Problem(
         "majority_behind",
         "warning" if reads else "critical",
-        f"the leader {leader} waits for {awaited}: "
-        + ("pushes wait too" if reads else "no push, no up-to-date read"),
-        f"{', or '.join(steps)}; nothing acknowledged is lost meanwhile",
+        f"the leader {leader} is waiting for {awaited}: "
+        + ("pushes wait too" if reads else "pushes and up-to-date reads fail"),
+        f"{', or '.join(steps)}; waiting loses no acknowledged push",
     )
 
 
@@ -877,7 +875,7 @@ def _of_a_lone_voter(name: str, status: cluster_pb2.GetStatusResponse) -> Iterat
     if not removed and not status.restored_voters:
         return
     what = f"{name} is the only voter: nothing is served without it"
-    step = f"add nodes until three vote: {add_new_node(status)}"
+    step = f"add nodes until there are three voters: {add_new_node(status)}"
     if removed:
         step = f"add {', '.join(removed)} again, as described here for each. Or {step}"
     else:
@@ -890,12 +888,12 @@ def _to_a_majority(votes: _Votes, status: cluster_pb2.GetStatusResponse) -> str:
     missing = votes.majority - votes.working
     steps = []
     if votes.idle:
-        steps.append(f"make the disk of {', '.join(votes.idle)} work again")
+        steps.append(f"fix the disk of {', '.join(votes.idle)}")
     if votes.silent:
         steps.append(f"start {min(missing, len(votes.silent))} of {', '.join(votes.silent)}")
     return (
-        f"{', or '.join(steps)}; nothing acknowledged is lost meanwhile. Only when their disks are "
-        f"gone for good: {go_on_alone(status)}"
+        f"{', or '.join(steps)}; waiting loses no acknowledged push. Only if their disks are "
+        f"permanently lost: {go_on_alone(status)}"
     )
 
 
@@ -909,9 +907,9 @@ def _of_replica(
         yield Problem(
             "disconnected",
             "warning",
-            f"{asked} has no connection with {name}, though {name} answers",
-            "is the peer port open both ways, and are the certificates of one CA? "
-            "quorepo doctor --config FILE on both",
+            f"{asked} has no connection to {name}, although {name} is running",
+            "check that the peer port is open both ways and that the certificates are from the "
+            "same CA: run quorepo doctor --config FILE on both nodes",
         )
     lag = group.commit_index - replica.applied_index
     if lag > LAG_ENTRIES_MAX:
@@ -919,15 +917,14 @@ def _of_replica(
             "replica_behind",
             "warning",
             f"{name} is {lag} entries behind",
-            f"it catches up by itself; when it does not (quorepo status -W), look at the disk "
-            f"and the log of {name}",
+            f"it should catch up (quorepo status -W); if it does not, check {name}'s disk and log",
         )
 
 
 def _next_failure(status: cluster_pb2.GetStatusResponse) -> str:
     votes = [_votes(group, status) for group in status.groups]
     if not votes:
-        return "nothing is served even now"
+        return "this node is not serving even now"
     worst = min(votes, key=lambda one: one.spare)
     spare = worst.spare
     if (
@@ -935,22 +932,22 @@ def _next_failure(status: cluster_pb2.GetStatusResponse) -> str:
         or any(not group.leader for group in status.groups)
         or not any(service_of(node).clones for node in status.nodes)
     ):
-        return "pushes and up-to-date clones have stopped already"
+        return "pushes and up-to-date clones have already stopped"
     if any(node.condition.superseded_by for node in status.nodes):
-        return "pushes have stopped already"
+        return "pushes have already stopped"
     if len(worst.voters) == 1:
         if any(node.member == "learner" for node in status.nodes):
-            return f"without {worst.voters[0]} pushes stop, until a learner takes over"
-        return f"without {worst.voters[0]} nothing is served, and its disk has the only copy"
+            return f"if {worst.voters[0]} fails, pushes stop until a learner takes over"
+        return f"if {worst.voters[0]} fails, nothing is served, and its disk has the only copy"
     if spare < 0:
-        return f"pushes wait already, for {', '.join(worst.lagging)}"
+        return f"pushes are already waiting for {', '.join(worst.lagging)}"
     if spare == 0:
         working = [v for v in worst.voters if v not in (*worst.silent, *worst.idle, *worst.lagging)]
-        return f"without any one of {', '.join(working)} pushes and up-to-date clones stop"
-    going_on = "pushes and clones go on"
+        return f"if {' or '.join(working)} fails, pushes and up-to-date clones stop"
+    outlook = "pushes and clones continue"
     if refusing := refusing_pushes(status.tier):
-        going_on = f"clones go on, but pushes are refused already at {', '.join(refusing)}"
-    return f"any {'one node' if spare == 1 else f'{spare} nodes'} may fail: {going_on}"
+        outlook = f"clones continue, but pushes are already refused at {', '.join(refusing)}"
+    return f"any {'one node' if spare == 1 else f'{spare} nodes'} may fail: {outlook}"
 
 
 def _size(size_bytes: int) -> str:

@@ -109,7 +109,7 @@ class NodeReports:
                 for peer, cause in sorted(condition.failed_handshakes.items()):
                     node.failed_handshakes.add(peer=peer, port="peer", cause=cause)
             if node.name == self._node.name and self._dispatch.stuck:
-                node.stuck_webhooks[:] = ["`quorepo webhook list [PATH]` tells their admins which"]
+                node.stuck_webhooks[:] = ["`quorepo webhook list [PATH]` shows their admins which"]
             if node.name == self._node.name:
                 node.stopped_callbacks = self._owners.stopped_callbacks
             if (report := reports.get(node.name)) is not None:

@@ -1,7 +1,7 @@
 """The next steps during a take-over, a recovery and a restore, as commands with real names.
 
 An operator who does only what they say reaches a healthy cluster, and
-tests/support/nodes/follower.py does so. A sentence is one way to go on, and semicolons separate its
+tests/support/nodes/follower.py does so. A sentence is one alternative, and semicolons separate its
 actions. Must not know when a step is due.
 """
 
@@ -40,9 +40,9 @@ def leave_old_cluster(status: GetStatusResponse) -> str:
     new = max(others, key=lambda node: node.other_cluster_removed_us, default=None)
     if new is None:
         return (
-            f"send clients to the new cluster; {advice_to_empty(own.name)}; "
-            "push from DIR what the new cluster lacks, as new branches; "
-            "quorepo cluster health there says how to add nodes"
+            f"send clients to the new cluster; {advice_to_empty(own.name)}; push any missing "
+            "commits from DIR to the new cluster, as new branches; quorepo cluster health there "
+            "says how to add nodes"
         )
     steps = _bring_back(own, new, status.joins_by, as_learner=own.member != new.member)
     return f"send clients to {new.name}; {steps}"
@@ -62,9 +62,9 @@ def _bring_back(node: NodeStatus, member: NodeStatus, joins_by: str, *, as_learn
     """Returns the steps by which a node with an old cluster's disk joins that of `member`."""
     return (
         f"{advice_to_empty(node.name)}; "
-        f"{_name_member(node.name, node.peer_address, member, joins_by)}; "
-        f"start {node.name}; {_add(node, member, as_learner=as_learner)}; push from DIR what "
-        f"{member.name} lacks, as new branches"
+        f"{_name_member(node.name, node.peer_address, member, joins_by)}; start {node.name}; "
+        f"{_add(node, member, as_learner=as_learner)}; push any missing commits from DIR to "
+        f"{member.name}, as new branches"
     )
 
 
@@ -88,9 +88,9 @@ def add_new_node(status: GetStatusResponse) -> str:
             f"{start}"
         )
     return (
-        "give the new node NAME a certificate of this cluster's CA; "
-        f"{_name_member('NAME', 'HOST:PORT', own, status.joins_by)}; {start}; "
-        "quorepo node add NAME --peer-address HOST:PORT --wait 60"
+        "give the new node NAME a certificate from this cluster's CA; "
+        f"{_name_member('NAME', 'HOST:PORT', own, status.joins_by)}; {start}; quorepo node add "
+        "NAME --peer-address HOST:PORT --wait 60"
     )
 
 

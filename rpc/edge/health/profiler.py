@@ -71,7 +71,7 @@ class Profiler:
         if self._ends_at is not None:
             left_s = max(1, math.ceil(self._ends_at - time.monotonic()))
             raise Rejected(
-                f"a profile of {self._node} is running already",
+                f"a profile of {self._node} is already running",
                 next_step=f"try again in {left_s} s",
             )
         began = time.monotonic()

@@ -24,7 +24,7 @@ def slow_links(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
             ends = sorted((node.name, link.peer))
             named = " and ".join(f"{end} (a leader)" if end in leaders else end for end in ends)
             what = f"the link between {named} has a round trip of {link.round_trip_ms:.0f} ms"
-            step = f"check the network between {' and '.join(ends)}, and the load of both"
+            step = f"check the network between {' and '.join(ends)}, and the load on both"
             if link.narrow_bytes_per_s:
                 what += (
                     f", and a recent copy to {link.peer} ran at only "
@@ -55,7 +55,7 @@ def dead_links(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
                 "warning",
                 f"the link between {one} and {other} is down, though both answer "
                 f"{status.answered_by}",
-                f"check the network between {one} and {other}: is the peer port open both ways?",
+                f"check the network between {one} and {other}, and the peer port on both",
             )
 
 
@@ -75,14 +75,14 @@ def lagging_nodes(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
             "warning",
             f"{node.name} has not applied what was committed {condition.lag_ms / 1000:.0f} s ago: "
             f"requests there may wait; it {copy_text(node)}",
-            f"after a large push, it catches up by itself. Otherwise check {links}the disk of "
+            f"after a large push, it catches up automatically. Otherwise check {links}the disk of "
             f"{node.name} and its load",
         )
 
 
 def copy_text(node: cluster_pb2.NodeStatus) -> str:
     """Says whether the copy of a lagging node is moving."""
-    return "is copying files, with progress" if node.condition.copying else "is receiving no files"
+    return "is copying files (progressing)" if node.condition.copying else "is receiving no files"
 
 
 def misplaced_leader(
@@ -95,9 +95,9 @@ def misplaced_leader(
         return
     preferred = nodes[leader].condition.preferred_leaders
     if preferred and leader not in preferred:
-        what = f"{leader} leads, but cluster.preferred_leaders names {', '.join(preferred)}"
+        what = f"{leader} is the leader, but cluster.preferred_leaders names {', '.join(preferred)}"
         if set(preferred) & set(voters):
-            step = "the leadership moves by itself once a preferred node is well and has caught up"
+            step = "leadership moves automatically once a preferred node is healthy and caught up"
             yield Problem("leader_misplaced", "info", what, step)
         else:
             step = f"name a voter ({', '.join(voters)}) there, and restart one node at a time"
@@ -117,8 +117,8 @@ def misplaced_leader(
             "warning",
             f"the leader {leader} is {distances[leader]:.0f} ms away from a majority, {best} only "
             f"{distances[best]:.0f} ms: requests at every node wait for the links of {leader}",
-            f"quorepo cluster transfer-leader --to {best}; cluster.preferred_leaders makes a "
-            "choice last",
+            f"quorepo cluster transfer-leader --to {best}; to make this permanent, set "
+            "cluster.preferred_leaders",
         )
 
 

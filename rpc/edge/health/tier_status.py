@@ -15,11 +15,11 @@ SAME_SECTION = "give every node the same [tier] section, and restart the nodes o
 
 _PUT_IT_BACK = (
     "put the [tier] section back, and restart the nodes: only the store has the evicted "
-    'repositories. To do without a tier: docs/tier.md, "Leave the tier"'
+    'repositories. To stop using the tier: docs/tier.md, "Leave the tier"'
 )
 _AFTER_A_LOSS = (
-    "empty no disk, and start all nodes; quorepo tier status names the repositories to admins. "
-    "Bring the objects back into the store, or else replace the repositories from clones: "
+    "do not empty any disk; start all nodes; quorepo tier status names the repositories to admins. "
+    "Restore the objects to the store, or else replace the repositories from clones: "
     'docs/tier.md, "When files are lost"'
 )
 _SILENT_MS_MAX = 30_000
@@ -60,7 +60,7 @@ def url_differences(views: _Views) -> Iterator[str]:
         variants.setdefault(view.tier.url, []).append(view.node)
     yield from (f"{node} has no tier.url" for node in variants.pop("", ()))
     if len(variants) > 1:
-        sides = " against ".join(", ".join(nodes) for nodes in variants.values())
+        sides = " versus ".join(", ".join(nodes) for nodes in variants.values())
         yield f"tier.url differs between the nodes: {sides}"
 
 
@@ -94,7 +94,7 @@ def add_reports(
         files = (
             "1 stored file is" if tier.lost_files == 1 else f"{tier.lost_files} stored files are"
         )
-        what = f"{files} lost: neither the tier, a backup nor a reachable node has a sound copy"
+        what = f"{files} lost: neither the tier, a backup nor a reachable node has a good copy"
         tier.problems.add(kind="tier_lost", severity="critical", what=what, next_step=_AFTER_A_LOSS)
     limits = filter(None, (node.backlog_bytes_max for node in tier.nodes))
     tier.backlog_bytes_max = min(limits, default=0)
@@ -107,7 +107,7 @@ def add_reports(
     tier.problems.extend(_of_backlog(tier, views))
     if not tier.has_backup:
         what = "there is no backup, so cold data has one copy"
-        step = "set backup.url on every node, to a store apart from the tier"
+        step = "set backup.url on every node, to a store separate from the tier"
         tier.problems.add(kind="tier_one_copy", severity="info", what=what, next_step=step)
 
 
@@ -124,7 +124,7 @@ def _of_node(view: core_pb2.CoreNodeView, for_admin: bool) -> Iterator[pb.TierPr
     node, node_tier = view.node, view.tier
     if node_tier.silent_ms > _SILENT_MS_MAX:
         what = f"the archiver of {node} has been silent for {node_tier.silent_ms // 1000} s"
-        yield _problem("tier_failing", what, f"look at the log of {node}")
+        yield _problem("tier_failing", what, f"check the log of {node}")
     for one in node_tier.report.problems:
         problem = _problem("tier_failing", f"tier on {node}: {one.what}", one.next_step)
         problem.detail = one.detail if for_admin else ""
@@ -132,7 +132,7 @@ def _of_node(view: core_pb2.CoreNodeView, for_admin: bool) -> Iterator[pb.TierPr
     if node_tier.eviction_problem:
         yield _problem(
             "tier_no_room",
-            f"{node} is short of disk space and can evict nothing: {node_tier.eviction_problem}",
+            f"{node} is low on disk space and cannot evict anything: {node_tier.eviction_problem}",
             f"fix that cause, or enlarge the disk; delete nothing in the data directory of {node}",
         )
     if (
@@ -142,7 +142,7 @@ def _of_node(view: core_pb2.CoreNodeView, for_admin: bool) -> Iterator[pb.TierPr
         yield _problem(
             "tier_loads_fail",
             f"a load failed on {node} within the last five minutes: {node_tier.load_problem}",
-            f"the log of {node} has the details; the next request loads again",
+            f"the log of {node} has the details; the next request retries the load",
         )
 
 
@@ -151,7 +151,7 @@ def _of_backlog(tier: pb.TierStatus, views: _Views) -> Iterator[pb.TierProblem]:
     figures = f"{size_text(new)} of new files are not stored, and the limit is {size_text(limit)}"
     step = (
         "fix the store and the backup, or the link to them; raise tier.backlog_bytes_max only if "
-        "every disk has that much room"
+        "every disk has that much free space"
     )
     if refusing := refusing_pushes(tier):
         what = f"pushes are refused at {', '.join(refusing)}: {figures}"
@@ -167,5 +167,5 @@ def _of_backlog(tier: pb.TierStatus, views: _Views) -> Iterator[pb.TierProblem]:
         yield _problem(
             "tier_behind",
             f"a file has waited for the tier for {tier.backlog_age_s / 3600:.0f} hours",
-            "look at the log of the leader of group 1, which stores the files",
+            "check the log of the leader of group 1, which stores the files",
         )

@@ -25,12 +25,12 @@ _FILE_POLICY = (
     "default-src 'none'; style-src 'unsafe-inline'; img-src data:; frame-ancestors 'none'; sandbox"
 )
 _TITLES = {
-    400: "This request cannot be read",
-    403: "This is not allowed",
-    404: "Nothing here",
-    413: "This is too large to show",
-    503: "This node cannot answer now",
-    504: "This took too long",
+    400: "Invalid request",
+    403: "Access denied",
+    404: "Not found",
+    413: "Too large to display",
+    503: "Service unavailable",
+    504: "The request timed out",
 }
 # Each commit has its own copy of every page, so a crawler would never finish.
 _ROBOTS = "User-agent: *\nAllow: /*.git/$\nDisallow: /*.git/\nDisallow: /*?\nDisallow: /-/\n"

@@ -169,7 +169,7 @@ class Downloads:
     async def archive(self, page: RepositoryPage) -> web.StreamResponse:
         view = page.view
         if (asked := _ARCHIVE.fullmatch(page.rest)) is None:
-            raise NotFound("an archive is called archive/REV.tar.gz, REV.zip or REV.tar")
+            raise NotFound("an archive's URL must end in archive/REV.tar.gz, REV.zip or REV.tar")
         commit = (await self.commits.named(view, asked[1], may_write=page.may_write)).commit
         kind, words = asked[2].decode(), f"{page.path.rpartition('/')[2]}-".encode()
         words += re.sub(rb"^refs/(heads|tags)/", b"", asked[1])

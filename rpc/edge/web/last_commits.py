@@ -1,6 +1,6 @@
 """The last commits of a folder's entries, as far as they can be found in time.
 
-A search that ran out of time goes on with the next visit.
+A search that ran out of time continues with the next request.
 """
 
 from __future__ import annotations

@@ -44,7 +44,7 @@ class LfsPage:
         found: questions.Page[questions.SizedBlob] = questions.Page([])
         if spot is not None:
             if spot.entry.type != TREE:
-                raise NotFound("this path is no folder")
+                raise NotFound("this path is not a folder")
             asked = questions.Blobs(spot.entry.oid, spot.entry.path, after, _PAGE_ROWS, True)
             found = await self.history.ask(
                 view, questions.Blobs, lambda _: asked, lambda _, got: got, self.api.read_timeout_s

@@ -97,7 +97,7 @@ class SearchPage:
         self, view: RepositoryView, commit: bytes, folder: bytes, words: list[bytes]
     ) -> Page[Any]:
         if len(words) > _WORDS_MAX:
-            raise InvalidArgument(f"a search for names takes at most {_WORDS_MAX} words")
+            raise InvalidArgument(f"a file name search accepts at most {_WORDS_MAX} words")
 
         def prepare(history: History) -> NamedFiles:
             return NamedFiles(history.root_of(commit)[1], folder, words, _FOUND_MAX)

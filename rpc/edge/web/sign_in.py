@@ -94,7 +94,7 @@ async def _posted_token(request: web.Request) -> str:
         async with asyncio.timeout(_FORM_WAIT_S):
             form = (await request.read()).decode("ascii", "replace")
     except (TimeoutError, web.RequestPayloadError) as error:
-        raise InvalidArgument("the form did not arrive whole") from error
+        raise InvalidArgument("the form data is incomplete") from error
     return parse_qs(form).get("token", [""])[0]
 
 
@@ -113,5 +113,5 @@ def _refuse_other_sites(page: Page) -> None:
     if not is_own:
         raise PermissionDenied(
             "this form was sent from another site",
-            next_step="use the form of this site; behind a proxy, set advertise.public_url",
+            next_step="use the form on this site; behind a proxy, set advertise.public_url",
         )

@@ -262,7 +262,7 @@ class Site:
         async with self._request_context(page, "page"):
             raise NotFound(
                 "there are no web pages for a repository at a past moment",
-                next_step="give this address to `git clone`",
+                next_step="use this URL with `git clone`",
             )
 
     async def _path_alone(self, asked: str, page: Page) -> web.StreamResponse:

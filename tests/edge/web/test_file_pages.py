@@ -147,7 +147,7 @@ def test_a_file_is_highlighted_and_has_links_to_lines_and_a_permalink(get, commi
 @pytest.mark.parametrize(
     ("file", "shown"),
     [
-        ("kinds/binary", "A binary file"),
+        ("kinds/binary", "Binary file"),
         ("kinds/empty", "This file is empty"),
         ("kinds/latin", "caf\\xe9"),
         ("kinds/utf-16", "</a>größe\n</div>"),

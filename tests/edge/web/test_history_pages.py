@@ -147,7 +147,7 @@ def test_a_walk_that_takes_too_long_ends_with_a_message(api, site, monkeypatch):
         told = words(site.get("commits/main/never-there", 413))
     finally:
         object.__setattr__(limits, "read_timeout_s", usual_s)
-    assert "This took too long" in told
+    assert "The request timed out" in told
     assert "api.read_timeout_s" in told
 
 
@@ -174,7 +174,7 @@ def test_a_commit_shows_each_kind_of_change(site):
     ):
         assert expected in words(shown)
     assert {'id="f1-L21"', 'id="f1-R23"'} <= set(re.findall(r'id="[^"]*"', shown.text))
-    assert "the history begins here" in words(site.get("commit/main~47"))
+    assert "root commit" in words(site.get("commit/main~47"))
 
 
 def test_a_merge_is_compared_with_either_parent(site):
@@ -186,7 +186,12 @@ def test_a_merge_is_compared_with_either_parent(site):
 def test_a_huge_commit_is_cut_and_links_to_the_rest(site):
     shown = site.get("commit/huge")
     assert len(shown.body) < 500_000
-    for note in ("message is too long", "only its start", "lines are cut", "too large to compare"):
+    for note in (
+        "message is too long",
+        "diff is truncated",
+        "lines are truncated",
+        "too large to compare",
+    ):
         assert note in words(shown)
     assert site.get(link(shown, "format=raw")).body.endswith(b"m" * 200_000)
     assert 'id="f0-R19000"' in site.get(link(shown, "file=0")).text

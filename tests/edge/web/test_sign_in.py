@@ -146,7 +146,7 @@ def test_the_users_of_the_file_sign_in_without_a_majority_and_without_a_key(tmp_
         eventually(lambda: not is_signed_in(browser), what="the end of that sign-in")
         browser.sign_in(TOKEN)
         server.core.has_leader = False
-        eventually(lambda: "may be old" in browser.get("/").text, what="the loss is noticed")
+        eventually(lambda: "out of date" in browser.get("/").text, what="the loss is noticed")
         assert is_signed_in(browser)
 
 

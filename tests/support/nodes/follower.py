@@ -16,7 +16,7 @@ from support.waiting import PATIENCE_S, eventually
 PATH = "team/app"
 _NAMES = "abcd"
 _ROUNDS_MAX = 8
-_REASON = re.compile(r"^[^:;]*(gone for good|add it again|three vote|add a node): ")
+_REASON = re.compile(r"^[^:;]*(permanently lost|add it again|three voters|add a node): ")
 
 
 def _is_under_way(problem):
@@ -159,7 +159,7 @@ class Follower:
 
     def _is_possible(self, sentence):
         needed = re.findall(r"(?:stop|start) (?:\d of )?(\w)\b", sentence)
-        if sentence.startswith("Only when") and not self._machines.lost:
+        if sentence.startswith("Only if") and not self._machines.lost:
             return False
         has_action = re.search(r"node (add|token)|cluster (take-over|recover)", sentence)
         return bool(has_action) and not self._machines.lost.intersection(needed)
@@ -184,7 +184,9 @@ class Follower:
             shutil.move(machines.root / found[1], machines.root / found[2])
         elif action == "copy the [backup] section there":
             machines.add_backup(self._node)
-        elif found := re.fullmatch(r"push from DIR what (\w) lacks, as new branches", action):
+        elif found := re.fullmatch(
+            r"push any missing .* from DIR to (\w), as new branches", action
+        ):
             saved, refspec = f"{self._node}-saved/{PATH}.git", "refs/heads/*:refs/heads/saved/*"
             assert machines.git("push", found[1], refspec, folder=saved).returncode == 0
         elif action.startswith("quorepo init"):

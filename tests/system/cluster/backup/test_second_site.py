@@ -94,7 +94,7 @@ def test_the_second_site_takes_over_and_hands_back(tmp_path: Path, work: WorkTre
 def _lose_the_lease(sites: Sites) -> None:
     sites.demo.cli("backup", "now")  # an upload under way could create the folder again
     away = sites.archive.rename(sites.archive.with_name("away"))
-    sites.until(lambda: "no lease, and so no writes, at n1" in sites.health("n1"))
+    sites.until(lambda: "no lease on n1" in sites.health("n1"))
     assert "no lease" in sites.refusal("n1", "refused")
     assert "refs/heads/main" in sites.refs("n1")
     away.rename(sites.archive)

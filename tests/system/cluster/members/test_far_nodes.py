@@ -105,7 +105,7 @@ def test_the_tools_tell_the_truth_when_the_leader_dies_during_a_slow_copy(tmp_pa
         work.commit("large", {"noise": os.urandom(50_000_000)})
         sites.link("n1 n2 | n3", rtt_s=0.01, mbit=2, queue_s=0.03)
         sites.git("-C", str(work.path), "push", sites.url("n1", "app"), "main")
-        eventually(lambda: "any one of n1, n2 " in judge(status(sites, "n1")).next_failure)
+        eventually(lambda: "if n1 or n2 fails" in judge(status(sites, "n1")).next_failure)
         assert "n3 is behind" in sites.cli("n1", "node", "drain", "n1", "--dry-run").stderr
 
         sites.kill("n1")
@@ -115,7 +115,7 @@ def test_the_tools_tell_the_truth_when_the_leader_dies_during_a_slow_copy(tmp_pa
             assert "the leader waits for a voter that is still copying" in refused.stderr
         health = sites.cli("n2", "cluster", "health", check=False)
         assert health.returncode == 3
-        assert "the leader n2 waits for n3, which is behind and is copying" in health.stdout
+        assert "the leader n2 is waiting for n3, which is behind and is copying" in health.stdout
         assert "next: start n1" in health.stdout
 
         sites.serve("n1")

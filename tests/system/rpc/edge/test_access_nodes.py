@@ -339,7 +339,7 @@ def test_a_cut_off_node_goes_by_what_it_knew_and_then_by_its_file(demo):
         restart(demo, "n1", QUOREPO_AUTH__STALE_MAX_S=str(cut_off_s))
         wait_for_status(demo, "n1", demo.token, 200)
         assert git_status(demo, "n1", user.token) == 503
-        assert "n1 has heard no majority" in problems(demo, "n1")["file_users_only"]
+        assert "n1 has not reached a majority" in problems(demo, "n1")["file_users_only"]
         assert "users and grants may be" in " ".join(demo.cli("status").stdout.split())
         assert "\nquorepo_access_age_seconds 0.0" not in demo.metrics("n1")
     wait_for_status(demo, "n1", user.token, 200)

@@ -37,7 +37,7 @@ def test_any_node_shows_and_cancels_for_all_and_names_the_dead(own_cluster):
 
         assert client.observation.cancel(ids["n2"]).cancelled
         assert b"cancelled this request" in connections["n2"].getresponse().read()
-        with pytest.raises(quorepo.errors.NotFound, match="does not run"):
+        with pytest.raises(quorepo.errors.NotFound, match="is not running"):
             client.observation.cancel(ids["n2"])
         with pytest.raises(quorepo.errors.NotFound, match="there is no node 'n9'"):
             client.observation.cancel("n9/zz")

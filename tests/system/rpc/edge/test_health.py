@@ -60,7 +60,7 @@ def test_a_leader_without_inodes_hands_over_and_pushes_go_on(disks, work):
     code, told = health(disks, "n1")
     assert (code, told["verdict"]) == (6, "degraded")
     assert kinds(disks, "n1") == {"disk_full", "next_failure"}
-    assert told["next_failure"].startswith("without any one of n1, n3")
+    assert told["next_failure"].startswith("if n1 or n3 fails")
     assert "quorepo_disk_low 1.0" in disks.metrics("n2")
     status, why = readyz(disks, "n2")
     assert (status, "inodes" in why) == (503, True)

@@ -114,7 +114,7 @@ def test_a_second_profile_is_refused_until_the_first_ones_client_leaves(demo):
     ended = logged(demo, "n3", "profile has ended")
     with connect(demo, "n2") as client:
         with profiling(demo, "n3", 120) as call:
-            with pytest.raises(quorepo.errors.ApiError, match="a profile of n3 is running"):
+            with pytest.raises(quorepo.errors.ApiError, match="a profile of n3 is already running"):
                 client.observation.profile("n3", duration_s=0.1)
             call.cancel()
         eventually(lambda: logged(demo, "n3", "profile has ended") > ended, what="the end")

@@ -20,6 +20,6 @@ def test_the_link_of_the_demo_signs_in_on_every_node(reused_cluster):
         assert "Sign out" in browser.get("/").text
     demo.kill("n1")
     demo.kill("n2")
-    eventually(lambda: "may be old" in browser.get("/").text, what="n3 misses the majority")
+    eventually(lambda: "out of date" in browser.get("/").text, what="n3 misses the majority")
     assert "Sign out" in browser.get("/").text
     assert "Sign out" in Browser(browser.address).sign_in(demo.token).get("/").text

@@ -231,7 +231,7 @@ def test_a_disk_below_its_reserve(
     monkeypatch.setattr(os, "statvfs", lambda _path: os.statvfs_result(fields))
     _code, findings = examine(run, demo)
     assert "error" in severities(findings, 4)
-    assert "takes no pushes" in said(findings, 4)
+    assert "refuses pushes" in said(findings, 4)
 
 
 @pytest.mark.parametrize(("skew_s", "severity"), [(90, "error"), (-5, "warning"), (0.4, "ok")])

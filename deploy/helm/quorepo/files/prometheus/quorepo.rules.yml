@@ -1,8 +1,8 @@
 # When an operator must act. One scrape job is one cluster: its name is "quorepo", or begins with it where
 # one Prometheus looks at several ("quorepo-berlin"), and it has the `metrics` address of every node
-# (docs/deployment.md shows one). The times below are made for scrapes every 15 seconds.
+# (docs/deployment.md shows one). The times below assume scrapes every 15 seconds.
 #
-# The label `severity` has the words of `quorepo cluster health`. critical: clients are not served, or data is
+# The label `severity` uses the terms of `quorepo cluster health`. critical: clients are not served, or data is
 # at stake; an operator must act now. warning: an operator must act before the next failure. info: no action
 # is needed. These rules reuse the nodes' judgement (quorepo_health_problems), so that an alert and `quorepo
 # cluster health` never disagree.
@@ -17,8 +17,8 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "no node of {{ $labels.job }} answers: nothing is served"
-          action: "are the machines and their network up? Start the nodes: systemctl start quorepo; a majority is enough"
+          summary: "no node of {{ $labels.job }} is reachable: the cluster is down"
+          action: "check the machines and the network. Start the nodes: systemctl start quorepo; a majority is enough"
       # A node that service discovery does not find any more has no `up` at all.
       - alert: QuorepoNotScraped
         expr: >-
@@ -27,8 +27,8 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "Prometheus knows no node of {{ or $labels.job \"quorepo\" }}: no other alert can fire"
-          action: "look at its scrape configuration and service discovery; of a job that was removed on purpose this ends within six hours"
+          summary: "Prometheus has no targets for {{ or $labels.job \"quorepo\" }}: no other alert can fire"
+          action: "check the scrape configuration and service discovery; if the job was removed on purpose, this alert resolves within six hours"
       # A cut-off node reports the same while the others serve. QuorepoNodeDoesNotServe covers that case.
       - alert: QuorepoGroupWithoutLeader
         expr: >-
@@ -37,8 +37,8 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} has {{ if eq $labels.kind \"no_majority\" }}no majority{{ else if eq $labels.kind \"no_leader\" }}no leader{{ else }}no node that serves{{ end }}: no push and no up-to-date clone is answered"
-          action: "quorepo cluster health names the nodes to start; nothing acknowledged is lost meanwhile. Only when their disks are gone for good: quorepo cluster recover"
+          summary: "{{ $labels.job }} has {{ if eq $labels.kind \"no_majority\" }}no majority{{ else if eq $labels.kind \"no_leader\" }}no leader{{ else }}no serving node{{ end }}: pushes and up-to-date clones fail"
+          action: "quorepo cluster health names the nodes to start; waiting loses no acknowledged push. Only if their disks are permanently lost: quorepo cluster recover"
       - alert: QuorepoPushesFail
         expr: >-
           sum by (job) (rate(quorepo_pushes_total{result=~"failed|unknown"}[2m]))
@@ -47,8 +47,8 @@ groups:
         for: 3m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} fails pushes that break no rule, more than one in twenty, though it is up"
-          action: "the log of the nodes says why (message push, result failed or unknown); quorepo cluster health"
+          summary: "{{ $labels.job }} is up, but more than 5% of pushes fail (not counting rejected pushes)"
+          action: "check the nodes' logs (message push, result failed or unknown), and run quorepo cluster health"
       - alert: QuorepoTwoClusters
         expr: >-
           max by (job) (quorepo_health_problems{kind="second_cluster"}) > 0
@@ -56,8 +56,8 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "nodes of {{ $labels.job }} belong to different clusters: what is pushed to one is not in the other"
-          action: "quorepo cluster health on each says which to stop. Of two clusters that are meant to be two: give each a scrape job of its own"
+          summary: "nodes of {{ $labels.job }} belong to different clusters: pushes to one do not reach the other"
+          action: "quorepo cluster health on each node says which to stop. If the clusters are meant to be separate, give each its own scrape job"
 
       # ---- the next failure may cost more
 
@@ -69,8 +69,8 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not answer; the others of {{ $labels.job }} do"
-          action: "is it running? systemctl status quorepo on it; its log says why it ended. Is its disk lost: quorepo node replace"
+          summary: "{{ $labels.instance }} is unreachable; other nodes of {{ $labels.job }} are up"
+          action: "check systemctl status quorepo and the log on that node. If its disk is lost: quorepo node replace"
       - alert: QuorepoNextFailureStopsPushes
         expr: >-
           max by (job) (quorepo_health_problems{kind="next_failure"}) > 0
@@ -78,8 +78,8 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }} serves, but one more failure stops pushes, or loses the only copy"
-          action: "quorepo cluster health names the nodes to bring back; nodes that are gone for good: quorepo node replace, or quorepo node add"
+          summary: "{{ $labels.job }} is serving, but one more failure would stop pushes or lose the only copy"
+          action: "quorepo cluster health names the nodes to bring back; if they are permanently lost: quorepo node replace, or quorepo node add"
       - alert: QuorepoNodeDoesNotServe
         expr: >-
           quorepo_ready == 0
@@ -91,15 +91,15 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} runs and does not serve clients; others of {{ $labels.job }} do"
-          action: "quorepo cluster health on it says what is missing: a network between the nodes that is cut, or a state that does not catch up"
+          summary: "{{ $labels.instance }} is running but not serving clients; other nodes of {{ $labels.job }} are serving"
+          action: "quorepo cluster health on that node shows the cause: a network partition, or a replica that is not catching up"
       - alert: QuorepoNodeWithoutGroup
         expr: quorepo_health_problems{kind="no_group"} > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} runs and takes part in nothing: it is new, has an empty disk, or its core process does not start"
-          action: "quorepo cluster health on it says which; for an empty disk: quorepo node replace, on another node"
+          summary: "{{ $labels.instance }} is running but is not in any Raft group: it is new, has an empty disk, or its core process does not start"
+          action: "quorepo cluster health on that node shows the cause; for an empty disk: quorepo node replace, on another node"
       - alert: QuorepoNodeSilent
         expr: >-
           max by (job) (quorepo_health_problems{kind="node_silent"}) > 0
@@ -107,8 +107,8 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "a member of {{ $labels.job }} does not answer the others, though Prometheus reaches every node that it knows"
-          action: "quorepo cluster health names it: is the network between the nodes cut, or is the node not in this scrape job, and down?"
+          summary: "a member of {{ $labels.job }} is unreachable from the others, although all Prometheus targets are up"
+          action: "quorepo cluster health names it; either the network is partitioned, or the node is down and missing from this scrape job"
       - alert: QuorepoPeerDisconnected
         expr: >-
           quorepo_peer_connected == 0
@@ -116,43 +116,43 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has no connection with {{ $labels.peer }}, though that one answers"
-          action: "is the peer port open both ways, and are the certificates of one CA? quorepo doctor on both"
+          summary: "{{ $labels.instance }} has no connection to {{ $labels.peer }}, although that node is running"
+          action: "check that the peer port is open both ways and that the certificates are from the same CA: run quorepo doctor on both nodes"
       - alert: QuorepoLinkSlow
         expr: max by (job) (quorepo_health_problems{kind="link_slow"}) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "a link between two nodes of {{ $labels.job }} is slow: requests that cross it wait"
-          action: "quorepo cluster health names the link; check the network and the load of both nodes"
+          summary: "a link between two nodes of {{ $labels.job }} is slow: requests that use it are delayed"
+          action: "quorepo cluster health names the link; check the network and the load on both nodes"
       - alert: QuorepoNodeSlow
         expr: max by (job) (quorepo_health_problems{kind="node_slow"}) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "a node of {{ $labels.job }} applies writes more than ten seconds late: requests there wait"
+          summary: "a node of {{ $labels.job }} applies writes more than ten seconds late: its requests are delayed"
           action: "quorepo cluster health names it; check its link to the leader, its disk and its load"
       - alert: QuorepoLeaderMisplaced
         expr: max by (job) (quorepo_health_problems{kind="leader_misplaced"}) > 0
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "a leader of {{ $labels.job }} is far from the majority, or is none of cluster.preferred_leaders"
+          summary: "a leader of {{ $labels.job }} is far from the majority, or is not in cluster.preferred_leaders"
           action: "quorepo cluster health names a better node, or the problems of the preferred ones"
       - alert: QuorepoLearnerBehind
         expr: max by (job) (quorepo_health_problems{kind="learner_behind"}) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "a learner may lack more than a minute of writes"
+          summary: "a learner may be missing more than a minute of writes"
           action: "quorepo cluster health names it; check the link between the sites, and its disk"
       - alert: QuorepoReplicaBehind
         expr: max by (job) (quorepo_health_problems{kind="replica_behind"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "a replica of {{ $labels.job }} lacks more than a thousand entries, and does not catch up"
-          action: "quorepo cluster health names it; look at that node's log and disk"
+          summary: "a replica of {{ $labels.job }} is more than 1000 entries behind and is not catching up"
+          action: "quorepo cluster health names it; check that node's log and disk"
 
       # ---- disks and clocks
 
@@ -161,8 +161,8 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "the disk of {{ $labels.instance }} has too few free bytes or inodes: the node takes no pushes"
-          action: "df and df -i on it say which of the two; make room below its data directory or enlarge the disk; writes begin again by themselves"
+          summary: "the disk of {{ $labels.instance }} has too few free bytes or inodes: the node refuses pushes"
+          action: "check df and df -i on that node; free up space on its data disk or enlarge the disk; writes resume automatically"
       - alert: QuorepoDiskFillsUp
         # The short range ends the alert soon after one large import. With a tier, the disk is a cache and is meant to fill.
         expr: >-
@@ -172,8 +172,8 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "at the current rate, the disk of {{ $labels.instance }} runs out of bytes or inodes within four days"
-          action: "df, df -i and du on it show what grows; enlarge the disk, or see Disk in docs/sizing.md"
+          summary: "at the current rate, the disk of {{ $labels.instance }} will run out of space or inodes within four days"
+          action: "df, df -i and du on that node show what is growing; enlarge the disk, or see Disk in docs/sizing.md"
       - alert: QuorepoStateOutgrowsDisk
         expr: 3 * sum without (group) (quorepo_state_bytes) > quorepo_disk_free_bytes
         for: 1h
@@ -186,120 +186,120 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "the disk of {{ $labels.instance }} has not finished a write for {{ humanizeDuration $value }}: the node is no part of a majority"
-          action: "dmesg and iostat -x 1 on it; if the disk is broken: quorepo node export, then a new disk and quorepo node replace"
+          summary: "the disk of {{ $labels.instance }} has not finished a write for {{ humanizeDuration $value }}: the node does not count toward the majority"
+          action: "check dmesg and iostat -x 1 on that node; if the disk is broken: quorepo node export, then a new disk and quorepo node replace"
       - alert: QuorepoClockOff
         expr: max by (job) (quorepo_health_problems{kind="clock_off"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "the clock of a node of {{ $labels.job }} is off by more than a minute; by hours, and pushes there are refused"
-          action: "quorepo cluster health names it; timedatectl on it: is chrony or systemd-timesyncd running?"
+          summary: "the clock of a node of {{ $labels.job }} is off by more than a minute; a node that is off by hours refuses pushes"
+          action: "quorepo cluster health names it; run timedatectl there, and check that chrony or systemd-timesyncd is running"
       - alert: QuorepoLogTimeAhead
         expr: max by (job) (quorepo_health_problems{kind="log_time_ahead"}) > 0
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "the log time of {{ $labels.job }} is ahead of all clocks: tokens expire early, and from two hours on writes are refused"
-          action: "timedatectl on each node; if the clocks are right: quorepo cluster rewind-time"
+          summary: "the log time of {{ $labels.job }} is ahead of all clocks: tokens expire early, and writes are refused if it is two hours or more ahead"
+          action: "check timedatectl on each node; if the clocks are right: quorepo cluster rewind-time"
       - alert: QuorepoClockJumped
         # The nodes may all agree on a wrong time, so this compares with the clock of Prometheus.
         expr: max by (job, instance) (quorepo_background_job_success_timestamp_seconds{name="health"}) - time() > 3600
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "the clock of {{ $labels.instance }} is {{ humanizeDuration $value }} ahead; if a majority's is, retentions end early after a pause of one hour"
-          action: "correct the clock now (timedatectl); then quorepo cluster health"
+          summary: "the clock of {{ $labels.instance }} is {{ humanizeDuration $value }} ahead; if a majority of the clocks are, retention periods expire early after a one-hour pause"
+          action: "correct the clock now (timedatectl); then run quorepo cluster health"
       - alert: QuorepoSuperseded
         expr: max by (job) (quorepo_health_problems{kind="superseded"}) > 0
         labels: {severity: critical}
         annotations:
-          summary: "nodes of {{ $labels.job }} take no writes: a take-over, recovery or restore has superseded their cluster"
-          action: "send clients to the new cluster; quorepo cluster health at each old node names the commands that save its repositories and add it there"
+          summary: "nodes of {{ $labels.job }} refuse writes: a take-over, recovery or restore has superseded their cluster"
+          action: "send clients to the new cluster; quorepo cluster health on each old node names the commands that save its repositories and add it there"
       - alert: QuorepoNoLease
         expr: max by (job) (quorepo_health_problems{kind="no_lease"}) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "nodes of {{ $labels.job }} refuse writes: they have not reached the archive within backup.lease_s"
-          action: "quorepo cluster health names the nodes and the cause; writes go on when backup.url is reachable again"
+          action: "quorepo cluster health names the nodes and the cause; writes resume when backup.url is reachable again"
       - alert: QuorepoWrongDisk
         expr: quorepo_wrong_disk == 1
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is out of service: its disk is an old or a second copy, or lost what it had promised"
-          action: "quorepo status says which and what to do: stop it, run quorepo node export, then empty its data directory, start it, and quorepo node replace it"
+          summary: "{{ $labels.instance }} is out of service: its disk is an outdated or duplicate copy, or has lost acknowledged writes"
+          action: "quorepo status shows the cause and the fix: stop it, run quorepo node export, then empty its data directory, start it, and run quorepo node replace"
       - alert: QuorepoWrongDiskRefused
         expr: increase(quorepo_wrong_disk_refusals_total[10m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} refused a disk that calls itself {{ $labels.peer }}: an old or a second copy"
-          action: "quorepo status; find out who put which disk into {{ $labels.peer }}"
+          summary: "{{ $labels.instance }} refused a disk that claims to be {{ $labels.peer }}: an outdated or duplicate copy"
+          action: "run quorepo status; find out which disk was attached to {{ $labels.peer }}, and by whom"
       - alert: QuorepoPacksMissing
         expr: quorepo_packs_missing > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} lacks {{ $value }} packs of group {{ $labels.group }}"
-          action: "its log says why they do not come from other nodes; look at its disk"
+          summary: "{{ $labels.instance }} is missing {{ $value }} packs of group {{ $labels.group }}"
+          action: "its log says why it cannot fetch them from other nodes; check its disk"
       - alert: QuorepoPacksDamaged
         expr: quorepo_scrub_faults_left > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value }} damaged packs that no other node could heal"
+          summary: "{{ $labels.instance }} has {{ $value }} damaged packs that could not be repaired from another node"
           action: "quorepo cluster verify names them; bring the other nodes back, and verify again"
       - alert: QuorepoDiskDamagesPacks
         expr: increase(quorepo_scrub_faults_total[1d]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "a disk of {{ $labels.instance }} changed or lost stored packs; what could be healed was"
-          action: "look at the disk (smartctl, dmesg) and replace it: quorepo node export, then a new disk and quorepo node replace"
+          summary: "a disk of {{ $labels.instance }} corrupted or lost packs; they were repaired where possible"
+          action: "check the disk (smartctl, dmesg) and replace it: quorepo node export, then a new disk and quorepo node replace"
       - alert: QuorepoSlowJournal
         expr: histogram_quantile(0.99, rate(quorepo_journal_fsync_seconds_bucket[5m])) > 0.25
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "the journal's disk on {{ $labels.instance }} takes {{ humanizeDuration $value }} for a sync"
+          summary: "the journal's disk on {{ $labels.instance }} takes {{ humanizeDuration $value }} per fsync"
           action: "every push waits for it: look for a failing or overloaded disk"
 
-      # ---- changes that do not end
+      # ---- unfinished changes
 
       - alert: QuorepoMembershipChangeStuck
         expr: max by (job) (quorepo_membership_change_running) == 1
         for: 6h
         labels: {severity: warning}
         annotations:
-          summary: "a change of the members of {{ $labels.job }} has been under way for six hours"
-          action: "quorepo node list says what it waits for; quorepo node cancel takes a newcomer back"
+          summary: "a membership change in {{ $labels.job }} has been running for six hours"
+          action: "quorepo node list shows what it is waiting for; quorepo node cancel aborts the addition of a node"
       - alert: QuorepoUpgradeUnfinished
         expr: max by (job) (quorepo_health_problems{kind="versions"}) > 0
         for: 1d
         labels: {severity: warning}
         annotations:
-          summary: "the nodes of {{ $labels.job }} have run different versions for a day: what the older one does not know is refused"
+          summary: "the nodes of {{ $labels.job }} have run different versions for a day: features that the older version lacks are unavailable"
           action: "quorepo node list shows them; install the newer quorepo on the others"
       - alert: QuorepoLevelHeld
         expr: min by (job) (quorepo_level_known) > max by (job) (quorepo_level_cluster)
         for: 14d
         labels: {severity: info}
         annotations:
-          summary: "{{ $labels.job }} has held its former level for two weeks, and refuses the new release's features"
-          action: "if you need no way back to the former release: quorepo cluster finish-upgrade"
+          summary: "{{ $labels.job }} has held its previous level for two weeks, and refuses the new release's features"
+          action: "if you no longer need to roll back to the previous release: quorepo cluster finish-upgrade"
       - alert: QuorepoNodeDraining
         expr: quorepo_node_draining == 1
         for: 1d
         labels: {severity: info}
         annotations:
-          summary: "{{ $labels.instance }} has been drained for a day: it leads nothing and takes no pushes"
-          action: "quorepo node undrain it, or quorepo node remove it"
+          summary: "{{ $labels.instance }} has been drained for a day: it leads no group and refuses pushes"
+          action: "run quorepo node undrain when maintenance is over, or quorepo node remove to retire the node"
 
       - alert: QuorepoConfigurationWrong
         expr: increase(quorepo_config_reloads_total{result="failed"}[1m]) > 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "the configuration file of {{ $labels.instance }} was changed, and the node would not start with it"
-          action: "quorepo config validate --config FILE there says why; until it is mended the node goes on with what was in force"
+          summary: "the configuration file of {{ $labels.instance }} was changed and is now invalid: a restart would fail"
+          action: "quorepo config validate --config FILE on that node shows the error; until the file is fixed, the node keeps its previous configuration"
 
       # ---- certificates and tokens
 
@@ -308,14 +308,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} drops log lines because its standard error is blocked; requests and the audit are not affected"
-          action: "check the journal, log driver or disk that takes the node's log; quorepo audit still has every change"
+          action: "check the journal, log driver or disk that receives the node's log; quorepo audit still has every change"
       - alert: QuorepoUsersFileWrong
         expr: quorepo_users_file_unusable == 1
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "auth.tokens_file of {{ $labels.instance }} is not usable: its former users stay in force, and the node would not start"
-          action: "quorepo config validate --files --config FILE there says why"
+          summary: "auth.tokens_file of {{ $labels.instance }} is not usable: the previous users remain in effect, and a restart would fail"
+          action: "quorepo config validate --files --config FILE on that node shows the error"
       - alert: QuorepoUsersFilesDiffer
         expr: max by (job) (quorepo_health_problems{kind="users_files_differ"}) > 0
         for: 10m
@@ -328,32 +328,32 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "a setting that must agree differs between the nodes of {{ $labels.job }}: one node may show or delete what another protects"
+          summary: "a setting that must match differs between the nodes of {{ $labels.job }}: one node may show or delete what another protects"
           action: "quorepo cluster health names the key and the nodes; set the same value everywhere, and restart one node at a time"
       - alert: QuorepoCredentialsExpire
         expr: max by (job) (quorepo_credentials_expiring) > 0
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value }} tokens or keys of users of {{ $labels.job }} expire within two weeks"
+          summary: "{{ $value }} user tokens or keys in {{ $labels.job }} expire within two weeks"
           action: "quorepo user expiring lists them; renew the keys, create new tokens, and then revoke the old ones"
       - alert: QuorepoCallbackStopped
         expr: max by (job) (quorepo_health_problems{kind="callback_stopped"}) > 0
         labels: {severity: warning}
         annotations:
-          summary: "A callback of {{ $labels.job }} has lost its owner or is banned: pushes to its path are refused, or go unchecked"
+          summary: "a callback of {{ $labels.job }} has lost its owner or is banned: pushes to its path are refused, or go unchecked"
           action: "quorepo access callback list names it and the cause; set it again or remove it"
       - alert: QuorepoWebhookStuck
         expr: max by (job) (quorepo_health_problems{kind="webhook_stuck"}) > 0
         labels: {severity: warning}
         annotations:
-          summary: "A webhook of {{ $labels.job }} has not delivered an event for five minutes, has lost its owner, or has lost events to a cut"
-          action: "quorepo cluster health names the webhook and the cause; quorepo webhook deliveries PATH shows what waits"
+          summary: "a webhook of {{ $labels.job }} has not delivered an event for five minutes, has lost its owner, or has missed events because the history was truncated"
+          action: "quorepo cluster health names the webhook and the cause; quorepo webhook deliveries PATH shows the pending events"
       - alert: QuorepoIssuerKeysOld
         expr: max by (job) (quorepo_health_problems{kind="issuer_keys_old"}) > 0
         labels: {severity: warning}
         annotations:
-          summary: "A node of {{ $labels.job }} has not got an issuer's keys for an hour: CI jobs may fail after a rotation, and a withdrawn key may still work"
+          summary: "a node of {{ $labels.job }} has failed to fetch an issuer's keys for an hour: CI jobs may fail after a rotation, and a withdrawn key may still work"
           action: "quorepo cluster health names the node and the issuer; the log of that node has the cause"
       - alert: QuorepoBackgroundJobFails
         # The job "health" writes the first metric, so it cannot report itself there.
@@ -363,35 +363,35 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "A background job keeps failing on a node of {{ $labels.job }}: its work, such as reading the file of users, is not done there"
+          summary: "a background job keeps failing on a node of {{ $labels.job }}: its work, such as reading the users file, is not done there"
           action: "quorepo cluster health names the node and the job; the log of that node has the cause (background job failed)"
       - alert: QuorepoJobOverdue
         expr: max by (job) (quorepo_health_problems{kind="job_overdue"}) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "A periodic job, such as the scrub, has not finished in time on a node of {{ $labels.job }}"
+          summary: "a periodic job, such as the scrub, has not finished in time on a node of {{ $labels.job }}"
           action: "quorepo cluster health names the node and the job; for the scrub, raise storage.scrub_bytes_per_s"
       - alert: QuorepoMirrorStuck
         expr: max by (job) (quorepo_health_problems{kind="mirror_stuck"}) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "A mirror of {{ $labels.job }} waits for an admin, fails, or leaves refs alone: its copy grows old"
+          summary: "a mirror of {{ $labels.job }} needs an admin, is failing, or skips refs: its copy is becoming stale"
           action: "quorepo mirror status names the mirror and the cause"
       - alert: QuorepoForgeFails
         expr: sum by (job) (rate(quorepo_forge_requests_total{result="failed"}[5m])) > 0.2 * sum by (job) (rate(quorepo_forge_requests_total[5m]))
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The forge behind a cache of {{ $labels.job }} fails: jobs fail, or get old refs"
+          summary: "the forge behind a cache of {{ $labels.job }} is failing: jobs fail or get stale refs"
           action: "the logs of the nodes name the forge and the cause (forge failed)"
       - alert: QuorepoAccessOutdated
         expr: quorepo_access_age_seconds > 300
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has heard no majority for {{ humanizeDuration $value }}: it misses revocations, and after auth.stale_max_s it lets in only the users of auth.tokens_file"
-          action: "quorepo cluster health on it, with a token of that file, says which nodes it does not reach"
+          summary: "{{ $labels.instance }} has not reached a majority for {{ humanizeDuration $value }}: it misses revocations, and after auth.stale_max_s only the users in auth.tokens_file can log in"
+          action: "quorepo cluster health on that node, with a token from that file, shows which nodes it cannot reach"
       - alert: QuorepoCertificateExpires
         expr: quorepo_peer_certificate_expiry_seconds < 30 * 86400
         labels: {severity: warning}
@@ -404,7 +404,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "the CA of {{ $labels.job }} expires within a year"
-          action: "quorepo certificate extend-ca on every node, then give all clients the new ca.pem; quorepo cluster health names the copies that are left"
+          action: "quorepo certificate extend-ca on every node, then give all clients the new ca.pem; quorepo cluster health names the remaining copies"
       - alert: QuorepoTlsFails
         expr: max by (job) (quorepo_health_problems{kind=~"certificate_unusable|handshake_failed"}) > 0
         for: 5m
@@ -417,19 +417,19 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the {{ $labels.listener }} certificate of {{ $labels.instance }} expires in {{ humanizeDuration $value }}"
-          action: "put a new one into {{ $labels.listener }}.tls.certificate_file; the node takes it without a restart. For signing, instead extend or change the key in git.signing_key_file, and restart the node"
+          action: "put a new one into {{ $labels.listener }}.tls.certificate_file; the node reloads it without a restart. For signing, instead extend or change the key in git.signing_key_file, and restart the node"
       - alert: QuorepoListenerCertificateNotTaken
         expr: increase(quorepo_listener_certificate_reloads_total{result="failed"}[1h]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} could not use the new {{ $labels.listener }} certificate"
-          action: "its log says why; the certificate before is still served"
+          action: "its log says why; the previous certificate is still served"
       - alert: QuorepoJoinRefused
         expr: increase(quorepo_join_tokens_total{outcome="refused"}[1h]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "a node tried to join at {{ $labels.instance }} with a token that is used, expired or for another name"
-          action: "its log has the name and the token (join refused); was it you?"
+          summary: "a node tried to join at {{ $labels.instance }} with a token that is already used, expired or for another name"
+          action: "its log has the name and the token (join refused); check whether the attempt was expected"
 
       # ---- backup
 
@@ -445,27 +445,27 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "a node of {{ $labels.job }} cannot use the archive, or has no or another backup.url"
+          summary: "a node of {{ $labels.job }} cannot use the archive, or its backup.url is missing or different"
           action: "quorepo backup status names the node and the cause"
       - alert: QuorepoBackupBacklog
         expr: max by (job) (quorepo_health_problems{kind="backup_backlog"}) > 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "the journals of {{ $labels.job }} fill with entries that wait for the archive"
+          summary: "the journals of {{ $labels.job }} are filling up with entries that are not archived yet"
           action: "bring the store back or raise backup.journal_bytes_max, before the archive gets a gap"
       - alert: QuorepoBackupGap
         expr: max by (job) (quorepo_health_problems{kind="backup_gap"}) > 0
         labels: {severity: info}
         annotations:
-          summary: "some moments of {{ $labels.job }} cannot be restored; a new base closes the gap"
-          action: "quorepo backup status names the moments; find out why the store was away or lost objects"
+          summary: "{{ $labels.job }} cannot be restored to some points in time; a new base closes the gap"
+          action: "quorepo backup status shows the gap; find out why the store was unavailable or lost objects"
       - alert: QuorepoBackupVerificationFailed
         expr: max by (job) (quorepo_health_problems{kind="backup_unsound"}) > 0
         labels: {severity: critical}
         annotations:
           summary: "the last trial restore of {{ $labels.job }} failed"
-          action: "quorepo backup now replaces what is damaged; then run quorepo backup verify"
+          action: "run quorepo backup now to replace the damaged objects; then run quorepo backup verify"
       - alert: QuorepoBackupNotVerified
         expr: max by (job) (quorepo_health_problems{kind="backup_unverified"}) > 0
         for: 30m
@@ -481,28 +481,28 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "a node of {{ $labels.job }} cannot use the tier or has no or another tier.url, old files are not stored, or a copy of the cluster has used the tier"
+          summary: "a node of {{ $labels.job }} cannot use the tier, its tier.url is missing or different, old files are not stored, or a copy of the cluster has used the tier"
           action: "quorepo tier status names the node and the cause"
       - alert: QuorepoTierBacklog
         expr: max by (job) (quorepo_health_problems{kind="tier_backlog"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "the backlog of {{ $labels.job }} nears its limit, at which pushes are refused"
-          action: "quorepo tier status names the cause; mend the store or the backup"
+          summary: "the backlog of {{ $labels.job }} is approaching its limit, at which pushes are refused"
+          action: "quorepo tier status names the cause; fix the store or the backup"
       - alert: QuorepoTierRefusesPushes
         expr: max by (job) (quorepo_health_problems{kind="tier_full"}) > 0
         for: 2m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }} refuses pushes, because too many new files are not stored"
-          action: "quorepo tier status names the cause; raise tier.backlog_bytes_max only if every disk has that much room"
+          action: "quorepo tier status names the cause; raise tier.backlog_bytes_max only if every disk has that much free space"
       - alert: QuorepoTierNoRoom
         expr: max by (job) (quorepo_health_problems{kind="tier_no_room"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "a node of {{ $labels.job }} is short of room and can evict nothing"
+          summary: "a node of {{ $labels.job }} is low on disk space and cannot evict anything"
           action: "quorepo tier status names the node and the cause; delete nothing in its data directory"
       - alert: QuorepoTierLoadsFail
         expr: max by (job) (quorepo_health_problems{kind="tier_loads_fail"}) > 0
@@ -515,8 +515,8 @@ groups:
         expr: max by (job) (quorepo_health_problems{kind="tier_lost"}) > 0
         labels: {severity: critical}
         annotations:
-          summary: "neither the tier, the backup nor a reachable node of {{ $labels.job }} has some stored files"
-          action: "quorepo tier status names the repositories; start all nodes, empty no disk, and bring the objects back into the store"
+          summary: "some stored files of {{ $labels.job }} are missing from the tier, the backup and all reachable nodes"
+          action: "quorepo tier status names the repositories; do not empty any disk; start all nodes, and restore the objects to the store"
 
       # ---- clients
 
@@ -524,7 +524,7 @@ groups:
         expr: increase(quorepo_operations_total{outcome="failed"}[15m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.operation }} ended in an internal error at {{ $labels.instance }}"
+          summary: "{{ $labels.operation }} failed with an internal error on {{ $labels.instance }}"
           action: "the log of that node has the incident; report it"
       - alert: QuorepoClientsRefusedAsBusy
         expr: rate(quorepo_busy_refusals_total[2m]) > 0
@@ -532,7 +532,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} keeps refusing clients as busy ({{ $labels.limit }})"
-          action: "quorepo status shows the queues; raise workers.count if the machine has cores left, or send clients to other nodes"
+          action: "quorepo status shows the queues; raise workers.count if the machine has idle cores, or send clients to other nodes"
       - alert: QuorepoEventLoopBlocked
         expr: rate(quorepo_event_loop_lag_seconds_sum[2m]) > 0.2
         for: 5m
@@ -553,20 +553,20 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "front processes of {{ $labels.instance }} keep failing, so it serves fewer fetches"
-          action: "the node's log says why they end; if memory is short, lower workers.fronts"
+          action: "the node's log says why they exit; if memory is low, lower workers.fronts"
       - alert: QuorepoCallbacksFail
         expr: sum by (job) (rate(quorepo_callbacks_total{result=~"failed|busy"}[2m])) > 0
         for: 3m
         labels: {severity: warning}
         annotations:
-          summary: "a callback of {{ $labels.job }} gives no usable answers: its pushes and logins are refused, or pushes go unchecked"
+          summary: "a callback of {{ $labels.job }} is failing: its pushes and logins are refused, or pushes go unchecked"
           action: "the log names the path and the reason (callback failed); quorepo access callback list. For result busy, raise callbacks.concurrent_max"
       - alert: QuorepoSshLoginsRefusedAsBusy
         expr: increase(quorepo_ssh_logins_total{result="busy"}[10m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} ended SSH connections because too many others do not log in"
-          action: "its log names the clients (ssh login refused): keep them out, or raise ssh.logins_max"
+          summary: "{{ $labels.instance }} closed SSH connections because too many are unauthenticated"
+          action: "its log names the clients (ssh login refused): block them, or raise ssh.logins_max"
       - alert: QuorepoEndOverdue
         expr: min by (job) (quorepo_end_overdue_seconds) > 600
         for: 5m
@@ -580,10 +580,10 @@ groups:
         labels: {severity: info}
         annotations:
           summary: "a client that watches changes at {{ $labels.instance }} is {{ $value }} log entries behind"
-          action: "it reads too slowly: its log line (watch begins) names the user; nothing is lost, it comes late"
+          action: "it reads too slowly: its log line (watch begins) names the user; events are delayed, not lost"
       - alert: QuorepoFetchTablesNotMade
         expr: increase(quorepo_derivations_total{result="failed"}[1h]) > 0
         labels: {severity: info}
         annotations:
           summary: "{{ $labels.instance }} could not derive the table of changes of a large pack; fetches from it cost more"
-          action: "its log says why (derived files not made); the next start tries again"
+          action: "its log says why (derived files not made); the node retries at its next start"

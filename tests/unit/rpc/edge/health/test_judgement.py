@@ -112,9 +112,9 @@ def catching_up(status):
 
 
 SERVED = "pushes and clones at n1, n2, n3"
-ONE_MAY_FAIL = "any one node may fail: pushes and clones go on"
-NONE_MAY_FAIL = "without any one of n1, n2 pushes and up-to-date clones stop"
-STOPPED = "pushes and up-to-date clones have stopped already"
+ONE_MAY_FAIL = "any one node may fail: pushes and clones continue"
+NONE_MAY_FAIL = "if n1 or n2 fails, pushes and up-to-date clones stop"
+STOPPED = "pushes and up-to-date clones have already stopped"
 
 # name: (change, verdict, kinds that are more than information, served, next failure, words)
 SITUATIONS = {
@@ -131,7 +131,7 @@ SITUATIONS = {
     ),
     "a node of a demo is down": (
         all_of(down(2), node(2, grpc_address="127.0.0.1:9021")), "degraded",
-        {"node_silent", "next_failure"}, None, NONE_MAY_FAIL, ["Start it as it was started"],
+        {"node_silent", "next_failure"}, None, NONE_MAY_FAIL, ["start it if it has stopped"],
     ),
     "the majority is down": (
         down(1, 2), "unavailable", {"node_silent", "no_majority"}, None, STOPPED,
@@ -149,7 +149,7 @@ SITUATIONS = {
     ),
     "cut off from one": (
         replica(2, connected=False), "degraded", {"disconnected"}, SERVED, ONE_MAY_FAIL,
-        ["n1 has no connection with n3", "certificates"],
+        ["n1 has no connection to n3", "certificates"],
     ),
     "far behind": (
         replica(2, applied_index=3000), "degraded", {"replica_behind"}, SERVED, ONE_MAY_FAIL,
@@ -158,12 +158,12 @@ SITUATIONS = {
     "not ready": (
         node(1, ready=False, phase="catching-up"), "degraded", {"node_not_ready"},
         "pushes and clones at n1, n3; nothing at n2 (catching-up)", ONE_MAY_FAIL,
-        ["n2 answers but does not serve (catching-up)"],
+        ["n2 is reachable but not serving (catching-up)"],
     ),
     "a member that is not ready": (
         node(1, ready=False, phase="serving"), "degraded", {"node_not_ready"},
         "pushes and clones at n1, n3; nothing at n2 (it has no leader, or has not caught up)",
-        ONE_MAY_FAIL, ["n2 answers but does not serve (it has no leader"],
+        ONE_MAY_FAIL, ["n2 is reachable but not serving (it has no leader"],
     ),
     "another one has an empty disk": (
         node(1, ready=False, phase="waiting to be replaced"), "degraded", {"node_not_ready"},
@@ -177,7 +177,7 @@ SITUATIONS = {
     ),
     "a learner is behind": (
         node(2, member="learner", behind_s=90), "degraded", {"learner_behind"}, None, ONE_MAY_FAIL,
-        ["n3 may lack the writes of the last 90 s"],
+        ["n3 may be missing the last 90 s of writes"],
     ),
     "a learner": (
         catching_up, "healthy", set(), None, ONE_MAY_FAIL,
@@ -186,7 +186,7 @@ SITUATIONS = {
     "packs are missing": (
         node(2, packs_missing=3, packs_total=21, missing_bytes=5 * 2**20), "degraded",
         {"packs_missing"}, SERVED, ONE_MAY_FAIL,
-        ["n3 lacks 3 of 21 packs (5.0 MiB)", "quorepo status -W"],
+        ["n3 is missing 3 of 21 packs (5.0 MiB)", "quorepo status -W"],
     ),
     "an emptied disk": (
         without_groups("waiting to be replaced"), "unavailable", {"no_group"}, None, None,
@@ -194,7 +194,7 @@ SITUATIONS = {
     ),
     "no core": (
         without_groups("core is not running"), "unavailable", {"no_group"}, None, None,
-        ["n1 takes part in no group (core is not running)"],
+        ["n1 is not in any Raft group (core is not running)"],
     ),
     "two versions": (
         node(1, version="1.1"), "degraded", {"versions"}, SERVED, ONE_MAY_FAIL,
@@ -217,8 +217,8 @@ SITUATIONS = {
         "pushes and clones at n1, n2; nothing at n3 (its disk is full: fewer free bytes than half "
         "of its reserve)",
         NONE_MAY_FAIL,
-        ["n3 takes no pushes, and does not count for the majority",
-         "(3 voters, 3 reachable, n3 stores nothing, majority 2)"],
+        ["n3 refuses pushes, and does not count toward the majority",
+         "(3 voters, 3 reachable, n3 cannot write, majority 2)"],
     ),
     "no inodes": (
         condition(2, disk_lacks="inodes", disk_free_inodes=3, disk_full=True), "degraded",
@@ -232,7 +232,7 @@ SITUATIONS = {
     "one down, one that stores nothing": (
         all_of(down(1), condition(2, disk_lacks="bytes", disk_full=True)), "unavailable",
         {"node_silent", "disk_full", "no_majority"}, None, STOPPED,
-        ["make the disk of n3 work again, or start 1 of n2"],
+        ["fix the disk of n3, or start 1 of n2"],
     ),
     "a clock that is hours behind": (
         condition(2, clock_offset_ms=-3 * HOUR_MS), "degraded", {"clock_off"},
@@ -250,7 +250,7 @@ SITUATIONS = {
     ),
     "recovered": (
         recovered, "degraded", {"next_failure"}, "pushes and clones at n1",
-        "without n1 nothing is served, and its disk has the only copy",
+        "if n1 fails, nothing is served, and its disk has the only copy",
         ["n1 is the only voter", "quorepo node add", "n2 was removed", "leave it stopped",
          "quorepo node remove n3"],
     ),
@@ -322,7 +322,7 @@ def test_a_second_learner_is_not_told_to_take_over_too(sign):
     assert "stop n1, run quorepo node export" in first
     assert 'cluster.join = ["n2:7423"]' in first
     assert "--learner" not in first  # it is at the site that goes on
-    assert set(rest) == {"nothing: another cluster has taken over"}
+    assert set(rest) == {"no action: another cluster has taken over"}
 
 
 @pytest.mark.parametrize(("voters", "verdict"), [(1, "healthy"), (3, "degraded")])
@@ -381,7 +381,7 @@ def test_the_exit_code_tells(run: Run):
 
 def test_a_superseded_cluster_does_not_promise_pushes():
     condition(0, superseded_by=2)(status := picture())
-    assert judge(status).next_failure == "pushes have stopped already"
+    assert judge(status).next_failure == "pushes have already stopped"
 
 
 def with_far_node(far, round_trip_ms, **values):
@@ -450,11 +450,11 @@ COPYING = all_of(condition(2, lag_ms=64_000, copying=True), replica(2, match_ind
 @pytest.mark.parametrize(
     ("voters", "change", "next_failure"),
     [
-        (3, COPYING, "without any one of n1, n2 pushes and up-to-date clones stop"),
+        (3, COPYING, "if n1 or n2 fails, pushes and up-to-date clones stop"),
         (5, COPYING, ONE_MAY_FAIL),
         (3, all_of(COPYING, condition(2, lag_ms=3000)), ONE_MAY_FAIL),
         (3, all_of(COPYING, replica(2, match_index=5000)), ONE_MAY_FAIL),
-        (3, all_of(COPYING, down(1)), "pushes wait already, for n3"),
+        (3, all_of(COPYING, down(1)), "pushes are already waiting for n3"),
     ],
 )
 def test_a_voter_whose_log_lags_for_long_is_no_spare(voters, change, next_failure):
@@ -467,7 +467,7 @@ def test_a_leader_that_waits_for_a_copy_is_told_with_the_cure(ready, verdict):
     all_of(COPYING, down(1), node(0, ready=ready), node(2, ready=ready))(status := picture())
     found = judge(status)
     assert (found.verdict, "everything" in found.meaning) == (verdict, False)
-    assert "the leader n1 waits for n3, which is behind and is copying" in str(found.problems)
+    assert "the leader n1 is waiting for n3, which is behind and is copying" in str(found.problems)
     assert steps(status, "majority_behind").startswith("start n2, or wait")
 
 
@@ -477,7 +477,7 @@ def test_a_cluster_that_serves_nothing_is_unavailable_whatever_the_cause():
     assert (found.verdict, found.problems[0].kind) == ("unavailable", "nothing_served")
 
 
-@pytest.mark.parametrize(("copying", "words"), [(True, "with progress"), (False, "no files")])
+@pytest.mark.parametrize(("copying", "words"), [(True, "progressing"), (False, "no files")])
 def test_a_slow_node_tells_whether_its_copy_moves(copying, words):
     condition(2, lag_ms=25_000, copying=copying)(status := picture())
     assert judge(status).problems[0].what.endswith(words)
