@@ -380,7 +380,7 @@ def _arithmetic(plan: cluster_pb2.GroupPlan, after_what: str) -> str:
         f"{before.voters} voters, {before.reachable} reachable, majority {before.majority}; after "
         f"{after_what} {after.voters} voters, majority {after.majority}, "
         + (
-            f"tolerates {after.tolerates} failures"
+            f"tolerates {after.tolerates} {'failure' if after.tolerates == 1 else 'failures'}"
             if after.tolerates >= 0
             else f"only {after.reachable} reachable: no majority"
         )

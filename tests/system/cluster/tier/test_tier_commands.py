@@ -122,7 +122,7 @@ def test_a_node_with_another_or_no_url_is_named(tmp_path, work):
         quorepo.Client(demo.nodes["n1"].grpc, token=demo.token) as client,
     ):
         restart(demo, "n3", QUOREPO_TIER__URL=f"{tier.as_uri()}-typo")
-        assert "differs between the nodes: n1, n2 against n3" in refusal(client.tier.enable)
+        assert "differs between the nodes: n1, n2 versus n3" in refusal(client.tier.enable)
         assert not tier.exists()
         demo.kill("n3")
         assert client.tier.enable().enabled

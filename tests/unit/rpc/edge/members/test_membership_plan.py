@@ -60,7 +60,7 @@ def test_the_arithmetic_of_the_issue() -> None:
         0
     ].arithmetic == (
         "3 voters, 3 reachable, majority 2; after promotion 4 voters, majority 3, tolerates 1 "
-        "failures"
+        "failure"
     )
 
 
