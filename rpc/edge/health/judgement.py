@@ -633,12 +633,12 @@ def _second_cluster(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusR
         step = leave_old_cluster(status)
     elif not _member(node):
         what = (
-            f"{node.name} was removed from this cluster, and serves another one ({other}): its "
-            "pushes do not reach this one"
+            f"{node.name} was removed from this cluster, and serves another one ({other}): pushes "
+            "to it never arrive here"
         )
         step = come_back(node, status)
     else:
-        what = f"{node.name} belongs to another cluster ({other}): its pushes do not reach this one"
+        what = f"{node.name} belongs to another cluster ({other}): pushes to it never arrive here"
         step = f"stop {node.name} or {asked}, whichever your users should not push to"
     return Problem("second_cluster", "critical", what, step)
 
@@ -924,7 +924,7 @@ def _of_replica(
 def _next_failure(status: cluster_pb2.GetStatusResponse) -> str:
     votes = [_votes(group, status) for group in status.groups]
     if not votes:
-        return "this node is not serving even now"
+        return "this node is already not serving"
     worst = min(votes, key=lambda one: one.spare)
     spare = worst.spare
     if (

@@ -98,7 +98,7 @@ def test_status_shows_how_far_the_repair_is_and_a_killed_node_goes_on_with_it(
     shown = demo.cli("status", node="n1")
     health = demo.cli("cluster", "health", node="n1", check=False)
     assert "of 4 packs missing" in shown.stdout
-    assert "n3 lacks" in health.stdout
+    assert "n3 is missing" in health.stdout
     assert health.returncode == 6
     demo.kill("n3")
     kept = {path: path.stat().st_ino for path in lost if path.exists()}
