@@ -82,7 +82,7 @@ def lagging_nodes(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
 
 def copy_text(node: cluster_pb2.NodeStatus) -> str:
     """Says whether the copy of a lagging node is moving."""
-    return "is copying files (progressing)" if node.condition.copying else "is receiving no files"
+    return "is copying files steadily" if node.condition.copying else "is receiving no files"
 
 
 def misplaced_leader(

@@ -216,11 +216,11 @@ def test_branches_and_tags_have_an_order_pages_and_a_filter(site):
     assert names[0] == "main"
     assert len(set(names)) == len(names) == len(site.git("branch", "--format=x"))
     assert listed(site.get("branches?q=ANY/05")) == [f"many/05{digit}" for digit in range(10)]
-    assert "No branch has this" in words(site.get("branches?q=heads"))
+    assert "No branch matches" in words(site.get("branches?q=heads"))
     tags = site.get("tags")
     assert listed(tags)[:3] == ["v1.10", "v1.10-rc1", "v1.9"]
     assert "Release v1.9" in words(tags)
-    assert "key Names a file" in words(tags)
+    assert "key Points to a file" in words(tags)
 
 
 def test_a_search_finds_lines_and_names_and_says_why_it_cannot(site):

@@ -102,7 +102,7 @@ def test_a_node_before_its_first_start(run: Run, demo: DemoLayout) -> None:
     for number in (1, 6, 7, 8, 9, 10):
         assert severities(findings, number) == {"ok"}, said(findings, number)
     assert severities(findings, 11) == {"error"}
-    assert "is n2 running" in said(findings, 11)
+    assert "that n2 is running" in said(findings, 11)
     assert severities(findings, 12) == {"skipped"}
     assert severities(findings, 13) == {"skipped"}
     assert not demo.nodes[0].data_dir.exists()  # it looks, and makes nothing
@@ -265,7 +265,7 @@ def test_the_level_that_a_node_registers_with_its_version_is_no_other_version() 
     machine: Any = None
     (finding,) = network.check_versions(machine, [network.Other("n2", "127.0.0.1:1", row)])
     assert finding.severity == "ok"
-    assert finding.what == f"{__version__}, as 1 other node(s)"
+    assert finding.what == f"{__version__}, the same as 1 other node(s)"
 
 
 @pytest.mark.parametrize(

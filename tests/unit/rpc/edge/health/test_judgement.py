@@ -477,7 +477,7 @@ def test_a_cluster_that_serves_nothing_is_unavailable_whatever_the_cause():
     assert (found.verdict, found.problems[0].kind) == ("unavailable", "nothing_served")
 
 
-@pytest.mark.parametrize(("copying", "words"), [(True, "progressing"), (False, "no files")])
+@pytest.mark.parametrize(("copying", "words"), [(True, "steadily"), (False, "no files")])
 def test_a_slow_node_tells_whether_its_copy_moves(copying, words):
     condition(2, lag_ms=25_000, copying=copying)(status := picture())
     assert judge(status).problems[0].what.endswith(words)
