@@ -66,7 +66,7 @@ from quorepo.cluster.raft.durable import DirectoryLock
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import Outcome
 from quorepo.cluster.replica_upkeep import ReplicaMaintenance
-from quorepo.cluster.state.levels import HELD, STARTING
+from quorepo.cluster.state.levels import Wait
 from quorepo.cluster.state.member_levels import Levels, refuse_older_program
 from quorepo.cluster.tier.cached_disk import CachedDisk
 from quorepo.cluster.tier.eviction import Evictor
@@ -555,7 +555,7 @@ class _Core:
     async def _register(self, driver: ProposalDriver) -> None:
         """Tells the directory where this node can be reached, and when the level may rise."""
         holds = self._settings.holds_level
-        await self._register_as(driver, HELD if holds else STARTING)
+        await self._register_as(driver, Wait.HELD if holds else Wait.STARTING)
         log.info("serving", extra=fields(replica=self._formation.identity.replica_id))
         await self._service.has_served.wait()
         if self._levels.cluster >= self._levels.own:
@@ -563,9 +563,9 @@ class _Core:
         if holds:
             log.info("this node holds the cluster's level", extra=fields(at=self._levels.cluster))
         else:
-            await self._register_as(driver, "")
+            await self._register_as(driver, Wait.NONE)
 
-    async def _register_as(self, driver: ProposalDriver, wait: str) -> None:
+    async def _register_as(self, driver: ProposalDriver, wait: Wait) -> None:
         settings, identity = self._settings, self._formation.identity
         is_applied = False
         while not is_applied:

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.members.formation import FormationPlan
 from quorepo.cluster.state.commands import COMMAND_VERSION
-from quorepo.cluster.state.levels import registered_version
+from quorepo.cluster.state.levels import Registration, Wait
 from quorepo.internal.v1 import log_pb2
 
 
@@ -47,7 +47,7 @@ async def form_before(forming: Coroutine[Any, Any, object], stopping: asyncio.Ev
 
 
 def registration(
-    identity: NodeIdentity, peer_address: str, reached: Reachable, wait: str
+    identity: NodeIdentity, peer_address: str, reached: Reachable, wait: Wait
 ) -> log_pb2.Command:
     """Builds the command that registers this node. Its request id is new, so the latest wins."""
     return log_pb2.Command(
@@ -62,6 +62,6 @@ def registration(
             http_url=reached.http_url,
             grpc_address=reached.grpc_address,
             metrics_url=reached.metrics_url,
-            version=registered_version(reached.version, reached.formation.level, wait),
+            version=Registration(reached.version, reached.formation.level, wait).encode(),
         ),
     )

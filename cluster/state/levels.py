@@ -6,8 +6,10 @@ command is proposed only once the cluster has reached that level.
 
 from __future__ import annotations
 
+import enum
 import sqlite3
 from collections.abc import Mapping
+from typing import NamedTuple
 
 from quorepo.internal.v1 import log_pb2
 
@@ -37,10 +39,6 @@ SINCE: Mapping[str, int] = {
     "rewind_time": 14,
 }
 
-# Why a member keeps the cluster from rising to its level.
-HELD = "held"  # an operator must finish the upgrade
-STARTING = "starting"  # it has not served since it started
-
 FINISH_UPGRADE = (
     "upgrade all nodes; if `quorepo status` shows a hold: quorepo cluster finish-upgrade"
 )
@@ -56,22 +54,39 @@ def level_of(command: log_pb2.Command) -> int:
     return max(command.level, label, SINCE.get(kind, LEVEL_MIN), *members)
 
 
-def registered_version(version: str, level: int, wait: str = "") -> str:
-    """What a node registers as its version: `0.1.0+level.2`, or `0.8.0+held+level.13`."""
-    return f"{version}{wait and '+'}{wait}{_MARK}{level}"
+class Wait(enum.StrEnum):
+    """Why a member keeps the cluster from rising to its level. The values are stored."""
+
+    NONE = ""
+    HELD = "held"  # an operator must finish the upgrade
+    STARTING = "starting"  # it has not served since it started
 
 
-def registered_wait(registered: str) -> str:
-    """Returns HELD or STARTING if a node registered that, and else an empty string."""
-    return next((wait for wait in (HELD, STARTING) if f"+{wait}{_MARK}" in registered), "")
+class Registration(NamedTuple):
+    """A member's release, level and wait, which share the `version` column of its row.
 
+    They cannot have their own columns: they matter while older releases still apply the log.
+    """
 
-def parse_version(registered: str) -> tuple[str, int]:
-    """The version and the level that a node registered. A missing level counts as the lowest."""
-    version, mark, level = registered.partition(_MARK)
-    if not mark or not (level.isascii() and level.isdigit()):
-        return registered, LEVEL_MIN
-    return version.removesuffix(f"+{registered_wait(registered)}"), int(level)
+    version: str
+    level: int
+    wait: Wait = Wait.NONE
+
+    def encode(self) -> str:
+        """Returns the stored form: `0.1.0+level.2`, or `0.8.0+held+level.13`."""
+        wait = f"+{self.wait}" if self.wait else ""
+        return f"{self.version}{wait}{_MARK}{self.level}"
+
+    @classmethod
+    def decode(cls, stored: str) -> Registration:
+        """Reads the stored form. A missing level counts as the lowest."""
+        version, mark, level = stored.partition(_MARK)
+        if not mark or not (level.isascii() and level.isdigit()):
+            return cls(stored, LEVEL_MIN)
+        release, _, wait = version.rpartition("+")
+        if wait in (Wait.HELD, Wait.STARTING):
+            return cls(release, int(level), Wait(wait))
+        return cls(version, int(level))
 
 
 def cluster_level(connection: sqlite3.Connection) -> int:

@@ -10,14 +10,12 @@ import dataclasses
 from collections.abc import Iterable, Mapping
 
 from quorepo.cluster.state.levels import (
-    HELD,
     LEVEL,
     LEVEL_MIN,
-    STARTING,
+    Registration,
+    Wait,
     cluster_level,
     level_of,
-    parse_version,
-    registered_wait,
 )
 from quorepo.cluster.state.members import DesiredMembers
 from quorepo.cluster.state.store import StateStore
@@ -43,7 +41,7 @@ class Levels:
         self.own = own
         self.cluster = LEVEL_MIN  # never more than what was reached
         self._levels: dict[str, int] = {}  # of the members that registered
-        self._versions: dict[str, str] = {}
+        self._registered: dict[str, Registration] = {}
         self._silent: list[str] = []  # members that did not
         self._busy = True  # nothing was read yet, or a node is joining
 
@@ -54,14 +52,15 @@ class Levels:
         self.cluster = max(self.cluster, wanted.level)
         members = {r.replica_id: r.node for c in configurations for r in c.replicas}
         rows = {name: version for name, replica, version in wanted.registered if replica in members}
-        self._versions = rows
-        self._levels = {name: parse_version(version)[1] for name, version in rows.items()}
+        self._registered = {name: Registration.decode(stored) for name, stored in rows.items()}
+        self._levels = {name: one.level for name, one in self._registered.items()}
         self._silent = sorted(set(members.values()) - set(rows))
         self._busy = wanted.running is not None and wanted.running.comes
 
     def may_rise_to(self) -> int:
         """The level that all members know; 0 if the cluster cannot rise by itself now."""
-        if self._silent or self._busy or not self._levels or self._waiting(HELD, STARTING):
+        waiting = self._waiting(Wait.HELD, Wait.STARTING)
+        if self._silent or self._busy or not self._levels or waiting:
             return 0
         common = min(self.own, *self._levels.values())
         return common if common > self.cluster else 0
@@ -73,17 +72,15 @@ class Levels:
             return None
         older = sorted(n for n, level in self._levels.items() if level < needed)
         if older:
-            names = ", ".join(
-                f"{name} ({parse_version(self._versions[name])[0]})" for name in older
-            )
+            names = ", ".join(f"{name} ({self._registered[name].version})" for name in older)
             return LevelWait(
                 f"this needs level {needed} of every member, and {names} run an older quorepo",
                 passes=False,
             )
-        if held := self._waiting(HELD):
+        if held := self._waiting(Wait.HELD):
             reason = f"this needs level {needed}, and level {self.cluster} is held by {held}"
             return LevelWait(reason, passes=False)
-        if starting := self._waiting(STARTING):
+        if starting := self._waiting(Wait.STARTING):
             reason = f"this needs level {needed}, and {starting} did not serve with it yet"
             return LevelWait(reason, passes=True)
         if not self._levels or self._silent:
@@ -95,13 +92,11 @@ class Levels:
             )
         return LevelWait("the cluster's level is about to rise", passes=True)
 
-    def _waiting(self, *waits: str) -> str:
+    def _waiting(self, *waits: Wait) -> str:
         """Names the members that registered one of these waits."""
         if self.cluster == LEVEL_MIN:  # a new cluster has no release to go back to
             return ""
-        return ", ".join(
-            sorted(n for n, v in self._versions.items() if registered_wait(v) in waits)
-        )
+        return ", ".join(sorted(n for n, one in self._registered.items() if one.wait in waits))
 
 
 def refuse_older_program(stores: Mapping[int, StateStore], own: int) -> None:

@@ -21,7 +21,7 @@ from typing import Any
 from quorepo import Client, __version__, errors
 from quorepo.cluster.peer.certificates import node_dns_name
 from quorepo.cluster.peer.sockets import listening_sockets
-from quorepo.cluster.state.levels import parse_version
+from quorepo.cluster.state.levels import Registration
 from quorepo.cluster.state.reader import StateReader
 from quorepo.rpc.cli.doctor.findings import Finding, Machine, Severity
 from quorepo.rpc.client.options import ClientOptions
@@ -50,7 +50,7 @@ class Other:
         self.peer = peer
         self.grpc: str = row.grpc_address if row else ""
         self.http: str = row.http_url if row else ""
-        self.version: str = parse_version(row.version)[0] if row else ""
+        self.version: str = Registration.decode(row.version).version if row else ""
 
 
 def other_nodes(machine: Machine) -> list[Other]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 
 from quorepo.cluster.node_phase import NodePhase
-from quorepo.cluster.state.levels import LEVEL_MIN, parse_version, registered_wait
+from quorepo.cluster.state.levels import LEVEL_MIN, Registration, Wait
 from quorepo.cluster.state.members import ChangeRow, ConfigurationRow, JoinTokenRow
 from quorepo.cluster.state.rows import NodeRow
 from quorepo.internal.v1 import core_pb2, log_pb2
@@ -29,7 +29,7 @@ _KINDS: dict[int, str] = {
 
 def node_message(row: NodeRow, ready: bool | None) -> cluster_pb2.NodeStatus:
     """Another node as it registered itself; `ready` is None when it does not answer."""
-    version, level = parse_version(row.version)
+    version, level, _ = Registration.decode(row.version)
     phase = "" if ready is None else (NodePhase.SERVING if ready else NodePhase.NOT_SERVING)
     return cluster_pb2.NodeStatus(
         name=row.name,
@@ -50,10 +50,10 @@ def add_level_waits(
     nodes: Iterable[cluster_pb2.NodeStatus], rows: Iterable[NodeRow], cluster_level: int
 ) -> None:
     """Marks the members that keep the cluster from rising to their level."""
-    waits = {row.name: registered_wait(row.version) for row in rows}
+    waits = {row.name: Registration.decode(row.version).wait for row in rows}
     for node in nodes:
         if node.member in ("voter", "learner") and LEVEL_MIN < cluster_level < node.level:
-            node.level_wait = waits.get(node.name, "")
+            node.level_wait = waits.get(node.name, Wait.NONE)
 
 
 def condition_message(
@@ -166,10 +166,11 @@ def catch_up(
     else:
         # One entry may name a pack of gigabytes: a learner has everything or has not caught up.
         near = _CAUGHT_UP_ENTRIES if replica.votes else 0
-        message.doing = "log" if behind > near else "caught up"
-    if message.doing == "caught up":
-        message.percent = 100
-    elif own.bytes_total:
+        if behind <= near:
+            message.doing, message.percent = "caught up", 100
+            return message
+        message.doing = "log"
+    if own.bytes_total:
         message.percent = min(99, own.bytes_done * 100 // own.bytes_total)
     elif group.commit_index:
         message.percent = min(99, replica.match_index * 100 // group.commit_index)

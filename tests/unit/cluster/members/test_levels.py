@@ -4,14 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorepo.cluster.state.levels import (
-    HELD,
-    LEVEL,
-    SINCE,
-    STARTING,
-    parse_version,
-    registered_version,
-)
+from quorepo.cluster.state.levels import LEVEL, SINCE, Registration, Wait
 from quorepo.cluster.state.member_levels import Levels
 from quorepo.cluster.state.members import DesiredMembers
 from quorepo.internal.v1 import log_pb2
@@ -35,7 +28,7 @@ def new_kind(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def registered(name: str, level: int = LEVEL, wait: str = "") -> tuple[str, str, str]:
-    return name, f"{name}@a", registered_version("0.1.0", level, wait)
+    return name, f"{name}@a", Registration("0.1.0", level, wait).encode()
 
 
 def levels(
@@ -71,9 +64,15 @@ def test_a_later_field_of_an_older_kind_waits_for_its_level() -> None:
 
 
 def test_what_a_node_registers_says_its_level() -> None:
-    assert parse_version(registered_version("0.2.0", 3)) == ("0.2.0", 3)
+    for stored, meant in {
+        "0.2.0+level.3": Registration("0.2.0", 3),
+        "0.8.0+held+level.13": Registration("0.8.0", 13, Wait.HELD),
+        "0.8.0+local+level.13": Registration("0.8.0+local", 13),
+        "0.8.0+local+starting+level.13": Registration("0.8.0+local", 13, Wait.STARTING),
+    }.items():
+        assert (Registration.decode(stored), meant.encode()) == (meant, stored)
     for text in ("0.1.0", "", "0.1.0+level.", "0.1.0+level.x"):
-        assert parse_version(text) == (text, 1)
+        assert Registration.decode(text) == Registration(text, 1)
 
 
 @pytest.mark.usefixtures("new_kind")
@@ -121,7 +120,7 @@ def test_the_level_rises_once_every_member_has_it() -> None:
 
 def test_a_node_that_is_there_under_another_disk_has_not_told_yet() -> None:
     """Its old disk's registration says nothing of the program that runs now."""
-    found = levels(registered("n1"), ("n2", "n2@old", registered_version("0.1.0", LEVEL)),
+    found = levels(registered("n1"), ("n2", "n2@old", Registration("0.1.0", LEVEL).encode()),
                    members=("n1", "n2"))  # fmt: skip
     assert found.may_rise_to() == 0
 
@@ -141,15 +140,15 @@ def test_the_node_that_holds_the_level_down_can_be_got_rid_of(
         assert found.held_back(NEW) is not None
 
 
-@pytest.mark.parametrize("wait", [HELD, STARTING])
+@pytest.mark.parametrize("wait", [Wait.HELD, Wait.STARTING])
 @pytest.mark.usefixtures("new_kind")
 def test_one_member_keeps_the_level_down_unless_the_cluster_is_new(wait: str) -> None:
     rows = registered("n1"), registered("n2"), registered("n3", wait=wait)
-    assert parse_version(rows[2][2]) == ("0.1.0", LEVEL)
+    assert Registration.decode(rows[2][2]) == ("0.1.0", LEVEL, wait)
     upgraded = levels(*rows, reached=LEVEL - 1)
     assert upgraded.may_rise_to() == 0
     held = upgraded.held_back(NEW)
     assert held is not None
-    assert ("n3" in held.reason, held.passes) == (True, wait == STARTING)
+    assert ("n3" in held.reason, held.passes) == (True, wait == Wait.STARTING)
     assert levels(*rows).may_rise_to() == LEVEL
     assert levels(*rows, members=("n1", "n2"), reached=LEVEL - 1).may_rise_to() == LEVEL
