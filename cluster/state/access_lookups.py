@@ -113,25 +113,6 @@ def publications(connection: Connection, scopes: tuple[str, ...], since_ms: int)
     return [time_ms for (time_ms,) in rows]
 
 
-def rule_versions(connection: Connection, scope: str, pattern: str) -> list[tuple[int, str]]:
-    """(time, summary) for each change of a rule, the newest first. A removal has no summary."""
-    return connection.execute(
-        "SELECT time_ms, detail FROM access_history WHERE scope = ? AND subject = ?"
-        " AND action IN ('rule set', 'rule remove') ORDER BY log_index DESC",
-        (scope, pattern),
-    ).fetchall()
-
-
-def former_paths(connection: Connection, repository_id: str) -> list[tuple[int, str]]:
-    """(time, path) for each path that a repository left by a rename or a deletion."""
-    rows = connection.execute(
-        "SELECT time_ms, detail FROM access_history"
-        " WHERE scope = ? AND action IN ('rename', 'release')",
-        (repository_id,),
-    )
-    return [(time_ms, detail.removeprefix("from ")) for time_ms, detail in rows]
-
-
 def credentials_of(connection: Connection, name: str) -> list[CredentialRow]:
     """A user's tokens and keys, the oldest first."""
     query = "SELECT * FROM credentials WHERE user = ? ORDER BY created_ms, digest"

@@ -19,6 +19,7 @@ RENEWAL_LEVEL = 14  # of `AddCredential.renews` and `VALID_SINCE`
 # A kind in `policies`, on the scope `/` and named by a user. Its record is the time, in decimal
 # milliseconds, since which the user has had a valid credential without a gap. No row: always.
 VALID_SINCE = "valid since"
+RULE = "rule"  # a kind in `policies`, named by its ref pattern
 MIRROR = "mirror"
 # Notes lie beside a mirror under its name. They end with it, and the history does not have them.
 MIRROR_STATE = "mirror state"

@@ -11,6 +11,7 @@ from typing import Any
 
 from quorepo.cluster.state.actor_labels import label_at
 from quorepo.cluster.state.formats import ACCESS_FORMAT, has_format
+from quorepo.cluster.state.history_details import FORMER_PATH_PREFIX, former_path
 from quorepo.cluster.state.key_ranges import Range
 from quorepo.cluster.state.purge_lookups import purged_among
 from quorepo.cluster.state.recovery_schema import HistoryTable, whole_entries
@@ -22,7 +23,9 @@ _ROWS_AT_ONCE = 500
 # A path with more is read by the scan of the whole history, whose pages are bounded too.
 _REPOSITORIES_MAX, _ACCESS_ROWS_MAX = 5000, 50_000
 _IN_RANGE = "{0} >= {1}CAST(?1 AS TEXT) AND {0} < {1}CAST(?2 AS TEXT)"
-_LEFT_RANGE = "action IN ('rename', 'release') AND " + _IN_RANGE.format("detail", "'from ' || ")
+_LEFT_RANGE = "action IN ('rename', 'release') AND " + _IN_RANGE.format(
+    "detail", f"'{FORMER_PATH_PREFIX}' || "
+)
 
 # Gives the log indexes to read, in order. It may leave out those before its argument.
 Selection = Callable[[int], Iterable[int]]
@@ -166,4 +169,4 @@ def former_paths(connection: Connection, repository_id: str) -> list[tuple[int, 
         " AND action IN ('rename', 'release') ORDER BY log_index",
         (repository_id,),
     )
-    return [(time_ms, detail.removeprefix("from ")) for time_ms, detail in rows]
+    return [(time_ms, former_path(detail)) for time_ms, detail in rows]

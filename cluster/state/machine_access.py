@@ -20,6 +20,7 @@ from quorepo.cluster.state.access_schema import (
     OPENPGP_CERTIFICATE,
     OPENPGP_KEY,
     RENEWAL_LEVEL,
+    RULE,
     VALID_SINCE,
     WEBHOOK,
     WEBHOOK_CURSOR,
@@ -30,6 +31,11 @@ from quorepo.cluster.state.commands import ROLES, rejection
 from quorepo.cluster.state.credential_lookups import login_period
 from quorepo.cluster.state.effects import Applied, Context
 from quorepo.cluster.state.formats import ACCESS_FORMAT, RECOVERY_FORMAT, has_format
+from quorepo.cluster.state.history_details import (
+    FORMER_PATH_PREFIX,
+    RULE_VERSION_LEVEL,
+    record_rule_version,
+)
 from quorepo.cluster.state.machine_level import level_reached
 from quorepo.cluster.state.migrations import migrate
 from quorepo.internal.v1 import access_pb2, log_pb2, webhook_pb2
@@ -77,13 +83,13 @@ def end_grants(context: Context, repository_id: str) -> None:
 def note_rename(context: Context, command: log_pb2.RenamePath) -> None:
     """Records a rename, because other grants and rules hold at the new path."""
     if has_format(context.connection, ACCESS_FORMAT):
-        _done(context, "rename", "", command.repository_id, f"from {command.path}")
+        _done(context, "rename", "", command.repository_id, FORMER_PATH_PREFIX + command.path)
 
 
 def note_release(context: Context, command: log_pb2.ReleasePath) -> None:
     """Records the path of a deleted repository, because an undelete may give it another."""
     if has_format(context.connection, ACCESS_FORMAT):
-        _done(context, "release", "", command.repository_id, f"from {command.path}")
+        _done(context, "release", "", command.repository_id, FORMER_PATH_PREFIX + command.path)
 
 
 def _add_user(context: Context, command: access_pb2.AddUser) -> Applied:
@@ -284,6 +290,8 @@ def _set_policy(context: Context, command: access_pb2.SetPolicy) -> Applied:
         return _exists(f"the {command.kind} on {path!a} was changed meanwhile; try again")
     if command.record:
         _write(context, "INSERT OR REPLACE INTO policies VALUES (?, ?, ?, ?)", *key, command.record)
+        if command.kind == RULE and level_reached(context) >= RULE_VERSION_LEVEL:
+            record_rule_version(context, command.record)
         return _done(context, f"{command.kind} set", command.name, command.scope, command.summary)
     if _write(context, "DELETE FROM policies WHERE kind = ? AND scope = ? AND name = ?", *key):
         if command.kind == WEBHOOK:

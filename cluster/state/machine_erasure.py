@@ -16,6 +16,7 @@ from quorepo.cluster.state.formats import (
     WORK_FORMAT,
     has_format,
 )
+from quorepo.cluster.state.history_details import delete_rule_versions
 from quorepo.cluster.state.migrations import migrate
 from quorepo.cluster.state.recovery_schema import group_cut, retention_horizon_ms, whole_entries
 from quorepo.internal.v1 import log_pb2
@@ -112,6 +113,7 @@ def _cut_access(context: Context, before_ms: int, rows_max: int) -> int:
     rows = _delete_oldest(context, "access_history", "request_id", before_ms, rows_max)
     for index, time_ms, request_id in rows:
         _note_cut(context, index, time_ms, request_id)
+    delete_rule_versions(context, (index for index, _, _ in rows))
     return len(rows)
 
 

@@ -19,6 +19,7 @@ from typing import NamedTuple
 from quorepo.cluster.backup.restore.draft import Draft
 from quorepo.cluster.state.access_lookups import paths_of
 from quorepo.cluster.state.commands import DIRECTORY_GROUP
+from quorepo.cluster.state.history_details import former_path
 from quorepo.cluster.state.lookups import applied_index_in
 from quorepo.cluster.state.machine_repositories import load
 from quorepo.internal.v1 import access_pb2, log_pb2
@@ -120,7 +121,7 @@ class _Mender:
         released = self._directory.execute(
             "SELECT scope, detail FROM access_history WHERE action = 'release' ORDER BY log_index"
         )
-        paths = {key: detail.removeprefix("from ") for key, detail in released}
+        paths = {key: former_path(detail) for key, detail in released}
         for (kept,) in self._directory.execute("SELECT result FROM requests ORDER BY log_index"):
             answer = log_pb2.Result.FromString(kept).path
             paths[answer.repository_id] = answer.path

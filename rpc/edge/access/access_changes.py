@@ -26,6 +26,7 @@ from quorepo.cluster.state.access_schema import (
     MIRROR_STATE,
     OUTSIDE_LEVEL,
     RENEWAL_LEVEL,
+    RULE,
     TENANT_LEVEL,
     UNIQUE_WEBHOOK_LEVEL,
     WEBHOOK,
@@ -46,7 +47,7 @@ from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.access.mirror_records import decoded
 from quorepo.rpc.edge.access.path_limits import has_ban
-from quorepo.rpc.edge.access.ref_rules import RULE, has_quota, is_about_signatures
+from quorepo.rpc.edge.access.ref_rules import has_quota, is_about_signatures
 from quorepo.rpc.edge.background import BackgroundJob, is_deletion_paused
 from quorepo.rpc.edge.callbacks.records import KIND
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core

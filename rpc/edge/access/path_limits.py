@@ -6,8 +6,9 @@ from typing import Literal, get_args
 
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_lookups import PolicyRow
+from quorepo.cluster.state.access_schema import RULE
 from quorepo.rpc.edge.access.grants import administers
-from quorepo.rpc.edge.access.ref_rules import RULE, has_quota
+from quorepo.rpc.edge.access.ref_rules import has_quota
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.v1.rule_pb2 import Rule

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from urllib.parse import quote, unquote
 
 from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state.access_schema import MIRROR
+from quorepo.cluster.state.access_schema import MIRROR, RULE
 from quorepo.rpc.edge.access.grants import may, subjects_of
 from quorepo.rpc.edge.access.mirror_records import PULL, decoded
 from quorepo.rpc.edge.access.ref_patterns import compile_patterns, is_literal, starts_of
@@ -19,7 +19,6 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import ANYONE, Identity, Resource
 from quorepo.v1 import rule_pb2
 
-RULE = "rule"  # the kind in the table `policies`
 NOBODY = "~"  # the `caller_name` of a caller whom no rule can name
 _PUSHERS_SHOWN_MAX, _PUSHER_CHARACTERS_MAX = 5, 80  # each refused ref repeats them
 

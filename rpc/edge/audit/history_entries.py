@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from quorepo.cluster.state.access_lookups import paths_of
 from quorepo.cluster.state.actor_labels import label_at
 from quorepo.cluster.state.formats import ACCESS_FORMAT, RECOVERY_FORMAT, has_format
+from quorepo.cluster.state.history_details import former_path
 from quorepo.cluster.state.history_lookups import (
     Selection,
     former_paths,
@@ -167,7 +168,7 @@ def _access_changes(directory: Connection, query: Query) -> Iterator[Step]:
         whole = _access_entry(directory, row)
         parts = [whole]
         if whole.action == "rename":  # the two paths may have different admins
-            old, new = whole.detail.removeprefix("from "), whole.path
+            old, new = former_path(whole.detail), whole.path
             parts = [
                 replace(whole, path=old, detail=f"to {new}", other_path=new),
                 replace(whole, other_path=old),

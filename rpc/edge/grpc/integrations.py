@@ -10,13 +10,13 @@ from typing import NamedTuple, get_args
 
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_lookups import PolicyRow, policies_with_paths
+from quorepo.cluster.state.access_schema import RULE
 from quorepo.cluster.state.change_lookups import changes_after
 from quorepo.cluster.state.lookups import applied_index_in
 from quorepo.internal.v1.webhook_pb2 import StoredWebhook
 from quorepo.rpc.edge.access.grants import administers
 from quorepo.rpc.edge.access.mirror_records import decoded
 from quorepo.rpc.edge.access.owners import Kind, Owners, owner_name
-from quorepo.rpc.edge.access.ref_rules import RULE
 from quorepo.rpc.edge.callbacks.records import Callback
 from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.reads.directory import Directory

@@ -5,6 +5,7 @@ from __future__ import annotations
 from google.protobuf import text_format
 
 from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state.access_schema import RULE
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
 from quorepo.rpc.edge.access.commit_keys import ServerKeys
 from quorepo.rpc.edge.access.grants import widest_administered
@@ -18,7 +19,7 @@ from quorepo.rpc.edge.access.path_limits import (
     rule_at,
 )
 from quorepo.rpc.edge.access.ref_patterns import advice_on, checked_pattern
-from quorepo.rpc.edge.access.ref_rules import RULE, has_quota, is_about_signatures
+from quorepo.rpc.edge.access.ref_rules import has_quota, is_about_signatures
 from quorepo.rpc.edge.access.rule_reach import count_matches
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.callbacks.records import authenticating

@@ -16,11 +16,11 @@ from typing import Any, NamedTuple, TypeVar
 
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_lookups import PolicyRow
+from quorepo.cluster.state.access_schema import RULE
 from quorepo.cluster.state.change_lookups import changes_after
 from quorepo.cluster.state.recovery_schema import uses_access
 from quorepo.cluster.state.usage_lookups import files_of
 from quorepo.rpc.edge.access.guard import Guard
-from quorepo.rpc.edge.access.ref_rules import RULE
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.directory import Directory

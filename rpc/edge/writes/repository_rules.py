@@ -9,12 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 
 from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state.access_schema import RULE
 from quorepo.cluster.state.path_schema import is_temporary
 from quorepo.cluster.state.rows import RepositoryRow
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.grants import is_public, role_on
 from quorepo.rpc.edge.access.guard import Guard
-from quorepo.rpc.edge.access.ref_rules import RULE, RefRule, rules_for, who_can_push
+from quorepo.rpc.edge.access.ref_rules import RefRule, rules_for, who_can_push
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
 from quorepo.rpc.edge.callbacks.previews import Previews

@@ -7,16 +7,15 @@ import dataclasses
 from collections.abc import Sequence
 from sqlite3 import Connection
 
-from google.protobuf import text_format
-
-from quorepo.cluster.state import access_lookups, undo_lookups
+from quorepo.cluster.state import undo_lookups
+from quorepo.cluster.state.history_details import rule_versions
+from quorepo.cluster.state.history_lookups import former_paths
 from quorepo.cluster.state.recovery_schema import group_cut
 from quorepo.rpc.edge.access.ref_rules import RefRule
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, States
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.request.rights import Resource
-from quorepo.v1.rule_pb2 import Rule
 
 
 async def held_under(
@@ -50,11 +49,10 @@ async def held_under(
 def _since_ms(directory: Connection, view: RepositoryView, trusted: RefRule, rule: RefRule) -> int:
     """Returns since which log time `trusted` has covered the repository and satisfied `rule`."""
     since_ms = group_cut(directory)[1]
-    # The history does not say from where an earlier version was set, so the lowest place counts.
+    # Old versions do not say from where they were set, so the lowest place counts.
     path = trusted.scope if trusted.scope.endswith("/") else view.path
-    versions = access_lookups.rule_versions(directory, trusted.scope, trusted.pattern)
-    for age, (time_ms, summary) in enumerate(versions):
-        then = text_format.Parse(summary, Rule(), allow_unknown_field=True)
+    versions = rule_versions(directory, trusted.scope, trusted.pattern)
+    for age, (time_ms, then) in enumerate(versions):
         version = dataclasses.replace(
             trusted,
             require_signatures=then.require_signatures,
@@ -64,7 +62,7 @@ def _since_ms(directory: Connection, view: RepositoryView, trusted: RefRule, rul
         if age and not version.satisfies(rule):
             break
         since_ms = time_ms
-    for time_ms, former in access_lookups.former_paths(directory, view.repository_id):
+    for time_ms, former in former_paths(directory, view.repository_id):
         if trusted.scope not in Resource(former, view.repository_id).scopes:
             since_ms = max(since_ms, time_ms)
     return since_ms

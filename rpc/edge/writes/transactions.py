@@ -358,7 +358,7 @@ def _missed_a_pin(changes: Sequence[RefChange], result: log_pb2.TransactionResul
 
 
 def _gone(target: Target) -> NotFound:
-    return NotFound(f"repository {target.path!r} was deleted concurrently")
+    return NotFound(f"repository {target.path!r} was deleted concurrently", missing="repository")
 
 
 def transaction_command(proposal: Proposal, verdict: Verdict) -> log_pb2.Command:

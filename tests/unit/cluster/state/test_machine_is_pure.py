@@ -20,6 +20,7 @@ MODULES = [
     FOLDER / "expiry_lookups.py",
     FOLDER / "export.py",
     FOLDER / "formats.py",
+    FOLDER / "history_details.py",
     FOLDER / "levels.py",
     FOLDER / "lfs_schema.py",
     FOLDER / "local_indexes.py",
@@ -38,6 +39,7 @@ IMPORTS = {
     "__future__",
     "collections",
     "dataclasses",
+    "enum",
     "fnmatch",
     "google",
     "hashlib",
@@ -58,6 +60,7 @@ QUOREPO_IMPORTS = {
     "quorepo.cluster.state.effects",
     "quorepo.cluster.state.expiry_lookups",
     "quorepo.cluster.state.formats",
+    "quorepo.cluster.state.history_details",
     "quorepo.cluster.state.lfs_lookups",
     "quorepo.cluster.state.lfs_schema",
     "quorepo.cluster.state.lock_lookups",
@@ -82,6 +85,7 @@ QUOREPO_IMPORTS = {
     "quorepo.storage.errors",
     "quorepo.storage.git.refnames",
     "quorepo.storage.objectformat",
+    "quorepo.v1.rule_pb2",
 }
 # `hash` and `id` differ between processes; `repr` of a str depends on Python's Unicode tables.
 CALLS = {"set", "frozenset", "hash", "id", "repr", "open", "input", "globals", "vars", "print"}
