@@ -87,11 +87,11 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         timeout_s = time_left_s(context, CORE_TIMEOUT_S)
         status = await self._cluster_status.take(timeout_s, this_node_only=this_node_only)
         guard, identity = self._guard, caller()
-        for node in () if identity.reads_all else status.nodes:
-            for run in list(node.serving.upkeep):  # "prune team/app"
-                if not guard.may(identity, "read", self._directory.resource(run.partition(" ")[2])):
-                    node.serving.upkeep.remove(run)
         for node in status.nodes:
+            if node.serving.upkeep and not identity.reads_all:  # only this node has `serving`
+                node.serving.upkeep[:] = self._own_status.maintenance_runs(
+                    lambda path: guard.may(identity, "read", self._directory.resource(path))
+                )
             if node.stuck_webhooks and guard.may(identity, "admin"):
                 node.stuck_webhooks[:] = self._cluster_status.stuck_webhooks()
         troubled = map(self._directory.resource, self._cluster_status.troubled_mirror_paths())

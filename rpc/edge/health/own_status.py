@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from quorepo import __version__
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.internal.v1 import core_pb2
@@ -81,6 +83,10 @@ class OwnStatus:
             behind_s=None if behind_ms is None else behind_ms / 1000,
         )
 
+    def maintenance_runs(self, is_visible: Callable[[str], bool]) -> list[str]:
+        """Describes the running and waiting maintenance of the paths that `is_visible` accepts."""
+        return [f"{kind} {path}" for kind, path in self._pack_switch.running if is_visible(path)]
+
     def _serving(self) -> cluster_pb2.ServingStatus:
         return cluster_pb2.ServingStatus(
             answers_kept=self._fetch_cache.answers_held,
@@ -93,7 +99,7 @@ class OwnStatus:
             pushes_running=self._push_slots.running,
             pushes_waiting=self._push_slots.waiting,
             packs_to_derive=self._derivation.waiting,
-            upkeep=self._pack_switch.running,
+            upkeep=self.maintenance_runs(lambda _: True),
             imports_running=self._imports.running,
             imports_running_max=self._config.imports.concurrent_max,
             state_age_ms=self._stale_reads.age_ms,

@@ -112,7 +112,7 @@ class PackSwitch:
         self.taken: set[bytes] = set()  # the packs of that run
         self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._long_worker, self._short_worker = KeptWorker(limits), KeptWorker(limits)
-        self.running: list[str] = []  # the runs that work or wait, for people
+        self.running: list[tuple[str, str]] = []  # kind and path of the runs that work or wait
 
     async def close(self) -> None:
         """Ends the worker processes."""
@@ -138,12 +138,12 @@ class PackSwitch:
     def counted(self, kind: str, path: str) -> Iterator[Run]:
         """Shows a run in the node's status; counts it, its result and its time, however it ends."""
         started = time.monotonic()
-        run, shown = Run(), f"{kind} {path}"
-        self.running.append(shown)
+        run = Run()
+        self.running.append((kind, path))
         try:
             yield run
         finally:
-            self.running.remove(shown)
+            self.running.remove((kind, path))
             result = "failed"
             if run.outcome is not None:
                 is_done = run.outcome.packs_removed or run.outcome.lfs_files_dropped

@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.storage.errors import QuorepoError
+from quorepo.storage.errors import QuorepoError, WorkerBug
 from quorepo.storage.history.history_jobs import Question
 from quorepo.storage.logs import fields
 
@@ -32,8 +32,7 @@ async def optional_answer(
     except (TimeoutError, QuorepoError) as error:
         cause = str(error) or f"no answer within {_WAIT_S:g} s"
         about = fields(part=question.label, repository=view.path, error=cause)
-        # The pool reports a worker's exception as Unavailable, like a full queue.
-        is_ours = cause.startswith("internal error") or getattr(error, "http_status", 0) == 500
+        is_ours = isinstance(error, WorkerBug) or getattr(error, "http_status", 0) == 500
         log.log(
             logging.ERROR if is_ours else logging.INFO,
             "optional part of a page omitted",

@@ -177,10 +177,10 @@ def test_a_reader_of_all_folders_does_not_see_the_exception(api, team, monkeypat
     user = add_user(api, "read")
     grant(api, user.user, "none", team)
     monkeypatch.setattr(
-        api.under_test.edge.pack_switch, "running", [f"prune {team}", "prune an/other"]
+        api.under_test.edge.pack_switch, "running", [("prune", team), ("prune", "an/other")]
     )
     status = str(api.call(api.cluster.GetStatus, cluster_pb2.GetStatusRequest(), user.token))
-    assert "an/other" in status
+    assert "prune an/other" in status
     assert team not in status
     asked = [access_pb2.CheckAccessRequest(user=user.user, path=path) for path in (team, "absent")]
     hidden, absent = (api.call(api.access.CheckAccess, each, user.token) for each in asked)

@@ -58,7 +58,7 @@ def test_pushes_in_between_cost_one_more_attempt_each_and_nothing_is_built_again
 
     async def push() -> None:
         nonlocal overtaken
-        assert api.under_test.edge.pack_switch.running == [f"prune {path}"]
+        assert api.under_test.edge.pack_switch.running == [("prune", path)]
         if overtaken < 5:
             overtaken += 1
             await asyncio.to_thread(push_many, api, work, path, 1)

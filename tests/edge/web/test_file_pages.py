@@ -25,7 +25,7 @@ from support.waiting import PATIENCE_S
 
 from quorepo.rpc.edge.request import download_slots
 from quorepo.rpc.edge.web import downloads, last_commits, optional_answers
-from quorepo.storage.errors import Unavailable
+from quorepo.storage.errors import WorkerBug
 
 HOSTILE = ['<b onclick="x">&\'.txt', "50% #1?.txt", "two\nlines", "caf\udce9", "..a", "a\\b", "+ +"]
 PICTURE = b"\x89PNG\r\n\x1a\n\0" + bytes(range(256)) * 2000
@@ -195,7 +195,7 @@ def test_a_page_comes_without_the_parts_that_take_too_long(get, commits, monkeyp
 
 def test_a_fault_of_a_worker_is_logged_as_an_error(api, get, monkeypatch, caplog):
     async def fail(*_given):
-        raise Unavailable("internal error in a worker: KeyError")
+        raise WorkerBug("KeyError")
 
     monkeypatch.setattr(api.under_test.edge.history, "ask", fail)
     get("blob/main/.gitmodules")
