@@ -529,7 +529,7 @@ class NodeStatus(_message.Message):
     ready: _builtins.bool
     """serves: formed, and every group knows a leader"""
     phase: _builtins.str
-    """for people: forming, rejoining, catching-up, serving, not serving, …"""
+    """a code; releases may add more: forming, rejoining, catching-up, serving, not serving, …"""
     http_url: _builtins.str
     grpc_address: _builtins.str
     metrics_url: _builtins.str

@@ -164,6 +164,8 @@ class MirrorStatus(_message.Message):
     WAITS_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
     WARNING_FIELD_NUMBER: _builtins.int
+    HAS_DIVERGED_FIELD_NUMBER: _builtins.int
+    LACKS_LFS_FILES_FIELD_NUMBER: _builtins.int
     last_error: _builtins.str
     is_failing: _builtins.bool
     """the last run ended with `last_error`"""
@@ -174,6 +176,10 @@ class MirrorStatus(_message.Message):
     """that made the last recorded run"""
     warning: _builtins.str
     """not empty: the copy is incomplete, because LFS files are missing or a pattern matches no ref"""
+    has_diverged: _builtins.bool
+    """a skipped ref has diverged; nodes up to 0.8.0 do not set it"""
+    lacks_lfs_files: _builtins.bool
+    """`warning` is about LFS files; nodes up to 0.8.0 do not set it"""
     @_builtins.property
     def success_time(self) -> _timestamp_pb2.Timestamp:
         """A run that changes nothing is recorded only once an hour, or when somebody asked for it."""
@@ -198,10 +204,12 @@ class MirrorStatus(_message.Message):
         waits: _builtins.str = ...,
         node: _builtins.str = ...,
         warning: _builtins.str = ...,
+        has_diverged: _builtins.bool = ...,
+        lacks_lfs_files: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error_time", b"error_time", "success_time", b"success_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error_time", b"error_time", "is_failing", b"is_failing", "last_error", b"last_error", "left_alone", b"left_alone", "left_alone_count", b"left_alone_count", "node", b"node", "success_time", b"success_time", "waits", b"waits", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error_time", b"error_time", "has_diverged", b"has_diverged", "is_failing", b"is_failing", "lacks_lfs_files", b"lacks_lfs_files", "last_error", b"last_error", "left_alone", b"left_alone", "left_alone_count", b"left_alone_count", "node", b"node", "success_time", b"success_time", "waits", b"waits", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -26,6 +26,7 @@ from quorepo.rpc.cli.common.existing import (
     ref_globs,
 )
 from quorepo.rpc.cli.common.failures import EXIT_FOUND, EXIT_PARTLY, EXIT_USAGE, Failure
+from quorepo.rpc.cli.common.older_nodes import has_diverged, lacks_lfs_files
 from quorepo.rpc.cli.common.options import Settings, common_options, request_id_option
 from quorepo.rpc.cli.common.output import emit_done, note
 from quorepo.rpc.cli.common.unit_options import Duration, Retention
@@ -363,12 +364,8 @@ def _state(mirror: Mirror) -> str:
     if mirror.path.endswith("/"):  # a folder has no runs of its own
         return "full" if found.warning else "ok"
     if found.left_alone_count:
-        return "diverged" if _has_diverged(mirror) else "refused"
+        return "diverged" if has_diverged(found) else "refused"
     return "incomplete" if found.warning else "ok" if found.success_time else "new"
-
-
-def _has_diverged(mirror: Mirror) -> bool:
-    return any(r.reason.startswith(("diverged", "has diverged")) for r in mirror.status.left_alone)
 
 
 def _show(mirrors: Sequence[Mirror], settings: Settings) -> set[str]:
@@ -377,6 +374,7 @@ def _show(mirrors: Sequence[Mirror], settings: Settings) -> set[str]:
     for mirror in mirrors:
         document = dataclasses.asdict(mirror)
         document |= document.pop("status") | {"state": _state(mirror)}
+        del document["has_diverged"], document["lacks_lfs_files"]  # older nodes leave them false
         for key in ("success_time", "error_time"):
             document[key] = document[key] and f"{document[key]:%Y-%m-%dT%H:%M:%SZ}"
         documents.append(document)
@@ -391,7 +389,7 @@ def _show(mirrors: Sequence[Mirror], settings: Settings) -> set[str]:
             note(f"only if you trust that server; else: {resume.replace('resume', 'remove', 1)}")
         if found.warning:
             note(f"{name}: warning: {found.warning}")
-        if "LFS files did not come" in found.warning:
+        if lacks_lfs_files(found):
             note(
                 f"next: each run retries; to give up on these files: {resume} --accept-missing-lfs"
             )
@@ -401,9 +399,9 @@ def _show(mirrors: Sequence[Mirror], settings: Settings) -> set[str]:
             note(f"{name}: left {ref.name} alone: {ref.reason}")
         if more := found.left_alone_count - len(found.left_alone):
             note(f"{name}: left {more} more refs alone")
-        if _has_diverged(mirror) and mirror.folder:
+        if has_diverged(found) and mirror.folder:
             note(f"next: save what only {mirror.path} has, and delete it; a fetch recreates it")
-        elif _has_diverged(mirror):
+        elif has_diverged(found):
             side = "here" if mirror.direction == "pull" else "on the remote"
             note(
                 f"next: make both sides agree, or drop the commits and refs that differ {side}: "

@@ -19,6 +19,7 @@ class MirrorRef:
     reason: str
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class MirrorStatus:
     """A mirror's last success, last error and skipped refs. `waits` says why it needs `resume`."""
@@ -32,6 +33,8 @@ class MirrorStatus:
     waits: str
     node: str
     warning: str
+    has_diverged: bool = added(False)  # nodes up to 0.8.0 set neither of these
+    lacks_lfs_files: bool = added(False)
 
 
 @with_added_fields

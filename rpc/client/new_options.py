@@ -13,7 +13,7 @@ from collections.abc import Iterator
 
 from google.protobuf.message import Message
 
-from quorepo.rpc.client.errors import ApiError, node_too_old
+from quorepo.rpc.client.errors import ApiError, InvalidArgument, node_too_old
 from quorepo.rpc.common.option_levels import newest_option
 
 _MOMENT_AS_PATH = re.compile(r"repository path .*[.]git/at/.* has the component")
@@ -31,6 +31,23 @@ _OPTIONS = {
     "limited": ("a token that is limited to refs", "'' is no path"),
     "foreign": ("a revision of another repository", "a revision must have 1 to"),
 }
+# The same for options that no field of the request's header shows.
+SUBMODULES = ("submodules", ": mode 160000 is none of")
+PATCHES = ("patches", "author needs a name")
+ISSUER_URLS = ("issuers with a URL", "a path that its tokens stay below")
+
+
+@contextlib.contextmanager
+def explaining_unknown(option: tuple[str, str]) -> Iterator[None]:
+    """Turns an older node's refusal of one option, such as SUBMODULES, into NODE_TOO_OLD."""
+    name, refusal = option
+    try:
+        yield
+    except InvalidArgument as error:
+        if refusal in str(error):
+            what = f"the node does not know {name}"
+            raise node_too_old(what, error.conclusion, error.request_id) from error
+        raise
 
 
 @contextlib.contextmanager

@@ -122,7 +122,7 @@ def _named(history: History, name: bytes, lookup: Lookup, may_abbreviate: bool) 
             raise AmbiguousObject(digits, [oid.hex() for oid in oids])
         if oids:
             return oids[0]
-    raise NotFound(f"{shown(name)} is no ref and no object")
+    raise NotFound(f"{shown(name)} is no ref and no object", missing="revision")
 
 
 def candidates(history: History, digits: str) -> set[bytes]:

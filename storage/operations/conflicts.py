@@ -111,6 +111,7 @@ def check_no_markers(resolution: Resolution, sides: Sequence[bytes], marker_size
             f"the resolution for {shown(resolution.path)} still has the conflict marker "
             f"{shown(next(iter(left)))}; nothing was changed",
             next_step="remove the markers, or set allow_markers to keep them",
+            needs_field="allow_markers",
         )
 
 

@@ -219,7 +219,7 @@ def _merge(merger: _Merger, spec: Merge) -> _Made:
     if mode == "ff":
         raise Rejected("the branch can't be fast-forwarded", next_step="merge with a commit")
     if not spec.author:
-        raise InvalidArgument("author is required: a commit has to be made")
+        raise InvalidArgument("author is required: a commit has to be made", needs_field="author")
     tree = merger.merged(ours, theirs, spec.resolved)
     parents = [ours] if mode == "squash" else [ours, theirs]
     is_copy = merger.objects.signer and mode == "squash"

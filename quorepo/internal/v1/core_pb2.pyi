@@ -1269,7 +1269,7 @@ class CoreStatus(_message.Message):
     ready: _builtins.bool
     """formed, and every group knows a leader"""
     phase: _builtins.str
-    """forming, rejoining, catching-up, serving, draining, drained, removed, wrong disk"""
+    """a NodePhase, see cluster/node_phase.py"""
     peer_address: _builtins.str
     draining: _builtins.bool
     """the directory says so: no pushes are taken"""

@@ -18,6 +18,7 @@ from quorepo.rpc.cli.common.failures import (
     EXIT_USAGE,
     Failure,
 )
+from quorepo.rpc.cli.common.older_nodes import missing_kind
 from quorepo.rpc.cli.common.options import Settings
 from quorepo.rpc.cli.common.output import note
 from quorepo.rpc.cli.common.saved_login import is_login
@@ -170,8 +171,7 @@ def split_message(error: ApiError | QuorepoError) -> tuple[str, str]:
 
 def _listing_command(metadata: Mapping[str, str], message: str) -> str:
     """The command that lists the kind of thing that a NOT_FOUND error missed; may be empty."""
-    # Older nodes send no "missing". Their messages begin with the kind.
-    missing = metadata.get("missing") or message.partition(" ")[0]
+    missing = missing_kind(metadata, message)
     if missing in ("ref", "branch"):
         return "quorepo ref list PATH"
     return "quorepo repo list" if missing == "repository" else ""

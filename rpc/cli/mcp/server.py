@@ -2,7 +2,6 @@
 
 import functools
 import json
-import re
 from collections.abc import Callable
 from typing import Any
 
@@ -12,6 +11,7 @@ from mcp.types import Tool, ToolAnnotations
 
 from quorepo import Client, __version__
 from quorepo.errors import ApiError, MergeConflict
+from quorepo.rpc.cli.common.older_nodes import needed_field
 from quorepo.rpc.cli.mcp.arguments import normalized, plain_schema
 from quorepo.rpc.cli.mcp.reports import Answer
 from quorepo.rpc.cli.mcp.tools import Reads, Writes
@@ -80,10 +80,7 @@ def _as_text(tool: Callable[..., Answer]) -> Callable[..., str]:
             return json.dumps(tool(**arguments), ensure_ascii=False, default=_text)
         except ApiError as error:
             message = f"{error.reason}: {error}"
-            # Nodes of 0.7.0 name the field only in their advice.
-            advised = re.search(r"\bset (allow_\w+)", error.next_step)
-            field = error.metadata.get("needs_field", advised[1] if advised else "")
-            if step := _NEXT_STEPS.get(field):
+            if step := _NEXT_STEPS.get(needed_field(error)):
                 message = message.removesuffix(error.next_step) + step
             if isinstance(error, MergeConflict):
                 paths = [_text(conflict.path) for conflict in error.conflicts]

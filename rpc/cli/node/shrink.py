@@ -22,6 +22,7 @@ from quorepo.rpc.cli.common.failures import (
     Failure,
     NeedsForce,
 )
+from quorepo.rpc.cli.common.older_nodes import asks_for_force
 from quorepo.rpc.cli.common.options import Settings, common_options
 from quorepo.rpc.cli.common.output import emit_done, note
 from quorepo.rpc.cli.node.change_dialog import carry_out, wait_for_end
@@ -235,5 +236,4 @@ def _needs_force(failure: Failure) -> bool:
 
     if not isinstance(error := failure.__cause__, errors.ApiError):
         return isinstance(failure, NeedsForce)
-    is_of_a_release = error.next_step.endswith("--force")  # up to 0.6.0, only the text said so
-    return error.metadata.get("override") == "force" or is_of_a_release
+    return asks_for_force(error)

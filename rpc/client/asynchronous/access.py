@@ -30,6 +30,7 @@ from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
 from quorepo.rpc.client.by_name import taken
 from quorepo.rpc.client.errors import InvalidArgument, node_too_old
 from quorepo.rpc.client.literals import Role, TokenOperation
+from quorepo.rpc.client.new_options import ISSUER_URLS, explaining_unknown
 from quorepo.v1 import access_pb2 as pb
 
 
@@ -232,13 +233,8 @@ class Access:
             replace=replace,
             jwks=jwks or "",
         )
-        try:
+        with explaining_unknown(ISSUER_URLS):
             answer: pb.AddIssuerResponse = await self._calls.unary(request)
-        except InvalidArgument as error:
-            if "a path that its tokens stay below" in str(error):  # the node has dropped `url`
-                what = "the node does not know issuers with a URL"
-                raise node_too_old(what, error.conclusion, error.request_id) from error
-            raise
         return taken(AddedIssuer, answer)
 
     async def bind(

@@ -12,6 +12,7 @@ from quorepo.rpc.client import codecs
 from quorepo.rpc.client.choices import check_action, choice
 from quorepo.rpc.client.errors import InvalidArgument, node_too_old
 from quorepo.rpc.client.literals import CheckedOperation, Consistency, MergeMode
+from quorepo.rpc.client.new_options import PATCHES, SUBMODULES, explaining_unknown
 from quorepo.rpc.client.synchronous.calls import Calls
 from quorepo.rpc.client.types import (
     BranchResult,
@@ -104,7 +105,7 @@ class Operations:
             **_destination_field(branch, to_ref),
         )
         opening = _opening(header, parents, apply_attributes)
-        with _unknown("submodules", ": mode 160000 is none of"):
+        with explaining_unknown(SUBMODULES):
             answer = self._calls.upload(
                 opening[0],
                 lambda: _messages(opening, actions),
@@ -158,7 +159,7 @@ class Operations:
             **_destination_field(branch, to_ref),
         )
         opening, text = _opening(header, parents), codecs.to_bytes(patch)
-        with _unknown("patches", "author needs a name" if author is None else ""):
+        with explaining_unknown(PATCHES) if author is None else contextlib.nullcontext():
             answer = self._calls.upload(
                 opening[0], lambda: _patch_messages(opening, text), timeout_s=timeout_s
             )
@@ -533,18 +534,6 @@ def _action(action: FileAction) -> pb.CommitFilesRequest.Action:
         expected_oid=action.expected_oid,
         has_content=action.content is not None,
     )
-
-
-@contextlib.contextmanager
-def _unknown(option: str, refusal: str) -> Iterator[None]:
-    """Turns `refusal`, which only a node of an older release gives, into NODE_TOO_OLD."""
-    try:
-        yield
-    except InvalidArgument as error:
-        if refusal and refusal in str(error):
-            what = f"the node does not know {option}"
-            raise node_too_old(what, error.conclusion, error.request_id) from error
-        raise
 
 
 def _committed(answer: pb.CommitFilesResponse) -> CommitResult:

@@ -337,6 +337,8 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
             waits=self.permits.waits(mirror),
             node=state.node,
             warning=state.warning,
+            has_diverged=bool(state.diverged),
+            lacks_lfs_files=bool(state.loss),
         )
         if state.success_ms:
             status.success_time.FromMilliseconds(state.success_ms)

@@ -87,7 +87,7 @@ class Outcome:
     kept: tuple[bytes, ...] | None = None
     warning: str = ""  # why the copy is incomplete
     loss: bytes = b""  # names the set of the missing LFS files, unless an admin has accepted it
-    diverged: tuple[bytes, ...] = ()  # the first of a pull's refs that stay for that reason
+    diverged: tuple[bytes, ...] = ()  # the first refs that stay for that reason
     behind: Behind | None = None  # without it, any ref may be one of `left_alone`
     is_partial: bool = False
 

@@ -441,9 +441,9 @@ class MirrorRunner:
                     await self._expire_if_unread(mirror)
                 return outcome
             how = mirror.source, mirror.matches, mirror.overwrite
-            changed, left_alone = await self.sender.send(view, *how, self._spares)
+            outcome = await self.sender.send(view, *how, self._spares)
             warning = await self.reads.states.in_thread(lambda: mirror.unmatched(view.refs))
-            return Outcome(changed, left_alone, warning=warning)
+            return dataclasses.replace(outcome, warning=warning)
 
     async def _expire_if_unread(self, mirror: Mirror) -> None:
         if not mirror.is_unread(self.clock.now_ms(), 1 + READ_PRECISION):

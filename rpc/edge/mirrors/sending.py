@@ -23,6 +23,7 @@ from quorepo.rpc.edge.imports.fetching import (
     source_process,
 )
 from quorepo.rpc.edge.lfs.files import LfsFiles
+from quorepo.rpc.edge.mirrors.records import Outcome
 from quorepo.rpc.edge.mirrors.steps import PushSizes, refs_beyond, steps_to
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
@@ -69,7 +70,7 @@ class MirrorSender:
         matches: Callable[[bytes], bool],
         overwrite: bool,
         spares: SpareProcesses | None = None,
-    ) -> tuple[int, dict[bytes, str]]:
+    ) -> Outcome:
         """Pushes the chosen refs. Returns how many changed, and why each other was left alone.
 
         Raises SourceFailed, SourceNotAllowed, LimitExceeded, StorageFull, Unavailable. Some refs
@@ -85,7 +86,8 @@ class MirrorSender:
                 raise Unavailable(f"{view.path} was renamed while its mirror ran")
             transfer = _Transfer(self, fresh, ask, listing)
             await transfer.run(lambda n: matches(n) and not is_hidden(n, self.hidden), overwrite)
-        return transfer.changed, transfer.left_alone
+        diverged = tuple(sorted(transfer.diverged)[:1])  # the status needs only one
+        return Outcome(transfer.changed, transfer.left_alone, diverged=diverged)
 
 
 class _Transfer:
@@ -105,6 +107,7 @@ class _Transfer:
         self._files_sent: set[bytes] = set()
         self.changed = 0
         self.left_alone: dict[bytes, str] = {}
+        self.diverged: set[bytes] = set()
 
     async def run(self, is_mirrored: Callable[[bytes], bool], overwrite: bool) -> None:
         view, reads = self._view, self._parts.reads
@@ -146,6 +149,7 @@ class _Transfer:
             if old is None or overwrite or self._is_fast_forward(name, old, new):
                 updates.append(name)
             else:
+                self.diverged.add(name)
                 self.left_alone[name] = f"diverged: the remote has {old.hex()}"
         # Some servers make the first branch that they get their default branch. Tags go last,
         # because they cannot go in steps.
@@ -170,6 +174,7 @@ class _Transfer:
         for name, values in sorted(former.items()):
             if not overwrite and self._theirs[name] not in values:
                 detail = f"deleted here, and the remote has {self._theirs[name].hex()}"
+                self.diverged.add(name)
                 self.left_alone[name] = f"diverged: {detail}"
             elif "delete-refs" not in self._offers:
                 self.left_alone[name] = "refused: the remote deletes no refs"

@@ -102,6 +102,7 @@ def test_no_cutover_while_lfs_files_are_missing_unless_the_admin_accepts(api, ol
     old.follow()  # a new mirror finds the gap too
     told = [cli("sync", old.path), cli("status")]
     assert [one.exit_code for one in told] == [7, 6]
+    assert (old.status().lacks_lfs_files, old.status().has_diverged) == (True, False)
     assert all("incomplete" in one.stdout and "--accept-missing-lfs" in one.stderr for one in told)
     eventually(lambda: old.path in finding(api), what="the finding")
     assert cli("resume", old.path, "--accept-missing-lfs").exit_code == 0
@@ -127,6 +128,7 @@ def test_the_advice_for_a_diverged_ref_works(old, cli):
     old.push("main")
     told = cli("sync", old.path)
     assert (told.exit_code, "waiting for" in told.stderr) == (7, True)
+    assert old.status().has_diverged
     advice = told.stderr.partition(": quorepo mirror ")[2].splitlines()[0]
     assert [cli(*advice.split()).exit_code, cli("sync", old.path).exit_code] == [0, 0]
     assert refs_of(old.here)[MAIN] == old.work.head()

@@ -19,6 +19,7 @@ from support.lfs_pointers import pointer
 from quorepo.rpc.edge.http import lfs_endpoint
 from quorepo.rpc.edge.imports.fetching import Source, SourceFailed
 from quorepo.rpc.edge.mirrors import steps
+from quorepo.rpc.edge.mirrors.records import Outcome
 from quorepo.storage.errors import Unavailable
 
 SECRET = "Basic c2VjcmV0"
@@ -48,9 +49,12 @@ class Pair:
         view = self.node.do(edge.reads.open(self.path))
         sent = edge.mirror_sender.send(view, to, lambda name: b"/local/" not in name, overwrite)
         try:
-            return self.node.do(sent)
+            outcome = self.node.do(sent)
         finally:
             assert self.node.uploads() == []
+        reasons = outcome.left_alone.values()
+        assert bool(outcome.diverged) == any(why.startswith("diverged") for why in reasons)
+        return outcome.changed, outcome.left_alone
 
     def there(self):
         return {name.split("/", 2)[2]: oid for name, oid in refs_in(self.bare).items()}
@@ -179,7 +183,7 @@ def test_a_mirror_to_itself_undoes_nothing(pair):
     pair.work.commit("second")
     pair.push("main")
     itself = Source(f"http://{node.address}/{pair.path}", f"Bearer {TOKEN}")
-    assert node.do(node.edge.mirror_sender.send(old, itself, lambda _: True, True)) == (0, {})
+    assert node.do(node.edge.mirror_sender.send(old, itself, lambda _: True, True)) == Outcome()
 
 
 @pytest.mark.slow

@@ -155,3 +155,47 @@ def test_nothing_is_left_for_later() -> None:
 
 def test_git_cannot_write_the_global_configuration_of_the_tests() -> None:
     assert not Path(ENVIRONMENT["GIT_CONFIG_GLOBAL"]).parent.exists()
+
+
+def matched_with_text(node: ast.AST) -> list[str]:
+    """Returns the operands of a comparison, `match` or search that involves a string literal."""
+    match node:
+        case ast.Compare():
+            operands = [node.left, *node.comparators]
+        case ast.Match():
+            patterns = (part for case in node.cases for part in ast.walk(case.pattern))
+            operands = [node.subject, *(p.value for p in patterns if isinstance(p, ast.MatchValue))]
+        case ast.Call(func=ast.Attribute(attr="startswith" | "endswith" | "search" | "match")):
+            operands = [node.func.value, *node.args]
+        case _:
+            return []
+    parts = (part for one in operands for part in getattr(one, "elts", [one]))
+    if any(isinstance(p, ast.Constant) and isinstance(p.value, str) and p.value for p in parts):
+        return [ast.unparse(one) for one in operands if not isinstance(one, ast.Constant)]
+    return []
+
+
+def decides_by_text(node: ast.AST) -> bool:
+    texts = r"(phase|\['phase'\]|str\(error\)|error\.message|\.(next_step|summary|warning|doing))$"
+    return any(re.search(texts, operand) for operand in matched_with_text(node))
+
+
+def test_no_phase_or_message_is_compared_with_a_literal() -> None:
+    """Use `NodePhase`, an error's type or metadata, or a stored field."""
+    found = {name_of(p) for p in python_files(*PRODUCT) if any(map(decides_by_text, nodes_of(p)))}
+    of_libraries = {"cluster/backup/archive/bucket.py", "storage/packs/pack_set.py"}
+    assert found - of_libraries == {"rpc/cli/common/older_nodes.py"}
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "node.phase == 'serving'",
+        "node['phase'] not in ('draining', 'drained')",
+        "phase.startswith('waiting')",
+        "match node.phase:\n case 'removed': pass",
+        "'exists' in str(error)",
+    ],
+)
+def test_a_decision_by_text_is_found(code: str) -> None:
+    assert any(map(decides_by_text, ast.walk(ast.parse(code))))
