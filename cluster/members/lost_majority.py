@@ -108,7 +108,7 @@ def furthest(survivors: Sequence[Survivor]) -> Survivor:
             raise Rejected(
                 f"neither of {best.data_dir} and {other.data_dir} has the longest log of every "
                 "group; nothing was changed",
-                next_step="look at both with --dry-run, and give only the one to go on with",
+                next_step="look at both with --dry-run, and give only the one to continue with",
             )
     return best
 

@@ -1324,7 +1324,7 @@ Global___RemoveNodeRequest: _TypeAlias = RemoveNodeRequest  # noqa: Y015
 
 @_typing.final
 class ReplaceNodeRequest(_message.Message):
-    """The node comes back on an empty disk under a new replica id; the old id leaves first, for good."""
+    """The node comes back on an empty disk under a new replica id; the old id leaves first, permanently."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

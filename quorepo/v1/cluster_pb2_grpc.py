@@ -272,8 +272,8 @@ class ClusterServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def CutHistory(self, request, context):
-        """Removes the ref logs, events and audited changes before a time, for good. It keeps the last
-        storage.prune_grace_s, and at least 26 hours. Only for admins. A repeat goes on with the rest.
+        """Removes the ref logs, events and audited changes before a time, permanently. It keeps the last
+        storage.prune_grace_s, and at least 26 hours. Only for admins. A retry continues with the rest.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -74,8 +74,8 @@ class ClusterServiceStub:
     progress. Only for admins. Ask again, without start, until no node is running.
     """
     CutHistory: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.CutHistoryRequest, _cluster_pb2.CutHistoryResponse]
-    """Removes the ref logs, events and audited changes before a time, for good. It keeps the last
-    storage.prune_grace_s, and at least 26 hours. Only for admins. A repeat goes on with the rest.
+    """Removes the ref logs, events and audited changes before a time, permanently. It keeps the last
+    storage.prune_grace_s, and at least 26 hours. Only for admins. A retry continues with the rest.
     """
     RewindTime: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.RewindTimeRequest, _cluster_pb2.RewindTimeResponse]
     """Sets log time back to the clocks, after they were ahead for a while. Changes that are dated in
@@ -132,8 +132,8 @@ class ClusterServiceAsyncStub(ClusterServiceStub):
     progress. Only for admins. Ask again, without start, until no node is running.
     """
     CutHistory: _aio.UnaryUnaryMultiCallable[_cluster_pb2.CutHistoryRequest, _cluster_pb2.CutHistoryResponse]  # type: ignore[assignment]
-    """Removes the ref logs, events and audited changes before a time, for good. It keeps the last
-    storage.prune_grace_s, and at least 26 hours. Only for admins. A repeat goes on with the rest.
+    """Removes the ref logs, events and audited changes before a time, permanently. It keeps the last
+    storage.prune_grace_s, and at least 26 hours. Only for admins. A retry continues with the rest.
     """
     RewindTime: _aio.UnaryUnaryMultiCallable[_cluster_pb2.RewindTimeRequest, _cluster_pb2.RewindTimeResponse]  # type: ignore[assignment]
     """Sets log time back to the clocks, after they were ahead for a while. Changes that are dated in
@@ -301,8 +301,8 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.CutHistoryRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.CutHistoryResponse, _abc.Awaitable[_cluster_pb2.CutHistoryResponse]]:
-        """Removes the ref logs, events and audited changes before a time, for good. It keeps the last
-        storage.prune_grace_s, and at least 26 hours. Only for admins. A repeat goes on with the rest.
+        """Removes the ref logs, events and audited changes before a time, permanently. It keeps the last
+        storage.prune_grace_s, and at least 26 hours. Only for admins. A retry continues with the rest.
         """
 
     @_abc_1.abstractmethod

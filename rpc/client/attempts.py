@@ -1,6 +1,6 @@
 """Decides when a call is retried, and which error it ends with. Uses no network.
 
-A write carries one request id in all its attempts, so a repeat is harmless. After an attempt with
+A write carries one request id in all its attempts, so a retry is harmless. After an attempt with
 an unknown outcome, only two answers are certain: success, and a refusal found after the request id
 was looked up. "Busy" and "no leader" say nothing about the earlier attempt. Neither does "no such
 repository", because the repository may have been deleted since, nor a refusal of the caller, whose
@@ -197,11 +197,11 @@ class Attempts:
 
 def outcome_unknown(cause: ApiError, request_id: str, *, repeatable: bool) -> OutcomeUnknown:
     """The error of a change that may have been made."""
-    advice = "a repeat is harmless" if repeatable else "check the outcome before you repeat it"
+    advice = "a retry is harmless" if repeatable else "check the outcome before you retry"
     if "request_expired" in cause.metadata:
         advice = "check the outcome before you send it with a new request id"
     elif request_id:
-        advice = f"repeat it with request_id {request_id!r}"
+        advice = f"retry it with request_id {request_id!r}"
     return OutcomeUnknown(
         f"{cause}; it may have been done or may be done yet: {advice}",
         reason="OUTCOME_UNKNOWN",

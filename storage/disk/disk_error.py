@@ -68,7 +68,7 @@ def next_step(config: Path | str = "FILE") -> str:
     """
     return (
         "check the disk (dmesg, smartctl, fsck); if it is damaged or you are in doubt, "
-        f"{advice_to_empty(is_damaged=True)}; if it is sound, mount it anew or restart the "
+        f"{advice_to_empty(is_damaged=True)}; if it is sound, remount it or restart the "
         f"machine, and run: quorepo node clear-disk-error --config {shlex.quote(str(config))}"
     )
 

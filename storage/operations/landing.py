@@ -40,7 +40,7 @@ from quorepo.storage.workers.jobs import Job, JobContext
 _NAMED_MAX = 10  # files in a refusal
 _HELD_BYTES_MAX = 256 * 1024  # a larger pack is verified from its file
 _REBASE = "fetch, rebase and push again"
-_TO_RETURN = "if it should land again, commit it anew with another message"
+_TO_RETURN = "to land it again, make a new commit with another message"
 _SIGNATURE = re.compile(rb"^gpgsig(-sha256)? ", re.MULTILINE)
 _COMMITTER = re.compile(rb"^committer (.*>).*?( [+-]\d{4})?$", re.MULTILINE)
 _AUTHOR = re.compile(rb"^author .*$", re.MULTILINE)

@@ -86,5 +86,5 @@ def _claim(archive: Archive, timeline: archive_pb2.Timeline) -> None:
             raise
         raise ArchiveUnusable(
             f"cluster {rival.cluster_id} has begun timeline {rival.number} first ({rival.cause})",
-            next_step=f"go on with that cluster: {advice_to_empty()}, and add the node there",
+            next_step=f"keep that cluster: {advice_to_empty()}, and add the node there",
         ) from error

@@ -91,7 +91,7 @@ class TierStore(Archive):
         """Raises ArchiveUnusable unless this place is the tier that the log names."""
         step = "give all nodes the same tier.url, and check that a folder is mounted"
         if (found := self._id()) is None:
-            step += "; only if the store has lost its objects for good: quorepo tier refill"
+            step += "; only if the store has lost its objects permanently: quorepo tier refill"
             raise ArchiveUnusable("the store at tier.url has no tier id", next_step=step)
         if found != tier_id:
             raise ArchiveUnusable("tier.url names another tier", next_step=step)

@@ -85,7 +85,7 @@ class OwnArchive:
             rival = owner_of(own, number + 1) or ""
             raise Rejected(
                 f"cluster {rival} has begun timeline {number + 1} meanwhile",
-                next_step=f"go on with that cluster: {advice_to_empty()}, and add the node there",
+                next_step=f"keep that cluster: {advice_to_empty()}, and add the node there",
             )
 
 

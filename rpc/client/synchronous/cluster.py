@@ -215,7 +215,7 @@ class Cluster:
         return taken(Verification, self._calls.unary(request))
 
     def cut_history(self, before: datetime, *, timeout_s: float = 3600.0) -> HistoryCut:
-        """Removes ref logs, events and audited changes before a time, for good.
+        """Removes ref logs, events and audited changes before a time, permanently.
 
         The cluster keeps the last storage.prune_grace_s, and at least 26 hours.
         """

@@ -441,13 +441,13 @@ def _refuse(plan: cluster_pb2.MembershipPlan, asked: MemberRequest, cluster_id: 
     if not asked.force:
         raise Rejected(
             f"{'; '.join(plan.refusals)} ({arithmetic}); nothing was changed",
-            next_step="bring the other nodes back first; or, to do it all the same, --force",
+            next_step="bring the other nodes back first; or, to do it anyway, use --force",
             override="force",
         )
     if asked.confirm_cluster != cluster_id or not cluster_id:
         raise Rejected(
             f"--force needs the cluster's name, which is {cluster_id}; nothing was changed",
-            next_step="repeat it and type the cluster's name",
+            next_step="run it again and type the cluster's name",
         )
 
 
@@ -471,7 +471,7 @@ def _newcomer_problems(
         yield f"{found.problem}; start it first: quorepo serve on that machine"
     elif found.replica_id in removed:
         yield (
-            f"replica {found.replica_id!r} was removed from this cluster for good; "
+            f"replica {found.replica_id!r} was removed from this cluster permanently; "
             f"{advice_to_empty(found.node)}, and start it again"
         )
     elif found.cluster_id and found.cluster_id != status.cluster_id:

@@ -198,7 +198,7 @@ class Mirror:
         if not idle or self.record.inherits:  # a folder's patterns need not fit each repository
             return ""
         sender = "the source" if self.direction == PULL else "the repository"
-        advice = "if that is a mistake, add the mirror anew with one --ref for each pattern"
+        advice = "if that is a mistake, add the mirror again with one --ref for each pattern"
         return f"no ref of {sender} matches {', '.join(idle)}; {advice}"
 
 

@@ -82,7 +82,7 @@ class HistoryCuts:
                     if not rows:
                         raise
                     raise OutcomeUnknown(
-                        f"a part of the history was cut ({error.message})", next_step="repeat it"
+                        f"a part of the history was cut ({error.message})", next_step="retry"
                     ) from error
                 rows, more, before_ms = rows + cut.rows, cut.more, cut.before_ms
         return rows, before_ms

@@ -21,7 +21,7 @@ def signing_key(secret: bytes) -> bytes:
     except ValueError:
         key = b""
     if not key:
-        raise InvalidArgument("a secret that begins with 'whsec_' must go on in base64")
+        raise InvalidArgument("a secret that begins with 'whsec_' must continue in base64")
     return key
 
 

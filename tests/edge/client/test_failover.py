@@ -630,7 +630,7 @@ def test_call_does_not_repeat_a_change_that_would_act_again():
     with running(1) as (node,), connected([node]) as client:
         node.answers = [Unavailable("no leader"), BROKEN]
         with pytest.raises(
-            errors.OutcomeUnknown, match="check the outcome before you repeat it"
+            errors.OutcomeUnknown, match="check the outcome before you retry"
         ) as caught:
             client.call(cluster_pb2.TransferLeaderRequest())
         assert (len(node.requests), caught.value.request_id) == (2, "")

@@ -158,7 +158,7 @@ def test_a_newcomer_that_never_comes_back_is_taken_back_and_leaves_nothing(
     # What it was can't come back; on an empty disk the machine is somebody else.
     demo.restart("n4")
     eventually(
-        lambda: f"{old!r} was removed from this cluster for good"
+        lambda: f"{old!r} was removed from this cluster permanently"
         in demo.cli(*add_command(demo, "n4"), node="n1", check=False).stderr,
         timeout_s=WAIT_S, what="the old replica is refused",
     )  # fmt: skip
