@@ -62,12 +62,13 @@ def _failures(run: Workload) -> Iterator[str]:
         tallies = {"pushes": one.pushes, "reads": one.reads}
         if failing := [what for what, tally in tallies.items() if tally.is_failing]:
             yield f"{one.listener}: {' and '.join(failing)} were failing when the check ended"
+    working = {one.listener for one in run.probes if one.pushes.ok}
     for one in run.large:
         if one.pushes.is_failing:
-            yield (
-                f"{one.listener}: the large push was not acknowledged; "
-                "check the proxy's size limit and timeouts, and the cluster's quotas"
-            )
+            problem = f"{one.listener}: the large push was not acknowledged"
+            if one.listener in working:
+                problem += "; check the proxy's size limit and timeouts, and the cluster's quotas"
+            yield problem
         if one.reads.failed:
             yield f"{one.listener}: the large push could not be fetched everywhere"
 
@@ -99,7 +100,8 @@ def _tally(tally: Tally) -> dict[str, Any]:
 
 def print_report(report: dict[str, Any]) -> None:
     """Prints the document for people, with the verdict last."""
-    rows, lines = [], []
+    rows: list[list[str]] = []
+    lines: list[str] = []
     for row in (*report["listeners"], *report["large_pushes"]):
         place, kind = row["node"] or row["address"], "large" if "bytes" in row else row["protocol"]
         cells = [place, kind]

@@ -175,7 +175,12 @@ def test_the_table_names_a_size_limit_and_what_was_skipped(demo):
     with proxy(demo, lambda _, body, send: (413, b"") if len(body) > 2**20 else send()) as url:
         done = demo.cli("cluster", "check", *ONLY_URL, *url, check=False)
     assert done.returncode == 6
-    for words in ("(large): push: HTTP 413", "1 failed, 0 with unknown", "pass --ssh"):
+    for words in (
+        "(large): push: HTTP 413",
+        "size limit",
+        "1 failed, 0 with unknown",
+        "pass --ssh",
+    ):
         assert words in done.stdout
 
 
