@@ -29,7 +29,7 @@ EXIT_CODES = {
     EXIT_UNKNOWN: "the outcome is unknown; it is safe to retry with the same request id",
     EXIT_REFUSED: "refused by a safety check or not confirmed; nothing was changed",
     EXIT_FOUND: "a check found a problem; nothing was changed",
-    EXIT_PARTLY: "cluster check, mirror sync, node shrink, user, login, logout: may be partly done",
+    EXIT_PARTLY: "may be only partly done (commands with several steps)",
     69: "serve: a listen address is not available",
     70: "serve: a process cannot start",
     74: "serve: disk I/O error",
