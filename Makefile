@@ -16,6 +16,8 @@ LOWEST := build/lowest
 LOWEST_LOCK := tests/lock-lowest.txt
 DOCS := build/docs
 DOCS_LOCK := docs/site/lock.txt
+TOOLS := build/tools
+TOOLS_LOCK := .ci/tools-lock.txt
 # Together these files use every dependency.
 LOWEST_TESTS := $(addprefix tests/unit/, \
     rpc/cli/test_cli.py rpc/cli/test_cli_config.py rpc/cli/test_cli_framework.py rpc/cli/test_cli_nodes.py \
@@ -25,7 +27,7 @@ LOWEST_TESTS := $(addprefix tests/unit/, \
     grpc/test_grpc_every_method.py grpc/test_grpc_merges.py imports/test_imports.py test_edge_process.py \
     writes/test_git_push.py http/test_smart_http.py ssh/test_git_over_ssh.py ssh/test_ssh_logins.py \
     access/test_signed_tokens.py web/test_file_pages.py)
-# A door of each kind.
+# An endpoint of each kind.
 EVICTING_TESTS := $(addprefix tests/edge/, \
     fetch/test_git_fetch.py ssh/test_git_over_ssh.py grpc/test_grpc_objects.py web/test_history_pages.py \
     lfs/test_lfs_transfers.py mirrors/test_sending.py)
@@ -38,7 +40,7 @@ FRONTS_TESTS := tests/clients/test_every_client.py tests/clients/test_git_lfs.py
     cluster/disk/test_full_disk.py cluster/packs/test_leaked_secret.py cluster/packs/test_merged_packs.py cluster/tier \
     test_mixed_work.py::test_every_answer_and_every_restore_is_right_whatever_happens)
 
-.PHONY: lock docs demo test test-all test-suites test-release test-lowest test-evicting test-fronts test-fronts-sample clients test-clients promtool seaweedfs browser kubernetes guest actionlint check generate clean simulate
+.PHONY: dist audit lock docs demo test test-all test-suites test-release test-lowest test-evicting test-fronts test-fronts-sample clients test-clients promtool seaweedfs browser kubernetes guest actionlint check generate clean simulate
 
 # $(call install,ENVIRONMENT,LOCK,ARGUMENTS OF PIP). The build backend comes first and from the lock too:
 # for an isolated build pip would take the newest.
@@ -61,11 +63,13 @@ $(LOWEST)/.installed: pyproject.toml $(LOWEST_LOCK)
 	touch $@
 
 $(DOCS)/venv/.installed: $(DOCS_LOCK)
+$(TOOLS)/.installed: $(TOOLS_LOCK)
+$(DOCS)/venv/.installed $(TOOLS)/.installed:
 	$(PYTHON) -m venv --clear $(@D)
 	$(@D)/bin/python -m pip install --quiet --disable-pip-version-check -r $<
 	touch $@
 
-# Renews the lock files with the newest versions that pyproject.toml allows. LOCK_ARGS= changes only what must change,
+# Updates the lock files with the newest versions that pyproject.toml allows. LOCK_ARGS= changes only what must change,
 # and LOCK_ARGS="--upgrade-package NAME" one package.
 LOCK_ARGS ?= --upgrade
 COMPILE = build/uv/bin/uv pip compile --quiet --universal --python build/uv/bin/python --python-version 3.11 \
@@ -77,9 +81,18 @@ lock:
 	build/uv/bin/python tests/support/lowest_versions.py > build/uv/lowest.in
 	$(COMPILE) build/uv/lowest.in --output-file $(LOWEST_LOCK)
 	$(COMPILE) docs/site/requirements.in --output-file $(DOCS_LOCK)
+	$(COMPILE) .ci/tools.in --constraint $(LOCK) --output-file $(TOOLS_LOCK)
+
+# Builds the release files of the commit HEAD in dist/. CHART_IMAGE=registry.example.com/quorepo sets the chart's default image.
+dist: $(TOOLS)/.installed
+	.ci/dist $(TOOLS) "$(CHART_IMAGE)"
+
+# Checks the locked packages for known vulnerabilities. AUDIT_ARGS="--ignore-vuln ID" accepts one.
+audit: $(TOOLS)/.installed
+	$(TOOLS)/bin/pip-audit --strict --disable-pip --no-deps --requirement $(LOCK) $(AUDIT_ARGS)
 
 # Three nodes on localhost that can be pushed to. DEMO_ARGS="--ephemeral --base-port 9000" changes them.
-# pip compiles no editable install, and with PYTHONDONTWRITEBYTECODE each process would compile the source anew.
+# pip compiles no editable install, and with PYTHONDONTWRITEBYTECODE each process would compile the source again.
 demo: $(VENV)/.runtime
 	$(BIN)/python -m compileall -q quorepo rpc cluster storage
 	$(BIN)/quorepo demo $(DEMO_ARGS)

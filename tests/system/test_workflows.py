@@ -9,6 +9,8 @@ import pytest
 import yaml
 from support.suites import ROOT, SUITES
 
+from quorepo import __version__
+
 ACTIONLINT = ROOT / "build/actionlint/bin/actionlint"
 WORKFLOWS = sorted(ROOT.glob(".github/workflows/*.yml"))
 
@@ -37,6 +39,33 @@ def test_a_push_to_main_also_runs_every_suite(tmp_path, event, suites):
     subprocess.run(["bash", "-ec", script], cwd=ROOT, env=os.environ | variables, check=True)
     arguments = json.loads((tmp_path / "output").read_text().removeprefix("arguments="))
     assert arguments == ["", *(f"--suite {name}" for name in suites)]
+
+
+@pytest.mark.parametrize("tag", [f"v{__version__}", f"v{__version__}-rc1", "v0.1.0"])
+def test_only_the_tag_of_this_version_is_published(tmp_path, tag):
+    jobs = yaml.safe_load((ROOT / ".github/workflows/publish.yml").read_text())["jobs"]
+    (script,) = (step["run"] for step in jobs["build"]["steps"] if step.get("id") == "names")
+    output = tmp_path / "output"
+    variables = {
+        "GITHUB_REF_NAME": tag,
+        "GITHUB_REPOSITORY": "Team/Git",
+        "GITHUB_OUTPUT": str(output),
+    }
+    done = subprocess.run(["bash", "-ec", script], cwd=ROOT, env=os.environ | variables)
+    if tag == f"v{__version__}":
+        assert done.returncode == 0
+        assert output.read_text() == f"version={__version__}\nrepository=ghcr.io/team/git\n"
+    else:
+        assert done.returncode == 1
+
+
+def test_only_the_job_that_publishes_can_write():
+    writers = []
+    for file in WORKFLOWS:
+        workflow = yaml.safe_load(file.read_text())
+        assert workflow["permissions"] == {"contents": "read"}
+        writers += [name for name, job in workflow["jobs"].items() if "permissions" in job]
+    assert writers == ["publish"]
 
 
 def test_actions_are_pinned_by_version():

@@ -7,9 +7,8 @@ replicas: 3
 # cluster and wait for `quorepo node add`, and one replica is enough.
 join: []
 
-# No image is published: build deploy/Dockerfile and push the image to your registry.
 image:
-  repository: quorepo
+  repository: quorepo  # a placeholder: build deploy/Dockerfile and push the image to your registry
   tag: ""  # default: the chart's appVersion. Quote a tag that looks like a number, or use --set-string.
   digest: ""  # "sha256:…", instead of the tag
   pullPolicy: IfNotPresent

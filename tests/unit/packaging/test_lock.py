@@ -62,7 +62,13 @@ def test_the_lock_pins_the_indirect_dependencies():
 
 @pytest.mark.parametrize(
     "lock",
-    ["deploy/lock.txt", "docs/site/lock.txt", "tests/lock-lowest.txt", "tests/released/lock.txt"],
+    [
+        ".ci/tools-lock.txt",
+        "deploy/lock.txt",
+        "docs/site/lock.txt",
+        "tests/lock-lowest.txt",
+        "tests/released/lock.txt",
+    ],
 )
 def test_a_lock_has_exact_versions_and_names_no_registry(lock):
     assert [pin for pin in lines_of(lock) if not re.fullmatch(r"[\w-]+==[\w.]+( ; .+)?", pin)] == []

@@ -1,0 +1,42 @@
+# Checks the locked dependencies for known vulnerabilities. Linted, but it has never run.
+name: audit
+
+on:
+  workflow_dispatch:
+  schedule:
+    - cron: "41 4 * * *"
+  pull_request:
+    paths: [deploy/lock.txt, protos/typescript/package-lock.json]
+
+permissions:
+  contents: read
+
+jobs:
+  python:
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.12"] # some pins depend on the version
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v7.0.1
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6.0.0
+        with:
+          python-version: ${{ matrix.python }}
+      - run: make audit
+
+  typescript:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v7.0.1
+        with:
+          persist-credentials: false
+      - uses: actions/setup-node@v7.0.0
+        with:
+          node-version: "20.20.2"
+      - run: npm audit --package-lock-only
+        working-directory: protos/typescript
