@@ -82,7 +82,7 @@ export class Attempts {
 
   #unknown(cause: unknown, requestId: string): QuorepoError {
     const withoutId = this.repeatable ? "a retry is harmless" : "check the outcome before you retry";
-    const advice = requestId ? `repeat it with the requestId ${requestId}` : withoutId;
+    const advice = requestId ? `retry it with the requestId ${requestId}` : withoutId;
     const what = cause instanceof Error ? cause.message : cause;
     const message = `${what}; it may have been done or may be done yet: ${advice}`;
     const error = new QuorepoError(message, "OUTCOME_UNKNOWN", "unknown", { cause });

@@ -14,7 +14,7 @@ type Details = { type: string; value: Uint8Array }[];
 /** A call failed. */
 export class QuorepoError extends Error {
   override name = "QuorepoError";
-  /** Of a write: a repeat with this id is harmless. */
+  /** Of a write: a retry with this id is harmless. */
   requestId = "";
   /** `next_step` says what to try. */
   metadata: Record<string, string> = {};
