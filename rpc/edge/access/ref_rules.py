@@ -157,17 +157,18 @@ def who_can_push(rule: RefRule, applicable: Iterable[RefRule]) -> str:
         if other.pushers and ANYONE not in other.pushers and not rule.pushers <= other.pushers
     ]
     if others:
-        text += f", if also allowed by {others[0].name} (only {others[0].shown_pushers})"
-    return f"{text} and by {len(others) - 1} more" if len(others) > 1 else text
+        text += f", and {others[0].name} allows only {others[0].shown_pushers}"
+    return f"{text} ({len(others) + 1} rules apply)" if len(others) > 1 else text
 
 
 def _shown_pushers(pushers: Sequence[str]) -> str:
-    names = ", ".join(
+    names = [
         name if len(name) <= _PUSHER_CHARACTERS_MAX else f"{name[:_PUSHER_CHARACTERS_MAX]}..."
         for name in pushers[:_PUSHERS_SHOWN_MAX]
-    )
-    more = len(pushers) - _PUSHERS_SHOWN_MAX
-    return f"{names} and {more} more" if more > 0 else names
+    ]
+    if more := len(pushers) - len(names):
+        names.append(f"{more} more")
+    return f"{', '.join(names[:-1])} and {names[-1]}" if len(names) > 1 else "".join(names)
 
 
 def _of_mirror(directory: Directory, acting: bytes, repository_id: str) -> list[RefRule]:

@@ -94,9 +94,8 @@ def check(
     from quorepo.rpc.cli.cluster.check.scratch_repository import ScratchRepository
     from quorepo.rpc.cli.cluster.check.workload import Workload
 
-    if large_bytes and (not urls or large_bytes > _LARGE_BYTES_MAX):
-        raise click.UsageError("--large-push needs --url, and can be at most 1GiB")
-    large = {_balancer(url): large_bytes or _LARGE_BYTES for url in urls}
+    _check_folder(folder)
+    large = _large_pushes(urls, large_bytes)
     ssh_command = _ssh_command() if ssh else []
     listeners, skipped = _plan(settings, list(large), skip, ssh=ssh)
     options = client_options(settings)
@@ -133,6 +132,25 @@ def check(
     emit(report, settings.output, lambda: print_report(report))
     code = failures.EXIT_INTERRUPTED if was_interrupted else _CODES[report["verdict"]]
     click.get_current_context().exit(code if code or is_removed else failures.EXIT_PARTLY)
+
+
+def _check_folder(folder: str) -> None:
+    from quorepo.storage.errors import InvalidArgument
+    from quorepo.storage.names import normalize_path
+
+    try:
+        normalize_path(f"{folder.rstrip('/')}/check".lstrip("/"))
+    except InvalidArgument as error:
+        raise click.BadParameter(str(error), param_hint="--folder") from error
+
+
+def _large_pushes(urls: tuple[str, ...], size_bytes: int | None) -> dict[Listener, int]:
+    """Returns the size of the large push through each load balancer."""
+    if size_bytes and not urls:
+        raise click.UsageError("--large-push needs --url")
+    if size_bytes and size_bytes > _LARGE_BYTES_MAX:
+        raise click.UsageError("--large-push can be at most 1GiB")
+    return {_balancer(url): size_bytes or _LARGE_BYTES for url in urls}
 
 
 def _balancer(text: str) -> Listener:

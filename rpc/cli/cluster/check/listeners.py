@@ -138,7 +138,9 @@ class Connector:
                     if response.status == 200:
                         return await response.read()
                     cause = f"HTTP {response.status} {response.reason}"
-                    if response.content_type == "text/plain":
+                    if target := response.headers.get("Location"):
+                        cause += f", to {excerpt(target.encode(errors='replace'))}"
+                    elif response.content_type == "text/plain":
                         cause += f": {excerpt(await response.read())}"
                     # A proxy may answer with 5xx after it has passed the push on.
                     raise Refused(cause) if 300 <= response.status < 500 else RequestFailed(cause)

@@ -63,6 +63,12 @@ def _failures(run: Workload) -> Iterator[str]:
         if failing := [what for what, tally in tallies.items() if tally.is_failing]:
             yield f"{one.listener}: {' and '.join(failing)} were failing when the check ended"
     working = {one.listener for one in run.probes if one.pushes.ok}
+    ssh = [one.pushes for one in run.probes if one.listener.protocol == "ssh"]
+    if ssh and all(one.is_failing and not one.ok for one in ssh):
+        yield (
+            "no push over SSH succeeded; check that the nodes are in known_hosts, "
+            "and that your key's user has the role 'write' on --folder"
+        )
     for one in run.large:
         if one.pushes.is_failing:
             problem = f"{one.listener}: the large push was not acknowledged"

@@ -58,7 +58,7 @@ class ScratchRepository:
             note(f"deleted nothing: {error}")
             return False
         except errors.ApiError as error:
-            note(f"{self.path} may be left: {error}")
+            note(f"{self.path} may be left behind; its deletion failed: {error}")
             note(f"next: let it expire, or run quorepo repo delete {shlex.quote(self.path)}")
             return False
         try:

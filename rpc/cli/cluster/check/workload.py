@@ -38,12 +38,14 @@ class Probe:
         """Pushes a new commit, or the last one again if it is not known to have arrived."""
         branch, was_sent = self.branch, False
         self._prepare()
-        began_s = time.monotonic()
+        floor, began_s = branch.floor, time.monotonic()
         self.pushes.waiting_since_s = min(self.pushes.waiting_since_s, began_s)
         try:
             connection = self._connector.connect(self.listener, "git-receive-pack", timeout_s)
             async with connection as (refs, send):
-                branch.observe(protocol.parse_refs(refs))
+                # git takes a push's old value from these refs, so stale ones would fail its push.
+                tip = branch.observe(protocol.parse_refs(refs))
+                self.stale.record({branch: floor}, {branch: tip})
                 self._prepare()  # a push with an unknown outcome may have arrived
                 was_sent = True
                 protocol.check_report(await send(self._request), branch.ref)
@@ -133,6 +135,7 @@ class Workload:
             await large.push(large_s, lambda: None)
             for one in self.probes:
                 if large.pushes.ok and one.listener.protocol == "http":
+                    note(f"fetching them through {one.listener}")
                     await one.read([large.branch], large_s, large.reads)
         began_s = time.monotonic()
         async with asyncio.TaskGroup() as tasks:
@@ -183,7 +186,7 @@ class Workload:
             await asyncio.sleep(_PROGRESS_INTERVAL_S)
             now_s, pushes = time.monotonic(), [one.pushes for one in self.probes]
             line = (
-                f"{now_s - began_s:.0f} of {self.duration_s:.0f} s: "
+                f"{min(now_s - began_s, self.duration_s):.0f} of {self.duration_s:.0f} s: "
                 f"{sum(one.ok for one in pushes)} pushes acknowledged, "
                 f"{sum(one.failed for one in pushes)} failed, "
                 f"{sum(one.unknown for one in pushes)} unknown, "

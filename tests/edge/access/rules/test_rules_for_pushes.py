@@ -41,7 +41,7 @@ def test_no_force_refuses_ref_by_ref(api, admin, team, app, work, push, user, tm
     admin.rules.set(team, "main", pushers=["@maintainers", "bob"])
     assert push("+v1:main", **via)["main"] == (
         f"update by this user prohibited by rule 'main' on {team!r}: "
-        "only @maintainers, bob can push"
+        "only @maintainers and bob can push"
     )
 
 
@@ -57,13 +57,13 @@ def test_a_refusal_names_a_bounded_number_of_pushers_and_rules(admin, team, app,
     }.items():
         admin.rules.set(app, pattern, pushers=pushers)
     admin.rules.set(team, "*", no_delete=True)  # without pushers, it admits all writers
-    two = f"only bob, eve can push, if also allowed by rule 'r/t*' on {app!r} (only admin, eve)"
+    two = f"only bob and eve can push, and rule 'r/t*' on {app!r} allows only admin and eve"
     expected = {
         "many": "only u00, u01, u02, u03, u04 and 95 more can push",
         "long": f"only ci:{'x' * 77}... can push",
-        "r/wider": "only bob, eve can push",
+        "r/wider": "only bob and eve can push",
         "r/two": two,
-        "r/three": f"{two} and by 1 more",
+        "r/three": f"{two} (3 rules apply)",
     }
     refused = push("main:free", *(f"main:{name}" for name in expected))
     assert {name: why.partition(": ")[2] for name, why in refused.items()} == expected

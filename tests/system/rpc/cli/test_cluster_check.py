@@ -135,11 +135,12 @@ def test_a_sound_cluster_passes_at_every_listener_and_nothing_is_left(demo, clie
     assert report["repository"] not in [one.path for one in client.repositories.list_deleted()]
 
 
-def test_cached_refs_are_stale_and_not_lost(demo):
+@pytest.mark.parametrize("service", ["git-upload-pack", "git-receive-pack"])
+def test_cached_refs_are_stale_and_not_lost(demo, service):
     cache = {}
 
     def answer(path, body, forward):
-        return forward() if body else cache.setdefault(path, forward())
+        return cache.setdefault(path, forward()) if f"?service={service}" in path else forward()
 
     with proxy(demo, answer) as url:
         code, report = check(demo, "--skip=grpc", *url)
@@ -182,6 +183,19 @@ def test_the_table_names_a_size_limit_and_what_was_skipped(demo):
         "pass --ssh",
     ):
         assert words in done.stdout
+
+
+def test_a_refused_ssh_login_gets_advice(demo, monkeypatch):
+    monkeypatch.setenv("GIT_SSH_COMMAND", "ssh -F none -oUserKnownHostsFile=/dev/null")
+    code, report = check(demo, "--ssh", *ONLY_URL)
+    assert (code, "known_hosts" in report["problems"][-1]) == (6, True)
+
+
+@pytest.mark.parametrize("option", ["--folder=../x", "--large-push=2GiB"])
+def test_a_wrong_option_is_named(demo, option):
+    done = demo.cli("cluster", "check", f"--url={demo.nodes['n1'].http}", option, check=False)
+    assert (done.returncode, option.partition("=")[0] in done.stderr) == (2, True)
+    assert "--url" not in done.stderr
 
 
 def test_a_damaged_pack_fails_the_check(demo):
