@@ -260,8 +260,8 @@ def test_a_session_ends_with_its_last_command_and_git_begins_another(
     ("head", "body"),
     [
         (b"GET /r\0/info/refs HTTP/1.1\r\n\r\n", b""),
-        (b"GET /r/info/refs HTTP/1.1\r\nX: " + b"a" * 20_000 + b"\r\n\r\n", b""),
-        (b"POST /r/git-upload-pack HTTP/1.1\r\nContent-Encoding: gzip\r\n", b"no gzip"),
+        (b"GET /r/info/refs HTTP/1.1\r\nHost: h\r\nX: " + b"a" * 40_000 + b"\r\n\r\n", b""),
+        (b"POST /r/git-upload-pack HTTP/1.1\r\nHost: h\r\nContent-Encoding: gzip\r\n", b"no gzip"),
     ],
 )
 def test_what_is_no_http_is_one_line_of_the_log_and_no_error(
