@@ -154,7 +154,7 @@ def test_a_refused_ca_or_token_saves_nothing(site, person):
     login = f"quorepo login {site.url} --git"
     assert "--ca-fingerprint" in person.run(f"{login} < {site.token}", 5)
     assert "Token" not in person.run(login, 5, gave="")
-    assert "another" in person.run(f"{login} --ca-fingerprint {'0' * 64} < {site.token}", 5)
+    assert "wrong" in person.run(f"{login} --ca-fingerprint {'0' * 64} < {site.token}", 5)
     assert "refused the token" in person.run(f"echo wrong | {login} --ca-file {site.ca}", 1)
     assert list(person.home.iterdir()) == []
 
