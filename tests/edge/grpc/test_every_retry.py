@@ -145,8 +145,6 @@ def answer_to(api, call, token=TOKEN):
         APPLIED in str(i.error) for i in answer.items
     ):
         return APPLIED
-    if call.method.endswith(("RemoveBinding", "RemoveIssuer")):
-        answer.ClearField("warnings")  # they are about paths that only the removed record named
     return once.lasting_part(call, answer)
 
 

@@ -338,13 +338,14 @@ def _made(answer: Any) -> Any:
 def _of_access(name: str) -> Case:
     """A repeat has the same answer, except for the nodes that are behind at that moment."""
     kind = GetMessageClass(METHODS[name].input_type)
+    varying = {"change", "nodes_behind"}
+    if name.endswith(("RemoveBinding", "RemoveIssuer")):
+        varying.add("warnings")  # they are about paths that only the removed record named
     return Case(
         lambda _client, path, demo: kind(**FIELDS[name](demo, path)),
         changes=0,
         told=lambda answer: [
-            value
-            for field, value in answer.ListFields()
-            if field.name not in ("change", "nodes_behind")
+            value for field, value in answer.ListFields() if field.name not in varying
         ],
     )
 
