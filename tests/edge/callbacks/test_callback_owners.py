@@ -61,7 +61,7 @@ def test_a_callback_stops_with_its_owner_and_keeps_refusing(
     forge.asked.clear()
     by_access = {"revoke": (team,), "grant": ("write", team)}
     told = cli("access" if end in by_access else "user", end, lead.user, *by_access.get(end, ()))
-    assert f"the callback of {team!r} ({forge.url}) stops: user {lead.user!r}" in told.stderr
+    assert f"the callback of {team!r} ({forge.url}) stops: its owner {lead.user!r}" in told.stderr
     assert "pushes are refused" in told.stderr
     refusal = push("main:next", check=False).stderr
     assert (
