@@ -11,6 +11,7 @@ from support.waiting import eventually
 
 from quorepo.cluster.state.levels import LEVEL
 from quorepo.types import FileAction
+from quorepo.v1.access_pb2 import AccessChange
 from released.mixed import MixedDemo
 from released.program import OURS, RELEASES, provide
 
@@ -23,7 +24,10 @@ AFTER_A_RENAME = ("AccessService/SetGrant", "RuleService/SetRule", "LfsService/D
 
 def answer_to(demo, node, call):
     with grpc.insecure_channel(demo.nodes[node].grpc) as channel:
-        return lasting_part(call, invoke(channel, demo.token, call))
+        answer = invoke(channel, demo.token, call)
+    if isinstance(answer, AccessChange) and call.method != "AccessService/SetBinding":
+        answer.ClearField("warnings")  # 0.8.0 does not warn about what a removal leaves behind
+    return lasting_part(call, answer)
 
 
 def test_a_retry_applies_once_across_a_rolling_upgrade(pytestconfig, tmp_path):
