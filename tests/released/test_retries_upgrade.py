@@ -25,8 +25,9 @@ AFTER_A_RENAME = ("AccessService/SetGrant", "RuleService/SetRule", "LfsService/D
 def answer_to(demo, node, call):
     with grpc.insecure_channel(demo.nodes[node].grpc) as channel:
         answer = invoke(channel, demo.token, call)
-    if isinstance(answer, AccessChange) and call.method != "AccessService/SetBinding":
-        answer.ClearField("warnings")  # 0.8.0 does not warn about what a removal leaves behind
+    if isinstance(answer, AccessChange):
+        answer.ClearField("warnings")  # each release has its own
+        return CALLS[call.method].told(answer)
     return lasting_part(call, answer)
 
 
