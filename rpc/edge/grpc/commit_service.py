@@ -16,6 +16,7 @@ from quorepo.rpc.edge.grpc.foreign_revisions import ForeignRevisions, page_field
 from quorepo.rpc.edge.grpc.read_messages import (
     ANSWER_BYTES_MAX,
     TYPES,
+    add_commits,
     check_count,
     commit_message,
     commit_messages,
@@ -53,6 +54,7 @@ _LAST_COMMITS_MAX = 100
 # Each last commit is cut to these sizes when the answer would be too large.
 _LAST_MESSAGE_BYTES_MAX, _LAST_HEADER_BYTES_MAX = 16 * 1024, 2048
 _MATCHES = 100
+_SHORT_LOG_COMMITS_MAX = 40  # more would exceed the event loop's read budget
 _CHECKED_AT_ONCE_MAX = 50  # names; more are looked up in a thread
 # Commits that the names of one request may walk past (`~N`, `^`): enough for any single name,
 # plus a few for each name that a request may hold. That takes a third of a second.
@@ -265,18 +267,19 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
             return questions.Log(query=query, offset=start["offset"], limit=size)
 
         def finish(history: History, found: Page[bytes]) -> commit_pb2.ListCommitsResponse:
-            commits = commit_messages(view, found.items)
-            count = fitting(commits)
-            more = found.more or count < len(commits)
-            following = {**start, "offset": start["offset"] + count}
-            return commit_pb2.ListCommitsResponse(
-                commits=commits[:count],
-                next_page_token=encoded_page(key, following, view) if more else "",
-                revision=revision_message(view),
-            )
+            response = commit_pb2.ListCommitsResponse(revision=revision_message(view))
+            count = add_commits(response.commits, view, found.items)
+            if found.more or count < len(found.items):
+                following = {**start, "offset": start["offset"] + count}
+                response.next_page_token = encoded_page(key, following, view)
+            return response
 
         timeout_s = read_timeout_s(self._api, context)
-        return await self._history.ask(view, questions.Log, prepare, finish, timeout_s)
+        searches = paths or request.author or request.message_contains
+        is_short = not searches and start["offset"] + size <= _SHORT_LOG_COMMITS_MAX
+        return await self._history.ask(
+            view, questions.Log, prepare, finish, timeout_s, is_short=is_short
+        )
 
     async def CountCommits(
         self, request: commit_pb2.CountCommitsRequest, context: Context

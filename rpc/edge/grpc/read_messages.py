@@ -10,7 +10,7 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
-from dulwich.objects import Commit
+from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
 
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
@@ -20,8 +20,9 @@ from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.history import tree_of
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, LimitExceeded
-from quorepo.storage.git.commit_signatures import split_commit, split_tag
+from quorepo.storage.git.commit_signatures import split_tag
 from quorepo.storage.history.changed_paths import Change
+from quorepo.storage.history.commit_text import commit_text, person_and_date, zone_minutes
 from quorepo.storage.history.history_source import History
 from quorepo.storage.packs.packfile import COMMIT, TREE
 from quorepo.v1 import commit_pb2, common_pb2, diff_pb2
@@ -45,12 +46,6 @@ _STATUSES = {
     "C": diff_pb2.CHANGE_STATUS_COPIED,
     "T": diff_pb2.CHANGE_STATUS_TYPE_CHANGED,
 }
-# Without a signature, an encoding or anything else after the committer.
-_PLAIN_COMMIT = re.compile(
-    rb"tree ([0-9a-f]{40}|[0-9a-f]{64})\n((?:parent [0-9a-f]+\n)*)"
-    rb"author ([^\n]*>) ([0-9]{1,12}) ([+-][0-9]{4})\n"
-    rb"committer ([^\n]*>) ([0-9]{1,12}) ([+-][0-9]{4})\n\n"
-)
 _TAG_NAME = re.compile(rb"\ntag (.*)")
 _TAGGER = re.compile(rb"\ntagger ([^>\n]*>?) *([0-9]{0,20}) *([+-][0-9]{4})?")
 # google.protobuf.Timestamp covers the years 1 to 9999.
@@ -163,21 +158,41 @@ def commit_messages(view: RepositoryView, oids: Sequence[bytes]) -> list[commit_
 
 
 def commit_message(view: RepositoryView, oid: bytes) -> commit_pb2.Commit:
-    """Returns a commit as an API message. Reads packs.
+    """Returns a commit as an API message. Reads packs. Raises NotFound, InvalidArgument."""
+    made = commit_pb2.Commit()
+    _fill_commit(made, oid, objects.commit_content(view, oid))
+    return made
 
-    Raises:
-        NotFound, InvalidArgument
-        MalformedObject: it can't be parsed.
-    """
-    content = objects.commit_content(view, oid)
-    made = _plain_message(oid, content)
-    if made is None:
-        made = _parsed_message(oid, objects.commit_of(view, oid))
-        if not made.pgp_signature:  # dulwich does not know the header of SHA-256
-            made.pgp_signature = split_commit(content, len(oid))[1].removesuffix(b"\n")
+
+def add_commits(
+    commits: RepeatedCompositeFieldContainer[commit_pb2.Commit],
+    view: RepositoryView,
+    oids: Sequence[bytes],
+) -> int:
+    """Adds as many commits as fit to an answer's empty list, and returns their number."""
+    stored_bytes = 0
+    for oid in oids:
+        content = objects.commit_content(view, oid)
+        _fill_commit(commits.add(), oid, content)
+        stored_bytes += len(content)
+    # No byte grows to more than three, and the id and the field tags take less than 256.
+    del commits[fitting(commits, 3 * stored_bytes + 256 * len(oids)) :]
+    return len(commits)
+
+
+def _fill_commit(made: commit_pb2.Commit, oid: bytes, content: bytes) -> None:
+    tree, parents, author, committer, encoding, signature, message = commit_text(content, len(oid))
+    made.oid = oid.hex()
+    made.tree_oid = tree.decode()
+    made.parent_oids.extend(map(bytes.decode, parents))
+    made.message = message
+    if encoding:
+        made.encoding = encoding.decode("ascii", "replace")
+    made.pgp_signature = signature
+    _fill_signature(made.author, *person_and_date(author))
+    _fill_signature(made.committer, *person_and_date(committer))
     if len(content) > COMMIT_MESSAGE_BYTES_MAX:
         cut_commit(made, COMMIT_MESSAGE_BYTES_MAX, _HEADER_BYTES_MAX)
-    return made
 
 
 def cut_commit(commit: commit_pb2.Commit, message_bytes_max: int, header_bytes_max: int) -> None:
@@ -207,7 +222,7 @@ def tag_message(history: History, oid: bytes) -> commit_pb2.Tag:
     )
     if tagger := _TAGGER.search(headers):
         person, unix_s, zone = tagger.groups()
-        _fill_signature(tag.tagger, person, int(unix_s or 0), _seconds(zone or b"+0000"))
+        _fill_signature(tag.tagger, person, int(unix_s or 0), zone_minutes(zone or b"0"))
     fields = [(tag, "name"), (tag, "signature"), *((tag.tagger, what) for what in _PERSON)]
     _cut(tag, COMMIT_MESSAGE_BYTES_MAX, fields, _HEADER_BYTES_MAX)
     return tag
@@ -227,44 +242,6 @@ def _cut(
         if len(value) > header_bytes_max:
             setattr(message, field, value[:header_bytes_max])
             made.is_cut = True
-
-
-def _plain_message(oid: bytes, content: bytes) -> commit_pb2.Commit | None:
-    """Parses a commit of the usual form, six times as fast as the full parser; else None."""
-    found = _PLAIN_COMMIT.match(content)
-    if found is None:
-        return None
-    tree, parents, author, author_s, author_zone, committer, committer_s, committer_zone = (
-        found.groups()
-    )
-    message = commit_pb2.Commit(
-        oid=oid.hex(),
-        tree_oid=tree.decode("ascii"),
-        parent_oids=[line[7:] for line in parents.decode("ascii").splitlines()],
-        message=content[found.end() :],
-    )
-    _fill_signature(message.author, author, int(author_s), _seconds(author_zone))
-    _fill_signature(message.committer, committer, int(committer_s), _seconds(committer_zone))
-    return message
-
-
-def _seconds(zone: bytes) -> int:
-    seconds = int(zone[1:3]) * 3600 + int(zone[3:]) * 60
-    return -seconds if zone.startswith(b"-") else seconds
-
-
-def _parsed_message(oid: bytes, commit: Commit) -> commit_pb2.Commit:
-    message = commit_pb2.Commit(
-        oid=oid.hex(),
-        tree_oid=commit.tree.decode("ascii"),
-        parent_oids=[parent.decode("ascii") for parent in commit.parents],
-        message=commit.message or b"",
-        encoding=(commit.encoding or b"").decode("ascii", "replace"),
-        pgp_signature=commit.gpgsig or b"",
-    )
-    _fill_signature(message.author, commit.author, commit.author_time, commit.author_timezone)
-    _fill_signature(message.committer, commit.committer, commit.commit_time, commit.commit_timezone)
-    return message
 
 
 def tree_entry_message(path: bytes, mode: int, oid: bytes) -> commit_pb2.TreeEntry:
@@ -290,10 +267,12 @@ def change_message(change: Change) -> diff_pb2.FileChange:
 
 
 def _fill_signature(
-    message: commit_pb2.Signature, person: bytes, unix_s: float, utc_offset_s: int
+    message: commit_pb2.Signature, person: bytes, unix_s: int, utc_offset_minutes: int
 ) -> None:
     name, _, rest = person.partition(b"<")
     message.name = name.rstrip(b" ")
     message.email = rest.rpartition(b">")[0]
-    message.time.seconds = max(_SECONDS_MIN, min(int(unix_s), _SECONDS_MAX))
-    message.utc_offset_minutes = utc_offset_s // 60
+    if not _SECONDS_MIN <= unix_s <= _SECONDS_MAX:
+        unix_s = _SECONDS_MIN if unix_s < 0 else _SECONDS_MAX
+    message.time.seconds = unix_s
+    message.utc_offset_minutes = utc_offset_minutes

@@ -18,6 +18,7 @@ from quorepo.storage.history import questions, streams
 from quorepo.storage.history.archive_files import Export, may_substitute
 from quorepo.storage.history.archive_lfs import LfsContents
 from quorepo.storage.history.commit_names import Refs
+from quorepo.storage.history.commit_text import commit_text, person_and_date
 from quorepo.storage.history.history_source import History
 from quorepo.storage.packs.read_budget import TooMuchWork
 
@@ -50,7 +51,10 @@ class Archive:
         for path in self.paths:
             objects.entry_at(history, tree, path)
         paths = () if b"" in self.paths else self.paths  # the root includes all others
-        moment = objects.commit_of(view, commit).commit_time if commit else 0
+        moment = 0
+        if commit:
+            text = commit_text(objects.commit_content(view, commit), len(commit))
+            moment = person_and_date(text.committer)[1]
         comment = commit.hex() if commit else ""
         if view.is_preview:  # attributes would let a pusher hide files from a callback
             export = None
@@ -60,7 +64,7 @@ class Archive:
             root = tree_of(history, view, self.revision, b"")[1] if self.folder else tree
             export = Export(root, self.folder, commit, _refs(view, root))
         return streams.Archive(
-            tree, self.kind, self.prefix, int(moment), comment, bytes_max, paths, export
+            tree, self.kind, self.prefix, moment, comment, bytes_max, paths, export
         )
 
 

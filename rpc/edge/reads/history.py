@@ -191,12 +191,15 @@ class HistoryReads:
         finish: Callable[[History, _Answer], _T],
         timeout_s: float,
         timeout_limit: str = "read_timeout_s",
+        *,
+        is_short: bool = False,
     ) -> _T:
         """The answer to a question of `storage/history/questions.py`.
 
         `prepare` makes the question, `finish` the result of its answer; both read objects. They
         run here when the answer is small, in a reader thread when it is not, or first here and then
-        once more there: what they leave behind must be the same then.
+        once more there: what they leave behind must be the same then. `is_short` lets a
+        question that usually starts in a thread start here.
 
         Raises:
             LimitExceeded, DeadlineExceeded: it took longer than `timeout_s`, which is
@@ -207,7 +210,7 @@ class HistoryReads:
         def small(history: History) -> _T:
             return finish(history, prepare(history).answer(history))
 
-        if kind.starts_in == "loop":
+        if kind.starts_in == "loop" or (is_short and kind.starts_in == "thread"):
             with contextlib.suppress(TooMuchWork):
                 found_at_once = self._at_once(view, small)
                 self._metrics.questions.labels(kind.label, "edge").inc()

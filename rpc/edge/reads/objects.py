@@ -1,17 +1,15 @@
-"""Looks up and parses the commits, trees and blobs of one repository at one revision.
+"""Looks up the commits, trees and blobs of one repository at one revision.
 
-Owns how a path leads to a tree entry, and the parsing of commits, with dulwich's parsers. Must not
-know gRPC. Everything here reads packs and blocks: call it off the event loop. How a commit is named
-is storage/history/revisions.py's matter.
+Owns how a path leads to a tree entry. Must not know gRPC. Everything here reads packs and blocks:
+call it off the event loop. How a commit is named is storage/history/revisions.py's matter.
 """
 
 from __future__ import annotations
 
 import dataclasses
-import re
 
 from dulwich.errors import ObjectFormatException
-from dulwich.objects import Commit, parse_tree
+from dulwich.objects import parse_tree
 
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, NotFound, Rejected
@@ -21,7 +19,6 @@ from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE, TYPE_NAMES
 TREE_MODE = 0o040000
 GITLINK_MODE = 0o160000
 _PATH_BYTES_MAX = 65_536
-_PERSON = re.compile(rb"^(author|committer) (.*)", re.MULTILINE)
 
 
 class MalformedObject(Rejected):
@@ -61,11 +58,6 @@ def parse_oid(view: RepositoryView, text: str, what: str = "object id") -> bytes
     if len(raw) != view.object_format.hash_bytes:
         raise InvalidArgument(f"{what} must have {expected} hex digits, got {text[:80]!r}")
     return raw
-
-
-def commit_of(view: RepositoryView, oid: bytes) -> Commit:
-    """A commit by its raw id. Raises NotFound, MalformedObject."""
-    return _parse_commit(view, oid)
 
 
 def normal_path(path: bytes) -> bytes:
@@ -125,10 +117,11 @@ def commit_content(view: RepositoryView, oid: bytes) -> bytes:
         NotFound: no such object.
         InvalidArgument: another kind of object.
     """
-    located = view.packs.locate(oid)
+    packs = view.packs
+    located = packs.locate(oid)
     if located is None:
         raise NotFound(f"object {oid.hex()} is not in {view.path!r}")
-    kind, content = view.packs.get_at(*located)
+    kind, content = packs.get_at(*located)
     if kind != COMMIT:
         raise InvalidArgument(f"object {oid.hex()} is a {_type_name(kind)}, not a commit")
     return content
@@ -137,33 +130,6 @@ def commit_content(view: RepositoryView, oid: bytes) -> bytes:
 def read_blob(view: RepositoryView, oid: bytes) -> bytes:
     """The content of a blob; check `blob_size` first."""
     return view.packs.get(oid)[1]
-
-
-def _parse_commit(view: RepositoryView, oid: bytes) -> Commit:
-    headers, gap, message = view.packs.get(oid)[1].partition(b"\n\n")
-    content = _PERSON.sub(_with_readable_date, headers) + gap + message
-    try:
-        commit = Commit.from_raw_string(COMMIT, content, object_format=view.object_format.dulwich)
-        if not isinstance(commit, Commit) or len(commit.tree) != view.object_format.hex_bytes:
-            raise MalformedObject(f"commit {oid.hex()} is malformed: no tree")
-        # dulwich parses lazily; a half-parsed commit must not fail later.
-        _ = (commit.author, commit.committer, commit.author_time, commit.commit_time)
-    except (ObjectFormatException, ValueError, AttributeError) as error:
-        raise MalformedObject(f"commit {oid.hex()} is malformed: {error}") from error
-    return commit
-
-
-def _with_readable_date(line: re.Match[bytes]) -> bytes:
-    """Like git, reads a broken time as 1970 and a broken zone as UTC; dulwich would refuse both."""
-    person, end, rest = line[2].rpartition(b">")
-    words = rest.split() if end else []
-    seconds, zone = [*words, b"", b""][:2]
-    return b"%b %b> %b %b" % (
-        line[1],
-        person if end else rest,
-        seconds if re.fullmatch(rb"[0-9]{1,19}|-[0-9]{1,18}", seconds) else b"0",
-        zone if re.fullmatch(rb"[-+][0-9]{1,6}", zone) else b"+0000",
-    )
 
 
 def _check_tree(history: History, tree: bytes) -> None:
