@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa,
 _VERSION, _BINARY = 4, 0
 _RSA, _ECDSA, _EDDSA = 1, 19, 22
 _HASHES = {8: hashes.SHA256(), 9: hashes.SHA384(), 10: hashes.SHA512(), 11: hashes.SHA224()}
+_RAW_SECRET_BYTES = {27: 32, 28: 57}  # by algorithm: RFC 9580's own Ed25519 and Ed448
 _ED25519 = "2b06010401da470f01"  # curves by OID
 _CURVES = {
     "2a8648ce3d030107": ec.SECP256R1(),
@@ -33,9 +34,10 @@ _SECRET_KEY, _SECRET_SUBKEY = b"\xc5\xff", b"\xc7\xff"
 
 
 def verifies_earlier(pgp: Any, payload: bytes, signature: bytes, key_id: str, cert: Any) -> bool:
-    """Returns whether the key made this signature before `cert` last changed, and may sign now.
+    """Returns whether the key made this signature before `cert` last changed.
 
-    `pgp` is the module pysequoia, and `cert` a `Cert` of it without secret keys.
+    `pgp` is the module pysequoia, and `cert` a `Cert` of it without secret keys. The caller has
+    checked `may_sign_now`.
     """
     try:
         (signed,) = pgp.packet.PacketPile.from_bytes(signature)
@@ -47,22 +49,29 @@ def verifies_earlier(pgp: Any, payload: bytes, signature: bytes, key_id: str, ce
             return False
         if created.timestamp() > time.time() or (expiry and expiry.timestamp() <= time.time()):
             return False
-        _require_signing_key(pgp, packets, key)
         _verify(payload, signed.body, key.body)
     except (InvalidSignature, LookupError, OverflowError, RuntimeError, ValueError):
         return False
     return True
 
 
-def _require_signing_key(pgp: Any, packets: list[Any], key: Any) -> None:
-    """Raises RuntimeError unless the key is bound for signing, strong, unexpired and unrevoked.
+def may_sign_now(pgp: Any, cert: Any, key_id: str) -> bool:
+    """Returns whether a key is bound for signing, strong, unexpired and unrevoked.
 
     pysequoia checks that only when it selects a secret key, so this key gets a placeholder secret.
     """
-    ones = b"\x00\x01\x01" * (4 if key.body[5] == _RSA else 1)
-    body = key.body + b"\x00" + ones + sum(ones).to_bytes(2)  # unencrypted, with a checksum
-    secret = (_SECRET_KEY if key is packets[0] else _SECRET_SUBKEY) + len(body).to_bytes(4) + body
-    pgp.Tsk.from_bytes(b"".join(secret if one is key else bytes(one) for one in packets)).signer()
+    packets = list(pgp.packet.PacketPile.from_bytes(bytes(cert)))
+    try:
+        (key,) = (one for one in packets if (one.key_id or "").upper() == key_id)
+        ones = b"\x01" * _RAW_SECRET_BYTES.get(key.body[5], 0)
+        ones = ones or b"\x00\x01\x01" * (4 if key.body[5] == _RSA else 1)
+        body = key.body + b"\x00" + ones + sum(ones).to_bytes(2)  # unencrypted, with a checksum
+        secret = (_SECRET_KEY if key is packets[0] else _SECRET_SUBKEY) + len(body).to_bytes(4)
+        parts = (secret + body if one is key else bytes(one) for one in packets)
+        pgp.Tsk.from_bytes(b"".join(parts)).signer()
+    except (RuntimeError, ValueError):
+        return False
+    return True
 
 
 def _verify(payload: bytes, signature: bytes, key: bytes) -> None:

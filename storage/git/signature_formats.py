@@ -22,6 +22,8 @@ _NAMESPACE = "git"
 _ARMOR = re.compile(
     rb"-----BEGIN (SSH|PGP) SIGNATURE-----\n((?:(?!-).*\n)+)-----END \1 SIGNATURE-----\n*"
 )
+_CHECKSUM = re.compile(rb"\s*=[^=]{4}\s*")
+_COMPRESSED = 8  # a packet's type
 _SIGNATURE_BYTES_MAX = 16 * 1024
 _SSH_KEY_OFFSET = 14  # after the magic, the version and the key's length (PROTOCOL.sshsig)
 _CURVE_OFFSET = 7  # after a key's version, time, algorithm and the OID's length (RFC 9580, 5.5)
@@ -55,17 +57,45 @@ def read_certificate(armored: bytes) -> Certificate:
     """Parses one OpenPGP public key. Raises ValueError, whose text goes on after a subject."""
     pgp = _sequoia()
     try:
-        found = pgp.Cert.split_bytes(armored)
+        # Sequoia gets exactly the bytes that were checked.
+        checked = pgp.armor(_plain_packets(armored), pgp.ArmorKind.PublicKey).encode()
+    except ValueError as error:
+        raise ValueError(f"is no usable OpenPGP key: {error}; export it again") from None
+    try:
+        found = pgp.Cert.split_bytes(checked)
         if len(found) != 1 or armored.count(b"-----BEGIN ") > 1:
             raise ValueError("must hold exactly one OpenPGP key")
         content, names = bytes(found[0]), found[0].user_ids
         packets = pgp.packet.PacketPile.from_bytes(content)
         ids = sorted({packet.key_id.upper() for packet in packets if packet.key_id})
     except RuntimeError as error:
-        cause = _why_unusable(armored) or f"{_first_line(error)}; export it again"
+        cause = _why_unusable(checked) or f"{_first_line(error)}; export it again"
         raise ValueError(f"is no usable OpenPGP key: {cause}") from None
     name = str(names[0]) if names else ""
     return Certificate(bytes.fromhex(found[0].fingerprint), ids, name, content)
+
+
+def _plain_packets(armored: bytes) -> bytes:
+    """Decodes the first armored block. Raises ValueError unless it has only whole packets, none of
+    which is compressed (RFC 9580, 4.2): Sequoia would inflate those without a limit."""
+    lines = b"".join(armored.split(b"-----", 3)[2:3]).splitlines()
+    text = b"".join(line for line in lines if b":" not in line and not _CHECKSUM.fullmatch(line))
+    data, end = base64.b64decode(text + b"=="), 0
+    while end < len(data):
+        first, second, third = data[end : end + 3].ljust(3, b"\0")
+        is_new = bool(first & 0x40)
+        if (first & 0x3F if is_new else first >> 2 & 0xF) == _COMPRESSED:
+            raise ValueError("it has a compressed packet")
+        if first < 0x80 or (224 <= second < 255 if is_new else first & 3 == 3):
+            break  # no header, or one without the packet's length
+        if is_new and second < 224:
+            end += 2 + second if second < 192 else 3 + (second - 192 << 8) + third + 192
+        else:
+            start, size = (end + 2, 4) if is_new else (end + 1, 1 << (first & 3))
+            end = start + size + int.from_bytes(data[start : start + size])
+    if end != len(data):
+        raise ValueError("it is truncated or damaged")
+    return data
 
 
 def _why_unusable(armored: bytes) -> str:
@@ -107,9 +137,10 @@ def revoked_keys(certificate: bytes) -> list[str]:
     pgp = _sequoia()
     packets = pgp.packet.PacketPile.from_bytes(certificate)
     primary, *subkeys = (packet.key_id.upper() for packet in packets if packet.key_id)
-    if pgp.Cert.from_bytes(certificate).is_revoked:
+    # `Cert.is_revoked` would let a newer self-signature undo some revocations, unlike gpg.
+    if primary in _revocations(certificate):
         return [primary, *subkeys]
-    return [one for one in (primary, *subkeys) if one in _revocations(certificate)]
+    return [one for one in subkeys if one in _revocations(certificate)]
 
 
 def with_revocations(certificate: bytes, later: bytes) -> bytes:
@@ -144,7 +175,7 @@ def standing_of(certificate: bytes) -> tuple[float, str]:
     packets = (packet for found in _revocations(certificate).values() for packet in found)
     dates = filter(None, (pgp.Sig.from_bytes(packet).created for packet in packets))
     end = min(expiry_of(certificate), max((one.timestamp() for one in dates), default=math.inf))
-    if pgp.Cert.from_bytes(certificate).is_revoked:
+    if next(iter(pgp.packet.PacketPile.from_bytes(certificate))).key_id.upper() in revoked:
         return end, f"it is revoked; {_NEW_KEY}"
     return end, f"its signing subkey is {'revoked' if ends else 'missing'}; {_NEW_SUBKEY}"
 
@@ -155,6 +186,8 @@ def why_ended(key_id: str, certificates: Sequence[bytes]) -> str:
         return f"its key {key_id} is revoked"
     if all(expiry_of(one, key_id) <= time.time() for one in certificates):
         return f"its key {key_id} is expired; {_EXTEND}"
+    if not any(key_id in _expiries(one)[1] for one in certificates):
+        return f"its key {key_id} is not a signing key"
     return ""
 
 
@@ -168,24 +201,45 @@ def expiry_of(certificate: bytes, key_id: str = "") -> float:
 @functools.lru_cache(maxsize=64)
 def _expiries(certificate: bytes) -> tuple[float, dict[str, float]]:
     """The primary key's expiry, and that of each signing key, which pysequoia does not know."""
-    pgp = _sequoia()
-    parsed = pgp.Cert.from_bytes(certificate)
-    key, *packets = pgp.packet.PacketPile.from_bytes(bytes(parsed))
-    bindings = []
+    parsed = _sequoia().Cert.from_bytes(certificate)
+    signed = _self_signatures(bytes(parsed))
+    ends: dict[str, float] = {}
+    # Very old keys have no flags, and may sign.
+    for key, _, signature in sorted(signed, key=lambda one: one[2].key_flags is not None):
+        flags, period = signature.key_flags, signature.key_validity_period
+        ends[key.key_id.upper()] = (key.key_created + period).timestamp() if period else math.inf
+        if flags and not flags.signing:
+            del ends[key.key_id.upper()]
+    primary: float = parsed.expiration.timestamp() if parsed.expiration else math.inf
+    # Sequoia asks only the primary user id, and gpg the newest one that has an expiry.
+    for key, user_id, signature in reversed(signed):
+        if user_id is not None and (period := signature.key_validity_period):
+            return min(primary, (key.key_created + period).timestamp()), ends
+    return primary, ends
+
+
+def _self_signatures(certificate: bytes) -> list[tuple[Any, str | None, Any]]:
+    """Returns (key, user id, newest self-signature) for each key and user id, oldest first.
+
+    It leaves out revoked user ids, and verifies nothing.
+    """
+    pgp = _sequoia().packet
+    key, *packets = pgp.PacketPile.from_bytes(certificate)
+    kinds, own = pgp.SignatureType, (key.key_id, key.fingerprint)
+    user_id, found = None, []
     for packet in packets:
         if packet.key_id:
-            key = packet
-        elif packet.key_flags and packet.signature_created:
-            bindings.append((key, packet))
-    bindings.sort(key=lambda pair: pair[1].signature_created)
-    ends: dict[str, float] = {}
-    for key, newest in {pair[0].key_id: pair for pair in bindings}.values():
-        if newest.key_flags.signing:
-            period = newest.key_validity_period
-            end = (key.key_created + period).timestamp() if period else math.inf
-            ends[key.key_id.upper()] = end
-    primary: float = parsed.expiration.timestamp() if parsed.expiration else math.inf
-    return primary, ends
+            key, user_id = packet, None
+        elif not packet.signature_created:
+            user_id = packet.user_id or ""  # a photo has none
+        elif packet.signature_type in (kinds.KeyRevocation, kinds.SubkeyRevocation):
+            continue
+        elif packet.issuer_key_id in own or packet.issuer_fingerprint in own:
+            found.append((key, user_id, packet))
+    found.sort(key=lambda one: one[2].signature_created)
+    newest = {(one[0].key_id, one[1]): one for one in found}.values()
+    bound = [one for one in newest if one[2].signature_type != kinds.CertificationRevocation]
+    return sorted(bound, key=lambda one: one[2].signature_created)
 
 
 def public_key_of(private_key: bytes) -> str:
@@ -219,6 +273,7 @@ def signer_of(signature: bytes) -> str:
     try:
         if not signature.startswith(b"-----BEGIN PGP"):
             return ssh_key_id(_ssh_key_in(signature))
+        _plain_packets(signature)
         (packet,) = _sequoia().packet.PacketPile.from_bytes(signature)
         return str(packet.issuer_key_id or packet.issuer_fingerprint or "")[-16:].upper()
     except (ValueError, RuntimeError):
@@ -227,24 +282,10 @@ def signer_of(signature: bytes) -> str:
 
 def verifies(payload: bytes, signature: bytes, certificates: Sequence[bytes]) -> bool:
     """Whether the key that `signer_of` names has signed the payload. An SSH signature holds its
-    key. An OpenPGP key must be in a certificate that is neither revoked nor expired."""
+    key. An OpenPGP key must be in a certificate that lets it sign now."""
     try:
         if signature.startswith(b"-----BEGIN PGP"):
-            pgp = _sequoia()
-            parsed = pgp.Sig.from_bytes(signature)
-            # A signature in text mode would also fit a commit with other line ends.
-            if parsed.signature_type != pgp.packet.SignatureType.Binary:
-                return False
-            # Sequoia judges a key at the time in the signature, which the signer can choose.
-            key_id = signer_of(signature)
-            alive = [one for one in certificates if expiry_of(one, key_id) > time.time()]
-            usable = [pgp.Cert.from_bytes(one) for one in alive if key_id not in revoked_keys(one)]
-            try:
-                return bool(pgp.verify(payload, lambda _ids: usable, signature=parsed).valid_sigs)
-            except RuntimeError:
-                from quorepo.storage.git.earlier_signatures import verifies_earlier
-
-                return any(verifies_earlier(pgp, payload, signature, key_id, one) for one in usable)
+            return any(_verifies_openpgp(payload, signature, one) for one in certificates)
         import asyncssh
 
         key = asyncssh.public_key.decode_ssh_public_key(_ssh_key_in(signature))
@@ -252,6 +293,25 @@ def verifies(payload: bytes, signature: bytes, certificates: Sequence[bytes]) ->
         return asyncssh.validate_sshsig(payload, signature, "signer", allowed, namespace=_NAMESPACE)
     except (ValueError, RuntimeError):  # the libraries' ways to say no
         return False
+
+
+def _verifies_openpgp(payload: bytes, signature: bytes, certificate: bytes) -> bool:
+    from quorepo.storage.git.earlier_signatures import may_sign_now, verifies_earlier
+
+    pgp, key_id = _sequoia(), signer_of(signature)
+    parsed, cert = pgp.Sig.from_bytes(signature), pgp.Cert.from_bytes(certificate)
+    # A signature in text mode would also fit a commit with other line ends.
+    if parsed.signature_type != pgp.packet.SignatureType.Binary:
+        return False
+    # Sequoia judges a key at the time in the signature, which the signer can choose.
+    if why_ended(key_id, [certificate]) or not may_sign_now(pgp, cert, key_id):
+        return False
+    try:
+        valid = pgp.verify(payload, lambda _ids: [cert], signature=parsed).valid_sigs
+    except RuntimeError:
+        return verifies_earlier(pgp, payload, signature, key_id, cert)
+    # The id is an unsigned hint, and Sequoia also tries other keys.
+    return any(one.signing_key.upper().endswith(key_id) for one in valid)
 
 
 def unsupported_form(signature: bytes) -> str:
