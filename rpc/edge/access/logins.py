@@ -57,6 +57,8 @@ from quorepo.v1 import access_pb2
 HEADER_CHARACTERS_MAX = 7168  # GitLab lists a user's groups; aiohttp and gRPC take 8 KiB
 _NEXT_STEP = "pass a token as the password (HTTP Basic) or as a bearer token"
 _GRACE_MS = 60_000  # for the clock of an issuer
+# The application that got a token, in OpenID Connect, in RFC 9068 and at Microsoft.
+_CLIENT_CLAIMS = ("azp", "client_id", "appid")
 _DAY_MS = 86_400_000
 _USUAL_LIFE_S = 3600  # assumed for a minted token that does not say when it was issued
 _NAME_CHARACTERS_MAX = 19  # a longer login name may be a token
@@ -389,6 +391,8 @@ class Logins:
             # Any stranger has a valid token of a public issuer.
             wanted = "the audience set for its issuer" if issuer.url else repr(issuer.audience)
             raise Unauthenticated(f"the token's claim 'aud' must be {wanted}")
+        if issuer.client_id:
+            _refuse_other_clients(claims, issuer.client_id)
         if claims.iat and claims.exp - claims.iat > issuer.life_max_s + _GRACE_MS / 1000:
             raise Unauthenticated(f"this issuer's tokens may live {issuer.life_max_s:g} s at most")
         identity = Identity(
@@ -451,6 +455,22 @@ class Logins:
         )
         begins_ms = claims.iat * 1000 - _DAY_MS  # one node's clock may have jumped
         return _Judged(identity, begins_ms, created_ms=issued_ms)
+
+
+def _refuse_other_clients(claims: Issued | Job, client_id: str) -> None:
+    """Raises Unauthenticated for a token that the provider gave to another application.
+
+    Providers put our client id into `aud` of such tokens too (OpenID Connect Core, 3.1.3.7).
+    """
+    named = {name: value for name, value in claims if name in _CLIENT_CLAIMS}
+    next_step = "use the ID token of the issuer's own client, which `quorepo login` gets"
+    for name, value in named.items():
+        if value != client_id:
+            message = f"the token is another application's: its claim {name!r} is not the client id"
+            raise Unauthenticated(message, next_step=next_step)
+    if "azp" not in named and claims.aud != client_id and set(claims.aud) != {client_id}:
+        message = "the token has several audiences, and no claim 'azp'"
+        raise Unauthenticated(message, next_step=next_step)
 
 
 def _key_id(pem: str) -> str:

@@ -160,3 +160,21 @@ def test_a_user_sees_its_groups_and_a_minted_token_does_not(api, endpoint, run):
     found = caller(endpoint, user.token)
     assert (found.actor, found.label, found.groups) == (user.user, "", ("@staff",))
     assert caller(endpoint, mint(api, "team/", token=user.token)).groups == ()
+
+
+def test_a_token_of_another_application_is_refused(client, endpoint):
+    own = [{}, {"aud": ["app"]}, {"azp": "app"}, {"aud": ["app", "account"], "azp": "app"}]
+    foreign = [{"aud": ["app", "account"]}, {"aud": ["app", "account"], "azp": "wiki"}]
+    foreign += [{"azp": "wiki"}, {"azp": None}, {"azp": ["app"]}, {"appid": "wiki"}]
+    foreign += [{"client_id": "wiki"}, {"azp": "app", "client_id": "wiki"}]
+    with serving_provider() as other:
+        tokens = [other.token({"sub": "ann", "aud": "app"} | claims) for claims in own + foreign]
+        client.access.add_oidc_issuer(other.name, other.url, audience="app")
+        client.access.bind(other.name, "ann", claims={"sub": "ann"}, repositories=["team/"])
+        assert all(caller(endpoint, token) for token in tokens)  # a CI issuer has no client id
+        client.access.add_oidc_issuer(other.name, other.url, client_id="app", replace=True)
+        assert all(caller(endpoint, token) for token in tokens[: len(own)])
+        for token in tokens[len(own) :]:
+            with pytest.raises(errors.Unauthenticated, match=r"'(azp|appid|client_id)'"):
+                caller(endpoint, token)
+        client.access.remove_issuer(other.name)
