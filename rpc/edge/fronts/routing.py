@@ -24,7 +24,6 @@ from quorepo.rpc.edge.fronts.link import Call, Link, LinkClosed
 from quorepo.rpc.edge.fronts.relay import Relay
 from quorepo.rpc.edge.fronts.remote_parts import NoSources
 from quorepo.rpc.edge.http.http_server import note_running
-from quorepo.rpc.edge.http.smart_http import RAW_BODIES
 from quorepo.rpc.edge.lfs.tokens import SCHEME, TransferTokens
 from quorepo.rpc.edge.reads.advertisement import UPLOAD_PACK
 from quorepo.rpc.edge.request.rights import Identity
@@ -67,7 +66,6 @@ class HttpRouting:
             for each in (*reads, web.route("*", "/{other:(?s:.*)}", self.relay.serve))
         )
         application.middlewares.insert(0, route)
-        application[RAW_BODIES] = True
 
     async def _is_local(self, request: web.Request) -> bool:
         if request.match_info.http_exception is not None:  # it names no path, as in CONNECT
@@ -75,7 +73,7 @@ class HttpRouting:
         asked, headers = request.match_info.get("path"), request.headers
         if asked is None or asked.find(".git/") != asked.find(AT):  # a file may be `info/refs`
             return False
-        if "Expect" in headers or headers.get("Content-Encoding", "gzip") != "gzip":
+        if "Expect" in headers:
             return False
         header = headers.get("Authorization")
         if request.path.endswith("/info/refs") and request.query.get("service") != UPLOAD_PACK:

@@ -18,6 +18,7 @@ from google.protobuf.message import DecodeError, Message
 
 from quorepo.rpc.common import api_json
 from quorepo.rpc.edge.grpc.interceptor import HttpBody
+from quorepo.rpc.edge.request.http_body import Body
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, Unavailable
 
 # By whether the call streams. Plain JSON on a stream is our addition, for curl.
@@ -59,6 +60,7 @@ class Codec(HttpBody):
 
     def __init__(self, request: web.Request, kind: Any, threads: Executor) -> None:
         self._request = request
+        self._body = Body(request)
         self._kind = kind
         self._threads = threads
         self._is_json = request.content_type.endswith("json")
@@ -156,19 +158,17 @@ class Codec(HttpBody):
         return data
 
     async def _read(self, size: int) -> bytes:
-        """Reads `size` bytes, or fewer at the body's end. aiohttp has undone a Content-Encoding."""
+        """Reads `size` bytes, or fewer at the body's end."""
         data = bytearray()
         try:
             while len(data) < size:
                 async with asyncio.timeout(_READ_TIMEOUT_S):
-                    part = await self._request.content.read(min(size - len(data), 65536))
+                    part = await self._body.read(min(size - len(data), 65536))
                 if not part:
                     break
                 data += part
         except TimeoutError:
             raise Unavailable(f"nothing was sent for {_READ_TIMEOUT_S:g} s") from None
-        except web.RequestPayloadError:
-            raise InvalidArgument("the body is truncated or wrongly compressed") from None
         except ConnectionError:  # the client is gone, which is no failure of the node
             raise asyncio.CancelledError from None
         return bytes(data)

@@ -28,7 +28,7 @@ from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.health.process_metrics import ProcessMetrics
 from quorepo.rpc.edge.health.readiness import Readiness
 from quorepo.rpc.edge.http.ready_route import ready_routes
-from quorepo.rpc.edge.http.smart_http import RAW_BODIES, RECORD, error_response
+from quorepo.rpc.edge.http.smart_http import RECORD, error_response
 from quorepo.rpc.edge.listening import BACKLOG, when_free
 from quorepo.rpc.edge.metrics import EdgeMetrics, Figure
 from quorepo.rpc.edge.request.client_address import TrustedProxies
@@ -266,7 +266,7 @@ async def start_server(
         # A client that goes away ends the work for it: not aiohttp's default.
         handler_cancellation=True,
         access_log=None,
-        auto_decompress=RAW_BODIES not in application,
+        auto_decompress=False,  # `Body` does it
         max_field_size=_HEADER_BYTES_MAX,
         shutdown_timeout=10.0,
         # Pushes of large repositories arrive for hours on one connection; idle ones end sooner.

@@ -21,9 +21,10 @@ from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.access.refused_logins import RefusedLogins
 from quorepo.rpc.edge.audit.auditor import Auditor
 from quorepo.rpc.edge.http.no_cache import NO_CACHE
-from quorepo.rpc.edge.http.smart_http import LFS_TYPE, PATH, REALM, RECORD, Body
+from quorepo.rpc.edge.http.smart_http import LFS_TYPE, PATH, REALM, RECORD
 from quorepo.rpc.edge.lfs.tokens import SCHEME, Operation, TransferTokens
 from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.request.http_body import Body
 from quorepo.rpc.edge.request.record import Change
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.request.uploads import Incoming
@@ -124,7 +125,7 @@ class LfsEndpoint:
 
     def incoming(self, request: web.Request, on_bytes: Callable[[int], None]) -> Incoming:
         """A request's body, which must arrive at the pace of a push."""
-        body = Body(request.content)
+        body = Body(request)
         incoming = Incoming(body, self.limits.request_idle_s, on_bytes, body.at_hand)
         incoming.expect(self.limits.request_bytes_per_s_min)
         return incoming

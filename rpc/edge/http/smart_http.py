@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
-from aiohttp import HttpVersion11, StreamReader, web
+from aiohttp import HttpVersion11, web
 
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins
@@ -42,15 +42,15 @@ from quorepo.rpc.edge.reads.advertisement import (
 )
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.request.conversation import Conversation
+from quorepo.rpc.edge.request.http_body import COMPRESSIONS, Body
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.record import Change, current_change
 from quorepo.rpc.edge.request.reply import Bytes, FilePart, FileReply
-from quorepo.rpc.edge.request.request_context import count_received, count_sent, current_request
+from quorepo.rpc.edge.request.request_context import count_sent, current_request
 from quorepo.rpc.edge.request.rights import Action, Identity
 from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.rpc.edge.writes.push import Pushes
 from quorepo.storage.errors import (
-    InvalidArgument,
     LimitExceeded,
     QuorepoError,
     Unauthenticated,
@@ -66,13 +66,9 @@ _ACTIONS: dict[str, Action] = {UPLOAD_PACK: "read", RECEIVE_PACK: "write"}
 PATH = "{path:(?s:.+)}"  # of any depth, and with any character: normalize_path() judges it
 # A larger answer is written first and ended afterwards: only `write` waits for a slow client.
 _LAST_BYTES_MAX = 512 * 1024
-# What aiohttp inflates, and gzip by its old name (RFC 9110, 8.4.1.3), which `Body` does.
-_OLD_GZIP = "x-gzip"
 _EMPTY_BLOCK = b"\0\0\0\xff\xff"  # of deflate (RFC 1951, 3.2.4)
 _GIT_ITSELF = re.compile(r"git/\d+\.\d+\.\d")  # libraries say "git/1.0" or "git/2.0 (...)"
 _PROXY_HEADERS = ("Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Proto")
-_ENCODINGS = ("identity", "gzip", "deflate", _OLD_GZIP)
-_INFLATED_BYTES_MAX = 256 * 1024  # at once
 _COMMANDS_BYTES_MAX = 16 * 1024 * 1024  # what may stand before a pack: 10,000 refs of 1 KiB
 LFS_TYPE = "application/vnd.git-lfs+json"
 _BAD_REQUEST = 400
@@ -82,7 +78,6 @@ REALM = 'Basic realm="quorepo"'
 # The key of a request's record, for the code that logs requests. Before aiohttp 3.14 keys were
 # strings; newer versions warn about strings.
 RECORD: Any = web.RequestKey("record", Change) if hasattr(web, "RequestKey") else "record"
-RAW_BODIES = web.AppKey("raw_bodies", bool)  # the server inflates no body, because it relays some
 
 
 class Pages(Protocol):
@@ -308,13 +303,12 @@ class SmartHttp:
         if request.content_type != expected:
             return _text(415, f"expected content type {expected!r}, got {request.content_type!r}")
         encoding = request.headers.get("Content-Encoding", "identity").lower()
-        if encoding not in _ENCODINGS:
+        if encoding not in ("identity", *COMPRESSIONS):
             return _text(415, f"unsupported content encoding {encoding[:64]!r}; use gzip or none")
         self._refuse_large(request, service)
         metrics = self._metrics
         idle_s = self._limits.request_idle_s
-        is_raw = encoding == _OLD_GZIP or (encoding == "gzip" and RAW_BODIES in request.app)
-        body = Body(request.content, is_gzip=is_raw)
+        body = Body(request)
         received = metrics.bytes_received.labels(service).inc
         incoming = Incoming(body, idle_s, received, body.at_hand)
         if (ctx := current_request()) is not None:
@@ -551,54 +545,6 @@ def _takes_keepalives(request: web.Request) -> bool:
 
 def _version(request: web.Request) -> int:
     return protocol_version(request.headers.get("Git-Protocol", ""))
-
-
-class Body(AsyncIterator[bytes]):
-    """Yields an HTTP request's body as it arrives, and decompressed if it is gzip.
-
-    The calling code must limit the total size.
-    """
-
-    def __init__(self, content: StreamReader, *, is_gzip: bool = False) -> None:
-        self._content = content
-        self._inflater = zlib.decompressobj(wbits=31) if is_gzip else None
-
-    def at_hand(self) -> bytes | None:
-        """Returns the rest of an uncompressed body if all of it has arrived; else None."""
-        if self._inflater is not None or not self._content.is_eof():
-            return None
-        try:
-            rest = self._content.read_nowait()
-        except web.RequestPayloadError as error:
-            raise _unreadable(error) from error
-        count_received(len(rest))
-        return rest
-
-    async def __anext__(self) -> bytes:
-        try:
-            while True:
-                if self._inflater is not None and self._inflater.unconsumed_tail:
-                    piece = self._inflater.unconsumed_tail
-                elif self._content.at_eof():
-                    break
-                else:
-                    piece = await self._content.readany()
-                if self._inflater is not None:
-                    piece = self._inflater.decompress(piece, _INFLATED_BYTES_MAX)
-                if piece:
-                    count_received(len(piece))
-                    return piece
-        except web.RequestPayloadError as error:
-            raise _unreadable(error) from error
-        except zlib.error as error:
-            raise InvalidArgument(f"the request body is not valid gzip: {error}") from error
-        if self._inflater is not None and not self._inflater.eof:
-            raise InvalidArgument("the request body's gzip stream is truncated")
-        raise StopAsyncIteration
-
-
-def _unreadable(error: web.RequestPayloadError) -> InvalidArgument:
-    return InvalidArgument(f"the request body can't be read: {error}")
 
 
 def _may_share_read_index(request: web.Request, service: str) -> bool:

@@ -17,7 +17,7 @@ from time import monotonic
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout
-from quorepo.storage.errors import LimitExceeded, StorageFull, Unavailable
+from quorepo.storage.errors import InvalidArgument, LimitExceeded, StorageFull, Unavailable
 
 _BATCH_BYTES = 1024 * 1024  # one hop to a thread per MiB
 _DRAIN_TIMEOUT_S = 60.0
@@ -156,7 +156,7 @@ class Incoming:
         """Throws the rest away, so that the client gets to read the answer.
 
         Returns:
-            False when the rest is longer, or takes longer, than that: close the connection.
+            False when the rest is too long, too slow or unreadable: close the connection.
         """
         if self._is_ended:
             return True
@@ -168,7 +168,7 @@ class Incoming:
                     dropped += len(piece)
                     if dropped > bytes_max:
                         return False
-        except (TimeoutError, Unavailable):
+        except (TimeoutError, Unavailable, InvalidArgument):
             return False
         return True
 

@@ -13,9 +13,17 @@ from quorepo.rpc.edge.access.demo_link import DemoLink
 from quorepo.rpc.edge.access.logins import HEADER_CHARACTERS_MAX, Logins
 from quorepo.rpc.edge.access.refused_logins import RefusedLogins
 from quorepo.rpc.edge.http.base_urls import base_url
+from quorepo.rpc.edge.request.http_body import Body
 from quorepo.rpc.edge.request.rights import Identity
+from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.rpc.edge.web.page import Page
-from quorepo.storage.errors import InvalidArgument, PermissionDenied, Rejected, Unauthenticated
+from quorepo.storage.errors import (
+    InvalidArgument,
+    PermissionDenied,
+    Rejected,
+    Unauthenticated,
+    Unavailable,
+)
 
 _FORM_BYTES_MAX = 3 * HEADER_CHARACTERS_MAX  # every character may be quoted
 _FORM_WAIT_S = 30.0
@@ -90,12 +98,13 @@ def _next(page: Page) -> str:
 async def _posted_token(request: web.Request) -> str:
     if not 0 < (request.content_length or 0) <= _FORM_BYTES_MAX:
         raise InvalidArgument("the form is empty, or too long to hold a token")
+    incoming = Incoming(Body(request), _FORM_WAIT_S)
     try:
         async with asyncio.timeout(_FORM_WAIT_S):
-            form = (await request.read()).decode("ascii", "replace")
-    except (TimeoutError, web.RequestPayloadError) as error:
+            form = await incoming.read_all(_FORM_BYTES_MAX, "the size of a form")
+    except (TimeoutError, Unavailable) as error:
         raise InvalidArgument("the form data is incomplete") from error
-    return parse_qs(form).get("token", [""])[0]
+    return parse_qs(form.decode("ascii", "replace")).get("token", [""])[0]
 
 
 def _refuse_other_sites(page: Page) -> None:

@@ -293,7 +293,10 @@ MISTAKES = [
     ("GetRef", MAIN, {"Quorepo-Bytes": "hex"}, INVALID + "Quorepo-Bytes"),
     ("GetRef", MAIN, {"Connect-Timeout-Ms": "1" * 11}, INVALID + "10 digits"),
     ("GetRef", MAIN, {"Connect-Protocol-Version": "2"}, INVALID + "Version"),
-    ("GetRef", MAIN, {"Content-Encoding": "snappy"}, "unimplemented: .*gzip"),
+    *(
+        ("GetRef", MAIN, {"Content-Encoding": name}, "unimplemented: .*gzip")
+        for name in ("snappy", "br", "zstd", "deflate")
+    ),
     ("GetRef", BOMB, {"Content-Encoding": "gzip"}, TOO_LARGE),
     ("GetRef", {"repository": "x" * (4 * MIB)}, {}, TOO_LARGE),
     ("Diff", b"", FRAMED | {"Connect-Content-Encoding": "br"}, "unimplemented: .*gzip"),

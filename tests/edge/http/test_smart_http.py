@@ -257,22 +257,18 @@ def test_a_session_ends_with_its_last_command_and_git_begins_another(
 
 
 @pytest.mark.parametrize(
-    ("head", "body"),
+    "head",
     [
-        (b"GET /r\0/info/refs HTTP/1.1\r\n\r\n", b""),
-        (b"GET /r/info/refs HTTP/1.1\r\nHost: h\r\nX: " + b"a" * 40_000 + b"\r\n\r\n", b""),
-        (b"POST /r/git-upload-pack HTTP/1.1\r\nHost: h\r\nContent-Encoding: gzip\r\n", b"no gzip"),
+        b"GET /r\0/info/refs HTTP/1.1\r\n\r\n",
+        b"GET /r/info/refs HTTP/1.1\r\nHost: h\r\nX: " + b"a" * 40_000 + b"\r\n\r\n",
     ],
 )
 def test_what_is_no_http_is_one_line_of_the_log_and_no_error(
-    server: EdgeUnderTest, caplog: pytest.LogCaptureFixture, head: bytes, body: bytes
+    server: EdgeUnderTest, caplog: pytest.LogCaptureFixture, head: bytes
 ) -> None:
-    if body:
-        lines = f"Authorization: {AUTHORIZATION}\r\nContent-Type: {FETCH_TYPE}\r\n"
-        head += f"{lines}Content-Length: {len(body)}\r\nConnection: close\r\n\r\n".encode()
     host, port = server.address.split(":")
     with caplog.at_level(logging.INFO), socket.create_connection((host, int(port))) as client:
-        client.sendall(head + body)
+        client.sendall(head)
         while client.recv(65536):
             pass
         eventually(lambda: [r for r in caplog.records if r.name == "aiohttp.server"], what="a line")
