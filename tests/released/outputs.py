@@ -1,14 +1,15 @@
 """What the commands of a program print with `-o json`, as one JSON document on standard output.
 
-Run as a script by a released program and by ours: `outputs.py CONFIG FOLDER PREFIX LEVEL`, with
-the cluster in the environment. All commands run in one process: each alone would begin with half a
-second of imports. What is made in the cluster lies below PREFIX, and FOLDER is for files. LEVEL is
-the release's.
+Run as a script by a released program and by ours: `outputs.py CONFIG FOLDER PREFIX LEVEL URL`,
+with the cluster in the environment. All commands run in one process: each alone would begin with
+half a second of imports. What is made in the cluster lies below PREFIX, and FOLDER is for files.
+LEVEL is the release's, and URL the cluster's for git.
 """
 
 from __future__ import annotations
 
 import json
+import os
 import shlex
 import sys
 from datetime import UTC, datetime
@@ -183,11 +184,25 @@ cluster finish-upgrade --dry-run
 log {prefix}/a --path README --follow
 repo prune {prefix}/a --erase --dry-run
 """
+SINCE_LEVEL_14 = """
+certificate extend-ca --config {config}
+cluster check
+cluster rewind-time --dry-run
+user add {prefix}-saved --save-token {folder}/token --exist-ok
+user expiring --within 36500d
+repo create {prefix}/a --exist-ok
+repo deleted --below {prefix}/
+access who {prefix}/a
+mirror resume evicting/ --wait 5s
+login {url} --with-token --no-git
+whoami
+logout
+"""
 
 
 def commands_of(level: int) -> str:
     later = {6: SINCE_LEVEL_6, 7: SINCE_LEVEL_7, 8: SINCE_LEVEL_8, 9: SINCE_LEVEL_9}
-    later |= {10: SINCE_LEVEL_10, 12: SINCE_LEVEL_12, 13: SINCE_LEVEL_13}
+    later |= {10: SINCE_LEVEL_10, 12: SINCE_LEVEL_12, 13: SINCE_LEVEL_13, 14: SINCE_LEVEL_14}
     return COMMANDS + "".join(lines.lstrip() for since, lines in later.items() if level >= since)
 
 
@@ -201,7 +216,7 @@ def write_secrets(folder: Path) -> None:
     (folder / "secret").write_text("s" * 40)
 
 
-def run(config: str, folder: str, prefix: str, level: str) -> dict[str, Any]:
+def run(config: str, folder: str, prefix: str, level: str, url: str) -> dict[str, Any]:
     """Each command with its exit code and its document."""
     from quorepo.rpc.cli.main import root
     from quorepo.storage.errors import FatalError
@@ -209,13 +224,15 @@ def run(config: str, folder: str, prefix: str, level: str) -> dict[str, Any]:
     Path(folder, "README").write_text("hello\n")
     write_secrets(Path(folder))
     told: dict[str, Any] = {}
-    words = {"config": config, "folder": folder, "prefix": prefix, "oid": ""}
+    words = {"config": config, "folder": folder, "prefix": prefix, "url": url, "oid": ""}
     words["ada"] = "'Ada <ada@example.org>'"
     words["archive"] = Path(folder).with_name("archive").as_uri()
     for line in commands_of(int(level)).strip().splitlines():
         words["now"] = datetime.now(UTC).isoformat()
+        arguments = [*shlex.split(line.format(**words)), "-o", "json"]
+        typed = os.environ["QUOREPO_TOKEN"] if line.startswith("login") else None
         try:
-            result = CliRunner().invoke(root, [*shlex.split(line.format(**words)), "-o", "json"])
+            result = CliRunner().invoke(root, arguments, input=typed)
         except FatalError as error:
             told[line] = {"code": error.exit_code, "document": None, "text": str(error)}
             continue

@@ -21,6 +21,8 @@ import pytest
 from packaging.requirements import Requirement
 from support.waiting import PATIENCE_S
 
+from quorepo.cluster.state.levels import LEVEL
+
 ROOT = Path(__file__).resolve().parents[2]
 LOCK = ROOT / "tests/released/lock.txt"  # for a release that cannot run with our dependencies
 
@@ -42,6 +44,8 @@ RELEASES = [
     Release(**release)
     for release in tomllib.loads((ROOT / "tests/released/releases.toml").read_text())["release"]
 ]
+# The newest release from which an upgrade raises the level. Later ones have this tree's level.
+LOWER = [release for release in RELEASES if release.level < LEVEL][-1]
 
 
 @dataclasses.dataclass(frozen=True)

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import random
+import time
 from pathlib import Path
 
+import jwt
 import pysequoia
 from support.git import WorkTree, refs_of
+from support.issuers import KEYS
 from support.lfs_http import lfs_at
 
 import quorepo
@@ -26,7 +30,8 @@ ADA = Signature("Ada", "ada@example.org")
 LARGE_BYTES = 400_000  # more than travels in a log entry
 SMALL, LARGE, FORK, SHA256 = "team/small", "team/large", "team/fork", "team/sha256"
 ASKED, BACK, GONE = "team/asked", "team/back", "team/gone"
-LFS, ERASED = "team/lfs", "team/erased"
+LFS, ERASED, LABELED = "team/lfs", "team/erased", "team/labeled"
+PROVIDER = "https://127.0.0.1:1/sso"
 LFS_FILES = (b"", b"small", random.Random(0).randbytes(1_000_000))
 COMMIT_ID = "018f0000-0000-4000-8000-000000000001"
 REFS_ID = "018f0000-0000-4000-8000-000000000002"
@@ -39,6 +44,7 @@ class Stored:
         self._demo, self._folder = demo, folder
         self.webhooks: list[Webhook] = []
         self.policies = None
+        self.id_token = ""
         with demo.client("n1") as client:
             self._push_small(client)
             self._push_large(client)
@@ -112,6 +118,26 @@ class Stored:
         self._demo.cli("repo", "prune", ERASED, "--erase", "--yes")
         self.refs[ERASED] = refs_of(url)
 
+    def add_sign_on_and_eviction(self) -> None:
+        """A provider for login, a person's push, and a cache that evicts. Needs level 14."""
+        key = KEYS["ES256"]()
+        public = jwt.algorithms.ECAlgorithm.to_jwk(key.public_key(), as_dict=True)
+        with self._demo.client("n1") as client:
+            jwks, access = json.dumps({"keys": [public]}), client.access
+            access.add_oidc_issuer("sso", PROVIDER, jwks=jwks, client_id="git", name_claim="name")
+            rights = ("read", "write", "create")
+            access.bind("sso", "ada", claims={"sub": "7"}, repositories=LABELED, operations=rights)
+            cache = MirrorFolder(repositories=("org/*",), on_demand=True, evict=True)
+            client.mirrors.add("evicting/", "https://127.0.0.1:1/", "pull", folder=cache)
+            client.mirrors.resume("evicting/", wait_s=5)
+            self.policies = policies_of(client)
+        now = int(time.time())
+        claims = {"iss": PROVIDER, "sub": "7", "aud": "git", "iat": now, "exp": now + 3600}
+        self.id_token = jwt.encode(claims | {"name": "Ada"}, key, "ES256")
+        with quorepo.Client(self._demo.nodes["n1"].grpc, token=self.id_token) as client:
+            write(client, LABELED, "by a person")
+        self.refs[LABELED] = refs_of(self._demo.url("n1", LABELED))
+
     def _push_small(self, client: quorepo.Client) -> None:
         """Packs that travelled in the log: merged ones, and one that came later."""
         work = WorkTree(self._folder / "small")
@@ -163,7 +189,7 @@ def policies_of(client: quorepo.Client) -> tuple[list, list, list]:
         [one.fingerprint for one in client.users.get("ada").keys],
         [
             (one.path, one.url, one.folder)
-            for folder in ("forge/", "cache/")
+            for folder in ("forge/", "cache/", "evicting/")
             for one in client.mirrors.list(folder)
         ],
     )

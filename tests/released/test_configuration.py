@@ -53,6 +53,11 @@ advertise.peer_address = "n1.example:7423"
 advertise.ssh_address = "n1.example:22"
 auth.tokens_file = "/srv/secrets/tokens"
 ssh.host_key_file = "/srv/secrets/host-key"
+ssh.host_key_files = ["/srv/secrets/host-key-rsa"]
+ssh.derived_host_keys = ["ecdsa"]
+ssh.ciphers = ["aes256-gcm@openssh.com"]
+ssh.macs = ["hmac-sha2-512-etm@openssh.com"]
+ssh.key_exchanges = ["curve25519-sha256"]
 git.hidden_refs = ["refs/internal"]
 git.fsck = { "old/app" = { missingSpaceBeforeDate = "ignore" } }
 git.signing_key_file = "/srv/secrets/signing-key"
@@ -60,6 +65,8 @@ git.signing_email = "git@example.com"
 git.other_signing_key_files = ["/srv/secrets/former.pub"]
 imports.ca_file = "/srv/tls/sources.pem"
 callbacks.ca_file = "/srv/tls/forge.pem"
+raft.catch_up_bytes_max = 3000000000
+limits.worker_memory_bytes_max = 4000000000
 log.level = "debug"
 log.format = "json"
 backup.url = "s3://bucket/git?region=eu-west-1"

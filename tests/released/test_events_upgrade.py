@@ -66,7 +66,8 @@ def test_renames_are_recorded_from_level_7_on(pytestconfig, tmp_path):
 
 @pytest.mark.slow
 def test_idle_webhooks_and_a_cursor_survive_a_rollback(pytestconfig, tmp_path):
-    former = provide(RELEASES[-1], pytestconfig.cache.mkdir("released"))
+    without_checkpoints = next(release for release in RELEASES if release.version == "0.8.0")
+    former = provide(without_checkpoints, pytestconfig.cache.mkdir("released"))
     allowed = ("--set=callbacks.allow_http=true", "--set=callbacks.allow_private=true")
     with MixedDemo(tmp_path / "demo", former, *allowed, nodes=1) as demo, receiving() as receiver:
 

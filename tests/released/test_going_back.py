@@ -7,22 +7,22 @@ import shutil
 import pytest
 from support.git import WorkTree, clone, refs_in
 from support.nodes.membership import restart_log
-from support.waiting import eventually
+from support.waiting import PATIENCE_S, eventually
 
 from quorepo.cluster.state.levels import LEVEL
+from quorepo.storage.errors import FatalError
 from released.mixed import MixedDemo
-from released.program import OURS, RELEASES, provide
+from released.program import LOWER, OURS, RELEASES, provide
 from released.test_rolling_upgrade import PATH, Pusher, return_with_a_new_disk
 
 pytestmark = pytest.mark.system
 
-FORMER = RELEASES[-1]
 FINISH = ("cluster", "finish-upgrade", "--yes")
 
 
 @pytest.fixture
-def former(pytestconfig):
-    return provide(FORMER, pytestconfig.cache.mkdir("released"))
+def former(release, pytestconfig):
+    return provide(release, pytestconfig.cache.mkdir("released"))
 
 
 def grow(demo, work, count):
@@ -60,13 +60,21 @@ def maintain(demo, work, folder):
     eventually(lambda: not any(path.exists() for path in segments), what="wiped journals")
 
 
-@pytest.mark.parametrize("has_tier", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_all_nodes_go_back_with_all_that_was_written_meanwhile(former, tmp_path, has_tier):
+@pytest.mark.parametrize(
+    ("release", "has_tier"),
+    [
+        pytest.param(RELEASES[-1], False, id="newest"),
+        pytest.param(RELEASES[-1], True, id="newest with a tier", marks=pytest.mark.slow),
+        *[pytest.param(LOWER, False, id="lower level")] * (RELEASES[-1] != LOWER),
+    ],
+)
+def test_all_nodes_go_back_with_all_that_was_written_meanwhile(release, former, tmp_path, has_tier):
+    holds = release.level < LEVEL
     archive = tmp_path / "archive"
     settings = [f"backup.url={archive.as_uri()}", "storage.sweep_interval_s=1"]
     settings += [f"tier.url={(tmp_path / 'tier').as_uri()}"] * has_tier
     with MixedDemo(tmp_path / "demo", former, *(f"--set={one}" for one in settings)) as demo:
-        demo.settings["QUOREPO_HOLD_LEVEL"] = "1"
+        demo.settings["QUOREPO_HOLD_LEVEL"] = str(int(holds))
         if has_tier:
             demo.cli("tier", "enable", "--yes")
         work = WorkTree(tmp_path / "work")
@@ -75,13 +83,15 @@ def test_all_nodes_go_back_with_all_that_was_written_meanwhile(former, tmp_path,
         pusher.start()
         try:
             demo.switch("n1", OURS)
-            assert f"level {FORMER.level} is held by n1" in demo.cli("status", node="n2").stdout
-            assert "older quorepo runs on n2, n3" in demo.cli(*FINISH, check=False).stderr
+            if holds:
+                told = demo.cli("status", node="n2").stdout
+                assert f"level {release.level} is held by n1" in told
+                assert "older quorepo runs on n2, n3" in demo.cli(*FINISH, check=False).stderr
             demo.switch("n2", OURS)
             demo.switch("n3", OURS)
             pusher.wait_for_another()
             maintain(demo, work, tmp_path / "dead")
-            assert "is held by n1, n2, n3" in demo.cli("status").stdout
+            assert ("is held by n1, n2, n3" in demo.cli("status").stdout) == holds
             demo.cli("repo", "optimize", PATH)  # the erasure has left no merged packs of "kept"
             demo.cli("backup", "now", "--base")
             if not has_tier:
@@ -111,6 +121,7 @@ def test_all_nodes_go_back_with_all_that_was_written_meanwhile(former, tmp_path,
 
 
 @pytest.mark.expects_traceback("does not load here")
+@pytest.mark.parametrize("release", [LOWER], ids=["lower level"])
 def test_the_level_waits_for_a_node_that_never_served_and_for_the_operator(former, tmp_path):
     (tmp_path / "broken").mkdir()
     (tmp_path / "broken/aiohttp.py").write_text("raise ImportError('does not load here')")
@@ -130,14 +141,18 @@ def test_the_level_waits_for_a_node_that_never_served_and_for_the_operator(forme
         demo.settings["QUOREPO_HOLD_LEVEL"] = "1"
         demo.switch("n2", OURS)
         eventually(lambda: not demo.cli(*FINISH, "--dry-run", check=False).returncode, what="all")
-        assert demo.levels("n1")[0] == FORMER.level
+        assert demo.levels("n1")[0] == LOWER.level
         demo.cli("backup", "now")
         shutil.copytree(archive, tmp_path / "copy", ignore=shutil.ignore_patterns("incoming"))
         finished = demo.cli(*FINISH)
-        assert f"rose from {FORMER.level} to {LEVEL}" in finished.stdout
-        assert ("cannot restore a backup" in finished.stderr) == (FORMER.version == "0.7.0")
+        assert f"rose from {LOWER.level} to {LEVEL}" in finished.stdout
+        assert "cannot restore a backup" not in finished.stderr  # only 0.7.0 and earlier cannot
         eventually(lambda: demo.levels("n2")[0] == LEVEL, what="the new level")
         assert "Upgrade:" not in demo.cli("status", node="n2").stdout
         assert "nothing was changed" in demo.cli(*FINISH).stdout
         assert "FinishUpgrade" in restart_log(demo, "n1")
+        demo.kill("n2")
+        demo.start_node("n2", former)
+        assert demo.process_of("n2").wait(timeout=PATIENCE_S) == FatalError.EXIT_CONFIG
+        assert f"level {LEVEL}" in restart_log(demo, "n2")
     restore(former, demo, f"--from={tmp_path / 'copy'}", QUOREPO_BACKUP__URL=f"{archive.as_uri()}2")

@@ -13,7 +13,7 @@ from quorepo.cluster.state.levels import LEVEL
 from quorepo.types import FileAction
 from quorepo.v1.access_pb2 import AccessChange
 from released.mixed import MixedDemo
-from released.program import OURS, RELEASES, provide
+from released.program import LOWER, OURS, RELEASES, provide
 
 pytestmark = pytest.mark.system
 
@@ -31,10 +31,11 @@ def answer_to(demo, node, call):
     return lasting_part(call, answer)
 
 
-def test_a_retry_applies_once_across_a_rolling_upgrade(pytestconfig, tmp_path):
-    last = provide(RELEASES[-1], pytestconfig.cache.mkdir("released"))
+@pytest.mark.parametrize("release", dict.fromkeys([LOWER, RELEASES[-1]]), ids=lambda r: r.version)
+def test_a_retry_applies_once_across_a_rolling_upgrade(pytestconfig, tmp_path, release):
+    last = provide(release, pytestconfig.cache.mkdir("released"))
     with everything_allowed(tmp_path / "demo"), MixedDemo(tmp_path / "demo", last) as demo:
-        eventually(lambda: demo.levels("n1")[0] == RELEASES[-1].level, what="the old level")
+        eventually(lambda: demo.levels("n1")[0] == release.level, what="the old level")
         demo.switch("n1", OURS)
         made = []
         with demo.client("n1") as client:
@@ -61,7 +62,7 @@ def test_a_retry_applies_once_across_a_rolling_upgrade(pytestconfig, tmp_path):
             before = changes_so_far()
             for path, call, first in made:
                 assert answer_to(demo, "n2", call) == first, call.method
-                if call.method in AFTER_A_RENAME:
+                if call.method in AFTER_A_RENAME and release.version == "0.8.0":
                     client.repositories.rename(path, f"moved/{path}")
                     with pytest.raises(grpc.RpcError) as refusal:
                         answer_to(demo, "n2", call)

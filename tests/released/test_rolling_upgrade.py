@@ -168,4 +168,7 @@ def test_nodes_of_both_programs_work_together_until_the_last_is_upgraded(
             assert why in restart_log(demo, "n3")
             demo.start_node("n3", OURS)
             demo.wait_ready(*demo.nodes)
+        else:
+            demo.switch("n3", released)
+            users.work_at("n3")
         use_lfs(demo, "n2")

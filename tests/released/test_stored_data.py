@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import json
 import shlex
@@ -9,6 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import asyncssh
 import pytest
 from support.demo import Demo
 from support.git import WorkTree, clone, git, refs_in, refs_of
@@ -26,6 +28,7 @@ from released.program import OURS, RELEASES, ROOT, Program, Release, provide
 from released.stored import (
     ASKED,
     GONE,
+    LABELED,
     LARGE,
     LFS,
     LFS_FILES,
@@ -54,6 +57,7 @@ class Upgraded:
     stored: Stored
     outputs: dict[str, Any]  # of the released commands at the released nodes
     metrics: set[str]  # names that the released nodes had
+    host_keys: set[bytes]  # that they offered
     acknowledged: dict[str, str]
     nodes: dict[str, NodeStatus]  # as ours found them
     ssh: dict[str, str]  # environment of a git with a user's key
@@ -70,6 +74,7 @@ def upgraded(
         stored = store_all(demo, release, folder)
         outputs = outputs_of(released, release, demo, "before")
         metrics = names_of_metrics(demo)
+        host_keys = host_keys_of(demo)
         demo.cli("node", "drain", "n3", node="n1")
         pusher = RepeatingPusher(demo.url("n1", PUSHED), WorkTree(folder / "pushes"), "p")
         pusher.start()
@@ -85,7 +90,9 @@ def upgraded(
         demo.cli("node", "undrain", "n3", node="n1")
         demo.wait_ready("n3")
         ssh = with_key(folder / "key")
-        yield Upgraded(demo, release, stored, outputs, metrics, pusher.acknowledged, nodes, ssh)
+        yield Upgraded(
+            demo, release, stored, outputs, metrics, host_keys, pusher.acknowledged, nodes, ssh
+        )
 
 
 def stores_of(release: Release, folder: Path) -> list[str]:
@@ -112,6 +119,8 @@ def store_all(demo: MixedDemo, release: Release, folder: Path) -> Stored:
         stored.add_policies()
     if release.level >= 13:
         stored.add_cache_and_erasure()
+    if release.level >= 14:
+        stored.add_sign_on_and_eviction()
     return stored
 
 
@@ -121,7 +130,7 @@ def outputs_of(program: Program, release: Release, demo: MixedDemo, name: str) -
     folder.mkdir()
     process = program.run(
         *(str(HERE / "outputs.py"), str(demo.directory / "config/n1.toml"), str(folder)),
-        name, str(release.level),
+        name, str(release.level), demo.nodes["n1"].http,
         QUOREPO_ENDPOINT=demo.nodes["n1"].grpc, QUOREPO_TOKEN=demo.token,
         cwd=folder, XDG_CONFIG_HOME=str(folder), **demo.settings,
     )  # fmt: skip
@@ -134,6 +143,22 @@ def names_of_metrics(demo: MixedDemo) -> set[str]:
     types = {line for line in demo.metrics("n1").splitlines() if line.startswith("# TYPE ")}
     # The time of a counter's first use, which is not there before it.
     return {line for line in types if not line.endswith("_created gauge")}
+
+
+def host_keys_of(demo: MixedDemo) -> set[bytes]:
+    """The public keys that n1 offers over SSH."""
+    host, port = demo.status()["nodes"][0]["ssh"].rsplit(":", 1)
+
+    async def offered(kind: str) -> set[bytes]:
+        try:
+            key = await asyncssh.get_server_host_key(
+                host, int(port), server_host_key_algs=[kind], config=None
+            )
+        except asyncssh.KeyExchangeFailed:
+            return set()
+        return {key.public_data}
+
+    return asyncio.run(offered("ssh-ed25519")) | asyncio.run(offered("ecdsa-sha2-nistp256"))
 
 
 def test_every_ref_and_object_is_there(upgraded: Upgraded, tmp_path: Path) -> None:
@@ -154,6 +179,10 @@ def check_access(demo: Demo, stored: Stored) -> None:
     if stored.policies:
         with quorepo.Client(demo.nodes["n1"].grpc, token=demo.token) as client:
             assert policies_of(client) == stored.policies
+    if stored.id_token:
+        with quorepo.Client(demo.nodes["n1"].grpc, token=stored.id_token) as client:
+            assert client.access.caller().label == "Ada"
+            assert [entry.actor_label for entry in client.refs.log(LABELED)] == ["Ada"]
 
 
 def check_lfs(demo: Demo, stored: Stored) -> None:
@@ -256,6 +285,11 @@ def test_marks_of_the_operator_stay(upgraded: Upgraded) -> None:
     with upgraded.demo.client("n2") as client:
         tokens = client.cluster.join_tokens()
         assert upgraded.stored.join_tokens[0] in tokens
+
+
+def test_the_host_keys_stay(upgraded: Upgraded) -> None:
+    assert len(upgraded.host_keys) == (2 if upgraded.release.level >= 14 else 1)
+    assert host_keys_of(upgraded.demo) == upgraded.host_keys
 
 
 @needs_openssh

@@ -1,4 +1,4 @@
-"""A cluster whose log time got ahead under 0.8.0 recovers by an upgrade."""
+"""Log time that got ahead under a release can be set back, before or after the upgrade."""
 
 import pytest
 from support.fake_time import FakeClock
@@ -11,6 +11,15 @@ from released.program import OURS, RELEASES, provide
 pytestmark = pytest.mark.system
 
 
+def run_ahead(demo, former, clock):
+    demo.cli("user", "add", "ada")  # waits for the first level
+    clock.set(days=30)
+    demo.kill("n1")
+    paths = {"PYTHONPATH": f"{former.tree}:{clock.environment['PYTHONPATH']}"}
+    demo.restart("n1", **clock.environment | former.environment | paths)
+    demo.wait_until_serving("n1")
+
+
 @pytest.mark.parametrize("holds", [True, pytest.param(False, marks=pytest.mark.slow)])
 def test_the_level_rises_although_writes_are_refused(pytestconfig, tmp_path, holds):
     release = next(one for one in RELEASES if one.level == 13)
@@ -18,12 +27,7 @@ def test_the_level_rises_although_writes_are_refused(pytestconfig, tmp_path, hol
     clock, work = FakeClock(tmp_path / "clock"), WorkTree(tmp_path / "work")
     work.commit("first")
     with MixedDemo(tmp_path / "demo", former, nodes=1) as demo:
-        demo.cli("user", "add", "ada")  # waits for the first level
-        clock.set(days=30)
-        demo.kill("n1")
-        paths = {"PYTHONPATH": f"{former.tree}:{clock.environment['PYTHONPATH']}"}
-        demo.restart("n1", **clock.environment | former.environment | paths)
-        demo.wait_until_serving("n1")
+        run_ahead(demo, former, clock)
         demo.settings["QUOREPO_HOLD_LEVEL"] = str(int(holds))
         demo.switch("n1", OURS)
         assert work.git("push", demo.url("n1", "app"), "main", check=False).returncode
@@ -33,3 +37,19 @@ def test_the_level_rises_although_writes_are_refused(pytestconfig, tmp_path, hol
         eventually(lambda: demo.levels("n1")[0] > release.level)
         demo.cli("cluster", "rewind-time", "--yes")
         work.git("push", demo.url("n1", "app"), "main")
+
+
+def test_a_rewind_by_a_release_stays_in_force(pytestconfig, tmp_path, work):
+    release = next(one for one in RELEASES if one.level == 14)
+    former = provide(release, pytestconfig.cache.mkdir("released"))
+    work.commit("first")
+    with MixedDemo(tmp_path / "demo", former, nodes=1) as demo:
+        run_ahead(demo, former, FakeClock(tmp_path / "clock"))
+        demo.switch("n1", former)
+        assert work.git("push", demo.url("n1", "app"), "main", check=False).returncode
+        demo.cli("cluster", "rewind-time", "--yes")
+        demo.kill("n1")
+        demo.start_node("n1", OURS)
+        demo.wait_ready("n1")
+        work.git("push", demo.url("n1", "app"), "main")
+        demo.cli("cluster", "verify")
