@@ -18,6 +18,7 @@ _LAST_MAX = 200  # trees: a new one is the next one's parent, mostly
 Replaced = dict[bytes, list[tuple[int, bytes]]]  # by name: (what sort of thing, object id)
 
 _MODES = (b"100644", b"40000", b"100755", b"120000")  # of today's git; others are read in full
+_MODE_END = re.compile(rb"[0-7](?: |\Z)")
 
 
 @functools.cache
@@ -36,18 +37,22 @@ def sort_of(mode: bytes) -> int:
 
 def named_entry(content: bytes, name: bytes, hash_bytes: int) -> tuple[bytes, bytes] | None:
     """Searches a tree's bytes for a name, and returns the entry's (mode, raw id). None does not
-    prove absence: a match that may be part of an object id gives None too."""
+    prove absence: a match that may be part of an id or of a longer name gives None too."""
     wanted = b" " + name + b"\0"
     position = content.find(wanted)
     if position < 0 or content.find(wanted, position + 1) >= 0:
         return None
-    mode = next((mode for mode in _MODES if content.endswith(mode, 0, position)), None)
-    if mode is None:
+    mode = content[max(0, position - 6) : position]
+    if mode.endswith(b"40000"):
+        mode = b"40000"
+    if mode not in _MODES:
         return None
-    # The id of a file can't be chosen such that it looks like an entry; that of a gitlink can.
-    gitlink = content.rfind(b"160000 ", 0, position)
-    if gitlink >= 0 and content.find(b"\0", gitlink) + hash_bytes >= position - len(mode):
-        return None
+    # A name or a gitlink's id can look like an entry. Then the real entry has either begun within
+    # what should be the previous id, or its name covers the place of the NUL before that id.
+    if begin := position - len(mode):
+        previous = begin - hash_bytes - 1
+        if previous < 0 or content[previous] or _MODE_END.search(content, previous, begin):
+            return None
     start = position + len(wanted)
     return mode, content[start : start + hash_bytes]
 

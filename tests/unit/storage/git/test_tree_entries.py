@@ -1,5 +1,6 @@
 """What differs between trees is found without reading all of them."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.repositories.packing import tree
@@ -94,3 +95,13 @@ def test_an_entry_is_found_among_others() -> None:
     folder = in_order({b"a": ("160000", OIDS[0]), b"lib": ("40000", OIDS[1]), b"z": Z})
     assert named_entry(folder, b"lib", 20) == (b"40000", OIDS[1])
     assert named_entry(folder, b"z", 20) == (b"100755", OIDS[0])
+
+
+@pytest.mark.parametrize("name", [b"100644 b", b"x100644 b", b"x" * 30 + b"40000 b"])
+def test_the_end_of_a_longer_name_is_no_entry(name) -> None:
+    for before in ({}, {b"0": ("100644", bytes(20))}):
+        assert named_entry(in_order({**before, name: Z}), b"b", 20) is None
+
+
+def test_a_mode_with_a_leading_zero_is_not_given_without_it() -> None:
+    assert named_entry(tree(("040000", b"lib", OIDS[0])), b"lib", 20) is None
