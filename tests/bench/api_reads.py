@@ -292,15 +292,24 @@ def measure(question: Question, repository: Repository, calls: int) -> None:
     print(f"{question.name:34} {'  '.join(cells)}".rstrip(), flush=True)
 
 
+def copy_branch(source: Path, peer: Path) -> None:
+    """Makes a bare repository whose only ref is `main`, at the commit of the source's HEAD."""
+    name = ["git", "rev-parse", "--show-object-format"]
+    object_format = subprocess.check_output(name, cwd=source, text=True).strip()
+    init = ["git", "init", "-q", "--bare", "-b", "main", f"--object-format={object_format}"]
+    subprocess.run([*init, str(peer)], check=True)
+    fetch = ["git", "fetch", "-q", "--keep", "--no-tags", str(source.resolve()), "HEAD:main"]
+    subprocess.run(fetch, cwd=peer, check=True)
+
+
 def prepare(source: Path, peer: Path) -> None:
     """A bare copy with large files on `main`, packed, with a commit-graph."""
     run: dict[str, Any] = {"check": True, "capture_output": True}
-    subprocess.run(["git", "clone", "-q", "--bare", str(source), str(peer)], **run)
-    branch = subprocess.check_output(["git", "symbolic-ref", "HEAD"], cwd=peer, text=True).strip()
+    copy_branch(source, peer)
     stream = bytearray(
         b"commit refs/heads/main\ncommitter B <b@example.org> 1700000000 +0000\ndata 6\nlarge\n\n"
     )
-    stream += b"from %s^0\n" % branch.encode()
+    stream += b"from refs/heads/main^0\n"
     chance = random.Random(2)
     for number in range(LARGE_FILES):
         text = b"".join(b"%063d\n" % chance.randrange(1 << 60) for _ in range(LARGE_BYTES // 64))

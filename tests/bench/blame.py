@@ -24,7 +24,7 @@ import grpc
 from support.demo import Demo
 from support.waiting import eventually
 
-from bench.api_reads import PATH, Git, Node
+from bench.api_reads import PATH, Git, Node, copy_branch
 from bench.raw_fetch import cpu_seconds, family
 from bench.serving_bench import Idleness, underived
 from quorepo.rpc.client.options import CHANNEL_OPTIONS
@@ -59,12 +59,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="quorepo-bench-") as name:
         folder = Path(name)
         peer = folder / "git"
-        branch = ["git", "symbolic-ref", "--short", "HEAD"]
-        head = subprocess.check_output(branch, cwd=arguments.path, text=True).strip()
-        clone = ["git", "clone", "-q", "--bare", "--single-branch", "-b", head]
-        subprocess.run([*clone, f"file://{arguments.path.resolve()}", str(peer)], check=True)
-        if head != "main":
-            subprocess.run(["git", "branch", "-m", head, "main"], cwd=peer, check=True)
+        copy_branch(arguments.path, peer)
         subprocess.run(["git", "commit-graph", "write", "--reachable"], cwd=peer, check=True)
         with Demo(folder / "demo", nodes=1) as demo:
             (node,) = demo.nodes.values()
