@@ -102,6 +102,15 @@ class CommitGraph:
             return commits.parent_count
         return sum(len(commit.parents) for commit in commits.values())
 
+    def oid_at(self, position: int) -> bytes:
+        """The commit at a place among `oids`."""
+        commits = self._commits
+        if isinstance(commits, _MappedCommits):
+            return commits._id_at(position)
+        if self._sorted is None:
+            self._sorted = self.oids()
+        return self._sorted[position]
+
     def position(self, oid: bytes) -> int | None:
         """The place of a commit among `oids`; None when it is not here."""
         commits = self._commits

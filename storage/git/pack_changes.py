@@ -79,10 +79,10 @@ class PackChanges:
     def __init__(self, contents: mmap.mmap, graph: CommitGraph) -> None:
         """Reads the tables in place from a mapped file, which must have passed `_checked`."""
         *_, commits, entries, items, extras, paths = _HEADER.unpack_from(contents)
-        self._graph = graph
+        self.graph = graph
         self._contents = contents
         self._position = _HEADER.size
-        self._ranks = self._table(commits)
+        self.ranks = self._table(commits)  # by position in the graph
         self._starts = self._table(commits + 1)
         self._parents = self._table(commits)
         pairs = self._table(2 * extras).tolist()
@@ -93,6 +93,7 @@ class PackChanges:
         self._first = self._table(entries)
         self.bases = self._table(entries)  # by number: that of a delta's base, or NOTHING
         self._path_starts = self._table(commits + 1)
+        self._hashes = self._position
         self._paths = self._table(paths)
         self.offsets = self._table(2 * (entries + 1)).cast("B").cast("Q")  # the last is the end
         view = memoryview(contents)
@@ -108,8 +109,8 @@ class PackChanges:
 
     def rank(self, oid: bytes) -> int | None:
         """The rank of a commit of the pack."""
-        position = self._graph.position(oid)
-        return None if position is None else self._ranks[position]
+        position = self.graph.position(oid)
+        return None if position is None else self.ranks[position]
 
     def is_complete(self, rank: int) -> bool:
         """Whether all that the commit changed is in the pack."""
@@ -168,6 +169,19 @@ class PackChanges:
         """Whether the commit may differ from its first parent at the paths with these hashes."""
         paths = self._paths[self._path_starts[rank] : self._path_starts[rank + 1]]
         return ANY_PATH in paths or not hashes.isdisjoint(paths)
+
+    def last_with(self, hashes: Iterable[int], low: int, high: int) -> int:
+        """Returns the highest rank from `low` to `high` that may have one of these path hashes, or
+        else `low - 1`. It does not look for ANY_PATH."""
+        starts, table = self._path_starts, self._hashes
+        start, end = table + starts[low] * _NUMBER_BYTES, table + starts[high + 1] * _NUMBER_BYTES
+        found = -1
+        for value in hashes:
+            wanted = value.to_bytes(_NUMBER_BYTES, sys.byteorder)
+            found = max(found, self._contents.rfind(wanted, max(start, found), end))
+        if found < 0:
+            return low - 1
+        return bisect_right(starts, (found - table) // _NUMBER_BYTES, low, high + 1) - 1
 
     def first(self, number: int) -> int:
         """Returns the rank of a commit that introduced the entry with this number, or NOTHING."""

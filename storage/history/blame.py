@@ -9,12 +9,10 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
 from typing import NamedTuple
 
 from msgspec import Struct
 
-from quorepo.storage.history.changed_paths import changed_paths
 from quorepo.storage.history.history_source import History, Hunk, mode_number
 from quorepo.storage.history.renames import RenameOptions, find_source
 from quorepo.storage.history.versions import Versions
@@ -112,8 +110,7 @@ def add_lines(known: list[WantedLines], new: WantedLines) -> None:
     known.append(new)
 
 
-@dataclass(frozen=True, slots=True)
-class BlamedLines:
+class BlamedLines(Struct, frozen=True):
     """A run of lines in a blame, counted from 1, with the commit and path that they come from."""
 
     commit: bytes
@@ -172,7 +169,7 @@ def blame(
         work.go_on(begun)
     elif first_line <= last_line:
         wanted = WantedLines(first_line - 1, range(first_line - 1, last_line))
-        work.suspect(_Origin(commit, path, *entry), [wanted])
+        work.suspect(work.introduced(_Origin(commit, path, *entry)), [wanted])
     while work.step():
         try:
             tick()
@@ -198,16 +195,18 @@ class _Work:
         self._number = 0
         self._sizes: dict[bytes, int] = {}
 
+    def introduced(self, origin: _Origin) -> _Origin:
+        """Returns the same version of the file in the commit that introduced it."""
+        return _Origin(self._versions.since(origin.commit, origin.path, origin.blob), *origin[1:])
+
     def suspect(self, origin: _Origin, wanted: list[WantedLines]) -> None:
         """Queues lines to be blamed on `origin` or on one of its ancestors.
 
-        Only commits that change the file are queued. Their order does not affect the result.
+        `origin` must come from `introduced`. The order of commits does not affect the result.
         """
         if not wanted:
             return
-        oid = self._versions.since(origin.commit, origin.path, origin.blob)
-        if oid != origin.commit:
-            origin = _Origin(oid, *origin[1:])
+        oid = origin.commit
         of_commit = self._suspects.setdefault(oid, {})
         if not of_commit:
             self._number += 1
@@ -272,27 +271,39 @@ class _Work:
 
     def _pass_on(self, origin: _Origin, wanted: list[WantedLines]) -> None:
         parents = self._history.commit(origin.commit).parents
-        sources = self._sources(origin, parents)
-        if sources and sources[0].blob == origin.blob:
-            self.suspect(sources[0], wanted)
-            return
-        if sources and self._is_small(origin):
-            for source in sources:
-                if wanted and self._is_small(source):
-                    changed = self._history.differences(source.blob, origin.blob, self._compared)
-                    kept = [rest for lines in wanted for rest in lines.move(changed)]
-                    self.suspect(source, [lines for lines in wanted if lines.count])
-                    wanted = kept
+        key = origin, self._bytes_max
+        for source in self._history.kept(key, lambda: self._earlier(origin, parents)):
+            if source.blob == origin.blob:
+                self.suspect(source, wanted)
+                return
+            if wanted:
+                changed = self._differences(source.blob, origin.blob)
+                kept = [rest for lines in wanted for rest in lines.move(changed)]
+                self.suspect(source, [lines for lines in wanted if lines.count])
+                wanted = kept
         of = origin.commit, origin.path, not parents
         for lines in wanted:
             for own, line in enumerate(lines.lines, lines.start):
                 if line is not None:
                     self._found[line] = of, own
 
+    def _earlier(self, origin: _Origin, parents: tuple[bytes, ...]) -> list[_Origin]:
+        """Returns the versions that can take lines from `origin`, each in the commit that
+        introduced it."""
+        sources = self._sources(origin, parents)
+        if sources and sources[0].blob != origin.blob:
+            sources = list(filter(self._is_small, sources)) if self._is_small(origin) else []
+        return list(map(self.introduced, sources))
+
+    def _differences(self, old: bytes, new: bytes) -> list[Hunk]:
+        return self._history.kept(old + new, lambda: self._compared(old, new))
+
     def _compared(self, old: bytes, new: bytes) -> list[Hunk]:
         from quorepo.storage.history.hunks import hunks  # loads pygit2, which is slow
 
-        return hunks(self._history.blob(old), self._history.blob(new))
+        # The newer one first: a pack usually stores the older one as a delta of it.
+        text = self._history.blob(new)
+        return hunks(self._history.blob(old), text)
 
     def _sources(self, origin: _Origin, parents: tuple[bytes, ...]) -> list[_Origin]:
         """Returns the file's versions in the parents, or only the first with equal content."""
@@ -320,14 +331,9 @@ class _Work:
         return _Origin(parent, origin.path, *entry)
 
     def _renamed(self, origin: _Origin, parent: bytes) -> _Origin | None:
-        history = self._history
-        changes = changed_paths(
-            history, history.commit(parent).tree, history.commit(origin.commit).tree
-        )
-        if not any(change.status == "A" and change.path == origin.path for change in changes):
-            return None
+        old, new = (self._history.commit(oid).tree for oid in (parent, origin.commit))
         options = RenameOptions(blob_bytes_max=self._bytes_max)
-        side = find_source(history, changes, origin.path, options)
+        side = find_source(self._history, old, new, origin.path, options)
         if side is None:
             return None
         return _Origin(parent, side.path, b"%o" % side.mode, side.oid)

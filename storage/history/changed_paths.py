@@ -88,6 +88,8 @@ def changed_paths(
     old: bytes | None,
     new: bytes | None,
     paths: PathFilter | None = None,
+    *,
+    deletions_only: bool = False,
 ) -> list[Change]:
     """The changes from one tree to another, by path; None is the empty tree."""
     paths = paths or PathFilter()
@@ -102,7 +104,7 @@ def changed_paths(
         history.spend((len(before) + len(after)) // ENTRIES_PER_STEP)
         for name in before.keys() | after.keys():
             was, now = before.get(name), after.get(name)
-            if was == now:
+            if was == now or (deletions_only and was is None):
                 continue
             differing += 1
             if differing % CHANGES_PER_STEP == 0:
@@ -114,7 +116,7 @@ def changed_paths(
                 old_child = was[1] if was is not None and was_folder else None
                 new_child = now[1] if now is not None and now_folder else None
                 pending.append((path + b"/", old_child, new_child))
-            if paths.matches(path):
+            if (now is None or now_folder or not deletions_only) and paths.matches(path):
                 found += _file_changes(path, was, now)
     found.sort(key=lambda change: change.path)
     return found

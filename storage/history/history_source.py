@@ -6,7 +6,8 @@ all revisions of one repository; that an object exists is checked where a questi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Hashable, Mapping
+from typing import Any, TypeVar
 
 from quorepo.storage.errors import InvalidArgument, NotFound
 from quorepo.storage.git.commit_graph import Commit, is_at_hand, parse_commit
@@ -27,21 +28,30 @@ Tree = Mapping[bytes, tuple[bytes, bytes]]
 
 
 _TREE_ENTRIES_CACHED_MAX = 200_000  # about 150 bytes each
-_DIFFERENCES_CACHED_MAX = 5000  # about 1 KiB each
+_VERSION_ITEMS_CACHED_MAX = 80_000  # about 130 bytes each
 _ANCESTORS_CACHED_MAX = 300_000  # commits of all tips together
 _UNCHANGED_COMMITS_CACHED_MAX = 50_000  # of all paths together; about 100 bytes each
 ENTRIES_PER_STEP = 500  # of a tree that is looked through, whether or not it had to be read
 _EMPTY: Tree = {}
 
+_T = TypeVar("_T")
+
+
+class VersionCache(dict[Hashable, list[Any]]):
+    """Caches the origins of files' versions, and the hunks between them, for blame."""
+
+    items_held = 0
+
 
 class Caches:
     """Parsed commits and trees of one repository; shared by its revisions, and by threads."""
 
-    def __init__(self) -> None:
+    def __init__(self, earlier: Caches | None = None) -> None:
+        """Creates empty caches, but takes over the costly results of blame from `earlier`."""
         self.commits = CommitCache()
         self.trees: dict[bytes, Tree] = {}
         self.tree_entries = 0
-        self.differences: dict[tuple[bytes, bytes], list[Hunk]] = {}
+        self.versions: VersionCache = earlier.versions if earlier else VersionCache()
         self.unchanged_since: dict[bytes, dict[bytes, bytes]] = {}
         self.unchanged_commits = 0
         self.ancestors: dict[bytes, Ancestors] = {}
@@ -151,7 +161,7 @@ class History:
             if kind != TREE:
                 raise self.wrong_kind(tree, kind, TREE)
             found = named_entry(content, name, self.hash_bytes)
-            if found is not None:
+            if found is not None or name not in content:
                 return found
             known = self.tree(tree)
         return known.get(name)
@@ -163,6 +173,15 @@ class History:
             if found is None or not is_folder(found[0]):
                 return None
             found = self.tree(found[1]).get(component)
+        return found
+
+    def found_at(self, tree: bytes, path: bytes) -> tuple[bytes, bytes] | None:
+        """Like `entry`, but by `named`: for walks, which need one entry of many versions."""
+        found: tuple[bytes, bytes] | None = (b"40000", tree)
+        for name in path.split(b"/"):
+            if found is None or not is_folder(found[0]):
+                return None
+            found = self.named(found[1], name)
         return found
 
     def same_at(
@@ -191,18 +210,18 @@ class History:
             raise self.wrong_kind(oid, kind, BLOB)
         return content
 
-    def differences(
-        self, old: bytes, new: bytes, compare: Callable[[bytes, bytes], list[Hunk]]
-    ) -> list[Hunk]:
-        """Returns the hunks between two blobs, from the cache or from `compare`. The next blame of
-        a file compares mostly the same versions."""
-        kept = self._caches.differences
-        found = kept.get((old, new))
+    def kept(self, key: Hashable, compute: Callable[[], list[_T]]) -> list[_T]:
+        """Returns what blame has found out about a version of a file, from the cache or from
+        `compute`. The next blame of that file passes mostly the same versions."""
+        cache = self._caches.versions
+        found = cache.get(key)
         if found is None:
-            found = compare(old, new)
-            if len(kept) >= _DIFFERENCES_CACHED_MAX:
-                kept.clear()
-            kept[old, new] = found
+            found = compute()
+            if cache.items_held > _VERSION_ITEMS_CACHED_MAX:
+                cache.clear()
+                cache.items_held = 0
+            cache[key] = found
+            cache.items_held += len(found) + 2  # the key takes as much memory as two
         return found
 
     def unchanged_since(self, path: bytes) -> dict[bytes, bytes]:

@@ -31,13 +31,18 @@ def hunks(old: bytes, new: bytes) -> list[Hunk]:
     if start:
         lines = old.count(b"\n", 0, start)
         old, new = old[start:], new[start:]
+    return [
+        (hunk.old_start + lines, hunk.old_lines, hunk.new_start + lines, hunk.new_lines)
+        for hunk in patch(old, new, 0).hunks
+    ]
+
+
+def patch(old: bytes, new: bytes, context_lines: int) -> Any:
+    """Returns libgit2's patch between two texts. The ids in its header mean nothing."""
     texts = getattr(_of_thread, "texts", None)
     if texts is None:
         texts = _of_thread.texts = _Texts()
-    return [
-        (hunk.old_start + lines, hunk.old_lines, hunk.new_start + lines, hunk.new_lines)
-        for hunk in texts.compared(old, new)
-    ]
+    return texts.compared(old, new, context_lines)
 
 
 class _Texts(pygit2.OdbBackend):
@@ -62,11 +67,13 @@ class _Texts(pygit2.OdbBackend):
         """Gives libgit2 the type and content of a blob."""
         return _BLOB, self._texts[oid]
 
-    def compared(self, old: bytes, new: bytes) -> Any:
-        """Diffs two texts with libgit2, and returns its hunks, without context lines."""
+    def compared(self, old: bytes, new: bytes, context_lines: int) -> Any:
+        """Diffs two texts with libgit2, and returns its patch."""
         self._texts = {_OLD: old, _NEW: new}
         one, other = self._repository[_OLD], self._repository[_NEW]
-        return one.diff(other, flags=_FLAGS, context_lines=0, interhunk_lines=0).hunks
+        self._texts = {}  # libgit2 has copied them
+        # With a path, libgit2 would look for a diff driver in the machine's attribute files.
+        return one.diff(other, _FLAGS, old_as_path="", new_as_path="", context_lines=context_lines)
 
 
 _of_thread = threading.local()

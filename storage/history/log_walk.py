@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 from quorepo.storage.git.pack_changes import PackChanges, pack_changes, path_hash
 from quorepo.storage.git.walk import commits_between
-from quorepo.storage.history.changed_paths import changed_paths
+from quorepo.storage.history.first_parents import FirstParents
 from quorepo.storage.history.history_source import History, is_folder
 from quorepo.storage.history.letter_case import find_in_any_case
 from quorepo.storage.history.renames import RenameOptions, find_source
@@ -26,6 +26,9 @@ _ENCODING = re.compile(
     rb"\nencoding ((?:iso|latin|windows|cp|koi|euc|shift|sjis|gb|big5)[\w-]{0,16})$",
     re.IGNORECASE | re.MULTILINE,
 )
+_SKIPPING_PATHS_MAX = 16  # each one costs a search in the table of changes
+
+_Entries = list[tuple[bytes, bytes] | None]  # (mode, id) at each path
 
 
 @dataclass(frozen=True)
@@ -122,9 +125,19 @@ class _Walk:
         if query.paths:
             tables = (pack_changes(history.objects, pack) for pack in history.objects.packs)
             self._tables = [table for table in tables if table is not None]
+        self._entries: dict[tuple[bytes, frozenset[bytes]], _Entries] = {}  # by commit and paths
+        self._lines: list[FirstParents] = []
+        if not (query.exclusions or query.topological or len(self._paths) > _SKIPPING_PATHS_MAX):
+            # A commit that two packs hold may be passed in each. That changes the answer only if
+            # it is reached with other paths the second time.
+            tables_used = self._tables[:1] if query.follow else self._tables
+            self._lines = [FirstParents(history, table) for table in tables_used]
 
     def by_date(self) -> Iterator[bytes]:
-        """Yields the commits by committer date, newest first; ties in the order of the walk."""
+        """Yields the commits by committer date, newest first; ties in the order of the walk.
+
+        It may leave out commits that do not change the paths.
+        """
         commit = self._history.commit
         since = self._query.since
         numbers = itertools.count()
@@ -143,8 +156,36 @@ class _Walk:
             if since is not None and -date < since:
                 pending = ()
                 continue
+            # Only commits that would be next in the queue are skipped, so the order is the same
+            # on a node without the table, whatever the committers' clocks said.
+            date_min = max(since or 0, 1 - queue[0][0] if queue else 0)
+            skipped_to = self._skip(oid, date_min) if self._lines else None
+            if skipped_to is not None:
+                pending = skipped_to
+                continue
             pending = self._simplified(oid)[1]
             yield oid
+
+    def _skip(self, oid: bytes, date_min: int) -> Sequence[bytes] | None:
+        """Skips `oid` and its first parents while they leave the paths alone. Returns the commits
+        to continue with, or None if `oid` has to be looked at."""
+        for line in self._lines:
+            if (rank := line.table.rank(oid)) is not None:
+                break
+        else:
+            return None
+        if line.passed[rank]:
+            return ()
+        paths = self._followed.get(oid, self._paths)
+        end = line.skip(rank, self._hashes_of(paths), date_min)
+        if end == rank:
+            line.passed[rank] = 1
+            return None
+        ancestor = line.oid(end)
+        self._carry_entries(oid, ancestor, paths)
+        if self._query.follow:
+            self._follow(ancestor, paths)
+        return (ancestor,)
 
     def topological(self) -> Iterator[bytes]:
         """Yields children before their parents, and keeps each line of history together."""
@@ -206,16 +247,25 @@ class _Walk:
                 paths = self._followed.get(oid, self._paths)
                 if parents and self._is_relevant(parents[0]) and not self._may_change(oid, paths):
                     known = (False, parents[:1])
+                    self._carry_entries(oid, parents[0], paths)
                 else:
-                    known = self._compared(commit.tree, parents, paths)
+                    known = self._compared(oid, parents, paths)
                 for parent in known[1] if self._query.follow else ():
                     old = paths
                     if known[0]:
                         old = frozenset(self._old_path(path, commit.tree, parent) for path in paths)
-                    other = self._followed.get(parent)
-                    self._followed[parent] = old | other if other else old
+                    self._follow(parent, old)
                 self._seen[oid] = known
         return known
+
+    def _follow(self, oid: bytes, paths: frozenset[bytes]) -> None:
+        other = self._followed.get(oid)
+        self._followed[oid] = paths | other if other else paths
+
+    def _carry_entries(self, oid: bytes, ancestor: bytes, paths: frozenset[bytes]) -> None:
+        """Notes that `ancestor` has the same entries as `oid`, which saves reading its trees."""
+        if (entries := self._entries.pop((oid, paths), None)) is not None:
+            self._entries[ancestor, paths] = entries
 
     def _old_path(self, path: bytes, tree: bytes, parent: bytes) -> bytes:
         """Returns the path in `parent` of the file that `tree` has at `path`."""
@@ -223,32 +273,34 @@ class _Walk:
         was, now = (history.entry(one, path.split(b"/")) for one in (before, tree))
         if now is None or is_folder(now[0]) or (was and not is_folder(was[0])):
             return path
-        changes = changed_paths(history, before, tree)
-        history.spend(len(changes))
-        source = find_source(history, changes, path, RenameOptions())
+        source = find_source(history, before, tree, path, RenameOptions())
         return source.path if source else path
 
     def _may_change(self, oid: bytes, paths: frozenset[bytes]) -> bool:
         """Whether the commit may differ from its first parent at the paths; True if unknown."""
-        if paths not in self._hashes:
-            self._hashes[paths] = frozenset(map(path_hash, paths))
         for table in self._tables:
             if (rank := table.rank(oid)) is not None:
-                return table.may_change(rank, self._hashes[paths])
+                return table.may_change(rank, self._hashes_of(paths))
         return True
 
+    def _hashes_of(self, paths: frozenset[bytes]) -> frozenset[int]:
+        if paths not in self._hashes:
+            self._hashes[paths] = frozenset(map(path_hash, paths))
+        return self._hashes[paths]
+
     def _compared(
-        self, tree: bytes, parents: Sequence[bytes], paths: frozenset[bytes]
+        self, oid: bytes, parents: Sequence[bytes], paths: frozenset[bytes]
     ) -> tuple[bool, Sequence[bytes]]:
         """Returns whether the paths changed, and the parents to follow. Like git's
         try_to_simplify_commit(), it follows only the first relevant parent that is equal there."""
-        own = self._at_paths(tree, paths)
+        own = self._at_paths(oid, paths)
+        del self._entries[oid, paths]
         if not parents:
             return any(entry is not None for entry in own), ()
         relevant = relevant_change = irrelevant_change = False
         for parent in parents:
             is_relevant = self._is_relevant(parent)
-            same = own == self._at_paths(self._history.commit(parent).tree, paths)
+            same = own == self._at_paths(parent, paths)
             if same and is_relevant:
                 return False, (parent,)
             relevant |= is_relevant
@@ -260,5 +312,9 @@ class _Walk:
     def _is_relevant(self, parent: bytes) -> bool:
         return self._wanted is None or parent in self._wanted or parent in self._bottoms
 
-    def _at_paths(self, tree: bytes, paths: frozenset[bytes]) -> list[tuple[bytes, bytes] | None]:
-        return [self._history.entry(tree, path.split(b"/")) for path in paths]
+    def _at_paths(self, oid: bytes, paths: frozenset[bytes]) -> _Entries:
+        if (oid, paths) not in self._entries:
+            tree = self._history.commit(oid).tree
+            # Sorted, because equal sets may have different orders.
+            self._entries[oid, paths] = [self._history.found_at(tree, one) for one in sorted(paths)]
+        return self._entries[oid, paths]

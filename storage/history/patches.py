@@ -14,6 +14,7 @@ from quorepo.storage.history.history_source import History
 
 _BINARY_LOOKED_AT = 8000  # git's FIRST_FEW_BYTES
 _BYTES_PER_STEP = 4096  # of a budget: about as much work as reading a small tree
+_PLAIN = bytes(range(32, 127)).translate(None, b'"\\')
 _ESCAPES = {7: b"\\a", 8: b"\\b", 9: b"\\t", 10: b"\\n", 11: b"\\v", 12: b"\\f", 13: b"\\r"}
 
 
@@ -85,11 +86,9 @@ def file_patch(
 
 
 def _text_patch(old: bytes, new: bytes, context_lines: int) -> Any:
-    from pygit2 import Patch  # slow to load, and many processes never compare texts
-    from pygit2.enums import DiffOption
+    from quorepo.storage.history.hunks import patch  # loads pygit2, which is slow
 
-    flags = DiffOption.INDENT_HEURISTIC | DiffOption.FORCE_TEXT  # the former is git's default
-    return Patch.create_from(old, new, flag=flags, context_lines=context_lines)
+    return patch(old, new, context_lines)
 
 
 def _type_change(
@@ -141,7 +140,7 @@ def is_binary(content: bytes) -> bool:
 
 def quoted(path: bytes) -> bytes:
     """A path as git writes it: in quotes and escaped when it has unusual bytes."""
-    if all(32 <= byte < 127 and byte not in b'"\\' for byte in path):
+    if not path.translate(None, _PLAIN):
         return path
     out = bytearray(b'"')
     for byte in path:

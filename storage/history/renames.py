@@ -11,7 +11,13 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import TypeVar
 
-from quorepo.storage.history.changed_paths import CHANGES_PER_STEP, Change, Side
+from quorepo.storage.history.changed_paths import (
+    CHANGES_PER_STEP,
+    Change,
+    PathFilter,
+    Side,
+    changed_paths,
+)
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.similarity import SCORE_MAX, Similarity
 
@@ -53,11 +59,16 @@ def find_renames(
 
 
 def find_source(
-    history: History, changes: list[Change], path: bytes, options: RenameOptions
+    history: History, old: bytes, new: bytes, path: bytes, options: RenameOptions
 ) -> Side | None:
-    """Returns the file that was renamed to `path`; None if the file is new."""
-    only = [change for change in changes if change.status != "A" or change.path == path]
-    found, _ = find_renames(history, only, options)
+    """Returns the file of the tree `old` that `new` has renamed to `path`, if there is one."""
+    changes = changed_paths(history, old, new, PathFilter([path]))
+    added = [change for change in changes if change.status == "A" and change.path == path]
+    if not added:
+        return None
+    deleted = changed_paths(history, old, new, deletions_only=True)
+    history.spend(len(deleted))
+    found, _ = find_renames(history, added + deleted, options)
     return next((c.old for c in found if c.status == "R" and c.path == path), None)
 
 

@@ -6,6 +6,7 @@ both. git counts chunks by a hash of 17 bits, so its score can be a little highe
 
 from __future__ import annotations
 
+import operator
 import re
 from collections import Counter
 
@@ -44,7 +45,9 @@ class Similarity:
         self._history.spend(smaller // _BYTES_PER_STEP)
         self.compared_bytes += smaller
         ours, theirs = self._chunks_of(old), self._chunks_of(new)
-        copied = sum(min(ours[chunk], theirs[chunk]) for chunk in ours.keys() & theirs.keys())
+        common = ours.keys() & theirs.keys()
+        counts = map(min, map(ours.__getitem__, common), map(theirs.__getitem__, common))
+        copied = sum(map(operator.mul, map(len, common), counts))
         return copied * SCORE_MAX // larger
 
     def may_be_alike(self, old: Side, new: Side) -> bool:
@@ -61,15 +64,12 @@ class Similarity:
         return size
 
     def _chunks_of(self, side: Side) -> Counter[bytes]:
-        """Splits a blob into chunks, and returns the total bytes of each distinct chunk."""
+        """Splits a blob into chunks, and counts each distinct chunk."""
         chunks = self._chunks.get(side.oid)
         if chunks is None:
             content = self._history.blob(side.oid)
             self.compared_bytes += _COST_OF_READING * len(content)
             if b"\0" not in content[:_BINARY_LOOKED_AT]:
                 content = content.replace(b"\r\n", b"\n")
-            chunks = Counter()
-            for chunk, count in Counter(_CHUNKS.findall(content)).items():
-                chunks[chunk] = len(chunk) * count
-            self._chunks[side.oid] = chunks
+            chunks = self._chunks[side.oid] = Counter(_CHUNKS.findall(content))
         return chunks

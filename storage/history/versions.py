@@ -6,8 +6,8 @@ table. Must not know lines.
 
 from __future__ import annotations
 
-from quorepo.storage.git.pack_changes import NOTHING, PackChanges, pack_changes
-from quorepo.storage.history.history_source import History, is_folder
+from quorepo.storage.git.pack_changes import NOTHING, PackChanges, pack_changes, path_hash
+from quorepo.storage.history.history_source import History
 from quorepo.storage.packs.packfile import PackFile
 
 _REMEMBERED_OF = 16  # the first and every 16th commit that leaves a file as it is
@@ -27,21 +27,10 @@ class Versions:
             for pack in objects.packs
             if (changes := pack_changes(objects, pack)) is not None and changes.is_closed
         ]
-        self._split: dict[bytes, list[bytes]] = {}
 
     def at(self, commit: bytes, path: bytes) -> tuple[bytes, bytes] | None:
         """(mode, id) of what lies at a path in a commit; None when nothing does."""
-        history = self._history
-        names = self._split.get(path)
-        if names is None:
-            names = self._split[path] = path.split(b"/")
-        tree = history.commit(commit).tree
-        for name in names[:-1]:
-            found = history.named(tree, name)
-            if found is None or not is_folder(found[0]):
-                return None
-            tree = found[1]
-        return history.named(tree, names[-1])
+        return self._history.found_at(self._history.commit(commit).tree, path)
 
     def since(self, commit: bytes, path: bytes, blob: bytes) -> bytes:
         """Returns the commit that introduced `blob` at `path`. Like git, it walks back from
@@ -70,8 +59,12 @@ class Versions:
         bringing = changes.brought_by(table.number(blob), rank)
         if len(bringing) == 1:
             return table.commit(bringing[0])  # every way leads to it
+        hashes = frozenset([path_hash(path)])
         while True:
             rank = changes.back_to(bringing, rank)
+            if not changes.may_change(rank, hashes):
+                rank = changes.parents(rank)[0]
+                continue
             for parent in changes.parents(rank):
                 found = self.at(table.commit(parent), path)
                 if found is not None and found[1] == blob:

@@ -147,7 +147,7 @@ class HistoryReads:
         with self._lock:
             caches = self._caches.get(key)
             if caches is None or len(caches.commits) + caches.tree_entries // 2 > _CACHED_MAX:
-                caches = self._caches[key] = Caches()
+                caches = self._caches[key] = Caches(caches)
         if foreign:
             return History(view.packs, caches, budget, functools.partial(self._nameable, foreign))
         reached = functools.partial(self._reads.forks.reached, view)

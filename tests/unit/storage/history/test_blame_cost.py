@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest import mock
 
 from support.repositories.packing import PackStore, git_bytes
 
@@ -38,7 +39,11 @@ def test_commits_that_leave_the_file_alone_are_passed_by(tmp_path: Path) -> None
     found = blame(History(store.packs, caches), tip, b"d/file", 1, 3, 1 << 20, tick)
     assert [lines.line_count for lines in found] == [1, 1, 1]
     assert looked_at == 3
-    # The trees are read by now: what is left is a step for four commits, and five for a version.
+    # The next blame compares nothing again, even after the other caches have been dropped.
+    again = History(store.packs, Caches(caches))
+    with mock.patch.object(again, "blob", side_effect=AssertionError):
+        assert blame(again, tip, b"d/file", 1, 3, 1 << 20) == found
+    # With the trees read, what is left is a step for four commits, and five for a version.
+    caches.versions.clear()
     again = History(store.packs, caches, budget=OTHERS // 4 + 3 * 6)
     assert blame(again, tip, b"d/file", 1, 3, 1 << 20, lambda: again.spend(5)) == found
-    assert len(caches.differences) == 2

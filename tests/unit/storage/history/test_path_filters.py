@@ -1,15 +1,22 @@
 """The history of a path reads trees only where the table of changes names the path."""
 
+import itertools
+import random
+import re
 from unittest import mock
 
 import pytest
 from support.git import git
 from support.git_http import StoredRepository
+from support.repositories import stored_histories
+from support.repositories.packing import PackStore
 
 from quorepo.storage.git import pack_changes
 from quorepo.storage.git.pack_changes_build import write_pack_changes
+from quorepo.storage.history import first_parents, log_walk
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.log_walk import LogQuery, commits_of
+from quorepo.storage.objectformat import ObjectFormat
 
 
 def put(path, text="x", mode=644):
@@ -54,3 +61,56 @@ def test_it_lists_what_git_lists_and_reads_few_trees(repository, path):
         found = [oid.hex() for oid in commits_of(history, query)]
     assert found == git("rev-list", "main", "--", path, cwd=repository.source).stdout.split()
     assert read.call_count < 20
+
+
+def test_commits_that_leave_the_path_alone_cost_no_budget_once_they_are_known(repository):
+    query = LogQuery(tuple(repository.view().tips()), paths=(b"a/f",))
+    found = list(commits_of(History(repository.objects()), query))
+    assert list(commits_of(History(repository.objects(), budget=40), query)) == found
+
+
+def stored_with_wrong_clocks(folder, chance):
+    """Returns a history's commits, and its objects in three packs that overlap and have tables."""
+    commands = stored_histories.moving_history(chance.random(), 150, ObjectFormat.SHA1)
+    commands = re.sub(
+        rb"(?m)^(committer .*> )(\d+)",
+        lambda found: found[1] + b"%d" % (int(found[2]) + chance.choice([0, 0, 0, -60, 60])),
+        commands,
+    )
+    # Then some merges have their first parent in an older pack than their second.
+    commands = re.sub(rb"from (:\d+)\nmerge (:\d*[02468])\n", rb"from \2\nmerge \1\n", commands)
+    with mock.patch.object(stored_histories, "moving_history", return_value=commands):
+        stored = stored_histories.StoredHistory(folder, 0, 0)
+    store, commits = PackStore(folder / "parts", ObjectFormat.SHA1), stored.commits
+    for revisions in (
+        [commits[90]],
+        [commits[40], f"^{commits[90]}"],
+        [*commits, f"^{commits[90]}"],
+    ):
+        wanted = "".join(f"{one}\n" for one in revisions).encode()
+        store.add(stored.git("pack-objects", "--revs", "--stdout", "-q", stdin=wanted))
+    for pack in store.packs.packs:
+        write_pack_changes(store.packs, pack)
+    return [bytes.fromhex(commit) for commit in commits], store.packs
+
+
+@pytest.mark.parametrize("seed", [2, 3])
+def test_nodes_with_and_without_tables_list_the_same_commits(tmp_path, monkeypatch, seed):
+    monkeypatch.setattr(pack_changes, "CHANGES_OBJECTS_MIN", 0)
+    monkeypatch.setattr(first_parents, "_RANKS_PER_STEP", 7)
+    chance = random.Random(seed)
+    commits, objects = stored_with_wrong_clocks(tmp_path / "history", chance)
+    history = History(objects)
+    names = [b"file1", b"file2", *(b"moved%d" % number for number in range(9))]
+    paths = [b"d", *map(b"".join, itertools.product([b"", b"d/", b"d/e/"], names))]
+    for _ in range(300):
+        query = LogQuery(
+            tuple(chance.sample(commits[:60], chance.choice([1, 2, 5]))),
+            paths=tuple(chance.sample(paths, chance.choice([1, 1, 4]))),
+            since=chance.choice([None, history.commit(chance.choice(commits[60:])).date]),
+            first_parent=chance.random() < 0.2,
+            follow=chance.random() < 0.5,
+        )
+        with mock.patch.object(log_walk, "pack_changes", return_value=None):
+            expected = list(commits_of(history, query))
+        assert list(commits_of(history, query)) == expected, query
