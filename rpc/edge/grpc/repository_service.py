@@ -357,6 +357,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             await self._retries.check_answer(origin, earlier[0].repository_id)
             return _deleted(earlier[0].result.repository)
         if view is None:
+            await self._repositories.reservations.free_leftover(path, origin)
             raise RepositoryNotFound(path)
         self._repository_rules.check_deletion(view)
         deletion = await self._repositories.delete(

@@ -92,7 +92,7 @@ class Caches:
                 next_step=f"fetch over HTTP, with a credential for {planned.url}",
             )
         await self.fills.space.eviction.hold(path)
-        if self.folders.mirror_at(path) is None:
+        if not await self.folders.is_created(path):
             try:
                 remote = await session.check(user_of(user_served()))
             except SourceFailed as error:
@@ -104,6 +104,7 @@ class Caches:
     async def tend(self, mirror: Mirror) -> bool:
         """Sweeps a cache. Returns whether nobody reads it, and the forge still has it."""
         if await self.reads.find(mirror.path) is None:  # a seal comes before its repository
+            await self.folders.free_leftover(mirror.path)
             return False
         session = self.sessions.of(mirror)
         await self.fills.share(mirror, session, (), Fill.sweep)

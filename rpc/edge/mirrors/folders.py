@@ -81,6 +81,18 @@ class FolderRepositories:
         found = self.permits.of_repository(self.directory.resource(path).repository_id)
         return next((mirror for mirror in found if mirror.record.inherits), None)
 
+    async def is_created(self, path: str) -> bool:
+        """Whether a path has both a folder's mirror and its repository, by what this node knows.
+
+        An interrupted creation, deletion or undeletion may have left only one of them.
+        """
+        return bool(self.mirror_at(path) and await self.reads.find(path, consistency="local"))
+
+    async def free_leftover(self, path: str) -> None:
+        """Releases a path that an interrupted request has left to a deleted repository."""
+        origin = Origin.new(_CREATOR, clock_ms=self.clock.now_ms)
+        await self.repositories.reservations.free_leftover(path, origin)
+
     def folder_above(self, mirror: Mirror) -> Mirror:
         """Returns the folder that follows a mirror. Raises Unavailable if it was removed."""
         options = mirror.record.folder

@@ -135,7 +135,7 @@ class Freshness:
     async def _update(self, path: str, need: Need, tell: Tell | None) -> bool:
         arrived, mirror = time.monotonic(), None
         if self._is_followed(path):
-            if self.folders.mirror_at(path) is None:
+            if not await self.folders.is_created(path):
                 await self.folders.create(path)
             mirror = self.folders.mirror_at(path)
         if mirror is None or (options := mirror.record.folder) is None or need == "repository":

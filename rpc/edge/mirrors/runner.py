@@ -53,7 +53,7 @@ from quorepo.rpc.edge.reads.states import GROUP_STORAGE
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.origin import Clock, Origin
 from quorepo.rpc.edge.request.request_context import counted_as, share_of_owner
-from quorepo.storage.errors import NotFound, QuorepoError, Unavailable
+from quorepo.storage.errors import NotFound, QuorepoError, RepositoryNotFound, Unavailable
 from quorepo.storage.logs import fields
 from quorepo.storage.workers.shares import Shares, user_of
 
@@ -428,7 +428,9 @@ class MirrorRunner:
     async def _run_as_owner(self, mirror: Mirror) -> Outcome:
         async with self.permits.as_owner(mirror) as identity:
             mirror = self.permits.current(mirror)  # the turn's may be older
-            view = await self.reads.open(mirror.path)
+            if (view := await self.reads.find(mirror.path)) is None:
+                await self.folders.free_leftover(mirror.path)  # or the mirror would fail for ever
+                raise RepositoryNotFound(mirror.path)
             if view.repository_id != mirror.repository_id:
                 raise Unavailable("the repository was renamed meanwhile")
             if mirror.is_cache:

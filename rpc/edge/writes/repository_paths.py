@@ -12,6 +12,7 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.reads.reads import Consistency, Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY
 from quorepo.rpc.edge.request.origin import Origin, Step
 from quorepo.rpc.edge.writes.push_checks import require_usable_name
 from quorepo.rpc.edge.writes.quotas import Quotas
@@ -35,7 +36,7 @@ class Repositories:
     def __init__(self, core: Core, quotas: Quotas, reads: Reads, retention_s: float = 0.0) -> None:
         """`retention_s`: how long deleted repositories can be taken back, seconds."""
         self.reservations = Reservations(
-            core, self.resolve, reads.states.applied, quotas.admit_arrival
+            core, self.resolve, reads.states.applied, quotas.admit_arrival, self._leftover
         )
         self._reads = reads
         self._retention_ms = int(retention_s * 1000)
@@ -133,6 +134,19 @@ class Repositories:
         await self._reads.states.confirm()
         row = await self._reads.path_row(path)
         return row and Reservation(path, row.repository_id, row.group)
+
+    async def _leftover(self, path: str) -> Reservation | None:
+        """Returns a path's reservation if it names a deleted repository, by this node's states."""
+        reader = self._reads.states.reader
+
+        def look() -> Reservation | None:
+            if (row := reader(GROUP_DIRECTORY).path(path)) is None:
+                return None
+            repository = reader(row.group).repository(row.repository_id)
+            is_deleted = repository is not None and repository.deleted
+            return Reservation(path, row.repository_id, row.group) if is_deleted else None
+
+        return await self._reads.states.in_thread(look)
 
     async def _after_write(self, path: str, repository_id: str) -> RepositoryView:
         """The state after a write of this node. Apply may reach this node's disk a moment later."""

@@ -10,6 +10,9 @@ between two of them is repaired by the next request for the same path:
     free       bury the repository, release the path     done by the next request for that path
     take back  bury it, reserve a path, undelete it      as after a creation
 
+A cancelled request leaves the same as a crash. Until its path is released, a deleted repository's
+rules and mirrors still hold there, so they must not get to refuse the request that would free it.
+
 Requests may race: a slow deletion may be about to release the path of a repository that was just
 restored. So each step carries the revision of the tombstone that its request saw or made, and both
 groups refuse an older revision (`Overtaken`).
@@ -71,14 +74,17 @@ class Reservations:
         holder: Callable[[str], Awaitable[Reservation | None]],
         applied: Callable[[], Awaitable[Mapping[int, int]]],
         admit: Callable[[str, str, str], Awaitable[None]],
+        leftover: Callable[[str], Awaitable[Reservation | None]],
     ) -> None:
         """`holder(path)` returns the path's reservation from a linearizable read. `applied()`
         returns this node's last log index by group. `admit` is `Quotas.admit_arrival`: each method
-        that brings a repository to a path raises its refusal."""
+        that brings a repository to a path raises its refusal. `leftover(path)` returns the path's
+        reservation if this node has a tombstone for it."""
         self._core = core
         self._holder = holder
         self._applied = applied
         self._admit = admit
+        self._leftover = leftover
 
     async def reserve(
         self, path: str, origin: Origin, timeout_s: float = PROPOSE_TIMEOUT_S
@@ -88,6 +94,7 @@ class Reservations:
         Raises:
             Unavailable: not reserved, or not known to be: either way nothing exists because of it.
         """
+        await self.free_leftover(path, origin, timeout_s)
         reservation = Reservation(path, new_repository_id(), GROUP_STORAGE)
         # One request id for two paths stands for two requests: neither gets the other's answer.
         return await self._reserve(reservation, 0, origin.step(path), timeout_s)
@@ -140,6 +147,14 @@ class Reservations:
             return await self._holder(reservation.path) != reservation
         await self._release(reservation, tombstone, origin.another(), timeout_s)
         return True
+
+    async def free_leftover(
+        self, path: str, origin: Origin, timeout_s: float = PROPOSE_TIMEOUT_S
+    ) -> None:
+        """Releases a path that still names a deleted repository. A reservation without a tombstone
+        stays, because its creation may be under way. Raises as `free`."""
+        if reservation := await self._leftover(path):
+            await self.free(reservation, origin, timeout_s)
 
     async def delete(
         self,

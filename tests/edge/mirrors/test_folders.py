@@ -24,6 +24,7 @@ from quorepo import errors
 from quorepo.rpc.edge.fetch import fetch
 from quorepo.rpc.edge.imports import fetching
 from quorepo.rpc.edge.mirrors import folders, freshness, pulling, refusals, runner
+from quorepo.rpc.edge.request.origin import Origin
 from quorepo.storage.errors import Unavailable
 from quorepo.types import MirrorFolder
 from quorepo.v1.repository_pb2 import GetArchiveRequest
@@ -341,6 +342,25 @@ def test_the_next_reader_finishes_an_interrupted_creation(api, old, follow, team
         assert "cut off" in refusal(old.here)
     assert paths(old.client, team) == [old.path]
     assert refs_of(old.here) == refs_of(old.url)
+
+
+def delete_without_release(api, old):
+    command = Origin.new("admin").command()
+    command.delete_repository.repository_id = old.client.repositories.get(old.path).repository_id
+    api.under_test.do(api.under_test.core.propose(1, command, 1))
+
+
+def test_the_next_reader_finishes_an_interrupted_deletion(api, old, follow):
+    follow()
+    refs_of(old.here)
+    delete_without_release(api, old)
+    assert refs_of(old.here) == refs_of(old.url)
+
+
+def test_the_next_run_finishes_an_interrupted_deletion(api, old):
+    old.follow(interval_s=1)
+    delete_without_release(api, old)
+    eventually(lambda: not list(old.client.mirrors.list()))
 
 
 def test_an_unread_mirror_expires_unless_it_has_a_grant(api, old, follow, team, monkeypatch):

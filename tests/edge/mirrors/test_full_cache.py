@@ -1,5 +1,7 @@
 """A cache at its quota: it evicts, passes reads to the forge, and says that it is full."""
 
+import contextlib
+import http.client
 import json
 import random
 
@@ -11,6 +13,7 @@ from support.git import WorkTree
 from support.grpc_api import serving_api
 from support.http_backend import bare_clone
 from support.importing import answer
+from support.interruptions import at_every_step
 from support.levels import raise_level
 from support.lfs_http import named
 from support.raw_http import packet, request
@@ -189,6 +192,21 @@ def test_the_next_reader_finishes_an_interrupted_eviction(cache, a_minute_passes
         cache.client.rules.set(f"{cache.folder}a", "main", no_delete=True)
     assert cache.fetch("a")
     cache.client.rules.set(f"{cache.folder}a", "main", no_delete=True)
+
+
+@pytest.mark.parametrize("how", ["cancel", pytest.param("crash", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("decides", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_no_step_of_an_eviction_or_creation_blocks_a_path(cache, a_minute_passes, decides, how):
+    cache.add(evict=True, decides=decides, max_repositories=1)
+    assert cache.fetch("a")
+    for interruption in at_every_step(cache.node, how):
+        a_minute_passes()
+        with interruption, contextlib.suppress(http.client.HTTPException, OSError):
+            cache.fetch("b")
+        cache.client.rules.set(cache.folder, "*", max_repositories=2)
+        assert all(map(cache.fetch, "ab"))
+        cache.client.repositories.delete(f"{cache.folder}b")
+        cache.client.rules.set(cache.folder, "*", max_repositories=1)
 
 
 def test_without_eviction_a_full_cache_serves_and_warns(cache, old, a_minute_passes, monkeypatch):

@@ -48,7 +48,9 @@ class _World:
         self._clock = itertools.count()
         self._known: list[str] = []
         self._late: set[asyncio.Task[log_pb2.Result]] = set()
-        self._reservations = Reservations(self, self._holder, self._applied, AsyncMock())  # type: ignore[arg-type]
+        self._reservations = Reservations(
+            self, self._holder, self._applied, AsyncMock(), self._leftover
+        )
 
     async def all(self, clients: int, calls: int) -> None:
         await asyncio.gather(*(self._client(calls) for _ in range(clients)))
@@ -153,6 +155,11 @@ class _World:
             "SELECT repository_id, group_id FROM paths WHERE path = ?", (path,)
         ).fetchone()  # fmt: skip
         return row and Reservation(path, *row)
+
+    async def _leftover(self, path: str) -> Reservation | None:
+        place = await self._holder(path)
+        row = self.machines[1].repository(place.repository_id) if place else {}
+        return None if row.get("deleted_ms") is None else place
 
     async def _applied(self):
         return {1: self.machines[1].connection.execute("SELECT * FROM position").fetchone()[2]}
