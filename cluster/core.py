@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import logging
 import os
 import random
@@ -21,7 +22,7 @@ import uvloop
 from prometheus_client import CollectorRegistry
 
 from quorepo.cluster.apply import ApplyThread
-from quorepo.cluster.backup.archive.core_feed import ArchiveFeed
+from quorepo.cluster.backup.archive.core_feed import ArchiveFeed, writes_base
 from quorepo.cluster.backup.site.fence import Fence
 from quorepo.cluster.backup.site.fence_record import FenceRecord
 from quorepo.cluster.core_metrics import ClusterMetrics
@@ -435,6 +436,9 @@ class _Core:
             self._background.spawn(work, name)
         assert maintenance.sweeper is not None
         maintenance.sweeper.pause = self._pause
+        if self._service.feed is not None:
+            maintenance.sweeper.writes_base = functools.partial(writes_base, settings.data_dir)
+            self._service.feed.sweep_held_s = maintenance.sweeper.held_by_base_s
 
     def _open_membership(
         self,

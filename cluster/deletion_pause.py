@@ -68,6 +68,10 @@ class DeletionPause:
             self._ends_at = now + self._pause_s
         return max(0.0, self._ends_at - now)
 
+    def lasted_s(self) -> float:
+        """Returns the uptime since the last jump, up to the length of the pause."""
+        return self._pause_s - self.left_s()
+
     async def save(self) -> None:
         """Saves the time and the rest of the pause. A failure can only lengthen the next pause."""
         record = f"{self._clock():.0f} {math.ceil(self.left_s())}\n"

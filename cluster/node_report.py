@@ -133,6 +133,7 @@ class NodeReport:
         if self.pause is not None:
             condition.log_time_ahead_ms = self.pause.log_time_ahead_ms()
             condition.deletion_pause_s = math.ceil(self.pause.left_s())
+            condition.deletion_paused_for_s = int(self.pause.lasted_s())
         return condition
 
     def _phase(self) -> NodePhase:

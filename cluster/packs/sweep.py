@@ -21,6 +21,9 @@ Any LFS file may go, so the sweep asks about all of them, one folder at a time.
 The log of a quiet cluster would name its packs for months. So when files wait, the sweep drops
 the log entries that are older than the retention. A purged repository has no retention, and the log
 is compacted up to the purge. The same holds for an `EndRetention`.
+
+While this node writes a base of the backup, no retention ends. The sweep asks about that after its
+search, because a base that begins later copies a state that no longer needs the files found.
 """
 
 from __future__ import annotations
@@ -83,6 +86,8 @@ _ENTRY_AGE_S_MIN = 60.0  # or one interval, if that is shorter
 _READ_BYTES = 256 * 1024  # of the log, per errand on the Raft thread
 _PAGE_ITEMS = 1000  # per query, and per errand on the Raft thread
 _SWEPT = ".swept.tmp"
+_BASE = "a base of the backup"
+_WAIT_WARNING_S = 3600.0  # until the first warning, and between two
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -153,6 +158,9 @@ class Sweeper:
         self._clock = clock
         self._tombstones = {group: TombstoneWatch() for group in layouts}
         self.pause: DeletionPause | None = None
+        self.writes_base: Callable[[int], bool] = lambda group: False  # blocks
+        # Monotonic times, by group and cause: when files first had to wait, and when they last did.
+        self._waits: dict[tuple[int, str], tuple[float, float]] = {}
 
     async def run(self, schedule: Schedule) -> None:
         """Sweeps every group at each interval, for ever."""
@@ -174,6 +182,7 @@ class Sweeper:
             return await loop.run_in_executor(
                 None, self._sweep_uploads, layout, group, self._times(group)[1]
             )
+        began = time.monotonic()
         async with self._locks[group]:
             store = self._stores[group]
             erased_at = await asyncio.to_thread(store.read, "reading purges of", last_erasure_index)
@@ -199,6 +208,8 @@ class Sweeper:
                 found = await asyncio.to_thread(
                     self._find, group, first_index, replaced_ms, *self._times(group)
                 )
+                if found and await asyncio.to_thread(self.writes_base, group):
+                    found = await self._despite_base(group, first_index, found)
                 if not found:
                     break
                 if first_index == extent.first_index:
@@ -209,7 +220,29 @@ class Sweeper:
             log.info(
                 "files removed after their retention", extra=fields(group=group, files=removed)
             )
+        self._waits = {k: at for k, at in self._waits.items() if k[0] != group or at[1] >= began}
         return removed
+
+    async def _despite_base(self, group: int, first_index: int, due: list[_Found]) -> list[_Found]:
+        """Returns what may go during a base: purged and erased files, and staged packs."""
+        found = await asyncio.to_thread(self._find, group, first_index, 0, 0, 0.0)
+        found += [item for item in due if item.kind == "quarantine"]
+        if len(found) < len(due):
+            self._note_wait(group, _BASE)
+        return found
+
+    def held_by_base_s(self) -> float:
+        """Returns for how long every sweep up to the last one has left files for a base."""
+        waits = (at for (_, cause), at in self._waits.items() if cause == _BASE)
+        return max((last - first for first, last in waits), default=0.0)
+
+    def _note_wait(self, group: int, cause: str) -> None:
+        now = time.monotonic()
+        first, last = self._waits.get((group, cause), (now, now))
+        self._waits[group, cause] = first, now
+        if (now - first) // _WAIT_WARNING_S > (last - first) // _WAIT_WARNING_S:
+            extra = fields(group=group, waits_for=cause, waited_s=round(now - first))
+            log.warning("the sweep cannot delete old files, so the disk fills up", extra=extra)
 
     async def _sweep_evicted(self, group: int) -> int:
         """Removes the files of the repositories that caches have evicted, without a retention."""
@@ -242,9 +275,14 @@ class Sweeper:
         # Only up to the entries that brought the files, which have mostly left the log already.
         # An eviction must not cost an absent member a snapshot.
         pin = self._member_pin((await asyncio.wrap_future(self._host.extents()))[group])
-        await self.cut_behind(group, {digest for item in found for digest in item.digests}, pin)
+        digests = {digest for item in found for digest in item.digests}
+        if await self.cut_behind(group, digests, pin):
+            self._note_wait(group, "a member that is down or behind")
         async with self._locks[group]:
             found = await read(look)
+            if await asyncio.to_thread(self.writes_base, group):
+                self._note_wait(group, _BASE)
+                return 0
             return await self._sweep_found(group, found)
 
     def _times(self, group: int) -> tuple[int, float]:
@@ -305,7 +343,8 @@ class Sweeper:
             # A snapshot in transit holds the cut back, and may name what later merges replaced.
             extent = (await asyncio.wrap_future(self._host.extents()))[group]
             found, _, _ = await asyncio.to_thread(find, min(index_max, extent.first_index))
-            removed = await self._sweep_found(group, found) if found else 0
+            may_go = found and not await asyncio.to_thread(self.writes_base, group)
+            removed = await self._sweep_found(group, found) if may_go else 0
         if removed:
             log.info(
                 "merged packs removed early, the disk is short of room",
@@ -313,11 +352,13 @@ class Sweeper:
             )
         return removed, True
 
-    async def cut_behind(self, group: int, digests: set[bytes], pin: int | None = None) -> None:
-        """Cuts the log behind the last entry that names one of the packs, as far as it may."""
+    async def cut_behind(self, group: int, digests: set[bytes], pin: int | None = None) -> bool:
+        """Cuts the log behind the last entry that names one of the packs, as far as it may. Returns
+        whether `pin` has kept such an entry."""
         named, _ = await self.named_by_log(group)
         if last := max((named.get(digest, 0) for digest in digests), default=0):
             await self._cut_log(group, min(last + 1, pin or last + 1))
+        return pin is not None and pin <= last
 
     async def let_go(
         self, group: int, digests: set[bytes], named: Mapping[bytes, int], scanned: int
@@ -413,7 +454,8 @@ class Sweeper:
                 set(deleted_before(connection, page, horizon_ms)),
             )
             purged = {key for key, index in purges.items() if index <= first_index}
-            waiting.update(purges, old)
+            # A round that ignores retentions must not forget those that have ended.
+            waiting.update(purges, old if candidates is None else page)
             checked += len(page)
             for key in (
                 disposable_repositories(connection, [*old], horizon_ms, first_index) | purged

@@ -121,11 +121,10 @@ def revised_after(storage: Connection, index: int) -> tuple[int, list[tuple[str,
     return applied, rows if is_whole else None
 
 
-def gone_for_good(connection: Connection, repository_ids: list[str]) -> list[str]:
-    """Those of the repositories that nobody can undelete any more."""
+def gone_for_good(connection: Connection, repository_ids: list[str], now_ms: int) -> list[str]:
+    """Returns those of the repositories that nobody can undelete at log time `now_ms`."""
     query = (
         "SELECT repository_id FROM json_each(?) CROSS JOIN repositories ON repository_id = value"
-        " WHERE deleted_ms IS NOT NULL"
-        " AND coalesce(purge_ms, 0) <= (SELECT log_time_ms FROM position)"
+        " WHERE deleted_ms IS NOT NULL AND coalesce(purge_ms, 0) <= ?"
     )
-    return [row[0] for row in connection.execute(query, (json.dumps(repository_ids),))]
+    return [row[0] for row in connection.execute(query, (json.dumps(repository_ids), now_ms))]

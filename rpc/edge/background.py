@@ -109,12 +109,14 @@ async def leads(core: Core, group: int) -> bool:
     return any(one.group == group and one.role == "leader" for one in status.groups)
 
 
-async def is_deletion_paused(core: Core) -> bool:
+async def is_deletion_paused(core: Core, pause_s_max: float = math.inf) -> bool:
     """Returns whether time-based deletion must wait, because the time has jumped forward.
 
-    Ask after reading the time that the deletion uses. Raises Unavailable.
+    Ask after reading the time that the deletion uses. `pause_s_max` shortens the pause for this
+    caller. Raises Unavailable.
     """
-    return (await core.status(this_node_only=True)).condition.deletion_pause_s > 0
+    condition = (await core.status(this_node_only=True)).condition
+    return condition.deletion_pause_s > 0 and condition.deletion_paused_for_s < pause_s_max
 
 
 async def pause(interval_s: float, changes: Changes | None, idle_since: int | None) -> None:

@@ -12,7 +12,8 @@ import contextlib
 import dataclasses
 import functools
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
 
 from quorepo.cluster.raft.entries import decode_entry
 from quorepo.cluster.raft.group import RaftGroup
@@ -22,16 +23,27 @@ from quorepo.cluster.raft.journal import LogEntry
 from quorepo.internal.v1 import archiver_pb2, core_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
 
+BASES = "backup-bases"  # in the data directory; has a group's folder while its base is written
+
 _SEGMENT_BYTES = 8 * 1024**2
 _READ_BYTES = 128 * 1024  # per errand on the Raft thread
 _ROOM_BYTES_MIN = 128 * 1024**2  # above the reserve: more than the journal grows between two cuts
 _CACHE_PATIENCE_MS = 60_000  # for an archiver that is behind, on a disk that evictions keep full
 _LOOK_INTERVAL_S = 1.0
+_SWEEP_PATIENCE_S = 3600.0  # then health says that a base holds the sweep back
 _REQUEST_TTL_S = 5.0  # after its caller last repeated it
 
 
 def now_ms() -> int:
     return time.time_ns() // 1_000_000
+
+
+def writes_base(data_dir: Path, group: int) -> bool:
+    """Whether this node's archiver is writing a base. Blocks.
+
+    Its reports would not do: they come late, and end with its leadership although the base goes on.
+    """
+    return (data_dir / BASES / str(group)).exists()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -67,6 +79,7 @@ class ArchiveFeed:
         cluster_id: str,
     ) -> None:
         self.has_tier = False
+        self.sweep_held_s: Callable[[], float] = float  # see `Sweeper.held_by_base_s`
         self._settings, self._host, self._space = settings, host, space
         self._known = archiver_pb2.CoreBackup(url=settings.url, cluster_id=cluster_id)
         self._backlogs = {group: _Backlog(now_ms()) for group in groups}
@@ -106,6 +119,8 @@ class ArchiveFeed:
             requests=[request for request, _ in self._requests.values()],
         )
         view.MergeFrom(self._known)
+        if (held_s := self.sweep_held_s()) and (held_s > _SWEEP_PATIENCE_S or self._space.low()):
+            view.sweep_held_ms = int(1000 * held_s)
         for number, backlog in self._backlogs.items():
             status, group = self._host.status(number), view.groups[number]
             group.leading_term = status.term if status.role == "leader" else 0

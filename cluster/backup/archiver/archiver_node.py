@@ -16,6 +16,7 @@ from typing import Any, TypeVar, cast
 
 import grpc
 
+from quorepo.cluster.backup.archive.core_feed import BASES
 from quorepo.cluster.raft.interface import Entry, EntryKind
 from quorepo.cluster.state.commands import COMMAND_VERSION
 from quorepo.cluster.state.database import connect_reader
@@ -54,7 +55,7 @@ class OwnNode:
         ]
         self._stub = core_pb2_grpc.CoreStub(grpc.insecure_channel(f"unix:{socket_path}", options))
         self._data_dir, self._space = data_dir, space
-        self._scratch = data_dir / "backup-bases"
+        self._scratch = data_dir / BASES
 
     def wait(self, timeout_s: float) -> archiver_pb2.CoreBackup:
         """Returns the core's backup status after `timeout_s`, or sooner for a new request."""
@@ -127,7 +128,8 @@ class OwnNode:
 
     @contextlib.contextmanager
     def scratch(self, group: int) -> Iterator[Path]:
-        """An empty private folder, for one thread of the group at a time."""
+        """An empty private folder, for one thread of the group at a time. The sweep waits while it
+        exists, so make it before copying the state."""
         self._scratch.mkdir(mode=0o700, exist_ok=True)
         folder = self._scratch / str(group)
         try:

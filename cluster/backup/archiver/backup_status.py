@@ -3,6 +3,7 @@ import the object store."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 
 from quorepo.cluster.backup.backup_config import BackupSection
@@ -107,6 +108,13 @@ def _of_nodes(
         if report.silent_ms > _SILENT_MS_MAX:
             what = f"the archiver of {node} has been silent for {report.silent_ms // 1000} s"
             yield _warning("backup_failing", what, f"check the log of {node}")
+        if report.sweep_held_ms:
+            yield _warning(
+                "backup_backlog",
+                f"a running base has kept {node} from deleting old files for "
+                f"{math.ceil(report.sweep_held_ms / 60_000)} min, so its disk is filling up",
+                "check the store's speed and the free disk space; the sweep resumes after the base",
+            )
         for one in {problem.what: problem for problem in report.problems}.values():
             what, detail = f"backup on {node}: {one.what}", one.detail if for_admin else ""
             kind = "backup_gap" if one.tells_of_loss else "backup_failing"

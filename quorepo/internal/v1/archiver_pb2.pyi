@@ -331,6 +331,7 @@ class CoreBackup(_message.Message):
     REQUESTS_FIELD_NUMBER: _builtins.int
     JOURNAL_USED_FIELD_NUMBER: _builtins.int
     KEY_ID_FIELD_NUMBER: _builtins.int
+    SWEEP_HELD_MS_FIELD_NUMBER: _builtins.int
     url: _builtins.str
     """without options"""
     cluster_id: _builtins.str
@@ -341,6 +342,8 @@ class CoreBackup(_message.Message):
     journal_used: _builtins.float
     """the journal's share of backup.journal_bytes_max"""
     key_id: _builtins.str
+    sweep_held_ms: _builtins.int
+    """by a base, if that is long or the disk is short; else 0"""
     @_builtins.property
     def groups(self) -> _containers.MessageMap[_builtins.int, Global___CoreBackupGroup]: ...
     @_builtins.property
@@ -365,10 +368,11 @@ class CoreBackup(_message.Message):
         requests: _abc.Iterable[Global___BackupWish] | None = ...,
         journal_used: _builtins.float = ...,
         key_id: _builtins.str = ...,
+        sweep_held_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["survey", b"survey"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "groups", b"groups", "has_report", b"has_report", "journal_used", b"journal_used", "key_id", b"key_id", "problems", b"problems", "requests", b"requests", "silent_ms", b"silent_ms", "survey", b"survey", "url", b"url", "written_bytes", b"written_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "groups", b"groups", "has_report", b"has_report", "journal_used", b"journal_used", "key_id", b"key_id", "problems", b"problems", "requests", b"requests", "silent_ms", b"silent_ms", "survey", b"survey", "sweep_held_ms", b"sweep_held_ms", "url", b"url", "written_bytes", b"written_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1162,6 +1162,7 @@ class CoreCondition(_message.Message):
     SILENT_PEERS_FIELD_NUMBER: _builtins.int
     LOG_TIME_AHEAD_MS_FIELD_NUMBER: _builtins.int
     DELETION_PAUSE_S_FIELD_NUMBER: _builtins.int
+    DELETION_PAUSED_FOR_S_FIELD_NUMBER: _builtins.int
     CERTIFICATES_FIELD_NUMBER: _builtins.int
     FAILED_HANDSHAKES_FIELD_NUMBER: _builtins.int
     disk_free_bytes: _builtins.int
@@ -1187,6 +1188,8 @@ class CoreCondition(_message.Message):
     lag_ms: _builtins.int
     log_time_ahead_ms: _builtins.int
     deletion_pause_s: _builtins.int
+    deletion_paused_for_s: _builtins.int
+    """only for the node's own edge: how long that pause has lasted"""
     @_builtins.property
     def links(self) -> _containers.RepeatedCompositeFieldContainer[Global___CoreLink]:
         """As in quorepo.v1.NodeCondition."""
@@ -1221,12 +1224,13 @@ class CoreCondition(_message.Message):
         silent_peers: _abc.Iterable[_builtins.str] | None = ...,
         log_time_ahead_ms: _builtins.int = ...,
         deletion_pause_s: _builtins.int = ...,
+        deletion_paused_for_s: _builtins.int = ...,
         certificates: _abc.Iterable[Global___CoreCertificate] | None = ...,
         failed_handshakes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "disk_free_inodes", b"disk_free_inodes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "awaits_archive", b"awaits_archive", "certificates", b"certificates", "clock_ms", b"clock_ms", "clock_offset_ms", b"clock_offset_ms", "deletion_pause_s", b"deletion_pause_s", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "failed_handshakes", b"failed_handshakes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "log_time_ahead_ms", b"log_time_ahead_ms", "preferred_leaders", b"preferred_leaders", "silent_peers", b"silent_peers", "superseded_by", b"superseded_by", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "awaits_archive", b"awaits_archive", "certificates", b"certificates", "clock_ms", b"clock_ms", "clock_offset_ms", b"clock_offset_ms", "deletion_pause_s", b"deletion_pause_s", "deletion_paused_for_s", b"deletion_paused_for_s", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "failed_handshakes", b"failed_handshakes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "log_time_ahead_ms", b"log_time_ahead_ms", "preferred_leaders", b"preferred_leaders", "silent_peers", b"silent_peers", "superseded_by", b"superseded_by", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_free_inodes: _TypeAlias = _typing.Literal["disk_free_inodes"]  # noqa: Y015
     _WhichOneofArgType__disk_free_inodes: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes"]  # noqa: Y015
@@ -1681,6 +1685,7 @@ class CoreFingerprint(_message.Message):
     LFS_DIGEST_FIELD_NUMBER: _builtins.int
     LOCKS_INDEX_FIELD_NUMBER: _builtins.int
     LOCKS_DIGEST_FIELD_NUMBER: _builtins.int
+    REWIND_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     repository_id: _builtins.str
     incarnation: _builtins.int
@@ -1695,6 +1700,8 @@ class CoreFingerprint(_message.Message):
     """since this log entry the LFS locks have not changed"""
     locks_digest: _builtins.bytes
     """empty: the state has no table of locks, or the node is older than 0.5.0"""
+    rewind: _builtins.int
+    """The number of the group's last rewind, which changes the times in both digests. Not set before 0.10.0."""
     def __init__(
         self,
         *,
@@ -1707,12 +1714,15 @@ class CoreFingerprint(_message.Message):
         lfs_digest: _builtins.bytes = ...,
         locks_index: _builtins.int = ...,
         locks_digest: _builtins.bytes = ...,
+        rewind: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_rewind", b"_rewind", "rewind", b"rewind"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["counter", b"counter", "digest", b"digest", "group", b"group", "incarnation", b"incarnation", "lfs_counter", b"lfs_counter", "lfs_digest", b"lfs_digest", "locks_digest", b"locks_digest", "locks_index", b"locks_index", "repository_id", b"repository_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_rewind", b"_rewind", "counter", b"counter", "digest", b"digest", "group", b"group", "incarnation", b"incarnation", "lfs_counter", b"lfs_counter", "lfs_digest", b"lfs_digest", "locks_digest", b"locks_digest", "locks_index", b"locks_index", "repository_id", b"repository_id", "rewind", b"rewind"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__rewind: _TypeAlias = _typing.Literal["rewind"]  # noqa: Y015
+    _WhichOneofArgType__rewind: _TypeAlias = _typing.Literal["_rewind", b"_rewind"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__rewind) -> _WhichOneofReturnType__rewind | None: ...
 
 Global___CoreFingerprint: _TypeAlias = CoreFingerprint  # noqa: Y015
 

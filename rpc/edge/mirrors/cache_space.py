@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from quorepo.cluster.state.access_schema import EVICTION_LEVEL
 from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.edge.access.ref_rules import rules_for
-from quorepo.rpc.edge.background import BackgroundJob
+from quorepo.rpc.edge.background import BackgroundJob, DeletionPaused
 from quorepo.rpc.edge.callbacks.records import callbacks_on
 from quorepo.rpc.edge.mirrors.eviction import Eviction
 from quorepo.rpc.edge.mirrors.records import Mirror
@@ -84,13 +84,23 @@ class CacheSpace:
                 key = folder.path, error.folder, bool(error.excess_bytes)
                 found = self._evictable.get(key)
                 if found is None or 0 < error.excess_bytes <= found:
-                    found = await self.eviction.free(mirror, error.folder, error.excess_bytes)
+                    found = await self._evict_for(mirror, error)
                 if found is not None:
                     self._evictable.setdefault(key, found)
                     error.excess_bytes -= found
                     break
             await self._note_full(mirror, error)
         raise error
+
+    async def _evict_for(self, mirror: Mirror, error: QuotaExceeded) -> int | None:
+        """Returns as `Eviction.free`. A pause fails the job, but does not make the cache `full`."""
+        try:
+            return await self.eviction.free(mirror, error.folder, error.excess_bytes)
+        except DeletionPaused:
+            why = f"{error.why}, and eviction pauses for a minute after downtime or a clock jump"
+            paused = QuotaExceeded(why, error.folder, excess_bytes=error.excess_bytes)
+            paused.next_step = "try again in a minute"
+            raise paused from None
 
     async def _note_full(self, mirror: Mirror, error: QuotaExceeded) -> None:
         folder, now_ms = self._folders.folder_above(mirror), self.clock.now_ms()

@@ -14,7 +14,7 @@ from quorepo.cluster.state.access_schema import WEBHOOK_STATE
 from quorepo.cluster.state.eviction_lookups import least_recently_read
 from quorepo.cluster.state.usage_lookups import files_of
 from quorepo.internal.v1.webhook_pb2 import WebhookState
-from quorepo.rpc.edge.background import is_deletion_paused
+from quorepo.rpc.edge.background import DeletionPaused, is_deletion_paused
 from quorepo.rpc.edge.imports.fetching import SourceFailed
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.mirrors.folders import FolderRepositories
@@ -74,10 +74,11 @@ class Eviction:
         """Evicts other repositories below a folder: so many bytes, or for 0 one repository.
 
         Evicts nothing unless that is enough, and then returns the bytes that it could have freed.
+        Raises DeletionPaused for one lease after a jump of the clock, until readers have renewed.
         """
         folder, now_ms = self.folders.folder_above(needy), self.clock.now_ms()
-        if await is_deletion_paused(self.folders.pulls.core):
-            return 0
+        if await is_deletion_paused(self.folders.pulls.core, _LEASE_MS / 1000):
+            raise DeletionPaused
         below, chosen, total = max(below, folder.path, key=len), [], 0
         ids = await self.folders.directory.many_rows(least_recently_read, below, now_ms, _LEASE_MS)
         async with self._permits.as_owner(folder) as owner:

@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from quorepo.cluster.state.access_schema import MIRROR
 from quorepo.cluster.state.mirror_lookups import counters, gone_for_good
+from quorepo.cluster.state.undo_lookups import log_time_ms
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.access.access_changes import AccessChanges
@@ -245,7 +246,11 @@ class MirrorRunner:
         if not resting or time.monotonic() < self._swept + _REVIEW_S:
             return
         self._swept, ids = time.monotonic(), list(resting)
-        gone = await self.reads.states.in_group(GROUP_STORAGE, lambda s: gone_for_good(s, ids))
+        now_ms = await self.reads.states.in_group(GROUP_STORAGE, log_time_ms)
+        if await is_deletion_paused(self.core):
+            now_ms = 0  # a rewind may bring a repository back, unless it was purged or evicted
+        lookup = functools.partial(gone_for_good, repository_ids=ids, now_ms=now_ms)
+        gone = await self.reads.states.in_group(GROUP_STORAGE, lookup)
         for scope, name in [(one, name) for one in gone for name in resting[one]][:_SWEPT_MAX]:
             with contextlib.suppress(NotFound):  # a former leader was first
                 await self._propose(SetPolicy(kind=MIRROR, scope=scope, name=name))

@@ -21,6 +21,7 @@ from support.waiting import PATIENCE_S, eventually
 
 import quorepo
 from quorepo import errors
+from quorepo.internal.v1.core_pb2 import CoreCondition
 from quorepo.rpc.edge.fetch import fetch
 from quorepo.rpc.edge.imports import fetching
 from quorepo.rpc.edge.mirrors import folders, freshness, pulling, refusals, runner
@@ -375,7 +376,11 @@ def test_an_unread_mirror_expires_unless_it_has_a_grant(api, old, follow, team, 
     follow(expire_s=0.001, interval_s=1)
     eventually(lambda: runs() > before)
     assert paths(old.client, team) == [old.path]
-    revoke(api, user, old.path)
+    with monkeypatch.context() as patch:
+        patch.setattr(api.under_test.core, "condition", CoreCondition(deletion_pause_s=60))
+        revoke(api, user, old.path)
+        old.status()
+        assert paths(old.client, team) == [old.path]
     eventually(lambda: not paths(old.client, team))
     old.client.mirrors.remove(f"{team}/")
     follow()

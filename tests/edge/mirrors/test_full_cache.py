@@ -9,7 +9,7 @@ import pytest
 from cachetools import TTLCache
 from support.callbacks import SECRET
 from support.edge import TOKEN
-from support.git import WorkTree
+from support.git import WorkTree, git
 from support.grpc_api import serving_api
 from support.http_backend import bare_clone
 from support.importing import answer
@@ -21,6 +21,7 @@ from support.waiting import PATIENCE_S, eventually
 
 from quorepo import errors
 from quorepo.cluster.state.eviction_lookups import least_recently_read
+from quorepo.internal.v1.core_pb2 import CoreCondition
 from quorepo.rpc.edge.mirrors import cache_space, eviction, forge_sessions
 from quorepo.rpc.edge.webhooks.records import waiting_since
 from quorepo.storage.errors import Unavailable
@@ -152,6 +153,22 @@ def test_a_stored_credential_keeps_a_last_copy_and_passes_nothing(cache, old, a_
     a_minute_passes()
     assert cache.fetch("c")
     assert cache.stored() == "ac"
+
+
+def test_after_a_clock_jump_eviction_waits_for_one_lease(cache, a_minute_passes, monkeypatch):
+    cache.add(evict=True, decides=False, max_repositories=1)
+    assert cache.fetch("a")
+    a_minute_passes()
+    condition = CoreCondition(deletion_pause_s=3540, deletion_paused_for_s=59)
+    monkeypatch.setattr(cache.node.core, "condition", condition)
+    assert (
+        "eviction pauses"
+        in git("ls-remote", cache.node.url(f"{cache.folder}sha1"), check=False).stderr
+    )
+    assert (cache.stored(), cache.warning()) == ("a", "")
+    condition.deletion_paused_for_s = 60
+    assert cache.fetch("b")
+    assert cache.stored() == "b"
 
 
 def test_a_waiting_webhook_event_keeps_its_repository(cache, old, a_minute_passes):

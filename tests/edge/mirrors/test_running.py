@@ -17,11 +17,13 @@ from support.waiting import eventually
 
 import quorepo
 from quorepo import errors
+from quorepo.internal.v1 import core_pb2
 from quorepo.internal.v1.core_pb2 import CoreCondition
 from quorepo.rpc.edge.health.judgement import judge
 from quorepo.rpc.edge.imports import fetching
 from quorepo.rpc.edge.mirrors import runner
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY
+from quorepo.rpc.edge.request.origin import Origin
 from quorepo.v1.cluster_pb2 import GetStatusRequest
 from quorepo.v1.cluster_pb2_grpc import ClusterServiceStub
 from quorepo.v1.mirror_pb2 import AddMirrorRequest, SyncMirrorsRequest
@@ -325,6 +327,25 @@ def test_it_goes_with_its_repository(api, old, client, team):
     arrives(old)
     assert old.synced() == {}
     assert refs_of(old.here) == refs_of(old.url)
+
+
+def test_a_pause_keeps_the_mirror_of_all_but_a_purged_repository(api, old, client, monkeypatch):
+    core, keys = api.under_test.core, []
+    monkeypatch.setattr(core, "condition", core_pb2.CoreCondition(deletion_pause_s=60))
+    for path in old.path, f"{old.path}-purged":
+        keys.append(client.repositories.create(path).repository_id)
+        client.mirrors.add(path, old.url, "push")
+        command = Origin.new("admin").command()
+        command.delete_repository.repository_id = keys[-1]
+        command.delete_repository.retention_ms = 1
+        api.under_test.do(core.propose(1, command, 1))
+        api.under_test.do(api.under_test.edge.folders.free_leftover(path))
+    eventually(lambda: api.under_test.edge.mirror_runner._catalog.resting.keys() >= set(keys))
+    client.repositories.purge(keys[1])
+    eventually(lambda: not stored(api, keys[1]), what="the sweep")
+    assert stored(api, keys[0])
+    core.condition.deletion_pause_s = 0
+    eventually(lambda: not stored(api, keys[0]), what="the sweep")
 
 
 def test_the_list_has_pages_and_only_the_folder(old, client, team):

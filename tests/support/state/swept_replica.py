@@ -53,6 +53,8 @@ class SweptReplica:
         self.log.noop()  # the founding entry, which is in every journal
         self.wanted: frozenset[bytes] = frozenset()
         self.pause = None
+        self.writes_base: Callable[[int], bool] = lambda group: False
+        self.waits: dict[Any, Any] = {}
         self.later_s = 0.0
         self.member_needs: int | None = None
         self.is_pinned = False  # a snapshot or the backup needs the whole log
@@ -106,7 +108,7 @@ class SweptReplica:
     async def _settled_index(self, group: int) -> int:
         return 0 if self.is_pinned else self.store.sync()
 
-    def sweep(self, *, on: bool = True, merged: tuple[int, dict[str, int]] | None = None) -> int:
+    def sweep(self, *, on=True, merged=None, replaced_s_max=None) -> int:
         """How many files and folders were removed. `merged` has the arguments of `sweep_merged`."""
 
         async def run() -> int:
@@ -125,8 +127,12 @@ class SweptReplica:
                 clock=lambda: time.time() + self.later_s,
             )
             sweeper.pause, sweeper._tombstones = self.pause, {GROUP: self.tombstones}
+            sweeper.writes_base, self.sweeper = self.writes_base, sweeper
+            sweeper._waits = self.waits
             if merged:
                 return (await sweeper.sweep_merged(GROUP, *merged))[0]
-            return await sweeper.sweep(GROUP)
+            removed = await sweeper.sweep(GROUP, replaced_s_max)
+            self.waits = sweeper._waits
+            return removed
 
         return asyncio.run(run())

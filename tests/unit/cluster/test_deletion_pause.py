@@ -49,7 +49,7 @@ def test_a_jump_pauses_for_an_hour_of_running_time(host, restarts):
         if restarts:
             host.wait(1000)
             pause = host.start()
-        assert pause.left_s() == left_s
+        assert (pause.left_s(), pause.lasted_s()) == (left_s, 3600 - left_s)
         host.wait(1200)
         asyncio.run(pause.save())
 

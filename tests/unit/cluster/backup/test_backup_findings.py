@@ -64,6 +64,18 @@ def test_problems(leader, kinds):
     assert set(found) <= set(KINDS)
 
 
+@pytest.mark.parametrize(
+    ("held_s", "is_short", "is_told"),
+    [(0, True, False), (600, False, False), (600, True, True), (4000, False, True)],
+)
+def test_a_base_that_holds_the_sweep_back_is_named(held_s, is_short, is_told):
+    space = SimpleNamespace(low=lambda: is_short)
+    feed = ArchiveFeed(FeedSettings(URL, 1000), None, [], space, "")
+    feed.sweep_held_s = lambda: held_s
+    status = backup_status(cluster(sweep_held_ms=feed.describe().sweep_held_ms), CONFIG)
+    assert [one.kind for one in status.problems] == ["backup_backlog"] * is_told
+
+
 def test_without_a_backup_the_lag_is_not_zero():
     status = backup_status(core_pb2.CoreStatus(), BackupSection())
     assert not status.enabled

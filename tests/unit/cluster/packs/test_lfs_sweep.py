@@ -113,3 +113,9 @@ def test_emptying_a_tombstone_starts_no_second_retention_and_spares_a_fork(repli
     replica.wait(2 * RETIRED_S)
     replica.commit(log_pb2.EmptyTombstones(repository_ids=[REPOSITORY, FORK]))
     assert (replica.keeps(), replica.keeps(b"later")) == (True, False)
+
+
+def test_a_base_keeps_a_file_whose_rows_are_gone(replica: Replica) -> None:
+    replica.wait(2 * QUARANTINE_S)
+    replica.writes_base = lambda group: True
+    assert replica.keeps()

@@ -255,7 +255,10 @@ def test_a_sweep_that_lists_no_tombstones_still_removes_each_on_time(template, m
     assert left_after(RETIRED_S + 9, delete(late), delete(purged)) == {late, purged, kept_longer}
     assert left_after(1, log_pb2.PurgeRepository(repository_id=purged)) == {late, kept_longer}
     assert left_after(RETIRED_S) == {kept_longer}
-    assert left_after(RETIRED_S) == set()
+    replica.writes_base = lambda group: True
+    assert left_after(RETIRED_S) == {kept_longer}
+    replica.writes_base = lambda group: False
+    assert left_after(1) == set()
     assert replica.layout.retired not in listed
 
 

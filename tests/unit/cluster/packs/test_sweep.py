@@ -7,6 +7,7 @@ import os
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -546,3 +547,73 @@ def test_a_snapshot_may_replace_the_store_during_the_sweep_of_an_eviction(replic
 
     replica._settled_index = install
     assert replica.sweep() == 1
+
+
+def make_due(replica: Replica, kind: str) -> dict[str, Any]:
+    """Leaves files of a kind that only a hold could keep. Returns the arguments of their sweep."""
+    push(replica, 1)
+    if kind in ("deleted", "evicted"):
+        replica.commit(log_pb2.DeleteRepository(repository_id=REPOSITORY, evict=kind == "evicted"))
+    elif kind == "purged":
+        delete_and_purge(replica)
+    elif kind == "staged":
+        replica.stage(2)
+    else:
+        merge(replica, [1], 2)
+    if kind == "erased":
+        replica.commit(log_pb2.EndRetention(repository_id=REPOSITORY))
+    replica.wait(2 * RETIRED_S if kind in ("deleted", "replaced", "staged") else 20)
+    replica.commit(log_pb2.CreateRepository(repository_id="other", object_format=1))
+    return {"merged": {"merged": (99, {})}, "short tier": {"replaced_s_max": 10}}.get(kind, {})
+
+
+@pytest.mark.parametrize("hold", ["pause", "base", "member"])
+@pytest.mark.parametrize(
+    ("kind", "holds"),
+    [
+        ("deleted", "pause base"),
+        ("replaced", "pause base"),
+        ("staged", "pause"),
+        ("merged", "base"),
+        ("short tier", "base"),
+        ("evicted", "base member"),
+        ("purged", ""),
+        ("erased", ""),
+    ],
+)
+def test_files_wait_for_exactly_their_holds(replica: Replica, tmp_path: Path, kind, holds, hold):
+    arguments = make_due(replica, kind)
+    replica.pause = DeletionPause(tmp_path, lambda: 2**50) if hold == "pause" else None
+    replica.writes_base = lambda group: hold == "base"
+    replica.member_needs = 1 if hold == "member" else None
+    is_held = hold in holds
+    assert (replica.sweep(**arguments) == 0) == is_held
+    replica.pause, replica.writes_base, replica.member_needs = None, lambda group: False, None
+    assert (replica.sweep(**arguments) > 0) == is_held
+
+
+@pytest.mark.parametrize("kind", ["deleted", "evicted", "merged"])
+def test_a_base_that_begins_during_the_sweep_keeps_its_files(replica: Replica, kind):
+    arguments, cut_log = make_due(replica, kind), replica._cut_log
+
+    async def begin_base(group, index):
+        replica.sweeper.writes_base = lambda group: True
+        await cut_log(group, index)
+
+    replica._cut_log = begin_base
+    assert replica.sweep(**arguments) == 0
+
+
+@pytest.mark.parametrize("hold", ["base", "member"])
+def test_a_long_wait_is_logged_until_it_ends(replica: Replica, monkeypatch, caplog, hold):
+    make_due(replica, "evicted")
+    replica.writes_base = lambda group: hold == "base"
+    replica.member_needs = 1 if hold == "member" else None
+    clock = SimpleNamespace(monotonic=lambda: now_s, time=time.time)
+    monkeypatch.setattr(quorepo.cluster.packs.sweep, "time", clock)
+    for now_s, warnings in (0, 0), (3000, 0), (4000, 1), (5000, 1), (8000, 2):
+        replica.sweep()
+        assert [record.levelname for record in caplog.records].count("WARNING") == warnings
+        assert replica.sweeper.held_by_base_s() == now_s * (hold == "base")
+    replica.writes_base, replica.member_needs, now_s = lambda group: False, None, 9000
+    assert (replica.sweep(), replica.sweeper.held_by_base_s()) == (1, 0)

@@ -452,8 +452,8 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "the journals of {{ $labels.job }} are filling up with entries that are not archived yet"
-          action: "bring the store back or raise backup.journal_bytes_max, before the archive gets a gap"
+          summary: "the disks of {{ $labels.job }} are filling up with log entries or old files that the backup still needs"
+          action: "quorepo backup status names the cause; check the store, and raise backup.journal_bytes_max before the archive gets a gap"
       - alert: QuorepoBackupGap
         expr: max by (job) (quorepo_health_problems{kind="backup_gap"}) > 0
         labels: {severity: info}

@@ -4,7 +4,9 @@ import dataclasses
 import errno
 import itertools
 import shutil
+import time
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 from support.backup.archives import flip_byte
@@ -12,8 +14,10 @@ from support.backup.played_core import Node, back_up
 from support.every_failpoint import at_every_failpoint
 from support.state.state_log import REPOSITORY, Machine
 
+from quorepo.cluster.backup.archive import bases
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Stamp
-from quorepo.cluster.backup.archive.core_feed import now_ms
+from quorepo.cluster.backup.archive.blob_copies import PACKS
+from quorepo.cluster.backup.archive.core_feed import now_ms, writes_base
 from quorepo.cluster.backup.archive.faults import (
     ArchiveDamaged,
     ArchiveUnavailable,
@@ -22,6 +26,7 @@ from quorepo.cluster.backup.archive.faults import (
 from quorepo.cluster.backup.archive.sealing import Sealer
 from quorepo.cluster.backup.archive.timelines import read_timeline
 from quorepo.cluster.backup.archive.upkeep.archive_purge import purge
+from quorepo.cluster.backup.archive.upkeep.marked_objects import listed_copies
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.backup.archiver import led_group, needed_objects
 from quorepo.cluster.backup.archiver.archiver_node import CoreAway
@@ -321,7 +326,29 @@ def test_the_archive_of_another_cluster_stays_refused_while_the_node_leads(node,
 
 def test_the_progress_tells_while_a_base_reads_packs(node):
     led, told = node.lead(), {}
-    with at_every_failpoint(lambda name: told.update({name: led.progress().writes_base})):
+
+    def signs():
+        return led.progress().writes_base, writes_base(node.layout.data_dir, 1)
+
+    with at_every_failpoint(lambda name: told.update({name: signs()})):
         back_up(led)
-    assert told["archive.base.after_packs"]
-    assert not led.progress().writes_base
+    assert (told["archive.base.after_packs"], signs()) == ((True, True), (False, False))
+
+
+def test_a_slow_base_writes_again_what_an_expiry_has_marked_meanwhile(node, monkeypatch):
+    upload_packs, clock = bases.upload_packs, SimpleNamespace(now_s=0, time_ns=time.time_ns)
+    clock.monotonic = lambda: clock.now_s
+
+    def slowly(*arguments):
+        if not clock.now_s:
+            clock.now_s = 7200
+            for name in listed_copies(node.archive, PACKS):
+                node.archive.mark(name, "expired")
+        return upload_packs(*arguments)
+
+    node.push()
+    monkeypatch.setattr(bases, "time", clock)
+    monkeypatch.setattr(bases, "upload_packs", slowly)
+    back_up(node.lead())
+    copies, marks = listed_copies(node.archive, PACKS).keys(), node.archive.marks().keys()
+    assert len(copies - marks) == len(copies & marks) > 0
