@@ -5,7 +5,8 @@ table of refs everywhere. If a majority of the members agrees on a value that th
 have, something other than the log changed this node's state. The node goes out of service like a
 wrong disk (`wrong_disk.py`), since its answers, and its results as a leader, would be wrong. Only
 replicas at that revision are judged, and only a majority can judge a replica. LFS files and locks
-change without a revision, and are compared by their own counters.
+change without a revision, and are compared by their own counters. Setting log time back changes
+their times but not those counters, so only replicas with the same last rewind compare them.
 
 Owns the comparison; must not know its callers or how answers travel.
 """
@@ -18,10 +19,12 @@ import contextlib
 import hashlib
 import itertools
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from sqlite3 import Connection
 
 from quorepo.cluster.state.lfs_lookups import lfs_fingerprint
 from quorepo.cluster.state.lock_lookups import locks_fingerprint
 from quorepo.cluster.state.reader import StateReader
+from quorepo.cluster.state.rewind_records import last_rewind
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.schedules import Schedule
@@ -31,7 +34,7 @@ FINGERPRINTS_MAX = 50_000  # for a node of the version before, which asks for al
 _PAGE = 1000  # repositories in one query
 
 RepositoryKey = tuple[int, str]  # group, repository
-_Revision = tuple[int, str, int, str]  # group, repository, incarnation, the counter in words
+_Revision = tuple[int, str, int, int, str]  # group, repository, incarnation, rewind, the counter
 
 
 def fingerprints(
@@ -79,19 +82,21 @@ def _fingerprint(
     digest = hashlib.sha256(row.checksum)
     for name, oid in snapshot.refs:
         digest.update(len(name).to_bytes(4, "big") + name + oid)
-    lfs_counter, lfs_digest = reader.read(lambda state: lfs_fingerprint(state, repository_id))
-    locks_index, locks_digest = reader.read(lambda state: locks_fingerprint(state, repository_id))
-    yield core_pb2.CoreFingerprint(
+    found = core_pb2.CoreFingerprint(
         group=group,
         repository_id=repository_id,
         incarnation=row.incarnation,
         counter=row.counter,
         digest=digest.digest(),
-        lfs_counter=lfs_counter,
-        lfs_digest=lfs_digest,
-        locks_index=locks_index,
-        locks_digest=locks_digest,
     )
+
+    def add_lfs(state: Connection) -> None:
+        found.rewind = last_rewind(state).number
+        found.lfs_counter, found.lfs_digest = lfs_fingerprint(state, repository_id)
+        found.locks_index, found.locks_digest = locks_fingerprint(state, repository_id)
+
+    reader.read(add_lfs)  # in one transaction, or a rewind could come between
+    yield found
 
 
 def diverged(
@@ -104,16 +109,17 @@ def diverged(
     seen: dict[_Revision, dict[bytes, set[str]]] = collections.defaultdict(dict)
     for node in nodes:
         for one in node.fingerprints:
-            digests = {f"revision {one.counter}": one.digest}
+            digests = {(0, f"revision {one.counter}"): one.digest}
+            rewind = one.rewind if one.HasField("rewind") else -1  # an older node may have any
             if one.lfs_counter:
-                digests[f"change {one.lfs_counter} of its LFS files"] = one.lfs_digest
+                digests[rewind, f"change {one.lfs_counter} of its LFS files"] = one.lfs_digest
             if one.locks_digest:
-                digests[f"log entry {one.locks_index} of its LFS locks"] = one.locks_digest
+                digests[rewind, f"log entry {one.locks_index} of its LFS locks"] = one.locks_digest
             for counter, digest in digests.items():
-                revision = (one.group, one.repository_id, one.incarnation, counter)
+                revision = (one.group, one.repository_id, one.incarnation, *counter)
                 seen[revision].setdefault(digest, set()).add(node.node)
     found: dict[str, list[core_pb2.CorePackFault]] = {}
-    for (group, repository_id, _, counter), by_digest in seen.items():
+    for (group, repository_id, _, _, counter), by_digest in seen.items():
         agreed = max(by_digest.values(), key=len)
         if 2 * len(agreed) <= members:
             continue

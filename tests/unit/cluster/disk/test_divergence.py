@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
-import pytest
+import contextlib
 
-from quorepo.cluster.disk.divergence import diverged
-from quorepo.internal.v1 import core_pb2
+import pytest
+from support.state.lfs_files import adding
+from support.state.state_log import REPOSITORY, Log, RecordingFiles
+
+from quorepo.cluster.disk.divergence import diverged, fingerprints
+from quorepo.cluster.state.store import StateStore
+from quorepo.internal.v1 import core_pb2, log_pb2
+from quorepo.storage.disk.layout import GroupLayout
 
 
 def node(name: str, *digests: str, counter: int = 7) -> core_pb2.CoreNodeVerification:
@@ -62,3 +68,30 @@ def test_locks_are_compared_among_the_nodes_that_tell_them_at_one_index() -> Non
     assert fault.problem == "at log entry 0 of its LFS locks it differs from n1, n2"
     nodes[2].fingerprints[0].locks_index = 3
     assert not diverged(nodes, 3)
+
+
+@pytest.mark.parametrize("is_older", [False, True])
+def test_a_replica_that_is_behind_a_rewind_has_not_diverged(tmp_path, is_older) -> None:
+    layout, log = GroupLayout(tmp_path, 1), Log(1)
+    layout.create()
+    now_ms, nodes = log.now_ms, []
+    log.now_ms += 30 * 86_400_000
+    log.command(log_pb2.CreateRepository(repository_id=REPOSITORY, object_format=1))
+    log.command(adding(b"file"))
+    log.command(log_pb2.LockLfsPath(repository_id=REPOSITORY, path="a.bin"))
+    log.now_ms = now_ms
+    log.command(log_pb2.RewindTime(number=1, to_ms=now_ms))
+    with contextlib.closing(StateStore.open(layout)) as store:
+        for name, entries in ("n3", log.entries[:-1]), ("n2", log.entries[-1:]), ("n1", []):
+            if entries:
+                store.apply_batch(entries, RecordingFiles())
+            nodes.append(core_pb2.CoreNodeVerification(node=name))
+            nodes[-1].fingerprints.extend(fingerprints({1: layout}))
+    behind, *ahead = (one.fingerprints[0] for one in nodes)
+    assert behind.lfs_digest != ahead[0].lfs_digest
+    assert behind.locks_digest != ahead[0].locks_digest
+    for one in ahead if is_older else ():
+        one.ClearField("rewind")
+    assert not diverged(nodes, 3)
+    behind.digest = b"other refs"
+    assert list(diverged(nodes, 3)) == ["n3"]
