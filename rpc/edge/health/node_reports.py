@@ -64,6 +64,7 @@ class NodeReports:
         self._stale_reads = stale_reads
         self._users_file = users_file
         self._node = config.node
+        self._has_tier = bool(config.tier.url)
         self._setting_digests = shared_digests(config)
         self.certificates: list[Callable[[], core_pb2.CoreCertificate]] = []
         self.has_served = False  # the level rises only after all nodes have
@@ -73,7 +74,9 @@ class NodeReports:
         """Returns the job that finds the overdue jobs of all processes of this node."""
 
         async def step() -> None:
-            self._overdue = await asyncio.to_thread(overdue_jobs, self._node.data_dir, time.time())
+            names = await asyncio.to_thread(overdue_jobs, self._node.data_dir, time.time())
+            # Without a tier, no process would ever finish a check that was under way.
+            self._overdue = [name for name in names if self._has_tier or name != "tier-check"]
 
         return BackgroundJob("overdue jobs", step, _OVERDUE_INTERVAL_S)
 
