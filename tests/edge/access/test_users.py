@@ -11,6 +11,7 @@ from support.ssh import make_key, needs_openssh, with_key
 from support.waiting import eventually
 
 from quorepo.internal.v1 import log_pb2
+from quorepo.internal.v1.core_pb2 import CoreCondition
 from quorepo.rpc.common.tokens import new_token, token_digest
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.request_ids import new_request_uuid
@@ -179,6 +180,9 @@ def test_at_the_limit_a_new_token_replaces_the_one_that_expired_first(api, monke
     for ttl_s in (400, 300):
         call(api, "CreateToken", user=user, token={"ttl_s": ttl_s, "label": str(ttl_s)})
     later(api, monkeypatch, 500)
+    with monkeypatch.context() as patch:
+        patch.setattr(api.under_test.core, "condition", CoreCondition(deletion_pause_s=60))
+        assert outcome(call, api, "CreateToken", user=user) != "OK"
     for left in ({"400"}, set()):
         call(api, "CreateToken", user=user)
         tokens = call(api, "GetUser", user=user).tokens

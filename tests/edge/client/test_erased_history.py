@@ -19,6 +19,7 @@ from support.waiting import eventually
 import quorepo
 from quorepo import errors
 from quorepo.cluster.state import machine_erasure
+from quorepo.internal.v1.core_pb2 import CoreCondition
 from quorepo.rpc.edge.events.event_cursors import WHOLE, Cursor, Mark
 from quorepo.rpc.edge.grpc import repository_purge
 from quorepo.rpc.edge.grpc.conversions import PageKey
@@ -351,6 +352,11 @@ def test_every_reader_works_after_a_cut_or_names_it(client, run, monkeypatch):
 
 
 @pytest.mark.usefixtures("long_ago")
-def test_the_leader_cuts_by_its_retention(api, client):
+def test_the_leader_cuts_by_its_retention(api, client, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(api.under_test.core, "condition", CoreCondition(deletion_pause_s=60))
+        entries = len(api.under_test.core.commands)
+        api.under_test.do(api.under_test.edge.history_cuts.jobs()[0].step())
+        assert len(api.under_test.core.commands) == entries
     with api.under_test.running(*api.under_test.edge.history_cuts.jobs()):
         eventually(lambda: len(list(client.refs.log(APP))) == 1)

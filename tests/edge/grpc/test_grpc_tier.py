@@ -13,6 +13,7 @@ from support.pages import Browser
 import quorepo
 from quorepo import errors
 from quorepo.internal.v1 import core_pb2, log_pb2
+from quorepo.v1 import tier_pb2
 
 
 @pytest.fixture(scope="module")
@@ -65,6 +66,16 @@ def test_only_an_admin_of_all_enables_and_evicts(tiered, app):
             for call in (client.tier.enable, lambda: client.tier.evict(app[0])):
                 with pytest.raises(errors.PermissionDenied):
                     call()
+
+
+def test_a_pause_releases_no_file(tiered, admin, monkeypatch):
+    server = tiered.under_test
+    place = admin.call(tier_pb2.ListTierFilesRequest()).place
+    request = tier_pb2.ReleaseTierFilesRequest(tier_id=place.tier_id, cluster_id=place.cluster_id)
+    admin.call(request)
+    monkeypatch.setattr(server.core, "condition", core_pb2.CoreCondition(deletion_pause_s=60))
+    with pytest.raises(errors.ApiError, match="deletion is paused"):
+        admin.call(request)
 
 
 def test_a_wrong_path_is_refused(admin, app):
