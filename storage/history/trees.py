@@ -54,22 +54,24 @@ def list_tree(
     Not recursive: one level. Recursive: folders are listed only `with_folders`, before what is in
     them. Raises NotFound, InvalidArgument.
     """
-    stack = [_level(history, tree, folder + b"/" if folder else b"")]
+    prefix = folder + b"/" if folder else b""
+    last = history.entry(tree, after.removeprefix(prefix).split(b"/")) if after else None
+    if last and is_folder(last[0]):
+        after += b"/"  # otherwise `a.c`, which precedes the folder `a`, would be listed again
+    stack = [_level(history, tree, prefix)]
     while stack:
         found = next(stack[-1], None)
         if found is None:
             stack.pop()
             continue
-        path, mode, oid = found
+        key, mode, oid = found
         folder_here = is_folder(mode)
-        # In git's order a folder stands as if its name ended with a slash.
-        key = path + b"/" if folder_here else path
         if recursive and folder_here and (key >= after or after.startswith(key)):
-            stack.append(_level(history, oid, path + b"/"))
+            stack.append(_level(history, oid, key))
         if folder_here and recursive and not with_folders:
             continue
-        if not after or (key > after and path != after):
-            yield Listed(path, mode_number(mode), oid)
+        if key > after:
+            yield Listed(key[:-1] if folder_here else key, mode_number(mode), oid)
 
 
 def lfs_pointer(history: History, oid: bytes, size: int) -> LfsPointer | None:
@@ -86,7 +88,12 @@ def lfs_pointer(history: History, oid: bytes, size: int) -> LfsPointer | None:
 
 
 def _level(history: History, tree: bytes, prefix: bytes) -> Iterator[tuple[bytes, bytes, bytes]]:
+    """Returns (path, mode, id) of a tree's entries in git's order, where a folder's path ends with
+    a slash. Pages depend on that order, which a tree may lack under relaxed fsck settings."""
     entries = history.tree(tree)
     history.spend(len(entries) // ENTRIES_PER_STEP)
-    for name, (mode, oid) in entries.items():
-        yield prefix + name, mode, oid
+    rows = [
+        (prefix + name + b"/" if is_folder(mode) else prefix + name, mode, oid)
+        for name, (mode, oid) in entries.items()
+    ]
+    return iter(sorted(rows))
