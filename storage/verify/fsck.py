@@ -350,15 +350,18 @@ class Fsck:
     def report(self, oid: bytes, message_id: str, text: str, file: bytes = b"") -> None:
         """Reports a flaw as the policy says: raises CorruptPack, keeps a warning, or ignores it.
         `file` is the name of the tree entry at fault."""
-        severity = self._policy.severity(message_id)
-        if severity == "error":
+        if self._policy.severity(message_id) == "error":
             where = f" (file {file[:_NAME_BYTES_SHOWN].decode('utf-8', 'backslashreplace')!r})"
             raise CorruptPack(
                 f"fsck error: {oid.hex()}: {message_id}: {text}{where if file else ''}",
                 message_id=message_id,
                 object=oid.hex(),
             )
-        if severity == "warn" and len(self.warnings) < _WARNINGS_MAX:
+        self.warn(oid, message_id, text)
+
+    def warn(self, oid: bytes, message_id: str, text: str) -> None:
+        """Keeps a warning for the client, unless the policy ignores the message."""
+        if self._policy.severity(message_id) != "ignore" and len(self.warnings) < _WARNINGS_MAX:
             warning = f"object {oid.hex()}: {message_id}: {text}"
             if warning not in self.warnings:  # each entry of a tree may have the same fault
                 self.warnings.append(warning)

@@ -8,6 +8,7 @@ packs.
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import Iterator
 from urllib.parse import unquote_to_bytes
@@ -19,6 +20,8 @@ _GITATTRIBUTES_LINE_BYTES_MAX = 2048  # attr.h: ATTR_MAX_LINE_LENGTH
 _CURL_SCHEMES = (b"http", b"https", b"ftp", b"ftps")
 _RELATIVE = re.compile(rb"\.\.?[/\\]")
 _LEADING_DOTS = re.compile(rb"(?:\.\.?/)*")
+_HOST_AND_PORT = re.compile(rb"(?!:)[\w.:\[\]-]+")  # urlmatch.c: URL_HOST_CHARS
+_BAD_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 _SPACE = b" \t\n\r"  # git-compat-util.h: isspace
 _ESCAPES = {0x74: 0x09, 0x62: 0x08, 0x6E: 0x0A, 0x5C: 0x5C, 0x22: 0x22}
 
@@ -35,13 +38,36 @@ def gitmodules_problems(content: bytes) -> Iterator[Problem]:
         yield "gitmodulesLarge", ".gitmodules too large to parse"
         return
     try:
-        for variable, value in parse_config(content):
-            section, _, rest = variable.partition(b".")
-            name, dot, key = rest.rpartition(b".")
-            if section == b"submodule" and dot:
-                yield from _submodule_problems(name, key, value)
+        for name, key, value in _submodule_variables(content):
+            yield from _submodule_problems(name, key, value)
     except ConfigSyntaxError:
         yield "gitmodulesParse", "could not parse gitmodules blob"
+
+
+def gitmodules_warnings(content: bytes) -> Iterator[Problem]:
+    """Yields the submodule URLs that are harmless but malformed, such as `https://HOST:OWNER/NAME`.
+
+    They are fsck errors since git 2.44. Old histories have them, so they never refuse a push.
+    """
+    if len(content) > _GITMODULES_BYTES_MAX:
+        return
+    with contextlib.suppress(ConfigSyntaxError):  # `gitmodules_problems` reports it
+        for _, key, value in _submodule_variables(content):
+            url = _curl_url(value) if key == b"url" and value else None
+            if url is not None and not _is_well_formed(url):
+                # Without the user and the password, because this text may be stored.
+                shown = _shown(url.rpartition(b"@")[2])
+                text = f"malformed submodule url: {shown}; clones that check objects will fail"
+                yield "gitmodulesUrl", text
+
+
+def _submodule_variables(content: bytes) -> Iterator[tuple[bytes, bytes, bytes | None]]:
+    """Yields (submodule name, key, value). Raises ConfigSyntaxError."""
+    for variable, value in parse_config(content):
+        section, _, rest = variable.partition(b".")
+        name, dot, key = rest.rpartition(b".")
+        if section == b"submodule" and dot:
+            yield name, key, value
 
 
 def gitattributes_problems(content: bytes) -> Iterator[Problem]:
@@ -79,21 +105,38 @@ def _is_harmless_url(url: bytes) -> bool:
         dots = _LEADING_DOTS.match(url)
         leading = dots.group() if dots else b""
         return not (b"../" in leading and url[len(leading) : len(leading) + 1] in (b":", b"/"))
+    for_curl = _curl_url(url)
+    return for_curl is None or _has_plain_host(for_curl)
+
+
+def _curl_url(url: bytes) -> bytes | None:
+    """Returns the URL that git would give to curl; None for any other transport."""
     for scheme in _CURL_SCHEMES:
-        if url.startswith(scheme + b"::"):
-            return _has_plain_host(url[len(scheme) + 2 :])
-        if url.startswith(scheme + b"://"):
-            return _has_plain_host(url)
-    return True
+        if url.startswith((scheme + b"::", scheme + b"://")):
+            return url.removeprefix(scheme + b"::")
+    return None
+
+
+def _is_well_formed(url: bytes) -> bool:
+    """Whether git's url_normalize accepts the URL's host, port and escapes."""
+    host = _host_and_port(url)
+    _, colon, port = host.rpartition(b"]")[2].rpartition(b":")
+    if colon and port and not (port.isdigit() and 0 < int(port.lstrip(b"0")[:6] or 0) <= 65535):
+        return False
+    return bool(_HOST_AND_PORT.fullmatch(host)) and not _BAD_ESCAPE.search(url)
+
+
+def _host_and_port(url: bytes) -> bytes:
+    authority = re.split(rb"[/?#]", url.partition(b"://")[2], maxsplit=1)[0]
+    return authority.split(b"@", 1)[-1]
 
 
 def _has_plain_host(url: bytes) -> bool:
     """Whether the URL has a host, and passes git's credential_from_url_gently (credential.c)."""
-    scheme, separator, rest = url.partition(b"://")
+    scheme, separator, _ = url.partition(b"://")
     if not scheme or not separator or b"\n" in unquote_to_bytes(url):
         return False
-    host = re.split(rb"[/?#]", rest, maxsplit=1)[0]
-    host = host.partition(b"@")[2] if b"@" in host else host
+    host = _host_and_port(url)
     return bool(host) and b"\r" not in unquote_to_bytes(host)
 
 

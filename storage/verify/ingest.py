@@ -48,7 +48,11 @@ from quorepo.storage.packs.packfile import BLOB, COMMIT, TAG, TREE, TYPE_NAMES, 
 from quorepo.storage.packs.packindex import write_index
 from quorepo.storage.verify.connectivity import Connectivity, Tip
 from quorepo.storage.verify.fsck import Fsck
-from quorepo.storage.verify.fsck_blobs import gitattributes_problems, gitmodules_problems
+from quorepo.storage.verify.fsck_blobs import (
+    gitattributes_problems,
+    gitmodules_problems,
+    gitmodules_warnings,
+)
 from quorepo.storage.verify.fsck_policy import FsckPolicy
 from quorepo.storage.verify.resolve import PACK_HEADER_BYTES, PackResolver
 
@@ -377,6 +381,9 @@ class _Ingest:
                 content = self._blob(oid)
                 for message_id, text in problems(content) if content is not None else ():
                     self._fsck.report(oid, message_id, text, file)
+                if content and file == b".gitmodules":
+                    for message_id, text in gitmodules_warnings(content):
+                        self._fsck.warn(oid, message_id, text)
 
     def _blob(self, oid: bytes) -> bytes | None:
         """The content of a blob; None when the id belongs to something else (a gitlink)."""

@@ -13,6 +13,7 @@ from quorepo.storage.verify.fsck_blobs import (
     ConfigSyntaxError,
     gitattributes_problems,
     gitmodules_problems,
+    gitmodules_warnings,
     parse_config,
 )
 
@@ -63,6 +64,26 @@ def test_a_plain_submodule_is_fine(url: bytes) -> None:
 )
 def test_a_dangerous_url_is_found(url: bytes) -> None:
     assert ids(module(url=url)) == ["gitmodulesUrl"]
+
+
+@pytest.mark.parametrize(
+    ("is_malformed", "urls"),
+    [
+        (
+            True,
+            b"https://u:secret@h:team/a http://h:0/a http://h:65536 ftp://h/%zz https://$HOST/a",
+        ),
+        (
+            False,
+            b"https://u:secret@h:0443/a:b http://h:/a http://[::1]/a%20 h:team/a ssh://h:team/a",
+        ),
+    ],
+)
+def test_a_malformed_url_is_only_a_warning(is_malformed: bool, urls: bytes) -> None:
+    for url in urls.split():
+        warnings = list(gitmodules_warnings(module(url=url)))
+        assert (len(warnings), ids(module(url=url))) == (is_malformed, []), url
+        assert "secret" not in str(warnings)
 
 
 @pytest.mark.parametrize("name", [b"..", b"../a", b"a/../b", b"a\\\\..", b"a/..", b""])
