@@ -41,11 +41,13 @@ class ObjectFormat(enum.Enum):
     # Plain attributes, set once below: they are read per object, and a property costs a call.
     hash_bytes: int  # length of a raw object id
     hex_bytes: int  # length of a hex object id
+    empty_tree: bytes  # the raw id of the tree without entries
     number: int  # git's number, and that of ObjectFormat in log.proto
 
     def __init__(self, git_name: str) -> None:
         self.hash_bytes = 20 if git_name == "sha1" else 32
         self.hex_bytes = 2 * self.hash_bytes
+        self.empty_tree = self.object_id(b"tree", b"")
         self.number = 1 if git_name == "sha1" else 2
 
     @property

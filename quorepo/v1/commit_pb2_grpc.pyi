@@ -7,7 +7,7 @@ A revision is a `bytes` field that names an object as git does: `HEAD`, a full r
 is looked up as refs/NAME, refs/tags/NAME, refs/heads/NAME, or an object id, abbreviated to no less than
 four digits. A full id is that object, even where a ref has the same name. Any number of these suffixes may
 follow: `~N` (N times the first parent), `^N` (the Nth parent), `^{commit}`, `^{tree}`, `^{blob}`, `^{tag}`
-and `^{}`. Tags are followed.
+and `^{}`. Tags are followed. Reads of trees and diffs also take the id of git's empty tree, in any repository.
 """
 
 from collections import abc as _abc

@@ -444,7 +444,7 @@ class CommitFilesResponse(_message.Message):
     def revision(self) -> _common_pb2.Revision: ...
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """about hunks that moved, and files that fresh clones will show as modified"""
+        """about moved hunks, an empty message, fsck's findings, and files that clones will show as modified or cannot check out"""
 
     def __init__(
         self,
@@ -891,7 +891,7 @@ class MergeResponse(_message.Message):
     def revision(self) -> _common_pb2.Revision: ...
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """as in CommitFilesResponse, and about new files in moved folders"""
+        """as in CommitFilesResponse, and about new files in moved folders and an empty squash"""
 
     def __init__(
         self,

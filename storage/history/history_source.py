@@ -72,6 +72,7 @@ class History:
         self.objects = objects
         self.reached = reached
         self.hash_bytes = objects.object_format.hash_bytes
+        self.empty_tree = objects.object_format.empty_tree  # readable, even if it is not stored
         self.reader = CommitReader(objects, (caches := caches or Caches()).commits)
         self._caches = caches
         self._left = budget
@@ -79,11 +80,11 @@ class History:
 
     def read(self, oid: bytes) -> tuple[int, bytes]:
         """Type and content of a tree or a blob. Raises NotFound, CorruptPack."""
-        return self.objects.get(oid)
+        return (TREE, b"") if oid == self.empty_tree else self.objects.get(oid)
 
     def size(self, oid: bytes) -> int:
         """The bytes of a tree or a blob. Raises NotFound, CorruptPack."""
-        return self.objects.object_size(oid)
+        return 0 if oid == self.empty_tree else self.objects.object_size(oid)
 
     def need_graph(self) -> None:
         """Raises TooMuchWork when the commit graph would have to be made first."""

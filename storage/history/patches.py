@@ -175,7 +175,7 @@ def _names(change: Change) -> tuple[bytes, bytes]:
 
 def _tabbed(name: bytes) -> bytes:
     """Appends a tab to a name with a space, as git does for `patch`."""
-    return name + b"\t" if b" " in name and not name.startswith(b'"') else name
+    return name + b"\t" if b" " in name else name
 
 
 def _head(change: Change) -> bytes:

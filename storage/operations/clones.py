@@ -2,7 +2,7 @@
 be dirty.
 
 Looks only at what an operation changes, so a tree that is broken already can be mended. The limits
-are those of Linux; names that only Windows or macOS refuse are allowed, as in git.
+are those of Linux; `storage/operations/portability.py` warns of what only Windows or macOS refuse.
 """
 
 from __future__ import annotations

@@ -57,6 +57,11 @@ def check_path(path: bytes) -> None:
             raise InvalidArgument(f"path {shown(path)}: {shown(name)} is not allowed")
 
 
+def message_warnings(message: bytes) -> list[str]:
+    """Returns a warning for a message that `git commit` and `git am` would refuse."""
+    return [] if message.strip() else ["the commit message is empty"]
+
+
 def submodule_commit(objects: NewObjects, path: bytes, text: bytes) -> bytes:
     """Parses a submodule's commit id.
 

@@ -300,8 +300,8 @@ class _Chain:
             warnings += trees.warnings
             if tree is not None:  # else the branch has the change
                 header, gap, message = objects.get(oid)[1].partition(b"\n\n")
-                rest = _COMMITTER.sub(self._dated, header.split(b"\n", 2)[2], count=1)
-                start = b"tree %b\nparent %b\n" % (tree.hex().encode(), tip.hex().encode())
+                start = b"tree %b\nparent %b" % (tree.hex().encode(), tip.hex().encode())
+                rest = _COMMITTER.sub(self._dated, header[len(start) :], count=1)
                 content = start + rest + gap + message
                 if objects.signer and _SIGNATURE.search(header):  # else it stays unsigned
                     content = objects.signer.signed(objects.packs, content, [oid], is_derived=True)

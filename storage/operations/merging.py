@@ -17,6 +17,7 @@ from msgspec import Struct
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, Rejected
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.history.changed_paths import changed_paths
+from quorepo.storage.history.commit_text import commit_text
 from quorepo.storage.history.encodings import in_utf8
 from quorepo.storage.history.history_source import Caches, History
 from quorepo.storage.history.log_walk import LogQuery, commits_of
@@ -26,6 +27,7 @@ from quorepo.storage.operations.clones import check_checkout, dirty_files
 from quorepo.storage.operations.conflicts import Conflict, Resolved, Texts, first_warnings
 from quorepo.storage.operations.content_merges import Contents
 from quorepo.storage.operations.new_objects import NewObjects
+from quorepo.storage.operations.portability import unportable_paths
 from quorepo.storage.operations.replays import Replay
 from quorepo.storage.operations.threeway import ThreeWay
 from quorepo.storage.packs.packfile import TREE
@@ -221,6 +223,8 @@ def _merge(merger: _Merger, spec: Merge) -> _Made:
     if not spec.author:
         raise InvalidArgument("author is required: a commit has to be made", needs_field="author")
     tree = merger.merged(ours, theirs, spec.resolved)
+    if mode == "squash" and tree == merger.objects.tree_of(ours):
+        merger.trees.warnings.append("the squash changes nothing, so its commit is empty")
     parents = [ours] if mode == "squash" else [ours, theirs]
     is_copy = merger.objects.signer and mode == "squash"
     commit = merger.objects.add_commit(
@@ -244,7 +248,7 @@ def _pick(merger: _Merger, spec: Pick) -> _Made:
             next_step="set allow_empty to allow that",
             needs_field="allow_empty",
         )
-    author, message, encoding = _author_and_message(merger.objects.get(commit)[1])
+    author, message, encoding = _author_and_message(merger.objects, commit, spec.revert)
     if spec.revert:
         subject = message.split(b"\n", 1)[0]
         message = b'Revert "%b"\n\nThis reverts commit %b.\n' % (subject, commit.hex().encode())
@@ -301,7 +305,7 @@ def _rebase(merger: _Merger, spec: Rebase, conflict: _Conflicted | None = None) 
                 for one, copy in replay.copies.items()
             ]
             return _rebase(merger, spec, found)
-        author, message, encoding = _author_and_message(merger.objects.get(commit)[1])
+        author, message, encoding = _author_and_message(merger.objects, commit)
         copied = [commit] if replayed else [commit, *underlying]  # the others descend from it
         tip = merger.objects.add_commit(
             made, [tip], author, spec.committer, message, encoding, copied=copied, is_derived=True
@@ -346,14 +350,14 @@ def _combine(merger: _Merger, spec: Merge | Pick | Rebase) -> _Made | Conflicts:
     warnings = first_warnings(merger.trees.warnings)
     objects, history = merger.objects, merger.objects.history
     if tip != spec.ours:
-        start = spec.onto if isinstance(spec, Rebase) else spec.ours
+        start = objects.tree_of(spec.onto if isinstance(spec, Rebase) else spec.ours)
         tree = objects.tree_of(tip)
         changed = {
             change.path: (change.new.mode, change.new.oid) if change.new else None
-            for change in changed_paths(history, objects.tree_of(start), tree)
+            for change in changed_paths(history, start, tree)
         }
         check_checkout(objects, changed)
-        warnings += dirty_files(history, tree, changed)
+        warnings += dirty_files(history, tree, changed) + unportable_paths(history, start, tree)
     if warnings:
         answer["warnings"] = warnings
     objects.keep_only(tip)
@@ -372,16 +376,22 @@ def _merger(objects: NewObjects, folder: Path, texts: Texts | None = None) -> It
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def _author_and_message(commit: bytes) -> tuple[bytes, bytes, bytes]:
-    """(author as `Name <mail> seconds +hhmm`, message, encoding) of a commit's content.
+def _author_and_message(
+    objects: NewObjects, commit: bytes, may_lack_author: bool = False
+) -> tuple[bytes, bytes, bytes]:
+    """Returns a commit's (author as `Name <mail> seconds +hhmm`, message, encoding).
 
     Converts them to UTF-8, as git does (pretty.c, logmsg_reencode()).
     `encoding` is empty for UTF-8, and where a commit names none; what can't be converted stays as
-    it is, with its encoding.
+    it is, with its encoding. Raises Rejected for a commit without an author, as git does.
     """
-    header, _, message = commit.partition(b"\n\n")
-    fields = dict(reversed([line.partition(b" ")[::2] for line in header.split(b"\n")]))
-    author, encoding = fields[b"author"], fields.get(b"encoding", b"")
+    text = commit_text(objects.get(commit)[1], len(commit))
+    if text.author is None and not may_lack_author:
+        raise Rejected(
+            f"commit {commit.hex()} has no author, so it cannot be copied",
+            next_step="merge or squash it instead",
+        )
+    author, message, encoding = text.author or b"", text.message, text.encoding.partition(b"\n")[0]
     if not encoding:
         return author, message, b""
     words = in_utf8(encoding, author, message)

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import IO
 
 from quorepo.storage.errors import NotFound
+from quorepo.storage.git.commit_graph import parse_commit
 from quorepo.storage.git.pack_entries import deflate, encode_header
 from quorepo.storage.git.tree_modes import KIND_OF
 from quorepo.storage.history.history_source import History
@@ -102,9 +103,7 @@ class NewObjects:
         type_num, content = self.get(commit)
         if type_num != COMMIT:
             raise NotFound(f"object {commit.hex()} is no commit")
-        # git takes only the lines right after the tree; a later "parent" is some other header.
-        lines = content.partition(b"\nauthor ")[0].split(b"\n")
-        return [bytes.fromhex(line[7:].decode()) for line in lines if line.startswith(b"parent ")]
+        return list(parse_commit(content, commit, len(commit)).parents)
 
     def entries(self, tree: bytes) -> dict[bytes, tuple[int, bytes]]:
         """Name to (mode, raw id)."""

@@ -19,7 +19,7 @@ from quorepo.storage.history.signed_commits import Signer
 from quorepo.storage.lfs_pointer import Pointer
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.operations.conflicts import Texts
-from quorepo.storage.operations.files import Action, edit
+from quorepo.storage.operations.files import Action, edit, message_warnings
 from quorepo.storage.operations.foreign_objects import write_needed
 from quorepo.storage.operations.merging import (
     Answer,
@@ -33,12 +33,15 @@ from quorepo.storage.operations.merging import (
 )
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.operations.patching import ApplyPatch
+from quorepo.storage.operations.portability import unportable_paths
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.read_budget import TooMuchWork
 from quorepo.storage.verify.fsck_policy import FsckPolicy
 from quorepo.storage.verify.ingest import IngestResult, index_in_progress, ingest_bytes
 from quorepo.storage.verify.ingest_job import Ingest
 from quorepo.storage.workers.jobs import Job, JobContext
+
+_FSCK_WARNINGS_MAX = 5  # they are stored in the log
 
 
 class FileAction(Struct):
@@ -95,6 +98,8 @@ class CommitFiles(Struct, tag=True):
                 next_step="set allow_empty to allow that",
                 needs_field="allow_empty",
             )
+        warnings += unportable_paths(objects.history, old_tree, tree)
+        warnings += message_warnings(self.message)
         parents = [self.base, *self.other_parents] if self.base else []
         commit = objects.add_commit(tree, parents, self.author, self.committer, self.message)
         if self.apply_attributes:
@@ -186,6 +191,7 @@ class Operate(Job[Made | Conflicts]):
             if count:
                 ingest = Ingest(self.upload, [(self.ref, made.oid)], self.fsck, fork=self.fork)
                 made.pack = ingest.run(own).pack
+                _pass_on_warnings(made.pack, made.answer)
         finally:
             self.upload.unlink(missing_ok=True)
         return made
@@ -223,7 +229,8 @@ class CheckMerge(Job[CleanMerge | Conflicts | Refused]):
             found = check_merge(objects, self.operation, self.folder, self.texts)
             if isinstance(found, CleanMerge) and objects.write_pack(file):
                 tips, fsck = [(b"refs/heads/merged", found.tip)], FsckPolicy(self.fsck)
-                ingest_bytes(file.getvalue(), objects.packs, tips, context.limits, fsck)
+                pack = ingest_bytes(file.getvalue(), objects.packs, tips, context.limits, fsck)
+                _pass_on_warnings(pack, found.answer)
         except Rejected as error:
             if type(error) not in (Rejected, CorruptPack, LimitExceeded):
                 raise  # it says something about this node, not about the merge
@@ -252,4 +259,11 @@ def make_small(
         made.pack = ingest_bytes(file.getvalue(), packs, [(ref, made.oid)], limits, fsck)
         if made.pack is None:
             raise TooMuchWork
+        _pass_on_warnings(made.pack, made.answer)
     return made
+
+
+def _pass_on_warnings(pack: IngestResult | None, answer: Answer) -> None:
+    """Adds the warnings that a push of these objects would get to the answer."""
+    if pack and pack.warnings:
+        answer["warnings"] = [*answer.get("warnings", ()), *pack.warnings[:_FSCK_WARNINGS_MAX]]

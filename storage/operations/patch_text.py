@@ -230,12 +230,14 @@ def _plain_header(lines: _Lines) -> FilePatch:
 def _side(label: bytes) -> tuple[bytes, bool]:
     """The name behind `---` or `+++`, and whether its remark says that there is no such file."""
     is_absent = label.endswith(b"\t(nonexistent)")
+    is_whole = label.endswith(b"\r")
     if found := _TIME.search(label):
-        label = label[: found.start()].rstrip(b" " if found[0].startswith(b" ") else b"")
+        is_whole = found[0].startswith(b"\t")  # then any other tab is a part of the name
+        label = label[: found.start()].rstrip(b"\t" if is_whole else b" ")
         with contextlib.suppress(ValueError):  # `diff -N` gives a missing file the time 0
             time = datetime.datetime.fromisoformat((found[1] + (found[2] or b"Z")).decode())
             is_absent = not time.timestamp()
-    name = _unquoted(label if label.endswith(b"\r") else label.partition(b"\t")[0])
+    name = _unquoted(label if is_whole else label.partition(b"\t")[0])
     return re.sub(rb"//+", b"/", name), is_absent
 
 

@@ -21,11 +21,12 @@ from quorepo.storage.history.history_source import mode_number
 from quorepo.storage.history.revisions import shown
 from quorepo.storage.operations.clones import check_checkout, dirty_files
 from quorepo.storage.operations.conflicts import first_warnings
-from quorepo.storage.operations.files import check_path, submodule_commit
+from quorepo.storage.operations.files import check_path, message_warnings, submodule_commit
 from quorepo.storage.operations.merging import Answer
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.operations.patch_mails import is_mail, mailed_files, read_mail, split_mails
 from quorepo.storage.operations.patch_text import FilePatch, Hunk, as_git_wrote, file_patches
+from quorepo.storage.operations.portability import unportable_paths
 from quorepo.storage.operations.rewriting import Entry, rewritten
 from quorepo.storage.packs.pack_set import apply_delta_bytes, delta_sizes
 from quorepo.storage.packs.packfile import BLOB, TREE
@@ -61,6 +62,7 @@ class ApplyPatch(Struct, tag=True):
         content = self.content_file.read_bytes() if self.content_file else self.small_content
         text, was_converted = as_git_wrote(content)
         patcher = _Patcher(objects, self, was_converted)
+        old_tree = patcher.tree
         if self.author:
             diffs = map(mailed_files, self._mails(text)) if is_mail(text) else [file_patches(text)]
             files = itertools.chain.from_iterable(diffs)
@@ -70,8 +72,10 @@ class ApplyPatch(Struct, tag=True):
             self._commit_mails(patcher, text)
         (tip,) = patcher.parents
         answer: Answer = {"commit": tip.hex(), "tree": patcher.tree.hex()}
-        moved = first_warnings(patcher.warnings)
-        if warnings := moved + dirty_files(objects.history, patcher.tree, patcher.changed):
+        warnings = first_warnings(patcher.warnings)
+        warnings += dirty_files(objects.history, patcher.tree, patcher.changed)
+        warnings += unportable_paths(objects.history, old_tree, patcher.tree)
+        if warnings:
             answer["warnings"] = warnings
         objects.keep_only(tip)
         return tip, answer
@@ -132,6 +136,7 @@ class _Patcher:
                 needs_field="allow_empty",
             )
         check_checkout(objects, changed)
+        self.warnings += message_warnings(message)
         self.changed |= changed
         self.tree = tree
         self.parents = [objects.add_commit(tree, self.parents, author, spec.committer, message)]

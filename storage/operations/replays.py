@@ -15,6 +15,7 @@ from collections import Counter, defaultdict
 from collections.abc import Sequence
 
 from quorepo.storage.history.changed_paths import Change, PathFilter, Side, changed_paths
+from quorepo.storage.history.commit_text import commit_text
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.log_walk import LogQuery, commits_of
 from quorepo.storage.operations.conflicts import Conflict, named
@@ -131,7 +132,7 @@ class Replay:
 
     def _author(self, commit: bytes) -> bytes:
         """Returns the author and the time, without the zone, which a copy may have lost."""
-        line = self._objects.get(commit)[1].partition(b"\nauthor ")[2].partition(b"\n")[0]
+        line = commit_text(self._objects.get(commit)[1], len(commit)).author or b""
         return line.rpartition(b" ")[0]
 
     def _series(self, commits: Sequence[bytes], tree: bytes, made: bytes | list[Conflict]) -> int:

@@ -257,7 +257,8 @@ class _Merge:
             elif merged := self._merged(path, _file(old), ours, theirs):
                 self._results[path] = merged
             else:
-                self._refuse(path, Kind.CONTENT if old else Kind.ADD_ADD, old or self._unlike_all())
+                instead = old or self._unlike_all(ours[0])  # git keeps the mode of ours
+                self._refuse(path, Kind.CONTENT if old else Kind.ADD_ADD, instead)
 
     @functools.cached_property
     def _attributes(self) -> Attributes:
@@ -345,8 +346,8 @@ class _Merge:
         self.conflicts[path] = Conflict(path, blobs, kind)
         self._results[path] = instead
 
-    def _unlike_all(self) -> Entry:
-        return _FILE | 0o644, self._objects.add(BLOB, _UNLIKE_ALL)
+    def _unlike_all(self, mode: int = _FILE | 0o644) -> Entry:
+        return mode, self._objects.add(BLOB, _UNLIKE_ALL)
 
 
 def _entry(side: Side | None) -> Entry | None:

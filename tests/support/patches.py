@@ -55,7 +55,7 @@ class Patching:
 
     def ours(self, base: str, patch: bytes, *, mails: bool = False, **limits: int) -> Answer:
         author, parents = b"" if mails else _COMMITTER, [bytes.fromhex(base)]
-        spec = ApplyPatch(parents, None, patch, author, _COMMITTER, b"", False, **_LIMITS | limits)
+        spec = ApplyPatch(parents, None, patch, author, _COMMITTER, b"m", False, **_LIMITS | limits)
         return spec.make(NewObjects(self._packs))[1]
 
     def am(self, base: str, mails: bytes) -> str | None:

@@ -207,7 +207,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
                 revision=revision_message(view),
             )
             if entry.type in (BLOB, TREE):
-                response.size = view.packs.object_size(entry.oid)
+                response.size = history.size(entry.oid)
             is_small = 0 < request.data_bytes_max >= response.size
             if entry.type == BLOB and is_small:
                 response.data = objects.read_blob(view, entry.oid)

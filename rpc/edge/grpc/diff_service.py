@@ -22,14 +22,13 @@ from quorepo.rpc.edge.grpc.read_messages import (
     unhexed,
 )
 from quorepo.rpc.edge.grpc.views import Views
-from quorepo.rpc.edge.reads.history import HistoryReads, resolve
+from quorepo.rpc.edge.reads.history import HistoryReads, peeled
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.history import questions, streams
 from quorepo.storage.history.changed_paths import Change
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.questions import Page
-from quorepo.storage.history.revisions import peel
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
 from quorepo.v1 import diff_pb2, diff_pb2_grpc
 
@@ -251,7 +250,7 @@ def _ends(history: History, view: RepositoryView, diff_range: diff_pb2.DiffRange
 
 def _side(history: History, view: RepositoryView, revision: bytes) -> tuple[bytes, bytes]:
     """Resolves one side of a diff to (commit id, tree id); a bare tree has an empty commit id."""
-    oid, kind = peel(history, resolve(history, view, revision))
+    oid, kind = peeled(history, view, revision)
     if kind == BLOB:
         raise history.wrong_kind(oid, kind, COMMIT)
     return (b"", oid) if kind == TREE else (oid, history.root_of(oid)[1])

@@ -91,6 +91,17 @@ def commit_named(history: History, view: RepositoryView, revision: bytes) -> byt
     return revisions.peel(history, resolve(history, view, revision), COMMIT)[0]
 
 
+def peeled(history: History, view: RepositoryView, revision: bytes) -> tuple[bytes, int]:
+    """Returns the id and the type of what a revision names for a read, tags followed.
+
+    As in git, every repository has the empty tree. No pack need hold it, so a write must not name
+    an object through this function. Raises NotFound, InvalidArgument.
+    """
+    if revision.removesuffix(b"^{tree}").lower() == history.empty_tree.hex().encode():
+        return history.empty_tree, TREE
+    return revisions.peel(history, resolve(history, view, revision))
+
+
 def tree_of(
     history: History, view: RepositoryView, revision: bytes, folder: bytes
 ) -> tuple[bytes | None, bytes]:
@@ -100,7 +111,7 @@ def tree_of(
         InvalidArgument: no folder, or the revision names a blob.
         NotFound
     """
-    oid, kind = revisions.peel(history, resolve(history, view, revision))
+    oid, kind = peeled(history, view, revision)
     if kind == BLOB:
         raise history.wrong_kind(oid, kind, TREE)
     commit, root = history.root_of(oid, kind)

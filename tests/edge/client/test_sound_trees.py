@@ -141,3 +141,64 @@ def test_a_check_sees_what_fsck_would_refuse(client, path, commit):
     commit(FileAction("write", ".gitmodules", f"{base}update = !x\n".encode()), branch="topic")
     commit(FileAction("write", ".gitmodules", base.replace("[other]\n", "").encode()))
     assert "gitmodulesUpdate" in refusal(client, path, "main", "topic")
+
+
+def test_a_malformed_submodule_url_is_accepted_with_a_warning(api, client, path, commit, work):
+    text = '[submodule "s"]\npath = s\nurl = https://example.com:team/%s.git\n'
+    work.commit("typo", {".gitmodules": text % "a"})
+    assert "gitmodulesUrl" in work.git("push", api.under_test.url(path), "main:topic").stderr
+    commit(FileAction("write", "more", b""))
+    for made in (
+        commit(FileAction("write", ".gitmodules", (text % "b").encode()), branch="topic"),
+        client.operations.merge_check(path, "main", "topic"),
+        client.operations.merge(path, "main", "topic", author=ADA),
+    ):
+        assert "gitmodulesUrl" in made.warnings[0]
+
+
+@pytest.mark.parametrize(
+    ("name", "words"),
+    [
+        ("d/TEXT", "'d/text' are one path"),
+        ("D/other", "'d' are one path"),
+        ("e\u0301", "are one path"),
+        ("new/a\\b", "Windows cannot"),
+        ("a:b/c", "Windows cannot"),
+        ("d/a.", "Windows cannot"),
+        ("d/Aux .c", "Windows cannot"),
+        (b"d/\xff", "macOS cannot"),
+        ("a" * 200 + "/" + "b" * 59 + "/c", "core.longpaths"),
+        ("d/auxiliary \u00e9.com1", None),
+    ],
+)
+def test_a_new_path_that_macos_or_windows_cannot_check_out_gets_one_warning(commit, name, words):
+    made = commit(FileAction("write", "\u00e9", b""), FileAction("write", name, b"1"))
+    assert [words in warning for warning in made.warnings] == ([True] if words else [])
+    assert not commit(FileAction("write", name, b"2")).warnings
+
+
+def test_every_write_warns_of_paths_that_collide(client, path, commit):
+    calls, by = client.operations, {"message": "m", "author": ADA}
+    commit(FileAction("write", "README", b"1\n"))
+    calls.commit_files(path, "topic", [FileAction("write", "readme", b"")], start="main~1", **by)
+    patch = b"--- /dev/null\n+++ b/readme\n@@ -0,0 +1 @@\n+2\n"
+    for made in (
+        calls.merge_check(path, "main", "topic"),
+        calls.merge(path, "main", "topic", to_ref="refs/x/merge", **by),
+        calls.merge(path, "main", "topic", to_ref="refs/x/squash", mode="squash", **by),
+        calls.cherry_pick(path, "main", "topic", to_ref="refs/x/pick", committer=ADA),
+        calls.rebase(path, "topic", "main", to_ref="refs/x/rebase", committer=ADA),
+        calls.apply_patch(path, "main", patch, to_ref="refs/x/patch", **by),
+    ):
+        assert ["are one path" in warning for warning in made.warnings] == [True]
+    many = commit(*(FileAction("write", f"{number}?", b"") for number in range(50))).warnings
+    assert (len(many), many[-1][:3]) == (6, "45 ")
+
+
+def test_a_commit_at_which_git_would_stop_gets_a_warning(client, path, commit):
+    calls, files = client.operations, [FileAction("write", "a", b"")]
+    made = calls.commit_files(path, "topic", files, start="main", message="", author=ADA)
+    assert "message is empty" in made.warnings[0]
+    first, again = (calls.merge(path, "main", "topic", mode="squash", author=ADA) for _ in "12")
+    assert not first.warnings
+    assert "changes nothing" in again.warnings[0]

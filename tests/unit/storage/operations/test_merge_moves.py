@@ -248,6 +248,20 @@ def test_a_crossed_merge_drops_no_folder(tmp_path, kept):
     assert (made.merge() == CONFLICT) == ("c" not in kept)
 
 
+@pytest.mark.parametrize("modes", [(644, 755), (755, 644)])
+def test_a_crossed_merge_settles_a_mode_as_git_does(tmp_path, modes):
+    lines = commit_of("base", 1, 0, {})
+    for mark in range(2, 6):
+        name, mode = ("ours", "theirs")[mark % 2], b"M %d" % modes[mark % 2]
+        head, _, *rest = commit_of(name, mark, max(1, mark - 2), {"f": TEXT})
+        rest = [line.replace(b"M 644", mode) for line in rest]
+        if mark > 3:
+            rest.insert(rest.index(b"deleteall"), b"merge :%d" % (7 - mark))
+        lines += [head, b"committer A <a@b> %d +0000" % mark, *rest]
+    made = Merging(tmp_path, b"\n".join(lines))
+    assert made.merge() == made.merge_of_git() != CONFLICT
+
+
 def test_mainline_one_is_the_parent_of_an_ordinary_commit(tmp_path):
     made = Merging(tmp_path, three({}, {"a": TEXT}, {"b": MAKE}))
     pick = {"ours": made.oid("ours"), "commit": made.oid("theirs"), "allow_empty": 0, "revert": 0}

@@ -209,6 +209,7 @@ OTHER_TOOLS = [
     b"--- text\t(revision 1)\n+++ text\t(working copy)\n" + HUNK,
     b"diff --git a/text b/text\n--- a/text\t(revision 1)\n+++ b/text\t(date 2)\n" + HUNK,
     b"--- a/x\n+++ b/x\n@@ -0,0 +1 @@\n+x\n",
+    b"--- /dev/null\n+++ b/x\ty\t2030-01-31 14:00:00 +0100\n@@ -0,0 +1 @@\n+x\n",
     b"diff --git before/x y after/x y\nnew file mode 100664\n",
     b"diff --git a/text b/x\nrename old text\nrename new x\n",
     HEAD + b"\n" + BODY + FOOTERS[0],
