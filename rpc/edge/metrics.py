@@ -411,13 +411,13 @@ class EdgeMetrics:
         )
         self.derivations = self._counter(
             "quorepo_derivations",
-            "Large packs whose derived files were made, by result: done, failed.",
+            "Packs whose derived files were made, by result: done, failed.",
             "result",
         )
         self.derivations.labels("failed")
         self.packs_to_derive = self._gauge(
             "quorepo_packs_to_derive",
-            "Large packs whose derived files are not made yet; fetches from them cost more.",
+            "Packs whose derived files are not made yet; fetches from them cost more.",
         )
         self.derivation_seconds = self._counter(
             "quorepo_derivation_seconds", "Time that making derived files took."

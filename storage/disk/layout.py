@@ -386,7 +386,12 @@ def _remove_derived(folder: Path, packs: set[str]) -> None:
 
 def derived_path(pack_path: Path, digest: bytes, kind: str) -> Path:
     """Returns the path of a derived file (git/derived.py) for a pack in its repository's folder."""
-    return pack_path.parent.parent / "info" / f"{DERIVED_PREFIX}{digest.hex()}.{kind}"
+    return pack_path.parent.parent / "info" / derived_name(digest, kind)
+
+
+def derived_name(digest: bytes, kind: str) -> str:
+    """Returns the name of a pack's derived file."""
+    return f"{DERIVED_PREFIX}{digest.hex()}.{kind}"
 
 
 def pack_copies(layout: GroupLayout, digest: bytes) -> Iterator[tuple[Path, Path]]:

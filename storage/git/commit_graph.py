@@ -25,7 +25,7 @@ from array import array
 from binascii import Error as HexError
 from binascii import unhexlify
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -46,6 +46,7 @@ _FANOUT = struct.Struct(">256L")
 # Packs of fewer objects are scanned by every process that reads them.
 GRAPH_OBJECTS_MIN = 2000
 _SCANNED_AT_ONCE_MAX = 100
+_SCANNED_IDS_MAX = 128  # a search in so many bytes takes as long as one step of a bisection
 _GENERATION_MAX = (1 << 64) - 1
 
 
@@ -122,6 +123,16 @@ class CommitGraph:
             self._sorted = self.oids()
         return bisect_left(self._sorted, oid)
 
+    def positions(self, oids: Set[bytes]) -> dict[bytes, int]:
+        """Maps those of these commits that are here to their `position`."""
+        commits = self._commits
+        if isinstance(commits, _MappedCommits):
+            return {oid: place for oid in oids if (place := commits.find(oid)) is not None}
+        here = commits.keys() & oids
+        if here and self._sorted is None:
+            self._sorted = self.oids()
+        return {oid: bisect_left(self._sorted or (), oid) for oid in here}
+
 
 class _MappedCommits:
     def __init__(self, contents: bytes | mmap.mmap, width: int, count: int) -> None:
@@ -139,8 +150,14 @@ class _MappedCommits:
         first = oid[0]
         low = self._fanout[first - 1] if first else 0
         high = self._fanout[first]
-        position = bisect_left(self._positions, oid, low, high, key=self._id_at)
-        return position if position < high and self._id_at(position) == oid else None
+        while high - low > _SCANNED_IDS_MAX:
+            middle = (low + high) // 2
+            low, high = (low, middle) if oid < self._id_at(middle) else (middle, high)
+        ids, width = self._ids, self._width
+        place = self._contents.find(oid, ids + low * width, ids + high * width)
+        while place >= 0 and (place - ids) % width:
+            place = self._contents.find(oid, place + 1, ids + high * width)
+        return None if place < 0 else (place - ids) // width
 
     def oids(self) -> list[bytes]:
         return [self._id_at(position) for position in self._positions]

@@ -19,6 +19,10 @@ from quorepo.storage.common_bytes import common_end, common_start
 # Larger objects get no new deltas. A merge stores a file's newest version whole, so a fetch must be
 # able to make every delta that a merge has reversed.
 DELTA_OBJECT_BYTES_MAX = 32 << 20
+# Compressed sizes of the entries that an answer may replace by a new delta.
+DELTA_ENTRY_BYTES_MIN = 512
+POOR_DELTA_BYTES_MIN = 8192  # git fast-import makes such deltas, of unrelated files
+LARGE_ENTRY_BYTES_MIN = 14_000  # a small change of such a file is always sent as a delta
 
 _COPY_BYTES_MIN, _COPY_BYTES_MAX = 8, 0xFFFF
 _INSERT_BYTES_MAX = 127
@@ -28,6 +32,9 @@ _SAMPLES = 12
 _NEAR_BYTES = 2048
 _NEAR_MISSES_MAX = 4  # enough to pass an object id in a tree
 _SCANS_MAX = 24  # together they take about as long as building the table
+_SURROUNDING_SCANS_MAX = 8
+_REACH_PER_LOST_BYTE = 16
+_FAR_PROBE_BYTES = 48  # lock files and manifests repeat shorter texts everywhere
 _BLOCKS_MAX = 1 << 17  # in the table; a larger base has gaps between them
 _SURE_MATCH_BYTES = 128  # a shorter match may be chance, and tells nothing of the next one
 # Beyond the free probes, each one must be paid for with so many bytes of the target.
@@ -44,13 +51,14 @@ def may_be_similar(base: bytes, target: bytes, hits_min: int = 1) -> bool:
     return hits_min in accumulate(map(int, hits))
 
 
-def make_delta(base: bytes, target: bytes) -> bytes:
-    """Returns the delta that makes `target` of `base`."""
+def make_delta(base: bytes, target: bytes, probes_max: int | None = None) -> bytes:
+    """Returns the delta that makes `target` of `base`. With `probes_max` it looks up no more places
+    than that, and inserts what it had to skip."""
     head = common_start(base, target)
     tail = common_end(base, target, min(len(base), len(target)) - head)
     writer = _DeltaWriter(len(base), len(target))
     writer.copy(0, head)
-    _write_matches(writer, base, target[head : len(target) - tail], head)
+    _write_matches(writer, base, target[head : len(target) - tail], head, probes_max)
     writer.copy(len(base) - tail, tail)
     return writer.finish()
 
@@ -116,10 +124,17 @@ def instructions_of(delta: bytes) -> Iterator[tuple[int | None, int]]:
         yield offset, length or 0x10000
 
 
-def _write_matches(writer: _DeltaWriter, base: bytes, target: bytes, expected: int) -> None:
+def _write_matches(
+    writer: _DeltaWriter, base: bytes, target: bytes, expected: int, probes_max: int | None
+) -> None:
     """Writes `target` with copies of `base`, where the first match is `expected`."""
-    blocks = _Blocks(base)
-    written = position = misses = probes = 0
+    free_probes, bytes_per_probe = _FREE_PROBES, _BYTES_PER_PROBE
+    blocks: _Blocks | _Surroundings = _Blocks(base)
+    if probes_max is not None:
+        blocks = _Surroundings(base)
+        free_probes = probes_max // 2
+        bytes_per_probe = max(bytes_per_probe, 1 + len(target) // (probes_max - free_probes))
+    written = position = misses = probes = synced = 0
     while position + _PROBE_BYTES <= len(target):
         probes += 1
         probe = target[position : position + _PROBE_BYTES]
@@ -127,7 +142,7 @@ def _write_matches(writer: _DeltaWriter, base: bytes, target: bytes, expected: i
         size = _match_bytes(base, offset, target, position)
         is_near = size > 0
         if misses >= _NEAR_MISSES_MAX and size < _SURE_MATCH_BYTES:
-            far, start = blocks.find(target, position)
+            far, start = blocks.find(target, position, expected, position - synced)
             if (far_size := _match_bytes(base, far, target, start)) > size:
                 is_near = is_near and far - start == offset - position
                 offset, position, size = far, start, far_size
@@ -139,13 +154,14 @@ def _write_matches(writer: _DeltaWriter, base: bytes, target: bytes, expected: i
             written = position = position + size
             is_sure = back + size >= _SURE_MATCH_BYTES
             misses = 0 if is_sure else misses + 1
+            synced = position if is_sure else synced
             if is_sure or (is_near and offset - back - expected < _SURE_MATCH_BYTES):
                 expected = offset + size
         else:
             misses += 1
             # New content is crossed in growing steps; the next match takes back what they skip.
             position += 11 + (position - written) // 4
-        position = max(position, (probes - _FREE_PROBES) * _BYTES_PER_PROBE)
+        position = max(position, (probes - free_probes) * bytes_per_probe)
     writer.insert(target[written:])
 
 
@@ -180,7 +196,7 @@ class _Blocks:
         # The first of equal blocks wins: from there, a match runs through all that follow.
         return dict(zip(reversed(blocks), reversed(offsets), strict=True))
 
-    def find(self, target: bytes, position: int) -> tuple[int, int]:
+    def find(self, target: bytes, position: int, _expected: int, _lost: int) -> tuple[int, int]:
         """Returns the offset of a block that `target` has within one stride of `position`, and its
         place there. The offset is -1 if there is none. Positions must not decrease."""
         if self._scans_left:
@@ -192,6 +208,32 @@ class _Blocks:
                 return offset, start
         self._searched = position + self._stride
         return -1, position
+
+
+class _Surroundings:
+    """Finds bytes in a base like `_Blocks`, but builds no table, which costs 60 ms for a megabyte.
+
+    It looks around the expected place: the longer the target has not matched, the farther. So new
+    content wastes little, and a large deletion is passed after a few probes.
+    """
+
+    def __init__(self, base: bytes) -> None:
+        self._base = base
+        self._bytes_left = _SURROUNDING_SCANS_MAX * len(base)
+
+    def find(self, target: bytes, position: int, expected: int, lost: int) -> tuple[int, int]:
+        """Returns the offset of the bytes at `position`, or -1, and `position`. The last `lost`
+        bytes had no sure match."""
+        reach = min(_REACH_PER_LOST_BYTE * lost, self._bytes_left)
+        probe = target[position : position + _FAR_PROBE_BYTES]
+        start, end = max(0, expected - reach), min(len(self._base), expected + reach)
+        offset = self._base.find(probe, expected, end)
+        if offset < 0:
+            offset = self._base.find(probe, start, min(end, expected + len(probe)))
+        self._bytes_left -= min(
+            self._bytes_left, offset - expected if offset >= expected else end - start
+        )
+        return offset, position
 
 
 class _DeltaWriter:

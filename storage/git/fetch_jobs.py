@@ -24,6 +24,7 @@ from quorepo.storage.git.pack_changes import pack_changes
 from quorepo.storage.git.pack_changes_build import write_pack_changes
 from quorepo.storage.git.reachability import VisibleObjects
 from quorepo.storage.git.whole_pack import pack_roots
+from quorepo.storage.packs.pack_roots import ROOTS_OBJECTS_MIN
 from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.workers.jobs import Job, JobContext
 
@@ -156,7 +157,8 @@ class Derive(Job[None]):
                     raise DamagedPack(f"pack {pack.path.name!r} or its index is damaged")
                 write_entry_table(objects, pack)
                 commit_graphs(objects)
-                pack_roots(objects, pack)
+                if pack.object_count >= ROOTS_OBJECTS_MIN:
+                    pack_roots(objects, pack)
                 if pack_changes(objects, pack) is None:
                     write_pack_changes(objects, pack, context.progress)
 

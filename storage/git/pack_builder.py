@@ -107,6 +107,7 @@ def select_contents(
         wanted = [tag for tag, peeled in tags if peeled in sent]
         selection.chosen.update(dict.fromkeys(reader.roots(wanted).tags, 0))
     selection.drop(sent.__contains__)
+    selection.is_clone = True
     selection.exceeds_wants = whole.exceeds_wants
     if part is None:
         selection.whole = whole

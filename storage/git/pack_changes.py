@@ -25,6 +25,7 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import groupby
 from weakref import WeakKeyDictionary
 
 from quorepo.storage.disk.layout import CHANGES_KIND
@@ -37,8 +38,9 @@ from quorepo.storage.packs.read_budget import give_up
 
 log = logging.getLogger(__name__)
 
-# In smaller packs few commits lie, and looking at their trees takes no longer.
+# A smaller pack gets a table only in a larger repository, where a fetch may span many such packs.
 CHANGES_OBJECTS_MIN = 2000
+SMALL_CHANGES_OBJECTS_MIN = 64
 NOTHING = 0xFFFFFFFF
 ANY_PATH = 0  # in the place of the hashes of too many paths
 
@@ -47,6 +49,7 @@ _MAGIC = b"QUOCHG\0\4"
 _HEADER = struct.Struct("=8s32s32sLLLLLL")
 _BYTE_ORDER = 0x01020304
 _NUMBER_BYTES = 4
+_ANCHOR_RANKS, _ANCHORS_MAX = 1024, 4
 
 
 @dataclass
@@ -103,6 +106,7 @@ class PackChanges:
         for rank, parent in zip(pairs[::2], pairs[1::2], strict=True):
             self._extras.setdefault(rank, []).append(parent)
         self.commit_count: int = commits
+        self._anchors: dict[int, bytes] = {}  # never changed in place, because threads share it
         # Whether all that its commits have is in it: their parents, trees and files.
         inside = commits - self._parents.tolist().count(NOTHING) + extras
         self.is_closed = bytes(self._complete).count(0) == 0 and inside == graph.parent_count()
@@ -121,30 +125,47 @@ class PackChanges:
         number of the previous object at the same path, or to NOTHING."""
         found: dict[int, int] = {}
         starts, entries, earlier = self._starts, self._entries, self._earlier
-        for rank in ranks:
-            low, high = starts[rank], starts[rank + 1]
-            found.update(zip(entries[low:high], earlier[low:high], strict=True))
+        # Consecutive ranks are one slice. It is read backwards, so that the oldest commit decides.
+        for _, run in groupby(enumerate(sorted(ranks, reverse=True)), key=sum):
+            steps = list(run)
+            items = slice(starts[steps[-1][1]], starts[steps[0][1] + 1])
+            found.update(
+                zip(entries[items].tolist()[::-1], earlier[items].tolist()[::-1], strict=True)
+            )
         return found
 
     def ancestors(self, ranks: Sequence[int]) -> bytearray:
         """Returns a byte for each rank: 1 for these commits and what they reach inside the pack."""
-        marks = bytearray(self.commit_count)
         if not ranks:
-            return marks
-        for rank in ranks:
-            marks[rank] = 1
-        highest = max(ranks)
-        parents = self._parents[: highest + 1].tolist()
-        extras = self._extras
-        for rank in range(highest, -1, -1):
-            if marks[rank]:
-                parent = parents[rank]
-                if parent != NOTHING:
-                    marks[parent] = 1
+            return bytearray(self.commit_count)
+        # Most of the walk is the same for all fetches, so it is kept for a few commits far apart.
+        anchor, parents = max(ranks), self._parents
+        below = anchor - anchor % _ANCHOR_RANKS
+        while anchor > below and parents[anchor] != NOTHING:
+            anchor = parents[anchor]
+        marks = self._anchors.get(anchor)
+        if marks is None:
+            marks = bytes(self._marked(bytearray(self.commit_count), [anchor]))
+            self._anchors = dict([*self._anchors.items(), (anchor, marks)][-_ANCHORS_MAX:])
+        return self._marked(bytearray(marks), ranks)
+
+    def _marked(self, marks: bytearray, ranks: Iterable[int]) -> bytearray:
+        """Marks these commits and their ancestors. All ancestors of a marked commit are marked."""
+        parents, extras = self._parents, self._extras
+        pending = list(ranks)
+        while pending:
+            rank = pending.pop()
+            while rank != NOTHING and not marks[rank]:
+                marks[rank] = 1
                 if rank in extras:
-                    for parent in extras[rank]:
-                        marks[parent] = 1
+                    pending += extras[rank]
+                rank = parents[rank]
         return marks
+
+    def not_brought_by(self, numbers: Iterable[int], marks: bytearray) -> list[int]:
+        """Filters entries that `changed` has returned: keeps those whose `first` is not marked."""
+        first = self._first
+        return [number for number in numbers if not marks[first[number]]]
 
     def unreached(self, marks: bytearray) -> set[int]:
         """Returns the numbers of the entries that no marked commit reaches, all tags included.
@@ -241,7 +262,7 @@ _changes: WeakKeyDictionary[PackFile, PackChanges] = WeakKeyDictionary()
 def pack_changes(objects: PackSet, pack: PackFile) -> PackChanges | None:
     """The table of a pack of `objects`; None until its file exists."""
     changes = _changes.get(pack)
-    if changes is None and pack.object_count >= CHANGES_OBJECTS_MIN:
+    if changes is None and pack.object_count >= min(CHANGES_OBJECTS_MIN, SMALL_CHANGES_OBJECTS_MIN):
         contents = read_derived(pack, CHANGES_KIND)
         if contents is None:
             return None

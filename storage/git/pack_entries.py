@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import zlib
 
+from quorepo.storage.packs.packfile import OFS_DELTA
+
 _SMALL_WINDOW_BITS = 12
 _SMALL_WINDOW_BYTES = 1 << _SMALL_WINDOW_BITS
 
@@ -24,6 +26,16 @@ def split_ofs_delta(data: bytes) -> tuple[int, int, int]:
         byte = data[position]
         distance = (distance + 1) << 7 | byte & 0x7F
     return header_bytes, distance, position + 1
+
+
+def with_base(data: bytes, type_num: int, reference: bytes, hash_bytes: int) -> bytes:
+    """Returns the entry of a delta with another type, and another reference to its base."""
+    place = 0
+    while data[place] & 0x80:
+        place += 1
+    body = split_ofs_delta(data)[2] if data[0] >> 4 & 7 == OFS_DELTA else place + 1 + hash_bytes
+    first = data[0] & 0x8F | type_num << 4
+    return b"%c%b%b%b" % (first, data[1 : place + 1], reference, data[body:])
 
 
 def encode_header(type_num: int, size: int) -> bytes:
@@ -50,6 +62,14 @@ def deflate(content: bytes) -> bytes:
 
 def encode_distance(distance: int) -> bytes:
     """Encodes the distance from an OFS_DELTA to its base, in git's offset encoding."""
+    # Up to three bytes without a loop: a large fetch encodes thousands.
+    if distance < 0x80:
+        return distance.to_bytes()
+    if distance < 0x4080:
+        return (0x8000 | (distance - 0x80 >> 7) << 8 | distance & 0x7F).to_bytes(2)
+    if distance < 0x204080:
+        rest = distance - 0x4080
+        return (0x808000 | rest >> 14 << 16 | (rest >> 7 & 0x7F) << 8 | rest & 0x7F).to_bytes(3)
     encoded = bytearray([distance & 0x7F])
     distance >>= 7
     while distance:

@@ -1,7 +1,7 @@
-"""Selects and copies the entries that one large pack contributes to an answer.
+"""Selects the entries that a pack contributes to an answer, by their numbers.
 
-It selects by the table of changes (`storage/git/pack_changes.py`) and reads no tree. A delta whose
-base is neither sent nor at the client cannot be copied, and goes to `storage/git/pack_writer.py`.
+It selects by the table of changes (`storage/git/pack_changes.py`) and reads no tree.
+`storage/git/part_copy.py` copies the entries.
 
 A client that has a commit has the objects that the commit added. The table names only one such
 commit per entry. So an object that several commits added may be sent again, but a needed object is
@@ -12,51 +12,32 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left
-from collections.abc import Callable, Collection, Container, Iterable, Sequence
-from dataclasses import dataclass, field
-from heapq import nlargest
+from collections.abc import Container, Iterable, Iterator, Sequence, Set
+from dataclasses import dataclass
+from functools import cached_property
 from itertools import compress
+from operator import itemgetter
 
-from quorepo.storage.git.commit_reader import CommitReader
+from quorepo.storage.git.commit_graph import commit_graph_of
+from quorepo.storage.git.deltas import LARGE_ENTRY_BYTES_MIN
 from quorepo.storage.git.entry_types import entry_types
 from quorepo.storage.git.pack_changes import NOTHING, PackChanges, pack_changes
-from quorepo.storage.git.pack_entries import encode_distance, encode_header, split_ofs_delta
-from quorepo.storage.git.pack_output import HEADER_BYTES
 from quorepo.storage.git.walk import CommitRange
 from quorepo.storage.packs.pack_set import PackSet
-from quorepo.storage.packs.packfile import BLOB, OFS_DELTA, REF_DELTA, TYPE_NAMES, PackFile
+from quorepo.storage.packs.packfile import BLOB, PackFile
 
-# With fewer commits looking at their trees takes no longer, and gives smaller answers.
-_COMMITS_MIN = 16
-# Entries that become new deltas of what the client has, the largest ones: about 0.3 ms each. Large
-# ones are worth more, also where a delta of something else is stored.
-_NEW_DELTAS_MAX = 24
-_NEW_DELTA_BYTES_MIN = 512
-_NEW_LARGE_DELTAS_MAX = 400
-_LARGE_BYTES = 4096
-
-# Writes a new delta of (object id, offset, object id of the base, the base's position or -1 at the
-# client) if that is smaller than so many bytes; says whether it did.
-NewDelta = Callable[[bytes, int, bytes, int, int], bool]
+# With fewer commits, comparing their trees takes less than opening a large table.
+_COMMITS_MIN = 4
+_MANY_COMMITS = 16
+_STEPS_MAX = 1000
 
 
 @dataclass
 class PackPart:
-    """The entries of one stored pack that a fetch sends, as entry numbers in ascending order."""
+    """The entries of one stored pack that a clone sends, as entry numbers in ascending order."""
 
     pack: PackFile
     numbers: Sequence[int]
-    earlier: dict[int, int] = field(default_factory=dict)  # numbers; NOTHING: nothing was there
-    had: bytearray = field(default_factory=bytearray)  # by rank: the client has this commit
-    changes: PackChanges | None = None
-    # Where entries lie in the answer, once they are written: the run at the start of the pack lies
-    # where it did, and `moved` has the others by their offsets.
-    run_end: int = 0
-    moved: dict[int, int] = field(default_factory=dict)
-
-    def position_of(self, offset: int) -> int | None:
-        """Where the entry at an offset of the pack lies in the answer; None: it is not written."""
-        return offset if offset < self.run_end else self.moved.get(offset)
 
     def __len__(self) -> int:
         return len(self.numbers)
@@ -69,51 +50,132 @@ class PackPart:
         place = bisect_left(self.numbers, number)
         return place < len(self.numbers) and self.numbers[place] == number
 
+    def leading_run(self) -> int:
+        """Counts the entries at the start of the pack that can be copied as one block: all are
+        sent, so their delta bases and distances stay valid."""
+        numbers = self.numbers
+        return bisect_left(range(len(numbers)), True, key=lambda place: numbers[place] != place)
+
+
+@dataclass(eq=False)
+class RangePart:
+    """The objects that some new commits changed, all in one pack that has a table of changes."""
+
+    pack: PackFile
+    changes: PackChanges
+    had: bytearray  # by rank: the client has this commit
+    numbers: dict[bytes, int]  # of the entries, by object id; in ascending order
+    before: dict[int, int]  # the number of the previous version at the same path, or NOTHING
+    goes_first: bool = False  # it has bases of what older packs contribute
+
+    def at_least(self, size: int) -> list[int]:
+        """Returns the numbers of the entries that are stored in so many bytes or more."""
+        offsets = self.changes.offsets
+        return [n for n in self.numbers.values() if offsets[n + 1] - offsets[n] >= size]
+
+    @cached_property
+    def _replaced(self) -> set[int]:
+        return set(self.before.values())
+
     def is_had(self, number: int) -> bool:
-        """Whether the client is known to have an entry of the pack."""
-        if self.changes is None or not self.had:
-            return False
+        """Whether the client is known to have an entry of the pack that the answer lacks."""
         first = self.changes.first(number)
-        return first != NOTHING and bool(self.had[first])
+        return (first != NOTHING and bool(self.had[first])) or number in self._replaced
+
+    def take_over(self, older: Sequence[RangePart]) -> None:
+        """Takes the objects that older ranges would send whole, and that this pack has as deltas.
+
+        A merged pack has the newest version of each file whole. The next merged pack has it too,
+        as a delta of a later version. With that copy an answer has each file whole only once.
+        """
+        bases = self.changes.bases
+        others = self._replaced.difference(self.before, [NOTHING])
+        deltas = [number for number in others if bases[number] in self.before]
+        for oid, number in zip(self.pack.oids_numbered(deltas), deltas, strict=True):
+            for part in older:
+                if oid in part.numbers and part.changes.bases[part.numbers[oid]] == NOTHING:
+                    del part.numbers[oid]
+                    self.numbers[oid] = number
+                    self.goes_first = True
+        if self.goes_first:
+            self.numbers = dict(sorted(self.numbers.items(), key=itemgetter(1)))
+
+    def earlier_than(self, number: int) -> tuple[int, int]:
+        """Follows an entry's versions back, past those that are written after it. Returns the
+        number of the last one, which may be the entry's own, and how many steps that took."""
+        last, before = number, self.before
+        for steps in range(_STEPS_MAX):
+            if last < number or before.get(last, NOTHING) in (NOTHING, number):
+                return last, steps
+            last = before[last]
+        return last, _STEPS_MAX
 
 
-def part_of_range(
-    reader: CommitReader,
-    commits: CommitRange,
+def parts_of_range(
+    objects: PackSet, commits: CommitRange, keeps_blobs: bool
+) -> tuple[list[RangePart], list[bytes]]:
+    """Selects the new commits' objects in the packs that have a table, the oldest pack first. Also
+    returns the commits whose trees must still be compared, the newest first."""
+    packs, commits_min = objects.packs, _COMMITS_MIN
+    if not commits.had:
+        # A clone compares the trees of the smaller packs, which finds more bases for new deltas.
+        packs = tuple(sorted(packs, key=lambda pack: -pack.object_count)[:1])
+        commits_min = _MANY_COMMITS
+    left = set(commits.new)
+    parts = []
+    unexplained: set[bytes] = set()
+    for pack in reversed(packs):  # most new commits are in the newest packs
+        if len(left) < commits_min:
+            break
+        positions = commit_graph_of(objects, pack).positions(left)
+        changes = pack_changes(objects, pack) if len(positions) >= commits_min else None
+        if changes is None:
+            continue
+        ranks = dict(_complete(changes, positions))
+        if not ranks:
+            continue
+        parts.append(_part(pack, changes, ranks.values(), commits.had, keeps_blobs))
+        left.difference_update(ranks)
+        if not changes.is_closed or len(ranks) < _MANY_COMMITS:
+            unexplained.update(_unexplained(parts[-1]))
+    return parts[::-1], [oid for oid in commits.new if oid in left or oid in unexplained]
+
+
+def _complete(changes: PackChanges, positions: dict[bytes, int]) -> Iterator[tuple[bytes, int]]:
+    for oid, position in positions.items():
+        if changes.is_complete(rank := changes.ranks[position]):
+            yield oid, rank
+
+
+def _part(
+    pack: PackFile,
+    changes: PackChanges,
+    ranks: Iterable[int],
+    had_commits: Set[bytes],
     keeps_blobs: bool,
-    elsewhere: Container[bytes] = frozenset(),
-) -> tuple[PackPart, list[bytes]] | None:
-    """Selects the new commits' objects in the largest pack; also returns the commits left over.
-
-    Returns None for too few commits, or if the pack has no table of changes yet. `elsewhere` are
-    commits whose objects are selected in another way.
-    """
-    if len(commits.new) < _COMMITS_MIN:
-        return None
-    objects = reader.objects
-    pack = max(objects.packs, key=lambda pack: pack.object_count)
-    changes = pack_changes(objects, pack)
-    if changes is None:
-        return None
-    ranks: list[int] = []
-    left: list[bytes] = []
-    for oid in commits.new:
-        rank = None if oid in elsewhere else changes.rank(oid)
-        if rank is None or not changes.is_complete(rank):
-            left.append(oid)
-        else:
-            ranks.append(rank)
-    if len(ranks) < _COMMITS_MIN:
-        return None
-    had = [rank for oid in commits.had if (rank := changes.rank(oid)) is not None]
-    part = PackPart(pack, [], changes.changed(ranks), changes.ancestors(had), changes)
-    numbers: Iterable[int] = part.earlier
-    if had:
-        numbers = [number for number in numbers if not part.is_had(number)]
+) -> RangePart:
+    before = changes.changed(ranks)
+    had = changes.ancestors(
+        [changes.ranks[position] for position in changes.graph.positions(had_commits).values()]
+    )
+    numbers = changes.not_brought_by(sorted(before), had)
     if not keeps_blobs:
         numbers = [number for number in numbers if changes.types[number] != BLOB]
-    part.numbers = sorted(numbers)
-    return part, left
+    oids = pack.oids_numbered(numbers)
+    return RangePart(pack, changes, had, dict(zip(oids, numbers, strict=True)), before)
+
+
+def _unexplained(part: RangePart) -> Iterator[bytes]:
+    """Yields the commits that first brought a large file, as far as the table knows. Their trees
+    may show that it was moved or renamed, or has an earlier version in another pack."""
+    changes, seen = part.changes, set()
+    for number in part.at_least(LARGE_ENTRY_BYTES_MIN):
+        oldest = number
+        while oldest not in seen and part.before.get(oldest, NOTHING) != NOTHING:
+            seen.add(oldest)
+            oldest = part.before[oldest]
+        if part.before.get(oldest) == NOTHING:
+            yield part.pack.oid_numbered(changes.number(changes.first(oldest)))
 
 
 def part_of_types(
@@ -126,129 +188,3 @@ def part_of_types(
     numbers = range(is_sent.rfind(1) + 1)  # git writes commits first, and blobs last
     has_gaps = is_sent.find(0, 0, len(numbers)) >= 0
     return PackPart(pack, array("I", compress(numbers, is_sent)) if has_gaps else numbers)
-
-
-def copy_part(
-    part: PackPart,
-    copy: Callable[[PackFile, int, int], None],
-    emit: Callable[[bytes], None],
-    new_delta: NewDelta,
-    where: Callable[[], int],
-    *,
-    thin: bool,
-) -> list[tuple[bytes, bytes | None]]:
-    """Writes the entries right behind the answer's header; OFS_DELTA has to be allowed. `copy`
-    writes the bytes of a pack from one offset to another.
-
-    Returns what could not be copied: object ids, each with that of what stood there before.
-    """
-    assert where() == HEADER_BYTES
-    copier = _Copier(part, emit, new_delta, where, thin)
-    start = copier.leading_run()
-    if start:
-        part.run_end = part.pack.entry_table().ends[start - 1]
-        copy(part.pack, HEADER_BYTES, part.run_end)
-    copier.copy(start)
-    return copier.left
-
-
-class _Copier:
-    def __init__(
-        self,
-        part: PackPart,
-        emit: Callable[[bytes], None],
-        new_delta: NewDelta,
-        where: Callable[[], int],
-        thin: bool,
-    ) -> None:
-        self._part = part
-        self._pack = part.pack
-        self._offsets, self._ends, _, _ = part.pack.entry_table()
-        self._emit = emit
-        self._new_delta = new_delta
-        self._where = where
-        self._thin = thin
-        self.left: list[tuple[bytes, bytes | None]] = []
-        self._anew = self._to_be_made_anew()
-
-    def leading_run(self) -> int:
-        """Counts the entries at the start of the pack that can be copied as one block: all are
-        sent, so their delta bases and distances stay valid."""
-        numbers = self._part.numbers
-        low, high = 0, len(numbers)
-        while low < high:
-            middle = (low + high + 1) // 2
-            low, high = (middle, high) if numbers[middle - 1] == middle - 1 else (low, middle - 1)
-        return 0 if self._anew else low
-
-    def copy(self, start: int) -> None:
-        """Copies the selected entries from position `start` on, adjusting each delta's base."""
-        pack, moved, emit = self._pack, self._part.moved, self._emit
-        offsets, ends, anew = self._offsets, self._ends, self._anew
-        position = self._where()
-        for number in self._part.numbers[start:]:
-            offset = offsets[number]
-            data = pack.slice(offset, ends[number])
-            type_num = data[0] >> 4 & 7
-            if number in anew and self._make_delta(number, len(data), position):
-                moved[offset] = position
-                position = self._where()
-                continue
-            if type_num == OFS_DELTA:
-                header_bytes, distance, body = split_ofs_delta(data)
-                base = self._part.position_of(offset - distance)
-                if base is not None:
-                    moved_by = encode_distance(position - base)
-                    data = data[:header_bytes] + moved_by + data[body:]
-                elif self._thin and self._part.is_had(pack.number_at(offset - distance)):
-                    size = pack.header(offset).size
-                    head = encode_header(REF_DELTA, size) + pack.oid_at(offset - distance)
-                    data = head + data[body:]
-                else:
-                    self._leave(number)
-                    continue
-            elif type_num == REF_DELTA:
-                self._leave(number)
-                continue
-            moved[offset] = position
-            position += len(data)
-            emit(data)
-
-    def _leave(self, number: int) -> None:
-        pack, offsets = self._pack, self._offsets
-        before = self._part.earlier.get(number, NOTHING)
-        earlier = None if before == NOTHING else pack.oid_at(offsets[before])
-        self.left.append((pack.oid_at(offsets[number]), earlier))
-
-    def _to_be_made_anew(self) -> Collection[int]:
-        """Picks the entries worth a new delta: the largest that have a previous version."""
-        part = self._part
-        if not self._thin or not part.had:
-            return ()
-        sizes, large = [], []
-        for number in part.numbers:
-            size = self._ends[number] - self._offsets[number]
-            if size < _NEW_DELTA_BYTES_MIN or part.earlier.get(number, NOTHING) == NOTHING:
-                continue
-            if size >= _LARGE_BYTES:
-                large.append((size, number))
-            elif (
-                self._pack.slice(self._offsets[number], self._offsets[number] + 1)[0] >> 4 & 7
-                in TYPE_NAMES
-            ):
-                sizes.append((size, number))
-        chosen = nlargest(_NEW_LARGE_DELTAS_MAX, large) + nlargest(_NEW_DELTAS_MAX, sizes)
-        return {number for _, number in chosen}
-
-    def _make_delta(self, number: int, size: int, position: int) -> bool:
-        """Tries to write an entry as a delta against an earlier version that the client has."""
-        part, offsets = self._part, self._offsets
-        before = part.earlier.get(number, NOTHING)
-        seen = {number}
-        while before != NOTHING and before not in seen:
-            if part.is_had(before):
-                oid, base = (self._pack.oid_at(offsets[n]) for n in (number, before))
-                return self._new_delta(oid, offsets[number], base, -1, size)
-            seen.add(before)
-            before = part.earlier.get(before, NOTHING)
-        return False

@@ -2,8 +2,9 @@
 
 Compressed bytes are copied wherever they can be: an entry keeps its zlib stream, a delta stays a
 delta when its base is in the answer, or at the client if that offered `thin-pack`. Any other delta
-is written as a new delta against its predecessor when that is smaller. `storage/git/selection.py`
-chooses the objects. Format: gitformat-pack(5).
+is written as a new delta against its predecessor when that is smaller, and so are the entries that
+`storage/git/delta_plan.py` picks. `storage/git/selection.py` chooses the objects.
+Format: gitformat-pack(5).
 """
 
 from __future__ import annotations
@@ -11,18 +12,35 @@ from __future__ import annotations
 import struct
 import zlib
 from collections.abc import Callable, Mapping
-from functools import partial
+from functools import cached_property, partial
 from itertools import islice
 from typing import BinaryIO
 
 from quorepo.storage.errors import DamagedPack
-from quorepo.storage.git.deltas import DELTA_OBJECT_BYTES_MAX, make_delta, may_be_similar
-from quorepo.storage.git.pack_entries import encode_distance, encode_header, split_ofs_delta
+from quorepo.storage.git.delta_plan import (
+    plan_deltas,
+    probes_for,
+)
+from quorepo.storage.git.deltas import (
+    DELTA_ENTRY_BYTES_MIN,
+    DELTA_OBJECT_BYTES_MAX,
+    POOR_DELTA_BYTES_MIN,
+    make_delta,
+    may_be_similar,
+)
+from quorepo.storage.git.pack_changes import pack_changes
+from quorepo.storage.git.pack_entries import (
+    encode_distance,
+    encode_header,
+    split_ofs_delta,
+    with_base,
+)
 from quorepo.storage.git.pack_heads import PackHead, begins_with, head_of
 from quorepo.storage.git.pack_output import HEADER_BYTES, PackOutput
-from quorepo.storage.git.pack_part import PackPart, copy_part
+from quorepo.storage.git.pack_part import PackPart, RangePart
 from quorepo.storage.git.pack_result import PackResult
 from quorepo.storage.git.pack_splice import Splice
+from quorepo.storage.git.part_copy import HeaderBases, PartCopy
 from quorepo.storage.git.tree_changes import Selection
 from quorepo.storage.git.whole_pack import WholePack
 from quorepo.storage.packs.pack_set import PackSet, find_all
@@ -44,14 +62,12 @@ _REFERENCE_BYTES_MIN = 1 << 18
 # bytes.
 _COMPRESSION_LEVEL = 3
 _DELTA_COMPRESSION_LEVEL = 6
-# New deltas: entries of fewer compressed bytes are copied whole, larger objects too; and so much
-# is read for all deltas of one answer, at about 10 ms per MiB.
-_DELTA_ENTRY_BYTES_MIN = 512
 # What TCP sends at once (RFC 6928, ten segments) arrives no sooner for being smaller.
 _FIRST_FLIGHT_BYTES = 14_000
+# Many clients get the same clone, so its deltas are worth reading so much. A fetch has a plan.
 _DELTA_BUDGET_BYTES = 128 << 20
 _DELTA_BYTE_COST = 16  # a byte that differs takes far longer than a byte that is read
-_POOR_DELTA_BYTES_MIN = 8192  # git fast-import makes such deltas, of unrelated files
+_SMALL_DELTA_BYTES_MAX = 4096  # compressing a larger one is most of its cost
 _SHRUNK_PACK_BYTES_MAX = 16 << 20
 _BASE_STEPS = 20  # to earlier versions, on average for each object
 # git's pack.depth: chains longer than that are slow to read at the client.
@@ -101,6 +117,8 @@ class _PackWriter:
         self._reused = 0
         self._whole = selection.whole
         self._whole_copy: Splice | None = None
+        self._part_copy: PartCopy | None = None
+        self._range_shifts: dict[PackFile, Mapping[int, int]] = {}
         self._delta_budget = _DELTA_BUDGET_BYTES
         self._base_steps = _BASE_STEPS * len(selection)
         # The depths of new deltas and of the deltas on top of them, by position; a thin base counts
@@ -112,32 +130,40 @@ class _PackWriter:
         whole = self._whole
         if whole is not None:
             total += whole.pack.object_count - len(whole.left_out)
+
+        def report() -> None:
+            progress(self._written, total)
+
         self._emit(b"PACK" + struct.pack(">LL", 2, total))
         if whole is not None:
             self._whole_copy = self._copy_pack(whole, by_reference)
         if self._selection.part is not None:
             self._copy_part(self._selection.part, by_reference)
+        if self._selection.ranges:
+            self._write_ranges(report)
         if whole is None and self._ofs_delta:
             # Copied distances hold only where the client reads OFS_DELTA.
             self._copy_whole_packs(total, by_reference)
         if self._ofs_delta and total - self._written > len(self._objects.packs):
             self._copy_heads()
-        places: _Locations = []
-        if self._written < total:
-            places = self._places()
-        for pack, entries in places:
-            # Where the entries of this pack have come to lie, by their offsets.
-            moved: dict[int, int] = {}
-            for offset, oid in entries:
-                if not self._chosen[oid]:
-                    if not self._copy_entry(oid, pack, offset, moved):
-                        self._write_object(oid, pack, offset)
-                    progress(self._written, total)
-                moved[offset] = self._chosen[oid]
-        progress(self._written, total)
+        for pack, entries in self._places() if self._written < total else ():
+            self._write_entries(pack, entries, report)
+        report()
         if self._written != total:
             raise AssertionError(f"wrote {self._written} objects of {total}")
         return self._out.finish(total, self._reused)
+
+    def _write_entries(
+        self, pack: PackFile, entries: list[tuple[int, bytes]], progress: Callable[[], None]
+    ) -> None:
+        """Writes chosen objects of one pack, given as (offset, id) in ascending order."""
+        moved: dict[int, int] = {}  # where they have come to lie, by their offsets
+        for offset, oid in entries:
+            if not self._chosen[oid]:
+                if not self._copy_entry(oid, pack, offset, moved):
+                    self._write_object(oid, pack, offset)
+                progress()
+            moved[offset] = self._chosen[oid]
 
     def _copy_pack(self, whole: WholePack, by_reference: bool) -> Splice:
         """Copies a self-contained pack's entries, in as few byte ranges as its gaps allow."""
@@ -160,19 +186,67 @@ class _PackWriter:
     def _copy_part(self, part: PackPart, by_reference: bool) -> None:
         """Copies the selected entries of one pack, and queues those that cannot be copied."""
 
-        def new_delta(oid: bytes, offset: int, base: bytes, position: int, size: int) -> bool:
-            return self._write_delta_of(oid, part.pack, offset, size, (base, position))
-
-        before, out = self._written, self._out
+        pack, run = part.pack, part.leading_run()
         copy = partial(self._copy_bytes, by_reference)
-        left = copy_part(part, copy, self._emit, new_delta, lambda: out.position, thin=self._thin)
-        made = self._written - before
-        self._written = before + len(part) - len(left)
-        self._reused += self._written - before - made
-        for oid, earlier in left:
-            self._chosen[oid] = 0
-            if earlier is not None:
-                self._earlier[oid] = earlier
+        assert self._out.position == HEADER_BYTES
+        if run:
+            copy(pack, HEADER_BYTES, pack.entry_table().ends[run - 1])
+        changes = pack_changes(self._objects, pack) if run < len(part) else None
+        bases = HeaderBases(pack) if changes is None else changes.bases
+        self._part_copy = PartCopy(pack, bases, self._out, copy, run)
+        left = pack.oids_numbered(self._part_copy.copy(part.numbers[run:]))
+        self._chosen.update(dict.fromkeys(left, 0))
+        self._written += len(part) - len(left)
+        self._reused += len(part) - len(left)
+
+    def _write_ranges(self, progress: Callable[[], None]) -> None:
+        """Writes the ranges, each after the chosen objects of older packs, because a push brings
+        deltas against what was pushed earlier."""
+        packs = iter(self._objects.packs)
+        for part in self._selection.ranges:
+            while not part.goes_first and (pack := next(packs)) is not part.pack:
+                self._write_entries(pack, self._stored.get(pack, []), progress)
+            self._copy_range(part)
+            progress()
+
+    def _copy_range(self, part: RangePart) -> None:
+        """Writes the entries that a table has selected."""
+        pack, chosen, offsets = part.pack, self._chosen, part.changes.offsets
+        # A written object in `chosen` was needed as a base before its turn.
+        special = set(chosen) if self._selection.is_clone else self._planned.union(chosen)
+        skipped = {part.numbers[oid] for oid in part.numbers.keys() & special}
+        copy = PartCopy(pack, part.changes.bases, self._out, partial(self._copy_bytes, False))
+        self._range_shifts[pack] = copy.shifts
+        copied = len(part.numbers)
+        for number in copy.copy(part.numbers.values(), skipped):
+            position = self._out.position
+            if number in skipped or not self._copy_rebased(part, number):
+                copied -= 1
+                count = len(chosen)
+                position = self._write_of_range(part, number)
+                newest = islice(reversed(chosen), len(chosen) - count)
+                skipped.update(part.numbers[oid] for oid in newest if oid in part.numbers)
+            copy.shifts[number] = position - offsets[number]
+        self._written += copied
+        self._reused += copied
+
+    def _copy_rebased(self, part: RangePart, number: int) -> bool:
+        """Copies a delta whose base is at the client, or was written from another pack."""
+        base_number, offsets = part.changes.bases[number], part.changes.offsets
+        base = part.pack.oid_numbered(base_number)
+        position = self._position_of(base)
+        if position == 0 or (position < 0 and not (self._thin and part.is_had(base_number))):
+            return False
+        data = part.pack.slice(offsets[number], offsets[number + 1])
+        self._emit(with_base(data, *self._reference(base, position), len(base)))
+        return True
+
+    def _write_of_range(self, part: RangePart, number: int) -> int:
+        """Writes an entry of a range like a chosen object, and returns its position."""
+        oid = part.pack.oid_numbered(number)
+        if not self._chosen.setdefault(oid, 0):
+            self._write_object(oid, part.pack, part.changes.offsets[number])
+        return self._chosen[oid]
 
     def _copy_whole_packs(self, total: int, by_reference: bool) -> None:
         """Copies each pack whose objects are all sent, the largest first. Skips a pack that shares
@@ -235,8 +309,8 @@ class _PackWriter:
                 count = number
         for number in range(count):
             size = head.ends[number] - head.offsets[number]
-            is_costly = size >= _POOR_DELTA_BYTES_MIN or number in head.whole
-            if is_costly and head.oids[number] in self._earlier and self._is_worth_a_delta(size):
+            is_costly = size >= POOR_DELTA_BYTES_MIN or number in head.whole
+            if is_costly and self._gets_new_delta(head.oids[number], size):
                 return number
         return count
 
@@ -247,20 +321,28 @@ class _PackWriter:
             offset = self._whole.offset_of(oid)
             if offset is not None:
                 return self._whole_copy.position_of(offset)
+        for one in self._selection.ranges if position < 0 else ():
+            if (number := one.numbers.get(oid)) is not None:
+                shift = self._range_shifts.get(one.pack, {}).get(number)
+                return 0 if shift is None else one.changes.offsets[number] + shift
         part = self._selection.part
-        if position < 0 and part is not None:
+        if position < 0 and part is not None and self._part_copy is not None:
             offset = part.pack.find(oid)
             if offset is not None:
-                return part.position_of(offset) or -1
+                return self._part_copy.position_of(offset) or -1
         return position
 
     def _is_known(self, oid: bytes) -> bool:
-        """Whether an object may be the base of a thin delta."""
+        """Whether an object that is not sent may be the base of a thin delta."""
         if oid in self._known:
             return True
-        part = self._selection.part
-        offset = None if part is None or not self._thin else part.pack.find(oid)
-        return part is not None and offset is not None and part.is_had(part.pack.number_at(offset))
+        if not self._thin:
+            return False
+        for part in self._selection.ranges:
+            offset = part.pack.find(oid)
+            if offset is not None and part.is_had(part.pack.number_at(offset)):
+                return True
+        return False
 
     def _places(self) -> _Locations:
         """Locates the unwritten objects in their packs, in the order of writing.
@@ -268,18 +350,11 @@ class _PackWriter:
         Commits come first. Within a pack the offsets ascend, so an OFS base precedes its delta.
         """
         commits = set(islice(self._chosen, self._commit_count))
-        left = {oid for oid, position in self._chosen.items() if not position}
         places: tuple[_Locations, _Locations] = [], []
-        whole = self._whole
-        sent = None if whole is None or whole.left_out else whole.pack  # nothing in it is chosen
-        for pack in self._objects.packs:
-            if left and pack is not sent and (entries := find_all(pack, left)):
-                left.difference_update([oid for _, oid in entries])
-                for kind, found in enumerate(places):
-                    if own := [entry for entry in entries if (entry[1] in commits) != kind]:
-                        found.append((pack, own))
-        if left:
-            raise DamagedPack(f"object {min(left).hex()} is in no pack of its repository")
+        for pack, entries in self._stored.items():
+            for kind, found in enumerate(places):
+                if own := [entry for entry in entries if (entry[1] in commits) != kind]:
+                    found.append((pack, own))
         if self._earlier and len(places[1]) > 1:
             # Older versions were chosen first, and are the bases of new deltas. After a merge or a
             # fork, the packs are in another order.
@@ -287,6 +362,22 @@ class _PackWriter:
             order = dict.fromkeys(numbers[oid] for oid in reversed(self._chosen) if oid in numbers)
             return places[0] + [places[1][number] for number in reversed(order)]
         return places[0] + places[1]
+
+    @cached_property
+    def _stored(self) -> dict[PackFile, list[tuple[int, bytes]]]:
+        """The offsets of the chosen objects that were not written when this was first needed, each
+        in the oldest pack that has it."""
+        left = {oid for oid, position in self._chosen.items() if not position}
+        stored = {}
+        whole = self._whole
+        sent = None if whole is None or whole.left_out else whole.pack  # nothing in it is chosen
+        for pack in self._objects.packs:
+            if left and pack is not sent and (entries := find_all(pack, left)):
+                left.difference_update([oid for _, oid in entries])
+                stored[pack] = entries
+        if left:
+            raise DamagedPack(f"object {min(left).hex()} is in no pack of its repository")
+        return stored
 
     def _locate(self, oid: bytes) -> tuple[PackFile, int]:
         """Finds an object in the oldest pack that has it.
@@ -310,12 +401,12 @@ class _PackWriter:
         data = pack.slice(offset, pack.end_of(offset))
         type_num = (data[0] >> 4) & 7
         if type_num in TYPE_NAMES:
-            if oid in self._earlier and self._is_worth_a_delta(len(data)):
+            if self._gets_new_delta(oid, len(data)):
                 return False
         elif type_num == OFS_DELTA and self._ofs_delta:
             header_bytes, distance, body = split_ofs_delta(data)
             base_position = moved.get(offset - distance)
-            if base_position is None or len(data) >= _POOR_DELTA_BYTES_MIN:
+            if base_position is None or len(data) >= POOR_DELTA_BYTES_MIN:
                 return False
             depth = self._depths.get(base_position)
             if depth is not None:
@@ -347,7 +438,7 @@ class _PackWriter:
                 base = pack.oid_at(entry.base_offset)
             position = -1 if base is None else self._position_of(base)
             size = len(entry.compressed)
-            is_poor = size >= _POOR_DELTA_BYTES_MIN and base != self._earlier.get(oid)
+            is_poor = size >= POOR_DELTA_BYTES_MIN and base != self._earlier.get(oid)
             if (base is None or is_poor) and self._write_new_delta(oid, pack, offset, size):
                 pass
             elif base is None:
@@ -393,15 +484,28 @@ class _PackWriter:
 
         The base is written already or at the client, so no cycle can come of it.
         """
-        size = self._objects.object_size(oid) if whole_bytes is None else whole_bytes
-        if not self._is_worth_a_delta(size):
+        if whole_bytes is None:
+            if not self._is_worth_a_delta(self._objects.object_size(oid)):
+                return False
+        elif not self._gets_new_delta(oid, whole_bytes):
             return False
         base = self._new_base(oid)
         return base is not None and self._write_delta_of(oid, pack, offset, whole_bytes, base)
 
+    def _gets_new_delta(self, oid: bytes, stored_bytes: int) -> bool:
+        """Whether to try a new delta for an entry that could be copied."""
+        if not self._is_worth_a_delta(stored_bytes):
+            return False
+        return oid in (self._earlier if self._selection.is_clone else self._planned)
+
+    @cached_property
+    def _planned(self) -> set[bytes]:
+        """The objects of a fetch that get new deltas, among those that are not written yet."""
+        return plan_deltas(self._objects, self._selection, self._stored, self._thin)
+
     def _is_worth_a_delta(self, whole_bytes: int) -> bool:
         return (
-            whole_bytes >= _DELTA_ENTRY_BYTES_MIN
+            whole_bytes >= DELTA_ENTRY_BYTES_MIN
             and self._out.position + whole_bytes > _FIRST_FLIGHT_BYTES
         )
 
@@ -414,7 +518,8 @@ class _PackWriter:
         base: tuple[bytes, int],
     ) -> bool:
         """Writes the object as a delta of `base`, (object id, position or -1)."""
-        if self._delta_budget <= 0:
+        is_clone = self._selection.is_clone
+        if is_clone and self._delta_budget <= 0:
             return False
         base_oid, base_position = base
         sizes = (self._objects.object_size(base_oid), self._objects.object_size(oid))
@@ -426,18 +531,24 @@ class _PackWriter:
             base_type, base_content = self._objects.get(base_oid)
             if base_type != type_num or not may_be_similar(base_content, content):
                 return False
-            delta = make_delta(base_content, content)
+            delta = make_delta(
+                base_content, content, None if is_clone else probes_for(len(content))
+            )
         except MemoryError:  # a small worker can still copy the stored entry
             return False
         self._delta_budget -= _DELTA_BYTE_COST * len(delta)
-        compressed = zlib.compress(delta, _DELTA_COMPRESSION_LEVEL)
+        level = _DELTA_COMPRESSION_LEVEL
+        if not is_clone and len(delta) > _SMALL_DELTA_BYTES_MAX:
+            if whole_bytes is not None and len(delta) > len(content) // 3:
+                return False
+            level = _COMPRESSION_LEVEL
+        compressed = zlib.compress(delta, level)
         limit = len(content) // 2 if whole_bytes is None else whole_bytes
         if len(compressed) + len(base_oid) >= limit:
             return False
         self._depths[self._out.position] = self._depths.get(base_position, 0) + 1
         type_num, reference = self._reference(base_oid, base_position)
-        if oid in self._chosen:
-            self._chosen[oid] = self._out.position
+        self._chosen[oid] = self._out.position
         self._emit(encode_header(type_num, len(delta)) + reference + compressed)
         self._written += 1
         return True
@@ -447,7 +558,7 @@ class _PackWriter:
 
         Returns its id and its position in the answer, which is -1 if the client has it.
         """
-        earlier = self._earlier.get(oid)
+        earlier, _ = self._selection.earlier_than(oid)
         seen = {oid}
         while earlier and earlier not in seen and self._base_steps > 0:
             seen.add(earlier)
@@ -457,7 +568,7 @@ class _PackWriter:
                 return earlier, position
             if position < 0:
                 return (earlier, -1) if self._is_known(earlier) else None
-            earlier = self._earlier.get(earlier)
+            earlier, _ = self._selection.earlier_than(earlier)
         return None
 
     def _write_resolved(self, oid: bytes, pack: PackFile, offset: int) -> None:

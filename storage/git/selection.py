@@ -13,7 +13,7 @@ from collections.abc import Callable, Container, Iterable, Sequence
 from quorepo.storage.git.commit_reader import CommitReader, Roots, tree_entry_pattern
 from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.git.filters import ObjectFilter
-from quorepo.storage.git.pack_part import part_of_range
+from quorepo.storage.git.pack_part import RangePart, parts_of_range
 from quorepo.storage.git.shallow import client_shallow
 from quorepo.storage.git.tree_changes import Selection, TreeChanges
 from quorepo.storage.git.tree_modes import KIND_OF
@@ -37,7 +37,7 @@ def select_objects(
     """Selects the objects that a fetch must send.
 
     `tags` are (tag object, peeled) for `include-tag`; `count` hears of progress. `by_parts`:
-    entries of a large pack may be chosen by their numbers.
+    tables of changes may select entries.
     """
     wants = reader.roots(request.wants)
     haves = reader.roots(negotiation.common)
@@ -59,18 +59,17 @@ def select_objects(
         # are in what the client has all the same; it names its newest commits first.
         ends += [reader.get(oid).tree for oid in haves.commits[:_HAVES_LOOKED_INTO_MAX]]
     object_filter = request.filter or ObjectFilter()
-    part = None
+    parts: list[RangePart] = []
     is_named = wants.trees or wants.blobs or haves.trees or haves.blobs
     if by_parts and is_plain(object_filter) and not grafts and not deeper and not is_named:
-        part = part_of_range(reader, commits, object_filter == ObjectFilter())
-    if part is not None:
-        commits = dataclasses.replace(commits, new=part[1])
+        parts, left = parts_of_range(reader.objects, commits, object_filter == ObjectFilter())
+        commits = dataclasses.replace(commits, new=left)
     enumeration = _Enumeration(reader, object_filter, count)
     enumeration.take_commits(commits, {*wants.commits, *deeper}, haves)
     enumeration.take_named(wants, haves)
-    enumeration.take_trees(commits, wants, haves, ends, grafts, compares=part is not None)
-    if part is not None:
-        enumeration.selection.take(part[0])
+    enumeration.take_trees(commits, wants, haves, ends, grafts, compares=bool(parts))
+    enumeration.selection.take(parts)
+    enumeration.selection.is_clone = not negotiation.common
     if request.include_tag:
         enumeration.take_tags_of(tags)
     return enumeration.selection

@@ -13,9 +13,10 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Collection, Container, Sequence
 from dataclasses import dataclass, field
+from itertools import filterfalse
 
 from quorepo.storage.git.commit_reader import CommitReader
-from quorepo.storage.git.pack_part import PackPart
+from quorepo.storage.git.pack_part import PackPart, RangePart
 from quorepo.storage.git.tree_deltas import Entry
 from quorepo.storage.git.tree_entries import Replaced, TreeEntries, sort_of
 from quorepo.storage.git.tree_modes import KIND_OF
@@ -40,6 +41,9 @@ class Selection:
             good base for a new delta.
         whole: a stored pack that is sent in one piece. Its objects are not in `chosen`.
         part: entries that are copied from a stored pack. They are not in `chosen` either.
+        ranges: entries that tables of changes have selected, in the order of writing. They are
+            not in `chosen` either.
+        is_clone: the client has nothing yet.
     """
 
     chosen: dict[bytes, int] = field(default_factory=dict)
@@ -48,20 +52,42 @@ class Selection:
     commit_count: int = 0
     whole: WholePack | None = None
     part: PackPart | None = None
+    ranges: list[RangePart] = field(default_factory=list)
+    is_clone: bool = True
     exceeds_wants: bool = False  # see `WholePack`
 
     def __contains__(self, oid: object) -> bool:
         """Returns whether an object is selected. The objects of `whole` do not count."""
-        return oid in self.chosen or (self.part is not None and oid in self.part)
+        if oid in self.chosen or (self.part is not None and oid in self.part):
+            return True
+        return any(oid in part.numbers for part in self.ranges)
 
     def __len__(self) -> int:
         """Counts the objects to send, apart from `whole`."""
-        return len(self.chosen) + (0 if self.part is None else len(self.part))
+        in_ranges = sum(len(part.numbers) for part in self.ranges)
+        return len(self.chosen) + (0 if self.part is None else len(self.part)) + in_ranges
 
-    def take(self, part: PackPart) -> None:
-        """Adds `part` to the selection, and drops its objects from those chosen one by one."""
-        self.part = part
-        self.drop(part.__contains__)
+    def take(self, ranges: Sequence[RangePart]) -> None:
+        """Adds what tables have selected, each object once. Only tags may be selected later."""
+        for place, part in enumerate(ranges):
+            for others in (self.known, *(older.numbers.keys() for older in ranges[:place])):
+                for oid in part.numbers.keys() & others:
+                    del part.numbers[oid]
+            self.drop((part.numbers.keys() & self.chosen.keys()).__contains__)
+            part.take_over(ranges[:place])
+        self.ranges = [part for part in reversed(ranges) if part.goes_first]
+        self.ranges += [part for part in ranges if not part.goes_first]
+        # An earlier version lies in a parent's tree, so the client has it unless it is sent.
+        self.known.update(filterfalse(self.__contains__, self.earlier.values()))
+
+    def earlier_than(self, oid: bytes) -> tuple[bytes | None, int]:
+        """Returns an earlier version of a selected object, and how many versions earlier it is."""
+        for part in self.ranges:
+            if (offset := part.pack.find(oid)) is not None:
+                number, steps = part.earlier_than(part.changes.number_at(offset))
+                if steps:
+                    return part.pack.oid_numbered(number), steps
+        return self.earlier.get(oid), 1
 
     def drop(self, is_sent: Callable[[bytes], bool]) -> None:
         """Deselects the objects that are sent in another way."""

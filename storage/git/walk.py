@@ -40,42 +40,35 @@ def commits_between(
     tick: Tick | None = None,
 ) -> CommitRange:
     """The commits that `wants` reach and `haves` do not. `tick` gets the number found so far."""
-    marks: dict[bytes, int] = {}
-    queue: list[tuple[int, bytes]] = []
-    wanted_queued = 0
+    get = reader.get
+    marks = dict.fromkeys(wants, _WANTED) | dict.fromkeys(haves, _HAD)
+    queue = [(-get(oid).generation, oid) for oid in marks]
+    heapq.heapify(queue)
+    wanted_queued = list(marks.values()).count(_WANTED)
     found: list[bytes] = []
-
-    def mark(oid: bytes, flag: int) -> None:
-        nonlocal wanted_queued
-        before = marks.get(oid)
-        if before is None:
-            marks[oid] = flag
-            heapq.heappush(queue, (-reader.get(oid).generation, oid))
-            wanted_queued += flag == _WANTED
-        elif before == _WANTED and flag == _HAD:
-            # All its descendants come first, so it still is in the queue.
-            marks[oid] = _HAD
-            wanted_queued -= 1
-
-    for oid in haves:
-        mark(oid, _HAD)
-    for oid in wants:
-        mark(oid, _WANTED)
+    reached: list[bytes] = []  # the parents of those
     while wanted_queued:
         _, oid = heapq.heappop(queue)
         flag = marks[oid]
+        parents = () if oid in grafts else get(oid).parents
         if flag == _WANTED:
             wanted_queued -= 1
             found.append(oid)
+            reached += parents
             if tick is not None:
                 tick(len(found))
-        for parent in reader.parents(oid, grafts):
-            mark(parent, flag)
+        for parent in parents:
+            before = marks.get(parent)
+            if before is None:
+                marks[parent] = flag
+                heapq.heappush(queue, (-get(parent).generation, parent))
+                wanted_queued += flag == _WANTED
+            elif before == _WANTED and flag == _HAD:
+                # All its descendants come first, so it still is in the queue.
+                marks[parent] = _HAD
+                wanted_queued -= 1
     had = {oid for oid, flag in marks.items() if flag == _HAD}
-    boundary = dict.fromkeys(
-        parent for oid in found for parent in reader.parents(oid, grafts) if parent in had
-    )
-    return CommitRange(found, list(boundary), had)
+    return CommitRange(found, list(dict.fromkeys(filter(had.__contains__, reached))), had)
 
 
 def ancestors(

@@ -12,6 +12,7 @@ import struct
 import sys
 from array import array
 from bisect import bisect_left
+from collections.abc import Iterable
 from math import isqrt
 from pathlib import Path
 
@@ -55,6 +56,10 @@ class PackIndex:
     def name_at(self, position: int) -> bytes:
         start = _NAMES_START + position * self._name_bytes
         return self._contents[start : start + self._name_bytes]
+
+    def names_at(self, positions: Iterable[int]) -> list[bytes]:
+        contents, width = self._contents, self._name_bytes
+        return [contents[(at := _NAMES_START + one * width) : at + width] for one in positions]
 
     def offset_at(self, position: int) -> int:
         start = self._offsets + position * 4

@@ -198,6 +198,11 @@ class PackFile:
         return len(self._loaded())
 
     @property
+    def contents(self) -> Contents:
+        """The bytes of the pack file, for loops that cannot afford a call for each entry."""
+        return self._loaded()
+
+    @property
     def entries_end(self) -> int:
         """The offset of the trailer. Raises DamagedPack if the file is too short to have one."""
         end = self.pack_bytes - self.object_format.hash_bytes
@@ -267,6 +272,10 @@ class PackFile:
     def oid_numbered(self, number: int) -> bytes:
         """The id of the object whose entry has this place in the order of the file."""
         return self._loaded_index().name_at(self.entry_table().positions[number])
+
+    def oids_numbered(self, numbers: Iterable[int]) -> list[bytes]:
+        """Like `oid_numbered`, for many entries."""
+        return self._loaded_index().names_at(map(self.entry_table().positions.__getitem__, numbers))
 
     def number_at(self, offset: int) -> int:
         """The place of the entry at `offset` in the order of the file. Raises KeyError."""

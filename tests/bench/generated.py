@@ -1,6 +1,7 @@
 """Repositories of fixed seeds that look like real ones: small edits of text files, merges, tags.
 
 Not random bytes: an edit changes a few lines of a file that stays, so that packs consist of deltas.
+Real histories also have large files that tools write, and those decide what new deltas cost.
 """
 
 from __future__ import annotations
@@ -22,6 +23,9 @@ BULKY = {"2MB": (800, 8), "20MB": (6_300, 6), "170MB": (28_500, 10)}
 WIDE = {"wide": 28_500}
 _WIDE_FILES, _WIDE_FOLDERS = 600, 40
 
+# With a lock file, a changelog and a generated asset.
+LARGE_FILES = {"large-files": 1_300}
+
 _LINES_MAX = 600  # of a file
 
 _WORDS = (
@@ -32,19 +36,22 @@ _WORDS = (
 
 
 def generate(
-    path: Path, commits: int, seed: int, bulk: int = 1, files: dict[str, list[str]] | None = None
-) -> None:
+    path: Path, commits: int, seed: int, bulk: int = 1, files: dict[str, list[str]] | None = None,
+    *, large_bytes: int = 0,
+) -> None:  # fmt: skip
     """A bare repository: `main`, ten branches, a tag per 100 commits; repacked into one pack.
 
     `bulk` times as many lines are changed by an edit, and more of them is said for the first time.
     `files`: what the first commit brings, by name their lines; up to five of them are changed then.
+    `large_bytes`: about the size of each of three large files, if there are to be any.
     """
     subprocess.run(["git", "init", "-q", "--bare", "-b", "main", str(path)], check=True)
     process = subprocess.Popen(
         ["git", "-C", str(path), "fast-import", "--quiet"], stdin=subprocess.PIPE
     )
     assert process.stdin is not None
-    for piece in _stream(commits, random.Random(seed), bulk, files or {}):
+    large = _LargeFiles(seed, large_bytes) if large_bytes else None
+    for piece in _stream(commits, random.Random(seed), bulk, files or {}, large):
         process.stdin.write(piece)
     process.stdin.close()
     assert process.wait() == 0
@@ -61,6 +68,8 @@ def generated(kind: str, folder: Path) -> Path:
         new = path.with_suffix(".new")
         if kind in WIDE:
             generate(new, WIDE[kind], seed=7, files=_wide(random.Random(7)))
+        elif kind in LARGE_FILES:
+            generate(new, LARGE_FILES[kind], seed=7, large_bytes=800_000)
         else:
             commits, bulk = BULKY[kind] if kind in BULKY else (COMMITS[kind], 1)
             generate(new, commits, seed=7, bulk=bulk)
@@ -76,9 +85,50 @@ def _wide(chance: random.Random) -> dict[str, list[str]]:
     return {name: [_line(chance, 1) for _ in range(chance.randrange(20, 200))] for name in names}
 
 
+class _LargeFiles:
+    """Files that defeat a quick delta: repetitive text with scattered edits and moved blocks, and
+    compressed data of which a part is new in every version."""
+
+    def __init__(self, seed: int, size: int) -> None:
+        self._chance = random.Random(seed)
+        self._packages = [self._package() for _ in range(size // 250)]
+        self._notes = [_line(self._chance, 2) for _ in range(size // 300)]
+        self._assets = [self._asset(size // 16) for _ in range(8)]
+
+    def changed(self, number: int) -> Iterator[tuple[str, str]]:
+        """Yields the name and text of those that commit `number` changes."""
+        chance, packages = self._chance, self._packages
+        if number % 12 == 1:
+            for _ in range(chance.randrange(4, 40)):
+                del packages[chance.randrange(len(packages))]
+                packages.insert(chance.randrange(len(packages)), self._package())
+            yield "package-lock.json", "".join(packages)
+        if number % 20 == 1:
+            self._notes[:0] = [_line(chance, 2) for _ in range(20)]
+            yield "CHANGELOG.md", "".join(self._notes)
+        if number % 30 == 1:
+            for place in chance.sample(range(len(self._assets)), 5):
+                self._assets[place] = self._asset(len(self._assets[place]) + chance.randrange(999))
+            yield "packed_assets.go", "".join(self._assets)
+
+    def _package(self) -> str:
+        name = "-".join(self._chance.choices(_WORDS, k=3))
+        version = ".".join(str(self._chance.randrange(12)) for _ in range(3))
+        return (
+            f'    "node_modules/{name}": {{\n      "version": "{version}",\n'
+            f'      "resolved": "https://registry.example.org/{name}/-/{name}-{version}.tgz",\n'
+            f'      "integrity": "sha1-{self._chance.getrandbits(160):040x}",\n'
+            '      "dev": true\n    },\n'
+        )
+
+    def _asset(self, size: int) -> str:
+        return "\\x" + self._chance.randbytes(size // 4).hex(" ").replace(" ", "\\x")
+
+
 def _stream(
-    commits: int, chance: random.Random, bulk: int, files: dict[str, list[str]]
-) -> Iterator[bytes]:
+    commits: int, chance: random.Random, bulk: int, files: dict[str, list[str]],
+    large: _LargeFiles | None,
+) -> Iterator[bytes]:  # fmt: skip
     first, edited_max = list(files), 5 if files else 2
     for number in range(1, commits + 1):
         author = f"Committer {number % 17} <c{number % 17}@example.org>"
@@ -94,6 +144,8 @@ def _stream(
         for name in first or _changed(files, chance, bulk, edited_max):
             text = "".join(files[name]).encode()
             yield f"M 644 inline {name}\ndata {len(text)}\n".encode() + text + b"\n"
+        for name, content in large.changed(number) if large else ():
+            yield f"M 644 inline {name}\ndata {len(content)}\n{content}\n".encode()
         first = []
         if number % 100 == 0:
             note = f"release {number}\n"

@@ -30,7 +30,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from support.demo import Demo
 from support.git import git
 
-from bench.generated import COMMITS, generated
+from bench.generated import COMMITS, LARGE_FILES, generated
 from bench.serving_bench import Bench, Results, lines_of
 from bench.serving_reads import crowd, fetches, full_clone, partial, tails
 from bench.serving_refs import many_refs
@@ -54,8 +54,10 @@ class Plan:
     pushes: int
 
 
-FULL = Plan(("5k", "40k", "180k"), (10_000, 100_000), ("20MB", "170MB"), "180k", 5, 40)
-QUICK = Plan(("5k", "40k"), (10_000,), ("20MB",), "40k", 3, 10)
+FULL = Plan(
+    ("5k", "40k", "180k", "large-files"), (10_000, 100_000), ("20MB", "170MB"), "180k", 5, 40
+)
+QUICK = Plan(("5k", "40k", "large-files"), (10_000,), ("20MB",), "40k", 3, 10)
 
 
 def repository(bench: Bench, source: Path, name: str, rows: set[str]) -> None:
@@ -148,7 +150,9 @@ def main() -> int:
     )
     parser.add_argument("path", type=Path, nargs="?", help="a repository, not generated ones")
     parser.add_argument("--quick", action="store_true", help="small repositories, few repetitions")
-    parser.add_argument("--sizes", default="", help=f"of {', '.join(COMMITS)}, instead of all")
+    parser.add_argument(
+        "--sizes", default="", help=f"of {', '.join(COMMITS | LARGE_FILES)}, instead of all"
+    )
     parser.add_argument("--pairs", type=int, default=0, help="repetitions of a row")
     parser.add_argument("--rows", default=",".join(ROWS), help=f"of {', '.join(ROWS)}")
     parser.add_argument("--cache", type=Path, help="where generated repositories are kept")

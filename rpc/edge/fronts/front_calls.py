@@ -15,7 +15,7 @@ from quorepo.rpc.edge.reads.pack_readers import Readers
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
-from quorepo.rpc.edge.upkeep.derivation import lacks_derived_files
+from quorepo.rpc.edge.upkeep.derivation import underived
 
 
 class ForwardedRefusals(RefusedLogins):
@@ -61,8 +61,7 @@ class FrontCalls:
         }
 
     def _note_view(self, view: RepositoryView) -> None:
-        repository = view.describe()
-        if any(lacks_derived_files(repository, row) for row in view.pack_rows):
+        if underived(view.describe(), view.pack_rows):
             self._viewed.add(view.path)
 
     async def _report(self, asked: messages.Report, _call: Call) -> None:

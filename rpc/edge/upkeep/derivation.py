@@ -1,14 +1,17 @@
-"""Builds the derived files (lookup tables) of large packs before a client has to wait for them.
+"""Builds the derived files (lookup tables) of packs before a client has to wait for them.
 
 Owns when: as soon as this node reads a repository with a large pack that lacks one of its
 tables. That happens on every node, after each large push and each consolidation. A separate worker
 process of the lowest priority handles one pack at a time. Nothing depends on it: until the files
 are there fetches are answered in another way. Must not know what is in the files.
 
+The smaller packs of a large repository get a table of changes too, but only once they add up to
+some hundred objects, because a worker process has to start for it.
+
 An evicted pack gets its files after its load, and a damaged pack after its healing.
 
 A busy repository gets a merged pack every few seconds, and the next merge replaces it. So such a
-repository is looked at only once a minute.
+repository is looked at only once a minute, or when its changes have stopped.
 """
 
 from __future__ import annotations
@@ -18,8 +21,11 @@ import contextlib
 import dataclasses
 import logging
 import math
+import os
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
 
 from cachetools import LRUCache
 
@@ -28,10 +34,10 @@ from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.storage.disk.layout import CHANGES_KIND, ENTRIES_KIND, derived_path
+from quorepo.storage.disk.layout import CHANGES_KIND, ENTRIES_KIND, derived_name
 from quorepo.storage.errors import QuorepoError, Unavailable
 from quorepo.storage.git.fetch_jobs import Derive
-from quorepo.storage.git.pack_changes import CHANGES_OBJECTS_MIN
+from quorepo.storage.git.pack_changes import CHANGES_OBJECTS_MIN, SMALL_CHANGES_OBJECTS_MIN
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import fields
 from quorepo.storage.packs.entry_table import TABLE_OBJECTS_MIN
@@ -46,6 +52,10 @@ _SEEN_MAX = 10_000
 _QUEUE_MAX = 1000
 _PAUSE_S = 60.0
 _BUSY_REVISIONS = 50  # within a pause
+_QUIET_S = 2.0
+_BATCH_OBJECTS_MIN = 400
+# A table is stored only after all small packs were hashed, which must not dwarf the work itself.
+_HASHED_BYTES_PER_OBJECT_MAX = 250_000
 
 
 @dataclasses.dataclass(slots=True)
@@ -59,19 +69,46 @@ class _Pause:
     put_off: tuple[PackSetDescription, Sequence[PackRow], int] | None = None  # the newest look
 
 
-def lacks_derived_files(repository: PackSetDescription, row: PackRow) -> bool:
-    """Returns whether a pack on this disk is large enough for lookup tables, and lacks one."""
-    if row.object_count < CHANGES_OBJECTS_MIN:
-        return False
-    pack, _ = repository.layout.pack_paths(repository.repository_id, row.digest)
-    is_large = row.object_count >= TABLE_OBJECTS_MIN
-    kinds = (CHANGES_KIND, ENTRIES_KIND) if is_large else (CHANGES_KIND,)
-    files = (derived_path(pack, row.digest, kind) for kind in kinds)
-    return pack.exists() and not all(file.exists() for file in files)
+def underived(
+    repository: PackSetDescription,
+    rows: Sequence[PackRow],
+    is_queued: Callable[[bytes], bool] = lambda digest: False,
+) -> list[bytes]:
+    """Returns the digests of the packs on this disk that should get lookup tables, and lack one."""
+    if sum(row.object_count for row in rows) < CHANGES_OBJECTS_MIN:
+        return []
+    small_bytes = sum(row.pack_bytes for row in rows if row.object_count < CHANGES_OBJECTS_MIN)
+    objects_min = max(SMALL_CHANGES_OBJECTS_MIN, small_bytes // _HASHED_BYTES_PER_OBJECT_MAX)
+    objects_min = min(objects_min, CHANGES_OBJECTS_MIN)
+    rows = [row for row in rows if row.object_count >= objects_min and not is_queued(row.digest)]
+    if not rows:
+        return []
+    folder = repository.layout.pack_paths(repository.repository_id, rows[0].digest)[0].parent
+    names = _listing(folder.with_name("info"))  # one call: this runs after every commit
+    rows = [
+        row
+        for row in rows
+        if derived_name(row.digest, CHANGES_KIND) not in names
+        or (
+            row.object_count >= TABLE_OBJECTS_MIN
+            and derived_name(row.digest, ENTRIES_KIND) not in names
+        )
+    ]
+    if sum(row.object_count for row in rows) < min(_BATCH_OBJECTS_MIN, CHANGES_OBJECTS_MIN):
+        return []
+    paths = partial(repository.layout.pack_paths, repository.repository_id)
+    return [row.digest for row in rows if paths(row.digest)[0].exists()]
+
+
+def _listing(folder: Path) -> set[str]:
+    try:
+        return set(os.listdir(folder))
+    except OSError:  # mostly there is none yet; the job reports any other cause
+        return set()
 
 
 class Derivation:
-    """Queues the large packs that lack lookup tables, and builds those in a worker process."""
+    """Queues the packs that lack lookup tables, and builds those in a worker process."""
 
     def __init__(self, reads: Reads, metrics: EdgeMetrics, limits: StorageLimits) -> None:
         self._reads = reads
@@ -93,13 +130,8 @@ class Derivation:
             self._look(*found)
 
     def _look(self, repository: PackSetDescription, rows: Sequence[PackRow], counter: int) -> None:
-        wanted = [
-            row.digest
-            for row in rows
-            if row.object_count >= CHANGES_OBJECTS_MIN  # few, after every commit
-            and (repository.key, row.digest) not in self._seen
-            and lacks_derived_files(repository, row)
-        ]
+        key = repository.key
+        wanted = underived(repository, rows, lambda digest: (key, digest) in self._seen)
         if wanted:
             with contextlib.suppress(RuntimeError):  # the loop is closed: this process ends
                 self._loop.call_soon_threadsafe(self._put, repository, wanted, counter)
@@ -157,7 +189,7 @@ class Derivation:
     def _put(self, repository: PackSetDescription, digests: list[bytes], counter: int) -> None:
         if repository.repository_id not in self._pauses:
             self._pauses[repository.repository_id] = _Pause(counter)
-            self._loop.call_later(_PAUSE_S, self._end_pause, repository.repository_id)
+            self._watch_pause(repository.repository_id, self._loop.time() + _PAUSE_S, None)
         for digest in digests:
             key = (repository.key, digest)
             if key in self._seen or self._queue.full():
@@ -165,6 +197,14 @@ class Derivation:
             self._seen[key] = None
             self.waiting += 1
             self._queue.put_nowait((Derive(digest), repository))
+
+    def _watch_pause(self, repository_id: str, end_s: float, last: object) -> None:
+        """Ends a pause at `end_s`, or when its newest look is still the `last` one."""
+        put_off = self._pauses[repository_id].put_off
+        if self._loop.time() >= end_s or (put_off is not None and put_off is last):
+            self._end_pause(repository_id)
+        else:
+            self._loop.call_later(_QUIET_S, self._watch_pause, repository_id, end_s, put_off)
 
     def _end_pause(self, repository_id: str) -> None:
         if (found := self._pauses.pop(repository_id).put_off) is not None:

@@ -19,7 +19,14 @@ from hypothesis import strategies as st
 from support.git import ENVIRONMENT, git
 from support.git_http import StoredRepository
 
-from quorepo.storage.git import pack_changes, pack_part, pack_splice, pack_writer, whole_pack
+from quorepo.storage.git import (
+    delta_plan,
+    pack_changes,
+    pack_part,
+    pack_splice,
+    pack_writer,
+    whole_pack,
+)
 from quorepo.storage.git.pack_changes_build import write_pack_changes
 from quorepo.storage.git.pktline import FLUSH, Marker, PktLineReader, encode
 from quorepo.storage.objectformat import ObjectFormat
@@ -108,7 +115,10 @@ def tables_of_changes(repository: StoredRepository) -> Iterator[None]:
         for module, name, value in (
             (pack_changes, "CHANGES_OBJECTS_MIN", 0),
             (pack_part, "_COMMITS_MIN", 1),
-            (pack_part, "_NEW_DELTA_BYTES_MIN", 0),
+            (pack_part, "_MANY_COMMITS", 1),
+            (delta_plan, "DELTA_ENTRY_BYTES_MIN", 0),
+            (pack_writer, "DELTA_ENTRY_BYTES_MIN", 0),
+            (pack_writer, "_FIRST_FLIGHT_BYTES", 0),
         ):
             stack.enter_context(mock.patch.object(module, name, value))
         objects = repository.objects()

@@ -1,0 +1,181 @@
+"""What a fetch costs, and what it sends, however the history has come into its packs."""
+
+import random
+import sys
+from unittest import mock
+
+import pytest
+from bench.generated import generate
+from support.repositories.contents import SHAPES
+from support.repositories.merging import pushed_in_steps, switch
+from support.repositories.packing import PackStore, PackWriter, commit, git_bytes, object_id, tree
+
+from quorepo.storage.git import delta_plan, pack_changes, pack_part, pack_writer
+from quorepo.storage.git.commit_reader import CommitReader
+from quorepo.storage.git.deltas import make_delta
+from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
+from quorepo.storage.git.pack_builder import build_pack
+from quorepo.storage.git.pack_changes_build import write_pack_changes
+from quorepo.storage.packs.pack_set import PackCache
+from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
+from quorepo.storage.upkeep.delta_search import SearchOptions
+from quorepo.storage.upkeep.upkeep_jobs import Consolidate
+from quorepo.storage.workers.jobs import JobContext
+
+
+@pytest.fixture(autouse=True)
+def _small_packs_have_tables(monkeypatch):
+    monkeypatch.setattr(pack_changes, "CHANGES_OBJECTS_MIN", 0)
+
+
+def packed(source, *revisions, options=()):
+    arguments = "--revs", "--stdout", "--thin", "--delta-base-offset", *options
+    return git_bytes("pack-objects", *arguments, cwd=source, stdin=b"\n".join(revisions) + b"\n")
+
+
+def merge(store, digests, search=True):
+    options = SearchOptions() if search else SearchOptions(cpu_s_max=0)
+    job = Consolidate(frozenset(digests), store.layout.new_upload(), options)
+    made = job.run(JobContext(store.description()))
+    if made and made.digest not in digests:
+        switch(store, made, digests)
+
+
+def derive(store, wanted=lambda pack: True):
+    objects = store.packs
+    for pack in filter(wanted, objects.packs):
+        write_pack_changes(objects, pack)
+
+
+def fetch(store, want, have, folder, thin=True, objects=None):
+    """Returns the answer, and its number of objects."""
+    request = FetchRequest(version=2, wants=(want,), done=True, ofs_delta=True, thin_pack=thin)
+    out = folder / "answer.pack"
+    out.unlink(missing_ok=True)
+    result = build_pack(CommitReader(objects or store.packs), request, Negotiation(have), [], out)
+    return out.read_bytes(), result.objects
+
+
+def assert_complete(source, answer, want, haves, folder):
+    """A client that has exactly `haves` can use the answer, and gets no object twice."""
+    git_bytes("init", "--quiet", "--bare", str(folder), cwd=source)
+    had = packed(source, *(oid.hex().encode() for oid in haves))
+    for pack in (had, answer):
+        git_bytes("index-pack", "--strict", "--stdin", "--fix-thin", cwd=folder, stdin=pack)
+    git_bytes("rev-list", "--objects", want.hex(), cwd=folder)
+
+
+@pytest.fixture(scope="module")
+def source(tmp_path_factory):
+    path = tmp_path_factory.mktemp("work") / "source.git"
+    generate(path, 200, seed=3, large_bytes=200_000)
+    git_bytes("repack", "-adbq", cwd=path)
+    return path
+
+
+@pytest.mark.parametrize("arrival", ["one push", "many pushes", "merged"])
+def test_the_work_of_a_fetch_is_in_proportion_to_its_answer(source, tmp_path, arrival):
+    line = git_bytes("rev-list", "--first-parent", "--reverse", "main", cwd=source).split()
+    store, step = PackStore(tmp_path / "data"), len(line) if arrival == "one push" else 20
+    for end in range(step, len(line) + 1, step):
+        had = (b"^" + oid for oid in line[: end - step][-1:])
+        store.add(packed(source, line[end - 1], *had, options=["--no-use-bitmap-index"]))
+    if arrival == "merged":  # each pack then has the newest version of its files whole
+        for digests in list(zip(store.digests[::2], store.digests[1::2], strict=True)):
+            merge(store, digests)
+    derive(store)
+    want = bytes.fromhex(line[-1].decode())
+    for commits in (60, 180):
+        have = bytes.fromhex(line[-1 - commits].decode())
+        fetch(store, want, (have,), tmp_path)  # opens the tables
+        calls = iter(range(sys.maxsize))
+        with mock.patch.object(pack_writer, "make_delta", wraps=make_delta) as compared:
+            sys.setprofile(lambda _frame, event, _arg, calls=calls: "call" in event and next(calls))
+            try:
+                answer, objects = fetch(store, want, (have,), tmp_path)
+            finally:
+                sys.setprofile(None)
+        theirs = len(packed(source, line[-1], b"^" + line[-1 - commits]))
+        assert next(calls) < 10_000 + 25 * objects
+        assert sum(len(call.args[1]) for call in compared.call_args_list) < 500_000 + 2 * theirs
+        assert len(answer) < 1.2 * theirs
+        assert_complete(source, answer, want, [have], tmp_path / f"client-{commits}")
+        cold = store.description().open(PackCache())
+        assert fetch(store, want, (have,), tmp_path, objects=cold)[0] == answer
+
+
+@pytest.mark.parametrize(
+    ("storage", "change"),
+    [
+        ("pushes", "whole versions"),
+        ("copied", "whole versions"),
+        ("copied", "a move"),
+        ("searched", "edits"),
+        ("searched", "whole versions"),
+        ("searched", "a new name"),
+        ("all searched", "edits"),
+    ],
+)
+def test_small_changes_of_many_large_files_arrive_as_small_deltas(tmp_path, storage, change):
+    """Their work is above the budget, and a larger file has changed throughout."""
+    chance, store, heads = random.Random(1), PackStore(tmp_path / "data"), []
+    files = {b"%d.yaml" % number: SHAPES["lines"](chance, 90_000) for number in range(6)}
+
+    def push(**new):
+        writer = PackWriter()
+        for name, content in new.items():
+            old = files.get(name.encode())
+            if old and heads and change != "whole versions":
+                writer.ref_delta(object_id(BLOB, old), make_delta(old, content))
+            else:
+                writer.whole(BLOB, content)
+            files[name.encode()] = content
+        root = tree(*(("100644", name, object_id(BLOB, files[name])) for name in sorted(files)))
+        made = commit(object_id(TREE, root), heads[-1:])
+        writer.whole(TREE, root)
+        writer.whole(COMMIT, made)
+        store.add(writer.finish())
+        heads.append(object_id(COMMIT, made))
+
+    def edited(content):
+        place = chance.randrange(len(content))
+        return content[:place] + b"a new line\n" + content[place:]
+
+    push(noise=chance.randbytes(60_000), **{name.decode(): files[name] for name in files})
+    if change == "a move":
+        files[b"moved.yaml"] = files.pop(b"0.yaml")
+    push(noise=chance.randbytes(60_000))
+    if change == "a new name":
+        push(**{"renamed.yaml": edited(files.pop(b"0.yaml"))})
+    for name in [name for name in files if name != b"noise"] * 2:
+        push(**{name.decode(): edited(files[name])})
+    if storage != "pushes":
+        merge(store, store.digests[storage != "all searched" :], search=storage != "copied")
+    derive(store)
+    answer, _ = fetch(store, heads[-1], (heads[0],), tmp_path)
+    assert len(answer) < 60_000 + 8_000
+    assert_complete(store.path, answer, heads[-1], heads[:1], tmp_path / "client")
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_fetch_across_any_mix_of_packs_and_tables_is_complete(tmp_path, monkeypatch, seed):
+    for module, name in (
+        (pack_part, "_COMMITS_MIN"),
+        (delta_plan, "DELTA_ENTRY_BYTES_MIN"),
+        (pack_writer, "DELTA_ENTRY_BYTES_MIN"),
+        (pack_writer, "_FIRST_FLIGHT_BYTES"),
+    ):
+        monkeypatch.setattr(module, name, 1)
+    monkeypatch.setattr(pack_changes, "_ANCHOR_RANKS", 4)
+    chance = random.Random(seed)
+    store, source = pushed_in_steps(tmp_path, seed, 12)
+    for search in (False, True):
+        merge(store, chance.sample(store.digests, 3), search)
+    derive(store, lambda pack: chance.random() < 0.8)
+    commits = [
+        bytes.fromhex(oid.decode()) for oid in git_bytes("rev-list", "--all", cwd=source).split()
+    ]
+    for number in range(6):
+        want, haves = chance.choice(commits[:10]), chance.sample(commits[10:], 1 + number % 2)
+        answer, _ = fetch(store, want, tuple(haves), tmp_path, thin=number > 0)
+        assert_complete(source, answer, want, haves, tmp_path / f"client-{number}")
