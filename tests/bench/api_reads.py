@@ -5,8 +5,10 @@
 Three nodes as real processes, one client, one call after the other, all at one node that leads
 nothing. Every question is asked N times of the API (consistency `local`, where not said
 otherwise), of a `git` process per call, and, where that can answer it, of one `git cat-file
---batch` that stays open: in turn, so that what disturbs one disturbs all. git has a commit-graph.
-Printed are p50 and p99 in milliseconds and calls per second, and the ratio of medians.
+--batch` that stays open: in turn, so that what disturbs one disturbs all. git has a commit-graph,
+and the node has derived its tables.
+Printed are p50 and p99 in milliseconds and calls per second, and the ratio of medians. The last
+columns have the mean CPU time of the asked node and of git's process, and their ratio.
 `--quick` is for a look: a tenth of the calls.
 
 No row asks about the same commit, or the same commit and path, twice, so nothing is answered that
@@ -18,9 +20,11 @@ that were never blamed before. The client is grpcio's, with the channel options 
 from __future__ import annotations
 
 import argparse
+import contextlib
 import dataclasses
 import os
 import random
+import resource
 import statistics
 import subprocess
 import tempfile
@@ -35,6 +39,8 @@ from support.git import ENVIRONMENT
 from support.waiting import eventually
 
 from bench.generated import COMMITS, generate
+from bench.raw_fetch import family
+from bench.serving_bench import underived
 from quorepo.rpc.client.options import CHANNEL_OPTIONS
 from quorepo.v1 import (
     blob_pb2,
@@ -54,6 +60,7 @@ PATH = "bench/reads"
 BATCH = 500
 LARGE_FILES, LARGE_BYTES = 8, 64 * 1024
 WARM_UP = 5
+FILE_BYTES_MAX = 256 * 1024
 
 Ask = Callable[[str, str], Any]
 
@@ -67,7 +74,7 @@ class Question:
     git: Ask
     open_git: Ask | None = None
     share: float = 1.0  # of the calls
-    paths_once: bool = False  # as many calls as there are files, each about another one
+    paths_once: bool = False  # each call is about another file
     per: int = 1  # things in one call
 
 
@@ -103,7 +110,7 @@ class Git:
 
 
 class Repository:
-    """What there is to ask about: commits, and the paths that they have, large files left out."""
+    """What there is to ask about: commits, and their files that are neither empty nor large."""
 
     def __init__(self, git: Git) -> None:
         self._git = git
@@ -111,8 +118,14 @@ class Repository:
         self.paths = self.paths_of("main")
 
     def paths_of(self, commit: str) -> list[str]:
-        paths = self._git.run("ls-tree", "-r", "--name-only", commit).decode().splitlines()
-        return [path for path in paths if not path.startswith("large/")]
+        lines = self._git.run("ls-tree", "-r", "--long", commit).decode().splitlines()
+        entries = [(about.split(), path) for about, path in (line.split("\t") for line in lines)]
+        return [
+            path
+            for (_, kind, _, size), path in entries
+            if kind == "blob" and 0 < int(size) <= FILE_BYTES_MAX
+            if not path.startswith(("large/", '"'))
+        ]
 
 
 class Node:
@@ -127,7 +140,7 @@ class Node:
     def ask(self, method: Any, request: Any, consistency: str = "local") -> Any:
         request.repository = PATH
         request.consistency.CopyFrom(CONSISTENCIES[consistency])
-        return method(request, metadata=self._metadata, timeout=60)
+        return method(request, metadata=self._metadata, timeout=600)
 
     def commit(self, commit: str, consistency: str = "local") -> Any:
         request = commit_pb2.GetCommitRequest(commit=commit.encode())
@@ -178,7 +191,8 @@ class Node:
 
 
 def questions(node: Node, git: Git, chance: random.Random) -> list[Question]:
-    ids = git.run("ls-tree", "-r", "--format=%(objectname)", "main").decode().split()
+    lines = git.run("ls-tree", "-r", "--format=%(objecttype) %(objectname)", "main").splitlines()
+    ids = [line.split()[1].decode() for line in lines if line.startswith(b"blob")]
     oids = [chance.choice(ids) for _ in range(BATCH)]
 
     def large(_path: str) -> str:
@@ -262,24 +276,37 @@ def questions(node: Node, git: Git, chance: random.Random) -> list[Question]:
 def subjects(question: Question, repository: Repository, calls: int) -> list[tuple[str, str]]:
     """What a row asks about: a commit, and a path that it has. No pair twice, and no commit."""
     chance = random.Random(question.name)
-    if question.paths_once:
-        paths = chance.sample(repository.paths, len(repository.paths))
-        return [("main", path) for path in paths]
     count = max(10, round(calls * question.share)) + WARM_UP
+    if question.paths_once:
+        paths = chance.sample(repository.paths, min(count, len(repository.paths)))
+        return [("main", path) for path in paths]
     commits = chance.sample(repository.commits, min(count, len(repository.commits)))
-    return [(commit, chance.choice(repository.paths_of(commit))) for commit in commits]
+    return [(one, chance.choice(paths)) for one in commits if (paths := repository.paths_of(one))]
 
 
-def measure(question: Question, repository: Repository, calls: int) -> None:
+def cpu_ms(pids: Sequence[int]) -> tuple[float, float]:
+    """Returns the CPU time of these processes, and that of this one's ended children."""
+    used_s = 0.0
+    for pid in pids:
+        with contextlib.suppress(OSError):  # a worker that has ended
+            used_s += time.clock_gettime(~pid << 3 | 2)  # the id from clock_getcpuclockid(3)
+    return used_s * 1000, sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) * 1000
+
+
+def measure(question: Question, repository: Repository, calls: int, pid: int) -> None:
     """Prints a row."""
     asks = [ask for ask in (question.api, question.git, question.open_git) if ask is not None]
     taken: list[list[float]] = [[] for _ in asks]
+    used: list[list[float]] = [[], []]  # by the node, and by git's process
+    pids = family(pid)
     for number, (commit, path) in enumerate(subjects(question, repository, calls)):
-        for ask, times in zip(asks, taken, strict=True):
-            started = time.perf_counter()
+        for side, (ask, times) in enumerate(zip(asks, taken, strict=True)):
+            before, started = cpu_ms(pids), time.perf_counter()
             ask(commit, path)
             if number >= WARM_UP:
                 times.append((time.perf_counter() - started) * 1000 / question.per)
+                if side < len(used):
+                    used[side].append((cpu_ms(pids)[side] - before[side]) / question.per)
     medians = [statistics.median(times) for times in taken]
     cells = [
         f"{median:7.3f} {sorted(times)[int(len(times) * 0.99)]:7.3f} {1000 / median:6.0f}"
@@ -289,6 +316,8 @@ def measure(question: Question, repository: Repository, calls: int) -> None:
     against_open = medians[0] / medians[2] if len(medians) > 2 else None
     cells += [" " * 22] * (3 - len(cells))
     cells += [f"{ratio:5.2f}", " " * 6 if against_open is None else f"{against_open:6.2f}"]
+    ours, gits = map(statistics.mean, used)
+    cells.append(f"{ours:7.2f} {gits:7.2f} {ours / gits:5.2f}")
     print(f"{question.name:34} {'  '.join(cells)}".rstrip(), flush=True)
 
 
@@ -330,6 +359,7 @@ def main() -> None:
     parser.add_argument("--repository", type=Path, help="a bare one; default: 5k objects made here")
     parser.add_argument("--calls", type=int, default=300)
     parser.add_argument("--quick", action="store_true", help="a tenth of the calls")
+    parser.add_argument("--base-port", type=int)
     arguments = parser.parse_args()
     calls = arguments.calls // 10 if arguments.quick else arguments.calls
     with tempfile.TemporaryDirectory(prefix="quorepo-bench-") as name:
@@ -340,7 +370,7 @@ def main() -> None:
             generate(source, COMMITS["5k"], 1)
         peer = folder / "git"
         prepare(source, peer)
-        with Demo(folder / "demo") as demo:
+        with Demo(folder / "demo", base_port=arguments.base_port) as demo:
             asked = follower(demo)
             push = ["git", "push", "-q", demo.url(asked, PATH), "refs/heads/main"]
             subprocess.run(push, cwd=peer, check=True, capture_output=True)
@@ -348,19 +378,23 @@ def main() -> None:
             with grpc.insecure_channel(demo.nodes[asked].grpc, CHANNEL_OPTIONS) as channel:
                 node = Node(channel, demo.token)
                 eventually(lambda: node.commit("main"), what="the push is on the follower")
-                table(node, git, calls)
+                data_dir = demo.nodes[asked].data_dir
+                eventually(lambda: not underived(data_dir), timeout_s=1800, what="tables")
+                node.search("main", "a")  # a worker has started then, as it has on a node in use
+                table(node, git, calls, demo.nodes[asked].pid)
             git.close()
     print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}")
 
 
-def table(node: Node, git: Git, calls: int) -> None:
+def table(node: Node, git: Git, calls: int, pid: int) -> None:
     """Prints all rows."""
     repository = Repository(git)
     columns = "p50     p99    c/s"
-    print(f"{'ms':34} {'API':^22}  {'git process per call':^22}  {'open cat-file':^22}   ratio to")
-    print(f"{'':34} {columns:>22}  {columns:>22}  {columns:>22}  proc   open")
+    heads = (f"{head:^22} " for head in ("API", "git process per call", "open cat-file"))
+    print(f"{'ms':34}", *heads, f" ratio to {'CPU':>18}")
+    print(f"{'':34}", *[f"{columns:>22} "] * 3, " proc    open     node     git ratio")
     for question in questions(node, git, random.Random(3)):
-        measure(question, repository, calls)
+        measure(question, repository, calls, pid)
 
 
 if __name__ == "__main__":
