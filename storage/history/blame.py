@@ -67,10 +67,11 @@ class WantedLines:
                 continue
             after = first + new_lines
             if after > 0 and new_lines:
-                taken = WantedLines(start + max(first, 0), lines[max(first, 0) : after])
-                if taken.count:
-                    kept.append(taken)
-                    self.count -= taken.count
+                low = max(first, 0)
+                changed_lines = lines[low:after]
+                if changed_lines.count(None) < len(changed_lines):
+                    kept.append(WantedLines(start + low, changed_lines))
+                    self.count -= kept[-1].count
             if first >= 0:
                 lines[first:after] = [None] * old_lines
             else:
@@ -136,7 +137,7 @@ class BlameState(Struct):
 
 
 class BlameInterrupted(TooMuchWork):
-    """Raised when a blame ran out of its work budget between two versions of the file.
+    """Raised when a blame ran out of its work budget.
 
     Another thread or process can resume at `state`.
     """
@@ -159,8 +160,8 @@ def blame(
     """The origin of the lines `first_line` to `last_line` (from 1, both included), in order.
 
     A version of the file that is larger than `bytes_max` takes the blame for what reached it.
-    `tick` is called for every version that is looked at. When it raises TooMuchWork, this raises
-    BlameInterrupted; pass its state as `begun` to resume.
+    `tick` is called for every version that is looked at. When it or `history` raises TooMuchWork,
+    this raises BlameInterrupted; pass its state as `begun` to resume.
     """
     entry = history.entry(history.commit(commit).tree, path.split(b"/"))
     assert entry is not None
@@ -170,11 +171,11 @@ def blame(
     elif first_line <= last_line:
         wanted = WantedLines(first_line - 1, range(first_line - 1, last_line))
         work.suspect(work.introduced(_Origin(commit, path, *entry)), [wanted])
-    while work.step():
-        try:
+    try:
+        while work.step():
             tick()
-        except TooMuchWork:
-            raise BlameInterrupted(work.state()) from None
+    except TooMuchWork:
+        raise BlameInterrupted(work.state()) from None
     return work.found(first_line)
 
 
@@ -264,7 +265,6 @@ class _Work:
             wanted = origins.pop(origin)
             if not origins:
                 heapq.heappop(self._queue)
-            self._history.spend()
             self._pass_on(origin, wanted)
             return True
         return False
@@ -272,15 +272,21 @@ class _Work:
     def _pass_on(self, origin: _Origin, wanted: list[WantedLines]) -> None:
         parents = self._history.commit(origin.commit).parents
         key = origin, self._bytes_max
-        for source in self._history.kept(key, lambda: self._earlier(origin, parents)):
-            if source.blob == origin.blob:
-                self.suspect(source, wanted)
-                return
-            if wanted:
-                changed = self._differences(source.blob, origin.blob)
-                kept = [rest for lines in wanted for rest in lines.move(changed)]
-                self.suspect(source, [lines for lines in wanted if lines.count])
-                wanted = kept
+        try:
+            self._history.spend()
+            for source in self._history.kept(key, lambda: self._earlier(origin, parents)):
+                if source.blob == origin.blob:
+                    self.suspect(source, wanted)
+                    return
+                if wanted:
+                    changed = self._differences(source.blob, origin.blob)
+                    kept = [rest for lines in wanted for rest in lines.move(changed)]
+                    self.suspect(source, [lines for lines in wanted if lines.count])
+                    wanted = kept
+        except TooMuchWork:
+            # The parents that have had their turn will take none of these lines the next time.
+            self.suspect(origin, wanted)
+            raise
         of = origin.commit, origin.path, not parents
         for lines in wanted:
             for own, line in enumerate(lines.lines, lines.start):

@@ -91,11 +91,11 @@ class History:
         if self._left is not None and not is_at_hand(self.objects):
             raise TooMuchWork
 
-    def spend(self, steps: int = 1, spare: int = 0) -> None:
-        """Counts work. Raises TooMuchWork when the budget is used up but for `spare`."""
+    def spend(self, steps: int = 1) -> None:
+        """Counts work. Raises TooMuchWork when the budget is used up."""
         if self._left is not None:
             self._left -= steps
-            if self._left < spare:
+            if self._left < 0:
                 raise TooMuchWork
 
     def commit(self, oid: bytes) -> Commit:

@@ -35,7 +35,6 @@ from quorepo.storage.workers.jobs import Job, JobContext, decode, encode
 
 CHUNK_BYTES = 256 * 1024
 PART_HEADER = struct.Struct(">cL")
-_STEPS_OF_VERSION = 50  # more than most take: the budget ends between two of them
 _RECORD_BYTES = 300  # about as many as a change or a hunk takes
 
 
@@ -278,7 +277,7 @@ class Blame(Struct, tag=True):
             first,
             last,
             bytes_max,
-            lambda: history.spend(5, spare=_STEPS_OF_VERSION),
+            lambda: history.spend(5),
             self.begun,
         )
         out.record(BlameHeader(self.commit, self.blob, count))

@@ -123,4 +123,6 @@ class _Grouped:
 
     def _take(self) -> _Response:
         header, self._header = self._header, None
-        return _Response(group=_Response.HunkGroup(hunks=self._group.take(), header=header))
+        message = _Response(group=_Response.HunkGroup(header=header))
+        message.group.hunks.extend(self._group.take())  # in place, or they would be copied twice
+        return message

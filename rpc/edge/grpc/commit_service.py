@@ -55,6 +55,7 @@ _LAST_COMMITS_MAX = 100
 _LAST_MESSAGE_BYTES_MAX, _LAST_HEADER_BYTES_MAX = 16 * 1024, 2048
 _MATCHES = 100
 _SHORT_LOG_COMMITS_MAX = 40  # more would exceed the event loop's read budget
+_COMMITS_AT_ONCE_MAX = 40  # more would use up the budget of the event loop, and be read twice
 _CHECKED_AT_ONCE_MAX = 50  # names; more are looked up in a thread
 # Commits that the names of one request may walk past (`~N`, `^`): enough for any single name,
 # plus a few for each name that a request may hold. That takes a third of a second.
@@ -412,8 +413,9 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         timeout_s = read_timeout_s(self._api, context)
 
         async def read_commits(oids: Sequence[bytes]) -> Sequence[commit_pb2.Commit]:
+            is_small = len(oids) <= _COMMITS_AT_ONCE_MAX
             return await self._history.read(
-                view, lambda history: commit_messages(view, oids), small=True
+                view, lambda history: commit_messages(view, oids), small=is_small
             )
 
         async with contextlib.aclosing(

@@ -109,6 +109,23 @@ def test_a_blame_goes_on_where_another_process_gave_up(tmp_path: Path, versions:
     assert most > 2
 
 
+def test_a_blame_that_gives_up_within_a_version_keeps_its_work(tmp_path: Path) -> None:
+    stored = StoredHistory(tmp_path / "r", 11, 120)
+    tip, interruptions = stored.oid("b0"), 0
+    for path, count in files_of(stored, "b0"):
+        whole = blame(stored.history, tip, path, 1, count, 1 << 20)
+        for blobs in range(12):
+            history = stored.history
+            results = [*[mock.DEFAULT] * blobs, TooMuchWork]
+            try:
+                with mock.patch.object(history, "blob", wraps=history.blob, side_effect=results):
+                    blame(history, tip, path, 1, count, 1 << 20)
+            except BlameInterrupted as error:
+                interruptions += 1
+                assert blame(history, tip, path, 1, count, 1 << 20, begun=error.state) == whole
+    assert interruptions > 20
+
+
 def test_commits_after_the_table_are_passed_by_their_trees(tmp_path: Path) -> None:
     with mock.patch.object(pack_changes, "CHANGES_OBJECTS_MIN", 0):
         stored = with_table(tmp_path / "r", 3, 80, "sha1")

@@ -74,7 +74,9 @@ def stored_with_wrong_clocks(folder, chance):
     commands = stored_histories.moving_history(chance.random(), 150, ObjectFormat.SHA1)
     commands = re.sub(
         rb"(?m)^(committer .*> )(\d+)",
-        lambda found: found[1] + b"%d" % (int(found[2]) + chance.choice([0, 0, 0, -60, 60])),
+        lambda found: (
+            found[1] + b"%d" % (int(found[2]) // 10 * 10 + chance.choice([0, 0, 0, -60, 60]))
+        ),
         commands,
     )
     # Then some merges have their first parent in an older pack than their second.
@@ -94,7 +96,7 @@ def stored_with_wrong_clocks(folder, chance):
     return [bytes.fromhex(commit) for commit in commits], store.packs
 
 
-@pytest.mark.parametrize("seed", [2, 3])
+@pytest.mark.parametrize("seed", [1, 2])
 def test_nodes_with_and_without_tables_list_the_same_commits(tmp_path, monkeypatch, seed):
     monkeypatch.setattr(pack_changes, "CHANGES_OBJECTS_MIN", 0)
     monkeypatch.setattr(first_parents, "_RANKS_PER_STEP", 7)
