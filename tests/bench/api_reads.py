@@ -359,6 +359,7 @@ def main() -> None:
     parser.add_argument("--repository", type=Path, help="a bare one; default: 5k objects made here")
     parser.add_argument("--calls", type=int, default=300)
     parser.add_argument("--quick", action="store_true", help="a tenth of the calls")
+    parser.add_argument("--nodes", type=int, default=3)
     parser.add_argument("--base-port", type=int)
     arguments = parser.parse_args()
     calls = arguments.calls // 10 if arguments.quick else arguments.calls
@@ -370,7 +371,7 @@ def main() -> None:
             generate(source, COMMITS["5k"], 1)
         peer = folder / "git"
         prepare(source, peer)
-        with Demo(folder / "demo", base_port=arguments.base_port) as demo:
+        with Demo(folder / "demo", nodes=arguments.nodes, base_port=arguments.base_port) as demo:
             asked = follower(demo)
             push = ["git", "push", "-q", demo.url(asked, PATH), "refs/heads/main"]
             subprocess.run(push, cwd=peer, check=True, capture_output=True)

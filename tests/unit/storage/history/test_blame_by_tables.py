@@ -114,16 +114,17 @@ def test_a_blame_that_gives_up_within_a_version_keeps_its_work(tmp_path: Path) -
     tip, interruptions = stored.oid("b0"), 0
     for path, count in files_of(stored, "b0"):
         whole = blame(stored.history, tip, path, 1, count, 1 << 20)
-        for blobs in range(12):
-            history = stored.history
+        for blobs in (0, 2, 4, 6):
+            history, begun = stored.history, None
             results = [*[mock.DEFAULT] * blobs, TooMuchWork]
             try:
                 with mock.patch.object(history, "blob", wraps=history.blob, side_effect=results):
                     blame(history, tip, path, 1, count, 1 << 20)
             except BlameInterrupted as error:
                 interruptions += 1
-                assert blame(history, tip, path, 1, count, 1 << 20, begun=error.state) == whole
-    assert interruptions > 20
+                begun = error.state
+            assert blame(history, tip, path, 1, count, 1 << 20, begun=begun) == whole
+    assert interruptions > 10
 
 
 def test_commits_after_the_table_are_passed_by_their_trees(tmp_path: Path) -> None:

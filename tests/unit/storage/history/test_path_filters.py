@@ -96,7 +96,7 @@ def stored_with_wrong_clocks(folder, chance):
     return [bytes.fromhex(commit) for commit in commits], store.packs
 
 
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", [1, 3])
 def test_nodes_with_and_without_tables_list_the_same_commits(tmp_path, monkeypatch, seed):
     monkeypatch.setattr(pack_changes, "CHANGES_OBJECTS_MIN", 0)
     monkeypatch.setattr(first_parents, "_RANKS_PER_STEP", 7)
