@@ -38,6 +38,7 @@ _GROWTH_PER_PROBE: Final = 40
 _BUDGET_FREE: Final = 250_000
 _BUDGET_PER_STORED_BYTE: Final = 3
 _BUDGET_LEVEL: Final = 2_000_000  # above it the budget grows slowly: distant versions share less
+_SHALLOW_FACTOR: Final = 6  # git's server has no bitmaps for these, and searches for deltas too
 _LOOKS_PART: Final = 4  # of the budget
 # A large file may compress a thousand times, so even those that are always tried have a budget.
 _LARGE_BUDGET_FREE: Final = 128 << 20
@@ -64,6 +65,8 @@ def plan_deltas(objects: PackSet, selection: Selection, places: Places, thin: bo
     by_size = sorted(_candidates(selection, places), key=itemgetter(0), reverse=True)
     stored_bytes = sum(map(itemgetter(0), by_size))
     earned = min(_BUDGET_PER_STORED_BYTE * stored_bytes, _BUDGET_LEVEL + stored_bytes // 2)
+    if selection.is_shallow:
+        earned *= _SHALLOW_FACTOR
     budget = _BUDGET_FREE + earned - _COPY_WORK * len(selection)
     large_budget = _LARGE_BUDGET_FREE + _LARGE_BUDGET_PER_STORED_BYTE * stored_bytes
     looks = budget // _LOOKS_PART // _LOOK_WORK

@@ -112,18 +112,21 @@ class RangePart:
 
 
 def parts_of_range(
-    objects: PackSet, commits: CommitRange, keeps_blobs: bool
+    objects: PackSet, commits: CommitRange, grafts: Set[bytes], keeps_blobs: bool
 ) -> tuple[list[RangePart], list[bytes]]:
     """Selects the new commits' objects in the packs that have a table, the oldest pack first. Also
-    returns the commits whose trees must still be compared, the newest first."""
+    returns the commits whose trees must still be compared, the newest first.
+
+    `grafts` are the ends of a shallow history: the client gets none of their parents.
+    """
     packs, commits_min = objects.packs, _COMMITS_MIN
     if not commits.had:
         # A clone compares the trees of the smaller packs, which finds more bases for new deltas.
         packs = tuple(sorted(packs, key=lambda pack: -pack.object_count)[:1])
         commits_min = _MANY_COMMITS
-    left = set(commits.new)
+    left = set(commits.new).difference(grafts)
     parts = []
-    unexplained: set[bytes] = set()
+    unexplained = set(grafts)
     for pack in reversed(packs):  # most new commits are in the newest packs
         if len(left) < commits_min:
             break
@@ -134,9 +137,10 @@ def parts_of_range(
         ranks = dict(_complete(changes, positions))
         if not ranks:
             continue
-        parts.append(_part(pack, changes, ranks.values(), commits.had, keeps_blobs))
+        had = _had(changes, commits.had, is_shallow=bool(grafts))
+        parts.append(_part(pack, changes, ranks.values(), had, keeps_blobs))
         left.difference_update(ranks)
-        if not changes.is_closed or len(ranks) < _MANY_COMMITS:
+        if grafts or not changes.is_closed or len(ranks) < _MANY_COMMITS:
             unexplained.update(_unexplained(parts[-1]))
     return parts[::-1], [oid for oid in commits.new if oid in left or oid in unexplained]
 
@@ -147,17 +151,21 @@ def _complete(changes: PackChanges, positions: dict[bytes, int]) -> Iterator[tup
             yield oid, rank
 
 
+def _had(changes: PackChanges, commits: Set[bytes], *, is_shallow: bool) -> bytearray:
+    """Marks, by rank, the commits of a client that has these. A shallow one may lack ancestors."""
+    ranks = [changes.ranks[position] for position in changes.graph.positions(commits).values()]
+    if not is_shallow:
+        return changes.ancestors(ranks)
+    marks = bytearray(changes.commit_count)
+    for rank in ranks:
+        marks[rank] = 1
+    return marks
+
+
 def _part(
-    pack: PackFile,
-    changes: PackChanges,
-    ranks: Iterable[int],
-    had_commits: Set[bytes],
-    keeps_blobs: bool,
+    pack: PackFile, changes: PackChanges, ranks: Iterable[int], had: bytearray, keeps_blobs: bool
 ) -> RangePart:
     before = changes.changed(ranks)
-    had = changes.ancestors(
-        [changes.ranks[position] for position in changes.graph.positions(had_commits).values()]
-    )
     numbers = changes.not_brought_by(sorted(before), had)
     if not keeps_blobs:
         numbers = [number for number in numbers if changes.types[number] != BLOB]

@@ -61,8 +61,9 @@ def select_objects(
     object_filter = request.filter or ObjectFilter()
     parts: list[RangePart] = []
     is_named = wants.trees or wants.blobs or haves.trees or haves.blobs
-    if by_parts and is_plain(object_filter) and not grafts and not deeper and not is_named:
-        parts, left = parts_of_range(reader.objects, commits, object_filter == ObjectFilter())
+    if by_parts and is_plain(object_filter) and not is_named and (commits.had or not grafts):
+        keeps_blobs = object_filter == ObjectFilter()
+        parts, left = parts_of_range(reader.objects, commits, grafts, keeps_blobs)
         commits = dataclasses.replace(commits, new=left)
     enumeration = _Enumeration(reader, object_filter, count)
     enumeration.take_commits(commits, {*wants.commits, *deeper}, haves)
@@ -70,6 +71,7 @@ def select_objects(
     enumeration.take_trees(commits, wants, haves, ends, grafts, compares=bool(parts))
     enumeration.selection.take(parts)
     enumeration.selection.is_clone = not negotiation.common
+    enumeration.selection.is_shallow = bool(grafts)
     if request.include_tag:
         enumeration.take_tags_of(tags)
     return enumeration.selection
@@ -138,13 +140,13 @@ class _Enumeration:
         # Each pack has a whole copy of the files that it changes, and a comparison finds its base.
         if len(reader.objects.packs) > 1 and any(oid not in grafts for oid in commits.new):
             compares = True
-        if is_plain(bound) and (commits.boundary or compares):
+        if is_plain(bound) and (commits.boundary or compares or ends):
             if keeps_blobs:
                 self._mark_known(haves.trees)
             self._mark_known(ends, keeps_blobs)
             self._walk((), wants.trees, keeps_blobs)
             changes = TreeChanges(reader, self.selection, commits, grafts, keeps_blobs)
-            changes.take_all(self._count)
+            changes.take_all(self._count, ends[:1])
             return
         roots = [reader.get(oid).tree for oid in commits.new]
         if roots or wants.trees:

@@ -44,6 +44,7 @@ class Selection:
         ranges: entries that tables of changes have selected, in the order of writing. They are
             not in `chosen` either.
         is_clone: the client has nothing yet.
+        is_shallow: its history is cut off somewhere, now or after this fetch.
     """
 
     chosen: dict[bytes, int] = field(default_factory=dict)
@@ -54,6 +55,7 @@ class Selection:
     part: PackPart | None = None
     ranges: list[RangePart] = field(default_factory=list)
     is_clone: bool = True
+    is_shallow: bool = False
     exceeds_wants: bool = False  # see `WholePack`
 
     def __contains__(self, oid: object) -> bool:
@@ -121,17 +123,19 @@ class TreeChanges:
         self._trees = TreeEntries(reader.objects, reader.trees)
         self._renamed: dict[bytes, bytes] = {}  # guesses for `Selection.earlier`
 
-    def take_all(self, count: Callable[[int], None]) -> None:
+    def take_all(self, count: Callable[[int], None], had: Sequence[bytes]) -> None:
         """Selects the trees and blobs that the new commits changed; reports the total to `count`.
 
-        The oldest commit goes first, so that an object's previous version usually precedes it.
+        The oldest commit goes first, so that an object's previous version usually precedes it. A
+        commit whose parents are not sent is compared with the client's root trees `had`.
         """
         reader, selection = self._reader, self._selection
         chosen = selection.chosen
         selection.known.update(reader.get(oid).tree for oid in self._commits.boundary)
         for oid in reversed(self._commits.new):
             parents = reader.parents(oid, self._grafts)
-            self._take(reader.get(oid).tree, [reader.get(parent).tree for parent in parents])
+            bases = [reader.get(parent).tree for parent in parents]
+            self._take(reader.get(oid).tree, bases or list(had))
             count(len(chosen))
         if self._unexplained_bytes() > _UNEXPLAINED_BYTES_MAX:
             self._drop_moved()

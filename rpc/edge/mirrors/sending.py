@@ -259,7 +259,14 @@ class _Transfer:
         if not tips:
             return await self._reasons(request)
         haves = tuple(set(self._theirs.values()))
-        fetch = FetchRequest(2, tuple(tips), haves, True, ofs_delta="ofs-delta" in self._offers)
+        fetch = FetchRequest(
+            2,
+            tuple(tips),
+            haves,
+            done=True,
+            ofs_delta="ofs-delta" in self._offers,
+            thin_pack="no-thin" not in self._offers,
+        )
         run, packs, timeout_s = parts.workers.run, view.describe(), parts.config.timeout_s
         found = await run(Negotiate(fetch, tips, []), packs, timeout_s)
         await parts.disk.await_room(

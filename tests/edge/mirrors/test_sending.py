@@ -89,6 +89,19 @@ def test_only_new_objects_of_chosen_refs_go(api, client, path, remote, object_fo
     git("-C", str(pair.bare), "fsck", "--strict")
 
 
+def test_an_edit_of_a_large_file_goes_as_a_delta(pair, monkeypatch):
+    text = random.Random(1).randbytes(100_000).hex()
+    sizes = []
+    monkeypatch.setattr(steps.PushSizes, "may_try", lambda _, size, __: not sizes.append(size))
+    for version in (text, f"{text}!"):
+        head = pair.work.commit("edit", {"large": version})
+        pair.push("main")
+        assert pair.send() == (1, {})
+    assert sizes[0] > 100_000 > 2_000 > sizes[1]
+    assert pair.there() == {"main": head}
+    git("-C", str(pair.bare), "fsck", "--strict")
+
+
 def test_work_of_the_remote_stays_unless_the_mirror_may_overwrite(pair):
     pair.push("main:gone", "main:busy")
     pair.push_there("main", "main:gone")

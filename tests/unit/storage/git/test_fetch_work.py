@@ -14,6 +14,7 @@ from quorepo.storage.git import delta_plan, pack_changes, pack_part, pack_writer
 from quorepo.storage.git.commit_reader import CommitReader
 from quorepo.storage.git.deltas import make_delta
 from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
+from quorepo.storage.git.negotiation import negotiate
 from quorepo.storage.git.pack_builder import build_pack
 from quorepo.storage.git.pack_changes_build import write_pack_changes
 from quorepo.storage.packs.pack_set import PackCache
@@ -155,6 +156,8 @@ def test_small_changes_of_many_large_files_arrive_as_small_deltas(tmp_path, stor
     answer, _ = fetch(store, heads[-1], (heads[0],), tmp_path)
     assert len(answer) < 60_000 + 8_000
     assert_complete(store.path, answer, heads[-1], heads[:1], tmp_path / "client")
+    size = fetch_shallow(store, store.path, heads[-1], heads[0], 1, tmp_path / "shallow")
+    assert size < 60_000 + 8_000
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -179,3 +182,32 @@ def test_a_fetch_across_any_mix_of_packs_and_tables_is_complete(tmp_path, monkey
         want, haves = chance.choice(commits[:10]), chance.sample(commits[10:], 1 + number % 2)
         answer, _ = fetch(store, want, tuple(haves), tmp_path, thin=number > 0)
         assert_complete(source, answer, want, haves, tmp_path / f"client-{number}")
+    for number, depth in enumerate((0, 0, 1, 8, 30)):
+        want, have = chance.choice(commits[:10]), chance.choice(commits[10:])
+        fetch_shallow(store, source, want, have, depth, tmp_path / f"shallow-{number}")
+
+
+def fetch_shallow(store, source, want, have, depth, folder):
+    """Fetches into a checkout of `have` alone, and lets git check it. Returns the bytes sent."""
+    request = FetchRequest(
+        2,
+        (want,),
+        (have,),
+        True,
+        ofs_delta=True,
+        thin_pack=True,
+        client_shallow=(have,),
+        depth=depth,
+    )
+    reader = CommitReader(store.packs)
+    found = negotiate(reader, request, [want, have])
+    git_bytes("init", "--quiet", "--bare", str(folder), cwd=source)
+    build_pack(reader, request, found, [], folder / "answer")
+    ends = {have, *found.shallow}.difference(found.unshallow)
+    (folder / "shallow").write_text("".join(f"{oid.hex()}\n" for oid in ends))
+    names = git_bytes("rev-list", "--objects", "--max-count=1", have.hex(), cwd=source)
+    had = git_bytes("pack-objects", "--stdout", cwd=source, stdin=names)
+    for pack in (had, (folder / "answer").read_bytes()):
+        git_bytes("index-pack", "--stdin", "--fix-thin", cwd=folder, stdin=pack)
+    git_bytes("rev-list", "--objects", want.hex(), cwd=folder)
+    return (folder / "answer").stat().st_size
