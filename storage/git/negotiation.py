@@ -13,7 +13,7 @@ from quorepo.storage.git.commit_graph import is_at_hand
 from quorepo.storage.git.commit_reader import CommitReader, existing
 from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.git.reachability import VisibleObjects, check_wants
-from quorepo.storage.git.shallow import client_shallow, plan_shallow
+from quorepo.storage.git.shallow import client_shallow, plan_shallow, reached_above
 from quorepo.storage.git.walk import ancestors, wants_reach_common
 from quorepo.storage.packs.pack_set import PackSet
 
@@ -23,6 +23,7 @@ _LOOKUPS_MAX = 20_000
 # asked.
 _STEPS_BEHIND_MAX = 100
 _TIPS_MAX = 100
+_HAVES_OF_A_ROUND = 16  # at least, while git has more (fetch-pack.c, INITIAL_FLUSH)
 
 
 def negotiate(
@@ -40,15 +41,26 @@ def negotiate(
     check_wants(reader, request.wants, tips, visible)
     wants = reader.roots(request.wants)
     excluded = reader.roots(deepen_not).commits
-    plan = plan_shallow(
-        reader, request, wants, lambda: visible or VisibleObjects(reader, tips), excluded
-    )
     common = existing(reader.objects, request.haves)
+    # Before protocol 2 the client gets its boundary before it names any have, and every later
+    # round must compute the same boundary.
+    uses_haves = request.deepen_relative and request.version == 2
+    had = reader.roots(common).commits if uses_haves else []
+    plan = plan_shallow(
+        reader, request, wants, lambda: visible or VisibleObjects(reader, tips), excluded, had
+    )
     ready = False
     if common and request.wants and not request.done and not request.wait_for_done:
-        grafts = {*client_shallow(reader, request), *plan.shallow}
+        ends = client_shallow(reader, request)
+        grafts = {*ends, *plan.shallow}
         common_commits = reader.roots(common).commits
         ready = wants_reach_common(reader, wants.commits, common_commits, grafts)
+        if request.version == 2 and len(request.haves) < _HAVES_OF_A_ROUND:
+            # The client has no more to name. Like git, look past the ends, and save it a request.
+            ready = ready or wants_reach_common(reader, wants.commits, common_commits)
+        elif ready and uses_haves and len(ends) > 1:
+            # A branch that the client has not named yet may run through the new boundary.
+            ready = not reached_above(reader, reader.roots(tips).commits, ends, plan.shallow)
     return Negotiation(tuple(common), ready, plan.shallow, plan.unshallow)
 
 

@@ -54,10 +54,9 @@ def select_objects(
         grafts,
         count,
     )
-    if any(oid in grafts for oid in commits.new):
-        # Nothing tells what such a commit changed, since its parents stay here. Most of its files
-        # are in what the client has all the same; it names its newest commits first.
-        ends += [reader.get(oid).tree for oid in haves.commits[:_HAVES_LOOKED_INTO_MAX]]
+    newest = haves.commits[:_HAVES_LOOKED_INTO_MAX]  # a client names its newest commits first
+    if grafts and _may_share_files(reader, commits, newest, grafts):
+        ends += [reader.get(oid).tree for oid in newest]
     object_filter = request.filter or ObjectFilter()
     parts: list[RangePart] = []
     is_named = wants.trees or wants.blobs or haves.trees or haves.blobs
@@ -75,6 +74,21 @@ def select_objects(
     if request.include_tag:
         enumeration.take_tags_of(tags)
     return enumeration.selection
+
+
+def _may_share_files(
+    reader: CommitReader, commits: CommitRange, haves: Sequence[bytes], grafts: Container[bytes]
+) -> bool:
+    """Whether a shallow client may have files of the new commits that their parents do not show.
+
+    It does not when it only continues its branches, and reading all its trees would be slow.
+    """
+    if not commits.new:
+        return False
+    if not all(reader.parents(oid, grafts) for oid in commits.new):
+        return True
+    behind = {parent for oid in haves for parent in reader.parents(oid, grafts)}
+    return not behind.union(commits.boundary).issuperset(haves)
 
 
 def is_plain(object_filter: ObjectFilter) -> bool:

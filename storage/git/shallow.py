@@ -49,8 +49,10 @@ def plan_shallow(
     wants: Roots,
     visible: Callable[[], Container[bytes]],
     excluded: Sequence[bytes] = (),
+    had: Sequence[bytes] = (),
 ) -> ShallowPlan:
     """Where the client's history shall end. `excluded` are the commits that `deepen-not` names.
+    `--deepen` sets no end in the history that the client has below the commits `had`.
 
     `visible()` are the objects that this client may see. Where its history ends it is given the
     parents, whatever it wants besides: so no hidden commit may pass as such an end.
@@ -59,7 +61,7 @@ def plan_shallow(
     """
     if not request.deepens:
         return ShallowPlan()
-    present = client_shallow(reader, request)
+    present = ends = client_shallow(reader, request)
     if present and (request.depth == INFINITE_DEPTH or request.deepen_relative):
         shown = visible()
         present = tuple(oid for oid in present if oid in shown)
@@ -69,12 +71,19 @@ def plan_shallow(
         if request.deepen_relative:
             # From the ends of all branches, not only of those that are fetched now.
             inside, edge = _by_depth(reader, present, request.depth + 1)
-            whole = _reached_above(reader, wants.commits, present, edge)
+            # Below one end may lie what the client has by another branch, or by the other side of
+            # a merge. To end its history there would take commits away from it.
+            whole = reached_above(reader, [*wants.commits, *had], ends, edge)
             edge = [oid for oid in edge if oid not in whole]
         else:
             inside, edge = _by_depth(reader, wants.commits, request.depth)
     else:
         inside, edge = _by_selection(reader, request, wants.commits, excluded)
+        # An end behind another end is never sent. git's server names it all the same, and the
+        # client then fails to deepen a commit that it lacks.
+        starts = [*wants.commits, *inside.intersection(present)]
+        sent = reached_above(reader, starts, {*edge, *present} - inside, edge)
+        edge = [oid for oid in edge if oid in sent]
     already_shallow = set(present)
     return ShallowPlan(
         tuple(oid for oid in edge if oid not in already_shallow),
@@ -105,17 +114,13 @@ def _by_depth(
     return inside, level
 
 
-def _reached_above(
-    reader: CommitReader, wants: Sequence[bytes], ends: Sequence[bytes], among: Sequence[bytes]
+def reached_above(
+    reader: CommitReader, starts: Sequence[bytes], ends: Iterable[bytes], among: Sequence[bytes]
 ) -> set[bytes]:
-    """Which commits the wants reach without passing one of `ends`.
-
-    Below the end of one side of a merge lies what the client has by the other side. To end its
-    history there would take commits away from it, as git's own server did up to 2.53.
-    """
+    """Returns the commits of `among` that `starts` reach without passing one of `ends`."""
     edge = set(among)
     oldest = min((reader.get(oid).generation for oid in edge), default=math.inf)
-    reached = ancestors(reader, wants, frozenset(ends))
+    reached = ancestors(reader, starts, frozenset(ends))
     above = takewhile(lambda oid: reader.get(oid).generation >= oldest, reached)
     return edge.intersection(above)
 

@@ -305,13 +305,17 @@ class Comparison:
             "boundary": "".join(file.read_text() for file in place.glob(".git/shallow")),
             "objects": git("cat-file", "--batch-all-objects", "--batch-check", cwd=place).stdout,
         }
+        # git's server also names ends that it never sends.
+        ends = [oid for oid in shown["boundary"].split() if oid in shown["objects"]]
+        shown["boundary"] = "\n".join(ends)
         result = {(what, line) for what, text in shown.items() for line in text.splitlines()}
         return result | {("failed", bool(done.returncode))}, trace.stat().st_size, done.stderr
 
     def _above_boundary(self, place, words):
-        """Returns the commits that a fetch's ref reaches without crossing the present boundary."""
+        """Returns the commits that a fetch's ref or a local one reaches within the boundary."""
         ref = words.split()[-1].partition(":")[0]
         found = self.forge.git("--shallow-file", str(place / ".git/shallow"), "rev-list", ref)
+        found += "\n" + git("rev-list", "--all", cwd=place).stdout
         return {("boundary", oid) for oid in found.split()}
 
     def reuse_workspaces(self, rounds):

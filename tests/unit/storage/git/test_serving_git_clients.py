@@ -97,10 +97,10 @@ def test_partial_and_shallow_clones_have_the_objects_of_git(
     check(ours)
     theirs = peer_clone(stored, tmp_path / "theirs", *options)
     assert objects_of(ours) == objects_of(theirs)
+    git("prune", cwd=theirs)  # drops the ends that git's server names without sending them
     shallow = (ours / "shallow", theirs / "shallow")
-    assert [p.read_text().splitlines() if p.exists() else [] for p in shallow[:1]] == [
-        p.read_text().splitlines() if p.exists() else [] for p in shallow[1:]
-    ]
+    our_ends, their_ends = (p.read_text().splitlines() if p.exists() else [] for p in shallow)
+    assert our_ends == their_ends
 
 
 def test_incremental_fetch_sends_what_is_new_only(

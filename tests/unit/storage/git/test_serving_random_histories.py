@@ -373,10 +373,12 @@ def test_depths_and_filters_give_what_git_gives(changes: list[Change], data: st.
             return
         our_shallow, our_pack = split(ours)
         their_shallow, their_pack = split(theirs)
-        assert our_shallow == their_shallow
-        assert oids_of(our_pack, repository.out_folder) == oids_of(
-            their_pack, repository.out_folder
-        )
+        sent = oids_of(our_pack, repository.out_folder)
+        assert sent == oids_of(their_pack, repository.out_folder)
+        # git also names ends that it does not send.
+        plain = split(answer_of_git(repository, ask([*lines, *deepen], [])))[1]
+        reached = oids_of(plain, repository.out_folder)
+        assert our_shallow == {one for one in their_shallow if one[8:].decode() in reached}
 
 
 @given(changes=histories(), data=st.data())
