@@ -16,6 +16,7 @@ LOWEST := build/lowest
 LOWEST_LOCK := tests/lock-lowest.txt
 DOCS := build/docs
 DOCS_LOCK := docs/site/lock.txt
+FUZZ := build/fuzz
 TOOLS := build/tools
 TOOLS_LOCK := .ci/tools-lock.txt
 # Together these files use every dependency.
@@ -40,7 +41,7 @@ FRONTS_TESTS := tests/clients/test_every_client.py tests/clients/test_git_lfs.py
     cluster/disk/test_full_disk.py cluster/packs/test_leaked_secret.py cluster/packs/test_merged_packs.py cluster/tier \
     test_mixed_work.py::test_every_answer_and_every_restore_is_right_whatever_happens)
 
-.PHONY: dist audit lock docs demo test test-all test-suites test-release test-lowest test-evicting test-fronts test-fronts-sample clients test-clients promtool seaweedfs browser kubernetes guest actionlint check generate clean simulate
+.PHONY: dist audit lock docs demo test test-all test-suites test-release test-lowest test-evicting test-fronts test-fronts-sample clients test-clients promtool seaweedfs browser kubernetes guest actionlint check generate clean simulate fuzz
 
 # $(call install,ENVIRONMENT,LOCK,ARGUMENTS OF PIP). The build backend comes first and from the lock too:
 # for an isolated build pip would take the newest.
@@ -60,6 +61,11 @@ $(VENV)/.dev: pyproject.toml $(LOCK)
 
 $(LOWEST)/.installed: pyproject.toml $(LOWEST_LOCK)
 	$(call install,$(LOWEST),$(LOWEST_LOCK),-r $(LOWEST_LOCK) --editable .)
+	touch $@
+
+# atheris has wheels for Python 3.11 to 3.13 on x86-64; elsewhere it needs clang.
+$(FUZZ)/venv/.installed: pyproject.toml $(LOCK)
+	$(call install,$(@D),$(LOCK),atheris==3.0.0 --editable .)
 	touch $@
 
 $(DOCS)/venv/.installed: $(DOCS_LOCK)
@@ -163,6 +169,11 @@ actionlint:
 simulate: export PYTHONPATH := tests
 simulate: $(VENV)/.dev
 	$(WHOLE) $(BIN)/python -m simulation.run --processes 2 $(SIMULATE_ARGS)
+
+# Feeds our parsers with mutated input, in one process (tests/fuzz/README.md). FUZZ_ARGS="--seconds 60 --only patch".
+fuzz: export PYTHONPATH := tests
+fuzz: $(FUZZ)/venv/.installed
+	$(<D)/bin/python -m fuzz.run $(FUZZ) $(FUZZ_ARGS)
 
 # Exactly what CI runs before the tests: lint, order of imports, types, style of the protos.
 check: $(VENV)/.dev

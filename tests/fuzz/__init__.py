@@ -1,0 +1,1 @@
+"""Fuzzing of our own parsers with atheris: `make fuzz`. See README.md."""
