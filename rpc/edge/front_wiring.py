@@ -76,9 +76,8 @@ class Front(ReadPath):
     def git_application(self, runtime_dir: Path) -> web.Application:
         """Creates the HTTP application that serves reads and relays the rest."""
         downloads = [route for route in self._lfs_transfers().routes() if route.method == "GET"]
-        routing = HttpRouting(
-            self._handover, self.logins, Relay(runtime_dir), self._sources, self.lfs_tokens
-        )
+        relay = Relay(runtime_dir, self.metrics)
+        routing = HttpRouting(self._handover, self.logins, relay, self._sources, self.lfs_tokens)
         application = self._application([])
         routing.install(application, [*self._smart_http(None).read_routes(), *downloads])
         return application

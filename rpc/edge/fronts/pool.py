@@ -1,6 +1,6 @@
 """The fronts as the edge sees them: it gives them connections, and asks all of them questions.
 
-Without a front that answers, the edge serves a connection itself.
+Without a front that answers and can relay, the edge serves a connection itself.
 """
 
 from __future__ import annotations
@@ -89,8 +89,9 @@ class Fronts:
         self._tasks: set[asyncio.Task[None]] = set()
         self._ports = contextlib.ExitStack()
         self._all_up = asyncio.Event()
+        self._has_relay = True
         self.metrics.fronts.labels("configured").set(self.count)
-        self.metrics.fronts.labels("up").set_function(lambda: len(self._up()))
+        self.metrics.fronts.labels("up").set_function(lambda: len(self._usable()))
 
     @contextlib.asynccontextmanager
     async def connected(
@@ -102,8 +103,9 @@ class Fronts:
     ) -> AsyncIterator[None]:
         """Serves the fronts during the block, and first waits a while for them to start."""
         loop, self._config_text = asyncio.get_running_loop(), config_text
+        self._relay_path = str(runtime_dir / RELAY_SOCKET)
         relay = await loop.create_unix_server(
-            lambda: RelayedConnection(http), str(runtime_dir / RELAY_SOCKET), backlog=BACKLOG
+            lambda: RelayedConnection(http), self._relay_path, backlog=BACKLOG
         )
         with contextlib.closing(relay), contextlib.ExitStack() as stack, self._ports:
             listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -125,7 +127,9 @@ class Fronts:
         server gets them, and refuses them. Raises OSError."""
 
         def pass_on(connection: socket.socket) -> None:
-            for front in [] if is_full() else sorted(self._up(), key=lambda f: f.handover.load()):
+            self._check_relay()
+            fronts = [] if is_full() else self._usable()
+            for front in sorted(fronts, key=lambda each: each.handover.load()):
                 if front.handover.give(kind, connection):
                     self._fronts.remove(front)
                     self._fronts.append(front)
@@ -144,6 +148,7 @@ class Fronts:
         """Returns the job that collects the fronts' records, if the node has fronts."""
 
         async def step() -> None:
+            self._check_relay()
             for front in self._fronts:
                 if front.is_probed:
                     front.note_silence()
@@ -200,6 +205,19 @@ class Fronts:
 
     def _up(self) -> list[_Front]:
         return [front for front in self._fronts if front.is_up]
+
+    def _usable(self) -> list[_Front]:
+        return self._up() if self._has_relay else []
+
+    def _check_relay(self) -> None:
+        """Notes whether fronts can still open the relay's socket, which a cleanup may delete."""
+        has_relay = os.access(self._relay_path, os.W_OK)
+        if self._has_relay and not has_relay:
+            log.error(
+                "the relay's socket is gone, so fronts get no connections; restart the node",
+                extra=fields(socket=self._relay_path),
+            )
+        self._has_relay = has_relay
 
     def _report(self) -> messages.Report:
         return messages.Report(

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import socket
 import struct
 import time
@@ -20,7 +21,12 @@ import msgspec
 from aiohttp import HttpVersion11, web
 from aiohttp.http_exceptions import HttpProcessingError
 
-from quorepo.rpc.edge.http.smart_http import StreamedResponse
+from quorepo.rpc.edge.http.smart_http import StreamedResponse, error_response
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.storage.errors import Unavailable
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
 
 RELAY_SOCKET = "relay.sock"  # in the node's private folder
 _PIECE_BYTES = 256 * 1024
@@ -32,12 +38,13 @@ _NOT_FROM_1_0 = _OF_ONE_HOP | {b"expect", b"accept-encoding"}
 
 
 class Peer(msgspec.Struct):
-    """A client's connection, under the names of asyncio's `get_extra_info`."""
+    """A client's connection, under the names that the edge gives to `get_extra_info`."""
 
     peername: Any
     sockname: Any
     peercert: Any
     sslcontext: bool
+    is_http_1_0: bool
 
 
 class _PeerTransport:
@@ -77,7 +84,8 @@ class RelayedConnection(asyncio.Protocol):
 class Relay:
     """Relays a front's requests."""
 
-    def __init__(self, runtime_dir: Path) -> None:
+    def __init__(self, runtime_dir: Path, metrics: EdgeMetrics) -> None:
+        self._metrics = metrics
         self._path = str(runtime_dir / RELAY_SOCKET)
         self._upstreams: dict[object, _Upstream] = {}  # by the task of the client's connection
 
@@ -89,6 +97,12 @@ class Relay:
             request.task.add_done_callback(lambda task: self._upstreams.pop(task).close())
         try:
             return await upstream.exchange(request)
+        except Unavailable as error:  # the edge has got nothing, so it counts nothing
+            self._metrics.errors.labels(error.reason).inc()
+            self._metrics.http_requests.labels(str(error.http_status)).inc()
+            response = error_response(error)
+            response.force_close()  # the edge may serve the next connection itself
+            return response
         except (OSError, asyncio.IncompleteReadError):
             transport = request.transport
             if transport and not transport.is_closing() and request.version < HttpVersion11:
@@ -109,6 +123,7 @@ class _Upstream:
         self._path = path
         self._writer: asyncio.StreamWriter | None = None
         self._reusable_until = 0.0
+        self._version = HttpVersion11  # of the client, as the edge was told
 
     def close(self) -> None:
         if self._writer is not None:
@@ -117,16 +132,15 @@ class _Upstream:
 
     async def exchange(self, request: web.Request) -> web.StreamResponse:
         head, writer, sending = _head(request), self._writer, None
-        is_old = time.monotonic() > self._reusable_until
+        is_old = time.monotonic() > self._reusable_until or request.version != self._version
         if writer is None or is_old or writer.is_closing() or self._reader.at_eof():
             self.close()
             peer = Peer(*map(request.get_extra_info, Peer.__struct_fields__))
             peer.sslcontext = bool(peer.sslcontext)
+            peer.is_http_1_0 = request.version < HttpVersion11
             head = msgspec.json.encode(peer) + b"\n" + head
-            self._reader, writer = await asyncio.open_unix_connection(
-                self._path, limit=_PIECE_BYTES
-            )
-            self._writer = writer
+            self._reader, writer = await self._connect()
+            self._writer, self._version = writer, request.version
         if request.content.is_eof() and not _is_chunked(request):
             writer.write(head + request.content.read_nowait())
         else:  # the edge may answer before it has read the body
@@ -141,6 +155,16 @@ class _Upstream:
         finally:
             if sending is not None and sending.cancel():
                 await asyncio.wait([sending])  # aiohttp reads the rest of the body
+
+    async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        try:
+            return await asyncio.open_unix_connection(self._path, limit=_PIECE_BYTES)
+        except OSError as error:
+            log.warning("cannot reach the edge", extra=fields(socket=self._path, error=str(error)))
+            raise Unavailable(
+                "this node cannot reach its edge process; nothing was changed",
+                next_step="try again, or use another node",
+            ) from error
 
     async def _answer(self, request: web.Request) -> web.StreamResponse:
         while (head := await self._reader.readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 100"):

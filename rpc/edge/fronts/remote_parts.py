@@ -126,9 +126,9 @@ class RemoteLogins:
 
     link: Link
 
-    async def identify(self, credential: Credential, _path: str) -> Identity:
+    async def identify(self, credential: Credential, path: str) -> Identity:
         """Returns an identity without rights for a guest's SSH connection. Raises as `Guests`."""
-        if credential.key is None:
+        if credential.key is None or path:  # with a path, the key comes from a transfer token
             raise NeedsEdge
         return await _Guest(self.link, base64.b64decode(credential.key.split()[-1])).renewed()
 

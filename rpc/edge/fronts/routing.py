@@ -81,13 +81,15 @@ class HttpRouting:
         try:
             if not self.sources.is_plain(path := path_of(asked)):
                 return False
-            if header and header.startswith(SCHEME):
-                await self.tokens.holder(header, path, "download")
-            elif header:
-                await self.logins.by_header(header)
+            if not header:
+                return True
+            if header.startswith(SCHEME):
+                identity = await self.tokens.holder(header, path, "download")
+            else:
+                identity = await self.logins.by_header(header)
         except QuorepoError:
             return False
-        return True
+        return identity.proof is not None  # only the edge knows a guest's rights
 
 
 @dataclasses.dataclass(eq=False, repr=False)

@@ -134,7 +134,9 @@ class _Call:
         if headers.get("Quorepo-Bytes", "text") != "text":
             return "the header Quorepo-Bytes can only be `text`"
         is_plain_stream = self._method.descriptor.server_streaming and not self._codec.is_framed
-        if is_plain_stream and request.version < HttpVersion11:
+        # A front relays with HTTP/1.1, and tells its client's version.
+        is_old = request.version < HttpVersion11 or request.get_extra_info("is_http_1_0")
+        if is_plain_stream and is_old:
             return "over HTTP/1.0 a truncated response looks complete: use HTTP/1.1, in a proxy too"
         return ""
 

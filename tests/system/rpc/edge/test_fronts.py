@@ -4,6 +4,7 @@ import contextlib
 import functools
 import gzip
 import http.client
+import json
 import os
 import re
 import select
@@ -15,14 +16,17 @@ import time
 from pathlib import Path
 from urllib.parse import urlsplit
 
+import jwt
 import pytest
 from support import fronts
-from support.callbacks import SECRET, YES, serving_hook
+from support.callbacks import NO, SECRET, YES, serving_hook
 from support.demo import Demo, standing_still
 from support.git import WorkTree, git, refs_of
-from support.lfs_http import lfs_at
+from support.issuers import KEYS, pem
+from support.lfs_http import Lfs, lfs_at, named
 from support.nodes.demo_access import new_user
 from support.nodes.small_disks import SmallDisks, can_mount
+from support.oidc import serving_provider
 from support.raw_http import FETCH_TYPE, packet
 from support.ssh import make_key, needs_openssh, ssh_command, with_key
 from support.waiting import PATIENCE_S, eventually, listens
@@ -176,6 +180,8 @@ def test_unusual_requests_get_the_answers_of_a_node_without_fronts(node, work, p
     requests = [
         ("POST", fetch, gzip.compress(listing), git_type | {"Content-Encoding": "gzip"}),
         ("POST", fetch, gzip.compress(listing), git_type | {"Content-Encoding": "x-gzip"}),
+        ("POST", fetch, gzip.compress(listing) + bytes(9), git_type | {"Content-Encoding": "gzip"}),
+        ("POST", fetch, listing, git_type | {"Content-Encoding": "br"}),
         ("POST", fetch, [listing[:5], listing[5:]], git_type | {"Expect": "100-continue"}),
         ("POST", fetch, listing, git_type | {"Expect": "more"}),
         ("POST", f"/{path}/git-receive-pack", bytes(4 * MIB), {"Authorization": "Bearer no"}),
@@ -201,6 +207,154 @@ def test_unusual_requests_get_the_answers_of_a_node_without_fronts(node, work, p
     with contextlib.closing(theirs):
         for request in requests:
             assert answer(ours, *request) == answer(theirs, *request), request[:2]
+
+
+def test_a_plain_api_stream_is_refused_over_http_1_0_also_after_http_1_1(node):
+    client = node.connect().sock
+    call = json.dumps({"repository": "large", "oid": "1" * 40})
+    headers = f"Host: a\r\nAuthorization: Bearer {node.demo.token}\r\nContent-Length: {len(call)}"
+    for version, status in (("1.1", 404), ("1.0", 400)):
+        head = f"POST /quorepo.v1.BlobService/ReadBlob HTTP/{version}\r\n{headers}"
+        client.sendall(f"{head}\r\nContent-Type: application/json\r\n\r\n{call}".encode())
+        with contextlib.closing(http.client.HTTPResponse(client)) as response:
+            response.begin()
+            assert (response.status, b"HTTP/1.0" in response.read()) == (status, status == 400)
+
+
+def http_entries(lfs, head, content):
+    """Returns whether each HTTP entry point serves the caller of `lfs`."""
+    git_type = lfs.headers | {"Content-Type": FETCH_TYPE, "Git-Protocol": "version=2"}
+    json_type = lfs.headers | {"Content-Type": "application/json"}
+
+    def get(below):
+        return lfs.ask("GET", f"/{lfs.path}.git/{below}", None, lfs.headers)
+
+    def command(name, arguments=b""):
+        body = packet(b"command=" + name) + b"0001" + arguments + b"0000"
+        return lfs.ask("POST", f"/{lfs.path}/git-upload-pack", body, git_type).body
+
+    call = json.dumps({"repository": lfs.path})
+    uris = re.findall(rb"\.uri=(\S+)", command(b"bundle-uri"))
+    bundles = [lfs.ask("GET", f"/{lfs.path}/{uri.decode()}").status for uri in uris]
+    wants = packet(f"want {head}".encode()) + packet(b"done")
+    return {
+        "refs": head.encode() in get("info/refs?service=git-upload-pack").body,
+        "fetch": b"PACK" in command(b"fetch", wants),
+        "bundle": bundles == [200],
+        "page": get("raw/main/file0").status == 200,
+        "api": lfs.ask("POST", "/quorepo.v1.RefService/ListRefs", call, json_type).status == 200,
+        "lfs file": get(f"info/lfs/objects/{named(content)['oid']}").body == content,
+        "lfs link": lfs.batch("download", content).status == 200
+        and lfs.follow({"header": {}} | lfs.link("download", content)).body == content,
+        "lfs locks": get("info/lfs/locks").status == 200,
+        "write": get("info/refs?service=git-receive-pack").status == 200,
+        "write lfs": lfs.batch("upload", content).status == 200,
+    }
+
+
+def ssh_entries(key, port, lfs, head, content):
+    """Returns whether each SSH command serves a key, and each HTTP entry its transfer token."""
+
+    def run(command, sent=b"0000"):
+        argv = [*ssh_command(key), "-p", port, "git@127.0.0.1", command.format(lfs.path)]
+        return subprocess.run(argv, input=sent, capture_output=True, timeout=PATIENCE_S).stdout
+
+    def as_holder(operation):
+        holder = Lfs(lfs.address, lfs.path, "")
+        told = run(f"git-lfs-authenticate {{}} {operation}") or "{}"
+        holder.headers = json.loads(told).get("header", {})
+        return holder
+
+    file, uploaded = named(content), os.urandom(100)
+    transfer = packet(b"version 1\n") + b"0000" + packet(f"get-object {file['oid']}\n".encode())
+    transfer += packet(b"size=%d\n" % file["size"]) + b"0000"
+    archive = packet(b"argument main\n") + b"0000"
+    by_token, uploader = http_entries(as_holder("download"), head, content), as_holder("upload")
+    return {name: is_served for name, is_served in by_token.items() if name.startswith("lfs")} | {
+        "refs": head.encode() in run("git-upload-pack {}"),
+        "archive": b"file0" in run("git-upload-archive {}", archive),
+        "lfs transfer": content in run("git-lfs-transfer {} download", transfer),
+        "write": head.encode() in run("git-receive-pack {}"),
+        "write lfs": uploader.batch("upload", uploaded).status == 200
+        and uploader.follow(uploader.link("upload", uploaded), uploaded).status == 200,
+    }
+
+
+def tokens_of_all_kinds(node, team):
+    """Returns a token of each kind that may write to `team`/app, by the name of the kind."""
+    access, user, key = node.api.access, new_user(node.demo), KEYS["EdDSA"]()
+    access.grant(user.user, "write", f"{team}/")
+    access.add_issuer(team, pem(key), below=f"{team}/", audience="git")
+    claims = {"iss": team, "sub": "ann", "aud": "git", "exp": int(time.time()) + 3000}
+    claims |= {"repositories": [f"{team}/app"], "operations": ["write"]}
+    provider, person = node.stack.enter_context(serving_provider()), {"sub": "ann"}
+    access.add_oidc_issuer(provider.name, provider.url, client_id="git")
+    access.bind(provider.name, "ann", claims=person, repositories=f"{team}/", operations=["write"])
+    return user.user, {
+        "file user": node.demo.token,
+        "user": user.token,
+        "minted": access.mint_token(f"{team}/app", write=True).token,
+        "signed": jwt.encode(claims, key, "EdDSA"),
+        "single sign-on": provider.token(person, 3000, aud="git", azp="git"),
+        "other application": provider.token(person, 3000, aud="git", azp="wiki"),
+    }
+
+
+def test_every_caller_gets_the_same_at_every_entry_with_and_without_fronts(node, work, tmp_path):
+    path, content = "callers/app", os.urandom(100)
+    head = node.push(work, path, {f"file{number}": f"{number}" for number in range(600)})
+    lfs_at(node.demo, "n1", path).upload(content)
+    user, tokens = tokens_of_all_kinds(node, "callers")
+    tokens |= {"guest": "known", "unknown": "unknown", "anonymous": ""}
+    keys = {"file user": node.key} | {
+        name: tmp_path / name for name in ("user", "guest", "unknown")
+    }
+    node.api.users.add_key(user, make_key(keys["user"]))
+    known, _ = make_key(keys["guest"]).split()[1], make_key(keys["unknown"])
+    guest = YES | {"user": "guest", "operations": ["read", "write"]}
+    hook = node.hook("callers/", authenticates=True, remember_s=60, timeout_s=30)
+    node.stack.callback(node.api.callbacks.remove, "callers/")
+    hook.answer = lambda asked: guest if known in str(asked) or "'known'" in str(asked) else NO
+
+    def served(name, token, key):
+        lfs = Lfs(node.demo.nodes[name].http[7:], path, token)
+        if key is None:
+            return http_entries(lfs, head, content)
+        (port,) = (one["ssh"].rpartition(":")[2] for one in nodes if one["name"] == name)
+        return ssh_entries(key, port, lfs, head, content)
+
+    nodes = node.demo.status()["nodes"]
+    eventually(lambda: all(served(name, tokens["user"], None)["bundle"] for name in ("n1", "n2")))
+    callers = [(kind, token, None) for kind, token in tokens.items()]
+    for kind, *credential in [*callers, *((kind, "", key) for kind, key in keys.items())]:
+        ours = served("n1", *credential)
+        assert ours == served("n2", *credential), (kind, credential[1])
+        is_known = kind not in ("other application", "unknown", "anonymous")
+        if kind == "guest":  # no bundle is offered to it
+            ours.pop("bundle", None)
+        assert ours == dict.fromkeys(ours, is_known), (kind, credential[1])
+    node.api.access.grant("@anyone", "read", path)
+    eventually(lambda: all(served(name, "", None)["refs"] for name in ("n1", "n2")))
+    for kind, *credential in [*callers[-3:], ("guest", "", keys["guest"])]:
+        assert served("n1", *credential) == served("n2", *credential), (kind, credential[1])
+
+
+def test_the_edge_serves_and_reports_while_fronts_cannot_reach_it(node, work, path):
+    relay = node.demo.core_socket("n1").with_name("relay.sock")
+    node.push(work, path)
+    kept, refusals = node.connect(), node.metric(series := 'http_requests_total{status="503"}')
+    node.front_of(kept.sock)
+    with contextlib.ExitStack() as stack:
+        stack.callback(relay.rename(relay.with_name("gone")).rename, relay)
+        answer = node.send(kept, "/readyz").getresponse()
+        assert (answer.status, answer.will_close, bool(answer.read())) == (503, True, True)
+        node.push(work, path)
+        assert (node.metric('fronts{state="up"}'), node.metric(series)) == (0, refusals + 1)
+        assert re.search(
+            "level=error.*relay.sock", (node.demo.directory.parent / "n1.restart.log").read_text()
+        )
+    node.wait_for_fronts()
+    assert all(node.get(each, "/healthz") == b"ok\n" for each in node.at_each_front().values())
 
 
 def test_a_front_lists_what_another_node_has_just_acknowledged(node, work, path):
@@ -416,8 +570,8 @@ def test_without_its_edge_the_node_is_not_ready_and_no_push_is_retried(node, wor
         assert work.git("push", node.demo.url("n1", path), "main", check=False).returncode
         eventually(lambda: not listens(f"127.0.0.1:{node.port}"))
         for connection in kept.values():
-            with pytest.raises(ConnectionError):
-                node.get(connection, "/readyz")
+            with contextlib.suppress(ConnectionError):  # the front has ended too
+                assert node.send(connection, "/readyz").getresponse().status == 503
     node.wait_for_fronts()
     assert (len(hook.asked), refs_of(node.demo.url("n1", path))["HEAD"]) == (1, first)
 

@@ -9,6 +9,7 @@ import aiohttp
 from aiohttp import web
 
 from quorepo.rpc.edge.fronts.relay import RELAY_SOCKET, Relay, RelayedConnection
+from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.node.runtime_dir import runtime_directory
 
 
@@ -33,7 +34,7 @@ async def test_the_edge_sees_the_clients_address_scheme_and_certificate(tmp_path
     loop = asyncio.get_running_loop()
     async with contextlib.AsyncExitStack() as stack:
         folder = stack.enter_context(runtime_directory())
-        edge, front = web.Server(describe), web.Server(Relay(folder).serve)
+        edge, front = web.Server(describe), web.Server(Relay(folder, EdgeMetrics()).serve)
         inner = await loop.create_unix_server(
             lambda: RelayedConnection(edge), folder / RELAY_SOCKET
         )
