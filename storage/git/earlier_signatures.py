@@ -8,6 +8,7 @@ Only gpg's usual forms are accepted: version 4 with SHA-2, and RSA, Ed25519 or a
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import time
 from typing import Any
@@ -55,12 +56,14 @@ def verifies_earlier(pgp: Any, payload: bytes, signature: bytes, key_id: str, ce
     return True
 
 
-def may_sign_now(pgp: Any, cert: Any, key_id: str) -> bool:
+@functools.lru_cache(maxsize=64)
+def may_sign_now(pgp: Any, certificate: bytes, key_id: str, _now_s: int) -> bool:
     """Returns whether a key is bound for signing, strong, unexpired and unrevoked.
 
     pysequoia checks that only when it selects a secret key, so this key gets a placeholder secret.
+    `_now_s` makes a cached answer last for a second.
     """
-    packets = list(pgp.packet.PacketPile.from_bytes(bytes(cert)))
+    packets = list(pgp.packet.PacketPile.from_bytes(bytes(pgp.Cert.from_bytes(certificate))))
     try:
         (key,) = (one for one in packets if (one.key_id or "").upper() == key_id)
         ones = b"\x01" * _RAW_SECRET_BYTES.get(key.body[5], 0)

@@ -22,7 +22,7 @@ _NAMESPACE = "git"
 _ARMOR = re.compile(
     rb"-----BEGIN (SSH|PGP) SIGNATURE-----\n((?:(?!-).*\n)+)-----END \1 SIGNATURE-----\n*"
 )
-_CHECKSUM = re.compile(rb"\s*=[^=]{4}\s*")
+_NO_DATA = re.compile(rb"[^:]*:.*|\s*=[^=]{4}\s*")  # the armor's headers and checksum
 _COMPRESSED = 8  # a packet's type
 _SIGNATURE_BYTES_MAX = 16 * 1024
 _SSH_KEY_OFFSET = 14  # after the magic, the version and the key's length (PROTOCOL.sshsig)
@@ -78,9 +78,9 @@ def read_certificate(armored: bytes) -> Certificate:
 def _plain_packets(armored: bytes) -> bytes:
     """Decodes the first armored block. Raises ValueError unless it has only whole packets, none of
     which is compressed (RFC 9580, 4.2): Sequoia would inflate those without a limit."""
-    lines = b"".join(armored.split(b"-----", 3)[2:3]).splitlines()
-    text = b"".join(line for line in lines if b":" not in line and not _CHECKSUM.fullmatch(line))
-    data, end = base64.b64decode(text + b"=="), 0
+    text = b"".join(line for line in armored.splitlines() if not _NO_DATA.fullmatch(line))
+    data = base64.b64decode(b"".join(text.split(b"-----")[2:3]) + b"==")
+    end = 0
     while end < len(data):
         first, second, third = data[end : end + 3].ljust(3, b"\0")
         is_new = bool(first & 0x40)
@@ -304,7 +304,9 @@ def _verifies_openpgp(payload: bytes, signature: bytes, certificate: bytes) -> b
     if parsed.signature_type != pgp.packet.SignatureType.Binary:
         return False
     # Sequoia judges a key at the time in the signature, which the signer can choose.
-    if why_ended(key_id, [certificate]) or not may_sign_now(pgp, cert, key_id):
+    if why_ended(key_id, [certificate]) or not may_sign_now(
+        pgp, certificate, key_id, int(time.time())
+    ):
         return False
     try:
         valid = pgp.verify(payload, lambda _ids: [cert], signature=parsed).valid_sigs
