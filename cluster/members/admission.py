@@ -25,7 +25,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.peer.authority import fingerprint, load_authority
-from quorepo.cluster.peer.certificates import Issued, sign_node
+from quorepo.cluster.peer.certificates import Issued, sign_node, strict_pem
 from quorepo.cluster.peer.join_token import make_join_token
 from quorepo.cluster.peer.roster import node_of_replica
 from quorepo.cluster.proposals import ProposalDriver
@@ -181,7 +181,7 @@ class Admission:
         )
         return peer_pb2.JoinResponse(
             certificate_pem=certificate,
-            ca_pem=self._files.ca.read_bytes(),
+            ca_pem=strict_pem(self._files.ca.read_bytes()),
             ca_key_pem=authority.key_pem,
             cluster_id=self._cluster_id,
             user_tokens=self._user_tokens(),

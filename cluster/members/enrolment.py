@@ -30,6 +30,7 @@ from quorepo.cluster.peer.certificates import (
     Issued,
     certificate_pem,
     extended_authority,
+    issue_certificate,
     key_pem,
     make_authority,
     read_certificates,
@@ -116,42 +117,54 @@ def own_key(files: TlsFiles) -> tuple[ec.EllipticCurvePrivateKey, bytes]:
 
 
 def enrol_founder(files: TlsFiles, now: datetime.datetime) -> None:
-    """Makes the CA of a new cluster and this node's certificate.
+    """Makes the CA of a new cluster and this node's certificate. Raises ConfigError."""
+    with files.locked():
+        _issue(files, founders_authority(files, now), now)
+    log.info("certificates made", extra=fields(node=files.node))
+
+
+def founders_authority(files: TlsFiles, now: datetime.datetime) -> Issued:
+    """Returns the CA that the operator or a start that died has left, or else a new one.
 
     Raises:
         ConfigError: files of a CA are there already and unusable.
     """
     assert files.ca_key is not None, "the configuration demands it"
-    with files.locked():
-        if files.ca_key.exists() and files.ca.exists():
-            authority = load_authority(files.ca, files.ca_key)  # made by a start that died
-        else:
-            _refuse_foreign_ca(files)
-            authority = make_authority(now)
-        _issue(files, authority, now)
-    log.info("certificates made", extra=fields(node=files.node))
+    if not (files.ca_key.exists() and files.ca.exists()):
+        _refuse_foreign_ca(files)
+        return make_authority(now)
+    authority = load_authority(files.ca, files.ca_key)
+    try:
+        issue_certificate(authority, files.node, now)
+    except ValueError as error:
+        raise ConfigError(f"cluster.tls.ca_key_file {str(files.ca_key)!r}: {error}") from error
+    return authority
 
 
 def enrol_with_secret(files: TlsFiles, secret_file: Path, now: datetime.datetime) -> None:
-    """Derives the CA that all founding nodes derive, and makes this node's certificate.
+    """Makes this node's certificate with the CA of the shared secret. Raises ConfigError."""
+    assert files.ca_key is not None, "the configuration demands it"
+    with files.locked():
+        _issue(files, shared_authority(files, secret_file, now), now)
+    log.info("certificates made from the shared secret", extra=fields(node=files.node))
+
+
+def shared_authority(files: TlsFiles, secret_file: Path, now: datetime.datetime) -> Issued:
+    """Derives the CA that all founding nodes derive.
 
     Raises:
         ConfigError: the secret is missing, unusable, or not that of the CA that is there already.
     """
-    assert files.ca_key is not None, "the configuration demands it"
-    with files.locked():
-        authority = authority_of_secret(read_bootstrap_secret(secret_file), now)
-        if files.ca.exists():
-            present = {c.subject for c in read_certificates(files.ca, "ca_file")}
-            derived = x509.load_pem_x509_certificate(authority.certificate_pem).subject
-            if derived not in present:
-                raise ConfigError(
-                    f"cluster.tls.ca_file {str(files.ca)!r} belongs to another cluster than "
-                    f"cluster.bootstrap_secret_file {str(secret_file)!r}; nothing was changed",
-                    next_step="copy the secret of the other founding nodes, or remove the CA file",
-                )
-        _issue(files, authority, now)
-    log.info("certificates made from the shared secret", extra=fields(node=files.node))
+    authority = authority_of_secret(read_bootstrap_secret(secret_file), now)
+    if files.ca.exists():
+        present = {c.subject for c in read_certificates(files.ca, "ca_file")}
+        if x509.load_pem_x509_certificate(authority.certificate_pem).subject not in present:
+            raise ConfigError(
+                f"cluster.tls.ca_file {str(files.ca)!r} belongs to another cluster than "
+                f"cluster.bootstrap_secret_file {str(secret_file)!r}; nothing was changed",
+                next_step="copy the secret of the other founding nodes, or remove the CA file",
+            )
+    return authority
 
 
 def _refuse_foreign_ca(files: TlsFiles) -> None:

@@ -32,7 +32,6 @@ from quorepo.cluster.peer.certificates import (
     read_certificates,
     read_private,
     sign_certificate,
-    with_ecdsa_host_key,
 )
 from quorepo.storage.errors import ConfigError
 
@@ -117,8 +116,8 @@ def authority_of_secret(secret: BootstrapSecret, now: datetime.datetime) -> Issu
     The certificates that two nodes make differ in their dates; each verifies what the other signed,
     because name and key are the same.
     """
-    authority = authority_of_key(derive_key(secret.value, b"quorepo cluster CA, P-256, 1"), now)
-    return with_ecdsa_host_key(authority) if secret.has_ecdsa_host_key else authority
+    key = derive_key(secret.value, b"quorepo cluster CA, P-256, 1")
+    return authority_of_key(key, now, is_marked=secret.has_ecdsa_host_key)
 
 
 def derive_key(secret: bytes, purpose: bytes) -> ec.EllipticCurvePrivateKey:

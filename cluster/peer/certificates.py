@@ -8,11 +8,13 @@ gRPC, or the current members.
 
 from __future__ import annotations
 
+import codecs
 import contextlib
 import dataclasses
 import datetime
 import hashlib
 import os
+import re
 import ssl
 import stat
 import sys
@@ -37,9 +39,14 @@ _DOMAIN = ".node.quorepo"
 MEMBER_DNS_NAME = "member.quorepo"
 # A clock that is hours off must not make a fresh certificate invalid.
 _BACKDATED = datetime.timedelta(days=1)
-# A line after the PEM block of a CA's key. A join and a restore copy it with the key.
-# It also selects the default SSH algorithms.
+# Selects the SSH host keys and the default algorithms (rpc/edge/ssh/defaults.py). It is a comment
+# in the CA's certificate, and a line after the PEM block of its key, where 0.9.0 looks for it.
 ECDSA_HOST_KEY_MARK = b"quorepo-ssh-host-keys: ed25519 ecdsa"
+MARK_EXTENSION = x509.UnrecognizedExtension(
+    x509.ObjectIdentifier("2.16.840.1.113730.1.13"),  # OpenSSL's nsComment, an IA5String
+    bytes([0x16, len(ECDSA_HOST_KEY_MARK)]) + ECDSA_HOST_KEY_MARK,
+)
+_PEM_BLOCK = re.compile(rb"(-----BEGIN [A-Z0-9 ]+-----)([^-:#]+)(-----END [A-Z0-9 ]+-----)")
 _AUTHORITY_LIFETIME = datetime.timedelta(days=3650)
 NODE_LIFETIME = datetime.timedelta(days=397)
 _OF_VOLUME, _FOLDER_OF_VOLUME = 0o660, 0o2770
@@ -89,26 +96,27 @@ class Credentials:
 
 def make_authority(now: datetime.datetime) -> Issued:
     """A new cluster CA: ECDSA P-256, ten years, signs nodes and no other CAs. `now` in UTC."""
-    return with_ecdsa_host_key(authority_of_key(ec.generate_private_key(ec.SECP256R1()), now))
+    return authority_of_key(ec.generate_private_key(ec.SECP256R1()), now, is_marked=True)
 
 
-def with_ecdsa_host_key(authority: Issued) -> Issued:
-    """Marks the key file of a new CA, so that nodes also derive an ECDSA host key from it."""
-    return Issued(authority.certificate_pem, authority.key_pem + ECDSA_HOST_KEY_MARK + b"\n")
-
-
-def authority_of_key(key: ec.EllipticCurvePrivateKey, now: datetime.datetime) -> Issued:
-    """The cluster CA that has this key; its name follows from the key."""
+def authority_of_key(
+    key: ec.EllipticCurvePrivateKey, now: datetime.datetime, *, is_marked: bool = False
+) -> Issued:
+    """The cluster CA that has this key, with or without ECDSA_HOST_KEY_MARK. Its name follows from
+    the key."""
     fingerprint = hashlib.sha256(_public_bytes(key.public_key())).hexdigest()[:16]
     # The name is unique, so that a certificate of another cluster is recognised by its issuer.
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"quorepo cluster {fingerprint}")])
-    certificate = (
+    builder = (
         _builder(name, name, key.public_key(), now - _BACKDATED, now + _AUTHORITY_LIFETIME)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(_key_usage(signs_certificates=True), critical=True)
-        .sign(key, hashes.SHA256())
     )
-    return Issued(certificate_pem(certificate), key_pem(key))
+    pem = key_pem(key)
+    if is_marked:
+        builder = builder.add_extension(MARK_EXTENSION, critical=False)
+        pem += ECDSA_HOST_KEY_MARK + b"\n"
+    return Issued(certificate_pem(builder.sign(key, hashes.SHA256())), pem)
 
 
 def extended_authority(authority: Issued, now: datetime.datetime) -> bytes:
@@ -262,6 +270,18 @@ def key_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
 # ---- loading
 
 
+def strict_pem(content: bytes) -> bytes:
+    """Returns the PEM blocks of a file, without the text around them and with regular lines.
+
+    `cryptography` reads a block that is indented or on one line. OpenSSL, gRPC and asyncssh do not.
+    """
+    lines = []
+    for begin, body, end in _PEM_BLOCK.findall(content):
+        encoded = "".join(body.decode(errors="replace").split()).encode()
+        lines += [begin, *(encoded[at : at + 64] for at in range(0, len(encoded), 64)), end]
+    return b"\n".join([*lines, b""])
+
+
 @contextlib.contextmanager
 def as_file(content: bytes) -> Iterator[str]:
     """Yields a path from which `content` can be read once, for a library that reads keys only from
@@ -325,7 +345,7 @@ def load_pair(
     with as_file(chain) as chain_path, as_file(key) as key_path:
         try:
             context.load_cert_chain(chain_path, key_path)
-        except ssl.SSLError as error:
+        except OSError as error:  # OpenSSL rewinds the pipe if it cannot parse the key
             raise ConfigError(
                 f"[{section}]: the certificate and its key are not usable: {error}"
             ) from error
@@ -341,9 +361,12 @@ def signer_of(
 
 def _read(path: Path, key: str, section: str = "cluster.tls") -> bytes:
     try:
-        return path.read_bytes()
+        content = path.read_bytes()
     except OSError as error:
         raise ConfigError(f"cannot read {section}.{key} {str(path)!r}: {error.strerror}") from error
+    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) and b"-----" not in content:
+        raise ConfigError(f"{section}.{key} {str(path)!r} is UTF-16", next_step="save it as UTF-8")
+    return content.removeprefix(codecs.BOM_UTF8)
 
 
 def read_private(path: Path, key: str, section: str = "cluster.tls") -> bytes:
@@ -420,7 +443,7 @@ def checked_key(
         raise ConfigError(f"{what} holds no private key in PEM: {error}") from error
     if _public_bytes(key.public_key()) != _public_bytes(certificate.public_key()):
         raise ConfigError(f"{what} is not the key of {certificate_name}")
-    return pem
+    return strict_pem(pem)
 
 
 def _check_name(certificate: x509.Certificate, node: str, what: str) -> None:

@@ -204,6 +204,7 @@ class NodeStatus:
     overdue_jobs: tuple[str, ...] = added(())  # periodic jobs that have not finished in time
     certificates: tuple[CertificateStatus, ...] = added(())  # those in use
     failed_handshakes: tuple[FailedHandshake, ...] = added(())  # of its calls to other nodes
+    ssh_algorithms_variant: int = added(0)  # equal on nodes that offer the same; 0: not known
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

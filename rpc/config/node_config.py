@@ -218,7 +218,7 @@ def load_peer_credentials(config: NodeConfig) -> Credentials:
 def read_config_text(path: Path) -> str:
     """Returns a configuration file's text. Raises ConfigError."""
     try:
-        return path.read_bytes().decode()
+        return path.read_bytes().decode("utf-8-sig")
     except OSError as error:
         raise ConfigError(
             f"cannot read configuration {str(path)!r}: {error.strerror}",
@@ -281,6 +281,8 @@ def _problems(
         elif detail["type"] == "missing":
             what = "section" if len(location) == 1 else "key"
             yield f"missing {what} {where!r}"
+        elif detail["type"] in ("tuple_type", "list_type"):
+            yield f'{where}: must be an array, such as ["one", "another"]{origin}'
         else:
             message = unit_problems.get(where) or detail["msg"].removeprefix("Value error, ")
             yield f"{where}: {message}{origin}" if where else message

@@ -208,6 +208,6 @@ class ReadPath:
         config = self.config
         return SshServer(
             serve, self.guard, self.logins, self.refused_logins, self.metrics, config.ssh, address,
-            host_keys, offered_algorithms(config.ssh, config.cluster.tls.ca_key_file),
+            host_keys, offered_algorithms(config.ssh, config.cluster.tls),
         )
 # fmt: on

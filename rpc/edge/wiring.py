@@ -766,6 +766,7 @@ class Edge(ReadPath):
         else:
             await server.listen()
         server.log_start(len(user_keys))
+        self.node_reports.add_ssh(*server.offer())
         return server
 # fmt: on
 

@@ -6,18 +6,19 @@ import datetime
 from collections.abc import Callable, Iterator
 from functools import partial
 
-from quorepo.cluster.members.enrolment import renewal_is_due
-from quorepo.cluster.peer.authority import load_authority, read_bootstrap_secret
+from quorepo.cluster.members.enrolment import founders_authority, renewal_is_due, shared_authority
+from quorepo.cluster.peer.authority import load_authority
 from quorepo.cluster.peer.certificates import load_credentials, read_certificates
 from quorepo.cluster.peer.join_token import read_join_token
 from quorepo.rpc.common.client_tls import client_context
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.commit_keys import ServerKeys
-from quorepo.rpc.edge.access.tls import listener_certificates, load_listener_cas
+from quorepo.rpc.edge.access.tls import listener_certificates, load_listener_cas, trusted_by
 from quorepo.rpc.edge.access.users_file import load_users
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.ssh.algorithms import check_algorithms
 from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
+from quorepo.rpc.edge.ssh.defaults import lost_mark_warning
 from quorepo.rpc.node.enrol import tls_files
 from quorepo.storage.errors import ConfigError
 
@@ -42,6 +43,13 @@ def file_warnings(config: NodeConfig) -> Iterator[str]:
         except OSError as error:
             yield f"cannot load {name}.ca_file {str(path)!r}: {error.strerror}"
     tls = config.cluster.tls
+    if (api := config.grpc.tls) and api.ca_file:
+        try:
+            client_context(ca_pem=trusted_by(api, tls))
+        except (OSError, ValueError, TypeError):  # the last two for text that is not ASCII
+            yield f"grpc.tls.ca_file {str(api.ca_file)!r} holds a damaged certificate"
+    if lost := lost_mark_warning(config):
+        yield lost
     try:
         if tls.ca_key_file is not None and tls.certificate_file.exists():
             load_authority(tls.ca_file, tls.ca_key_file)
@@ -64,8 +72,10 @@ def _loaders(config: NodeConfig) -> Iterator[Callable[[], object]]:
     if joins and token is not None:
         yield partial(read_join_token, token, now)
     elif is_new and cluster.bootstrap_secret_file is not None:
-        yield partial(read_bootstrap_secret, cluster.bootstrap_secret_file)
-    elif not (is_new and cluster.bootstrap):
+        yield partial(shared_authority, tls_files(config), cluster.bootstrap_secret_file, now)
+    elif is_new and cluster.bootstrap:
+        yield partial(founders_authority, tls_files(config), now)
+    else:
         yield partial(_load_peer_files, config, now)
     for name in ("http", "grpc", "metrics"):
         tls = getattr(config, name).tls

@@ -37,6 +37,7 @@ from quorepo.storage.process import (
 from quorepo.storage.sampler import FIFO_NAME, FOLDER_VARIABLE, offer_samples
 
 if TYPE_CHECKING:
+    from quorepo.cluster.peer.certificates import Credentials
     from quorepo.rpc.config.node_config import NodeConfig
 
 log = logging.getLogger(__name__)
@@ -99,13 +100,9 @@ def _early_signals(stops_on_hangup: bool) -> Iterator[None]:
 
 def _serve(config_argument: str, stops_on_hangup: bool, last: contextlib.ExitStack) -> int:
     """Runs the node. `last` is closed after the last message."""
-    from quorepo.rpc.config.node_config import load_config, load_peer_credentials
+    from quorepo.rpc.config.node_config import load_config
     from quorepo.rpc.config.sections import start_logging
-    from quorepo.rpc.edge.access.users_file import load_tokens
-    from quorepo.rpc.edge.ssh.algorithms import check_algorithms
-    from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
     from quorepo.rpc.node.disk_watch import DiskWatch
-    from quorepo.rpc.node.enrol import enrol
     from quorepo.rpc.node.listeners import check_listeners
     from quorepo.rpc.node.out_of_service import probe_context
 
@@ -118,20 +115,7 @@ def _serve(config_argument: str, stops_on_hangup: bool, last: contextlib.ExitSta
     last.enter_context(relayed_stderr(config.node.data_dir))
     for warning in warnings:
         log.warning(f"{warning.what}; {warning.next_step}")
-    config.backup.check_key()
-    config.tier.check_key()
-    if config.git.signing_key_file or config.git.other_signing_key_files:
-        from quorepo.rpc.edge.access.commit_keys import RENEW_KEY, ServerKeys
-
-        if ServerKeys(config.git).expires_s <= time.time():
-            log.warning(f"the key in git.signing_key_file has expired; {RENEW_KEY}")
-    check_algorithms(config.ssh)
-    check_listeners(config.listen)
-    enrol(config, path)
-    credentials = load_peer_credentials(config)
-    load_tokens(config.auth.tokens_file)
-    if config.listen.ssh:
-        load_ssh_credentials(config)
+    credentials = prepare(config, path)
     with contextlib.ExitStack() as stack:
         if config.node.pid_file is not None:
             try:
@@ -165,6 +149,39 @@ def _serve(config_argument: str, stops_on_hangup: bool, last: contextlib.ExitSta
     elif code in _WHY:
         _say(f"node {name!r}: {_WHY[code]}")
     return code
+
+
+def prepare(config: NodeConfig, path: Path) -> Credentials:
+    """Checks the node's files and addresses, enrols it if needed, and returns its credentials.
+
+    Raises ConfigError, FatalError.
+    """
+    from quorepo.rpc.config.node_config import load_peer_credentials
+    from quorepo.rpc.edge.access.users_file import load_tokens
+    from quorepo.rpc.edge.ssh.algorithms import check_algorithms
+    from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
+    from quorepo.rpc.edge.ssh.defaults import lost_mark_warning, record_mark
+    from quorepo.rpc.node.enrol import enrol
+    from quorepo.rpc.node.listeners import check_listeners
+
+    config.backup.check_key()
+    config.tier.check_key()
+    if config.git.signing_key_file or config.git.other_signing_key_files:
+        from quorepo.rpc.edge.access.commit_keys import RENEW_KEY, ServerKeys
+
+        if ServerKeys(config.git).expires_s <= time.time():
+            log.warning(f"the key in git.signing_key_file has expired; {RENEW_KEY}")
+    check_algorithms(config.ssh)
+    check_listeners(config.listen)
+    enrol(config, path)
+    credentials = load_peer_credentials(config)
+    load_tokens(config.auth.tokens_file)
+    if config.listen.ssh:
+        load_ssh_credentials(config)
+    record_mark(config.cluster.tls)
+    if lost := lost_mark_warning(config):
+        log.warning(lost)
+    return credentials
 
 
 async def _supervise(supervisor: Supervisor, config: NodeConfig) -> int:

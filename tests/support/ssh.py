@@ -16,6 +16,7 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ed25519
 
+from quorepo.rpc.config.cluster_config import TlsSection
 from support.edge import TOKEN, EdgeUnderTest, edge_config, running_edge
 
 needs_openssh = pytest.mark.skipif(
@@ -111,3 +112,10 @@ def scanned_host_keys(address: str) -> dict[str, str]:
     command = ["ssh-keyscan", "-T30", "-ted25519,ecdsa,rsa", "-p", port, host]
     lines = subprocess.check_output(command, text=True).splitlines()
     return dict(line.split()[1:] for line in lines if not line.startswith("#"))
+
+
+def tls_with(ca_key: Path | None) -> TlsSection:
+    """Returns a node's [cluster.tls] with this key of the CA, and its other files beside it."""
+    folder = ca_key.parent if ca_key else Path("/missing")
+    files = {"ca_file": "ca.pem", "certificate_file": "n1.pem", "key_file": "n1.key"}
+    return TlsSection.model_validate({**files, "ca_key_file": ca_key}, context={"base": folder})

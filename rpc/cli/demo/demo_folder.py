@@ -240,18 +240,25 @@ def _let_in(ssh_key: str | bytes, tokens: Path) -> None:
 
 def _provide_host_keys(folder: Path) -> str:
     """Writes the SSH host keys, and returns the section of the configuration that names them."""
+    from quorepo.rpc.config.cluster_config import TlsSection
     from quorepo.rpc.config.sections import SshSection
     from quorepo.rpc.edge.ssh.algorithms import offered_algorithms
     from quorepo.rpc.edge.ssh.credentials import derive_host_keys
 
-    keys = derive_host_keys(folder / "ca.key")
+    tls = TlsSection(
+        ca_file=folder / "ca.pem",
+        ca_key_file=folder / "ca.key",
+        certificate_file=folder / "n1.pem",
+        key_file=folder / "n1.key",
+    )
+    keys = derive_host_keys(tls)
     write_durably(path := folder / "ssh-host-key", keys["ed25519"], 0o600)
     section = f"\n[ssh]\nhost_key_file = {_toml_string(path)}\n"
     if "ecdsa" in keys:
         write_durably(path := folder / "ssh-host-key-ecdsa", keys["ecdsa"], 0o600)
         section += f"host_key_files = [{_toml_string(path)}]\n"
         # These nodes lack the CA's key, from which others learn their default algorithms.
-        for key, names in offered_algorithms(SshSection(), folder / "ca.key")._asdict().items():
+        for key, names in offered_algorithms(SshSection(), tls)._asdict().items():
             section += f"{key} = {json.dumps(names)}\n"
     return section
 

@@ -28,6 +28,7 @@ from quorepo.cluster.peer.certificates import (
     checked_key,
     load_pair,
     read_certificates,
+    strict_pem,
 )
 from quorepo.cluster.peer.clients import reloading_server_credentials
 from quorepo.internal.v1 import core_pb2
@@ -300,13 +301,13 @@ def api_credentials(config: NodeConfig) -> grpc.ChannelCredentials:
     return grpc.ssl_channel_credentials(
         trusted_by(config.grpc.tls, own),
         # For a listener with client_ca_file, which admits the nodes' certificates.
-        private_key=own.key_file.read_bytes(),
-        certificate_chain=own.certificate_file.read_bytes(),
+        private_key=strict_pem(own.key_file.read_bytes()),
+        certificate_chain=strict_pem(own.certificate_file.read_bytes()),
     )
 
 
 def _read_cas(path: Path) -> bytes:
     try:
-        return read_ca_file(path)
+        return strict_pem(read_ca_file(path))
     except ValueError as error:
         raise ConfigError(str(error)) from error

@@ -56,8 +56,9 @@ KINDS = (
     *("backup_unsound", "backup_unverified", "job_overdue"),
     *("tier_failing", "tier_differs", "tier_backlog", "tier_full", "tier_behind"),
     *("tier_no_room", "tier_loads_fail", "tier_lost", "tier_shared", "tier_one_copy"),
-    *("removed_member", "drained", "learner"),
+    *("removed_member", "drained", "learner", "ssh_algorithms_differ"),
 )
+OFFERED_HOST_KEYS = "the set of SSH host keys"  # nodes compare it like a key that must agree
 _MEANINGS = {
     "healthy": "everything is served, every node answers",
     "degraded": "everything is served, but act before the next failure",
@@ -183,6 +184,7 @@ def judge(status: cluster_pb2.GetStatusResponse) -> Judgement:
         *_of_tier(status),
         *_of_mirrors(status),
         *_of_settings(filter(_member, status.nodes)),
+        *_of_ssh_algorithms(filter(_member, status.nodes)),
         *_of_users([node for node in status.nodes if node.reachable and _member(node)]),
     ]
     problems = sorted(found, key=lambda problem: _ORDER.index(problem.severity))
@@ -404,14 +406,28 @@ def _of_settings(nodes: Iterable[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
     for key, variants in keys.items():
         if len(variants) > 1:
             listed = "; another on ".join(", ".join(names) for names in variants.values())
-            yield Problem(
-                "settings_differ",
-                "warning",
-                f"{key} differs between nodes (one value on {listed})",
-                "during a rolling change, continue with the next node. Otherwise compare the files "
-                "with quorepo config show, and correct them. Every key except git.fsck then needs "
-                "a restart, one node at a time, even where the file is already correct",
+            step = (
+                "compare the log lines `ssh serving`, and the files of cluster.tls.ca_key_file. "
+                "To choose the types of derived keys, set ssh.derived_host_keys on all nodes"
+                if key == OFFERED_HOST_KEYS
+                else "during a rolling change, continue with the next node. Otherwise compare the "
+                "files with quorepo config show, and correct them. Every key except git.fsck then "
+                "needs a restart, one node at a time, even where the file is already correct"
             )
+            what = f"{key} differs between nodes (one value on {listed})"
+            yield Problem("settings_differ", "warning", what, step)
+
+
+def _of_ssh_algorithms(nodes: Iterable[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
+    variants: dict[int, list[str]] = {}
+    for node in nodes:
+        if node.ssh_algorithms_variant:
+            variants.setdefault(node.ssh_algorithms_variant, []).append(node.name)
+    if len(variants) > 1:
+        listed = "; another on ".join(", ".join(names) for names in variants.values())
+        what = f"nodes offer different SSH algorithms (one set on {listed})"
+        step = "to make them equal, set ssh.ciphers, ssh.macs and ssh.key_exchanges on all nodes"
+        yield Problem("ssh_algorithms_differ", "info", what, step)
 
 
 def _of_users(nodes: Iterable[cluster_pb2.NodeStatus]) -> Iterator[Problem]:

@@ -9,19 +9,20 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.config.node_config import NodeConfig
-from quorepo.rpc.config.shared_keys import shared_digests
+from quorepo.rpc.config.shared_keys import shared_digests, value_digest
 from quorepo.rpc.edge.access.issuer_keys import IssuerKeys
 from quorepo.rpc.edge.access.owners import Owners
 from quorepo.rpc.edge.access.users_file import UsersFile
 from quorepo.rpc.edge.background import BackgroundJob, JobRunner
 from quorepo.rpc.edge.config_watch import FsckRules
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
+from quorepo.rpc.edge.health.judgement import OFFERED_HOST_KEYS
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.webhooks.dispatch import Dispatch
@@ -66,6 +67,8 @@ class NodeReports:
         self._node = config.node
         self._has_tier = bool(config.tier.url)
         self._setting_digests = shared_digests(config)
+        self._shares_host_keys = config.ssh.host_key_file is None  # that key may differ by design
+        self._ssh_algorithms_digest = b""
         self.certificates: list[Callable[[], core_pb2.CoreCertificate]] = []
         self.has_served = False  # the level rises only after all nodes have
         self._overdue: list[str] = []
@@ -86,6 +89,12 @@ class NodeReports:
             report = core_pb2.CoreCertificate(use="signing", expires_s=int(expires_s))
             self.certificates.append(lambda: report)
 
+    def add_ssh(self, host_keys: tuple[str, ...], algorithms: Sequence[Sequence[str]]) -> None:
+        """Reports what the SSH server offers: its keys' fingerprints, and lists of algorithms."""
+        if self._shares_host_keys:
+            self._setting_digests[OFFERED_HOST_KEYS] = value_digest(host_keys)
+        self._ssh_algorithms_digest = value_digest([sorted(set(names)) for names in algorithms])
+
     async def report_to_core(self, status: core_pb2.CoreStatus, *, stopping: bool) -> None:
         """Sends this edge's report to the core, unless `status` has it. Raises Unavailable."""
         own = self._own_report()
@@ -104,6 +113,7 @@ class NodeReports:
         reports[self._node.name] = self._own_report()
         variants = list(dict.fromkeys(reports[name].users_digest for name in sorted(reports)))
         settings = _differing_settings(reports)
+        offers = sorted({report.ssh_algorithms_digest for report in reports.values()} | {b""})
         conditions = {view.node: view.condition for view in status.views}
         conditions[self._node.name] = status.condition
         for node in nodes:
@@ -117,6 +127,7 @@ class NodeReports:
                 node.stopped_callbacks = self._owners.stopped_callbacks
             if (report := reports.get(node.name)) is not None:
                 node.users_file_variant = variants.index(report.users_digest) + 1
+                node.ssh_algorithms_variant = offers.index(report.ssh_algorithms_digest)
                 node.users_file_unusable = report.users_file_unusable
                 node.certificates.extend(map(_certificate_status, report.certificates))
                 node.file_users_only = report.file_users_only
@@ -160,6 +171,7 @@ class NodeReports:
             failing_jobs=self._jobs.failing(),
             overdue_jobs=self._overdue,
             setting_digests={**self._setting_digests, "git.fsck": self._fsck.digest},
+            ssh_algorithms_digest=self._ssh_algorithms_digest,
             fresh_ms=self._stale_reads.learner_fresh_ms,
         )
 
@@ -181,4 +193,7 @@ def _differing_settings(reports: Mapping[str, core_pb2.CoreAccess]) -> dict[str,
     for name in sorted(reports):
         for key, digest in reports[name].setting_digests.items():
             found.setdefault(key, {})[digest] = None
+    offered = {report.setting_digests.get(OFFERED_HOST_KEYS) for report in reports.values()}
+    if len(offered) == 1 and None not in offered:
+        found.pop("ssh.host_key_files", None)  # the same keys, however they were saved
     return {key: list(found[key]) for key in sorted(found) if len(found[key]) > 1}

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import logging
 import warnings
-from pathlib import Path
 from typing import NamedTuple
 
-from quorepo.cluster.peer.certificates import ECDSA_HOST_KEY_MARK
+from quorepo.rpc.config.cluster_config import TlsSection
 from quorepo.rpc.config.sections import SshSection
+from quorepo.rpc.edge.ssh.defaults import is_marked
 from quorepo.storage.errors import ConfigError
 from quorepo.storage.logs import fields
 
@@ -27,11 +27,11 @@ class Algorithms(NamedTuple):
     key_exchanges: list[str]
 
 
-def offered_algorithms(section: SshSection, ca_key_file: Path | None) -> Algorithms:
+def offered_algorithms(section: SshSection, tls: TlsSection) -> Algorithms:
     """Returns the configured lists, and the cluster's defaults for the rest. Raises ConfigError."""
     check_algorithms(section)
     # ChaCha20 is slow in asyncssh. AES-CTR must stay, because JSch has no AES-GCM.
-    omitted = ("chacha20", "sha1") if _has_fast_defaults(ca_key_file) else ()
+    omitted = ("chacha20", "sha1") if _has_fast_defaults(tls) else ()
     lists = (
         getattr(section, key) or (name for name in names if not any(w in name for w in omitted))
         for key, names in _supported()._asdict().items()
@@ -63,10 +63,10 @@ def _supported() -> Algorithms:
     )
 
 
-def _has_fast_defaults(ca_key_file: Path | None) -> bool:
-    """Returns whether the CA's key has the mark of a cluster founded with 0.9.0 or later."""
+def _has_fast_defaults(tls: TlsSection) -> bool:
+    """Returns whether the cluster was founded with 0.9.0 or later."""
     try:
-        return ca_key_file is not None and ECDSA_HOST_KEY_MARK in ca_key_file.read_bytes()
+        return is_marked(tls)
     except OSError as error:  # a node with host key files serves without the CA's key
         message = "cannot read the CA's key, so SSH defaults to all supported algorithms"
         log.warning(message, extra=fields(error=str(error)))

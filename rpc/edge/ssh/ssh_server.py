@@ -117,6 +117,10 @@ class SshServer:
             )
         )
 
+    def offer(self) -> tuple[tuple[str, ...], Algorithms]:
+        """Returns the fingerprints of the host keys, and the algorithms."""
+        return tuple(key.get_fingerprint() for key in self._host_keys), self._algorithms
+
     def log_start(self, key_count: int) -> None:
         """Logs what the server offers, and how many keys the file of users has."""
         offered = (f"{key.get_algorithm()} {key.get_fingerprint()}" for key in self._host_keys)

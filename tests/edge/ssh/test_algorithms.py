@@ -7,7 +7,7 @@ import subprocess
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from support.edge import edge_config, running_edge
-from support.ssh import make_key, needs_openssh, ssh_command
+from support.ssh import make_key, needs_openssh, ssh_command, tls_with
 
 from quorepo.cluster.peer.certificates import key_pem, make_authority
 from quorepo.rpc.config.sections import SshSection
@@ -19,7 +19,7 @@ OMITTED = {CHACHA, "hmac-sha1", "hmac-sha1-etm@openssh.com", "diffie-hellman-gro
 
 
 def offered(ca_key, **settings):
-    return set().union(*offered_algorithms(SshSection(**settings), ca_key))
+    return set().union(*offered_algorithms(SshSection(**settings), tls_with(ca_key)))
 
 
 def greet(key, port):

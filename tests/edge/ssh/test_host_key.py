@@ -9,17 +9,29 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from support.edge import edge_config, running_edge
-from support.ssh import keygen, needs_openssh, scanned_host_keys
+from support.ssh import keygen, needs_openssh, scanned_host_keys, tls_with
 
 from quorepo.cluster.peer.authority import (
     authority_of_secret,
     make_bootstrap_secret,
     read_bootstrap_secret,
 )
-from quorepo.cluster.peer.certificates import key_pem, make_authority
+from quorepo.cluster.peer.certificates import (
+    authority_of_key,
+    extended_authority,
+    key_pem,
+    make_authority,
+    strict_pem,
+)
+from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.config.sections import SshSection
+from quorepo.rpc.edge.health.judgement import judge
+from quorepo.rpc.edge.ssh.algorithms import offered_algorithms
 from quorepo.rpc.edge.ssh.credentials import host_keys
+from quorepo.rpc.node.file_checks import file_warnings
+from quorepo.rpc.node.serve import prepare
 from quorepo.storage.errors import ConfigError
+from quorepo.v1 import cluster_pb2
 
 NOW = datetime.datetime.now(datetime.UTC)
 ED25519, ECDSA = "ssh-ed25519", "ecdsa-sha2-nistp256"
@@ -33,7 +45,7 @@ def private(path: Path, content: bytes, mode: int = 0o600) -> Path:
 
 def offered(ca_key=None, **settings):
     """Returns the public host keys by type."""
-    found = host_keys(SshSection(**settings), ca_key)
+    found = host_keys(SshSection(**settings), tls_with(ca_key))
     keys = (serialization.load_ssh_private_key(one, None).public_key() for one in found)
     form = serialization.Encoding.OpenSSH, serialization.PublicFormat.OpenSSH
     return dict(key.public_bytes(*form).decode().split() for key in keys)
@@ -64,6 +76,72 @@ def test_derived_keys_never_change_and_an_old_ca_gets_ecdsa_only_on_request(tmp_
 def test_the_bootstrap_secret_gives_an_empty_node_its_clusters_types(tmp_path, secret, types):
     authority = authority_of_secret(read_bootstrap_secret(private(tmp_path / "s", secret)), NOW)
     assert list(offered(private(tmp_path / "ca", authority.key_pem))) == types
+
+
+def founded(folder: Path, release: str, **ssh):
+    """Returns the configuration of a node that has started once, and its CA."""
+    key = ec.derive_private_key(12345678901234567890, ec.SECP256R1())
+    authority = authority_of_key(key, NOW, is_marked=release == "now")
+    line = b"quorepo-ssh-host-keys: ed25519 ecdsa\n" * (release == "0.9.0")
+    folder.mkdir(exist_ok=True)
+    private(folder / "tokens.toml", b'admin = "a-token-of-sufficient-length"')
+    private(folder / "ca.pem", authority.certificate_pem)
+    tls = tls_with(private(folder / "ca.key", authority.key_pem + line))
+    config = edge_config(folder / "data", ssh=ssh, cluster={"bootstrap": True, "tls": tls})
+    prepare(config, folder / "quorepo.toml")
+    return config, authority
+
+
+@pytest.mark.parametrize("release", ["0.8.0", "0.9.0", "now"])
+def test_the_offer_stays_when_only_the_pem_block_of_the_cas_key_is_kept(tmp_path, release):
+    config, authority = founded(tmp_path, release)
+    tls = config.cluster.tls
+
+    def offer():
+        return offered(tls.ca_key_file), offered_algorithms(config.ssh, tls)
+
+    before = offer()
+    assert (ECDSA in before[0]) == ("hmac-sha1" not in before[1].macs) == (release != "0.8.0")
+    assert not list(file_warnings(config))
+    private(tls.ca_key_file, strict_pem(authority.key_pem))
+    private(tls.ca_file, extended_authority(authority, NOW))
+    assert tls.certificate_file.with_suffix(".ssh-defaults").exists() == (release == "0.9.0")
+    assert offer() == before
+    warnings = [one for one in file_warnings(config) if str(tls.ca_key_file) in one]
+    assert len(warnings) == (release != "0.8.0")
+
+    own = authority_of_key(ec.generate_private_key(ec.SECP256R1()), NOW)
+    private(tls.ca_file, authority.certificate_pem + own.certificate_pem)
+    assert list(offered(private(tls.ca_key_file, own.key_pem))) == [ED25519]
+
+
+def test_health_compares_what_nodes_offer(tmp_path: Path) -> None:
+    key = key_pem(ec.generate_private_key(ec.SECP256R1()))
+    plain, pasted = private(tmp_path / "a", key), private(tmp_path / "b", b"Our key:\n" + key)
+    configs = {
+        "new": founded(tmp_path / "new", "now")[0],
+        "without the mark": founded(tmp_path / "old", "0.8.0")[0],
+        "own key": founded(tmp_path / "own", "0.8.0", host_key_file=plain)[0],
+        "file": founded(tmp_path / "file", "now", host_key_files=[plain])[0],
+        "pasted file": founded(tmp_path / "pasted", "now", host_key_files=[pasted])[0],
+    }
+    nodes = {}
+    for name, config in configs.items():
+        with running_edge(config) as running:
+            nodes[name] = running.edge.node_reports
+
+    def problems(node, report):
+        status = cluster_pb2.GetStatusResponse(nodes=[{"name": "n1"}, {"name": "n2"}])
+        views = [{"node": "n2", "access": report}]
+        nodes[node].add_reports(status.nodes, core_pb2.CoreStatus(views=views))
+        return {one.kind: one.severity for one in judge(status).problems if "differ" in one.kind}
+
+    reports = {name: node._own_report() for name, node in nodes.items()}
+    note = {"ssh_algorithms_differ": "info"}
+    assert problems("new", reports["without the mark"]) == {"settings_differ": "warning", **note}
+    assert problems("new", reports["own key"]) == note
+    assert problems("new", reports["new"]) == problems("file", reports["pasted file"]) == {}
+    assert problems("new", {"users_digest": reports["new"].users_digest}) == {}
 
 
 @needs_openssh
@@ -101,6 +179,15 @@ def test_a_key_that_cannot_be_used_is_named(tmp_path: Path) -> None:
     )
     with pytest.raises(ConfigError, match="is not an EC key"):
         offered(private(tmp_path / "rsa", pem))
+
+
+@needs_openssh
+def test_nobody_is_advised_to_replace_a_host_key(tmp_path: Path) -> None:
+    key = keygen(tmp_path / "key", "-ted25519", "-N", "a passphrase")
+    with pytest.raises(ConfigError, match="is encrypted; remove the passphrase"):
+        offered(host_key_file=key)
+    with pytest.raises(ConfigError, match=r"not its \.pub file"):
+        offered(host_key_file=private(key, key.with_suffix(".pub").read_bytes()))
 
 
 def test_ssh_without_any_key_is_refused_with_the_file(tmp_path: Path) -> None:

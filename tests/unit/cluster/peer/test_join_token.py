@@ -116,7 +116,7 @@ def test_mistakes_with_a_token_are_told(tmp_path: Path, minted: MintedToken) -> 
         ("quorepo-join-1:", "holds no join token"),
         (minted.text[:-40], "or a damaged one"),
         (minted.text[:60] + "AAAA" + minted.text[64:], "or a damaged one"),
-        (b"\xff\xfe", "holds no join token"),
+        (b"\xff\xfd", "holds no join token"),
     ]
     for content, expected in mistakes:
         with pytest.raises(ConfigError, match=expected) as caught:

@@ -341,7 +341,7 @@ def test_a_key_is_let_in_beside_the_users_that_are_there(tmp_path: Path) -> None
         config = load_config(node.config)
         assert config.listen.ssh == node.ssh
         load_ssh_credentials(config)
-        offered = offered_algorithms(config.ssh, config.cluster.tls.ca_key_file)
+        offered = offered_algorithms(config.ssh, config.cluster.tls)
         assert all(name.startswith("aes") for name in offered.ciphers)
     before = tokens.read_text()
     with pytest.raises(ConfigError, match=r"is not a public key; .*nothing was started"):
