@@ -26,6 +26,13 @@ class StoredResult(NamedTuple):
         return self.scope or self.result.path.repository_id
 
 
+def stored_at_ms(connection: Connection, request_id: bytes, scope: str) -> int | None:
+    """Returns when a command was applied or first seen, whichever is later, or None."""
+    query = "SELECT age_ms FROM requests WHERE request_id = ? AND scope = ?"
+    row = connection.execute(query, (request_id, scope)).fetchone()
+    return None if row is None else int(row[0])
+
+
 def ended_grants(
     connection: Connection, subjects: tuple[str, ...], repository_id: str
 ) -> list[GrantRow]:

@@ -560,7 +560,8 @@ class Edge(ReadPath):
     def _repository_services(self, config: NodeConfig) -> list[object]:
         purges = RepositoryPurges(self.core, self.guard, self.reads, self.origins, config.backup)
         erasures = RepositoryErasures(
-            self.core, purges, self.reads, self.maintenance, self.workers, self.clock, config.limits
+            self.core, purges, self.reads, self.retries, self.maintenance, self.workers, self.clock,
+            config.limits,
         )
         separate_forks = SeparateForks(
             self.core, self.disk, self.expiries, self.lfs_files, self.new_repositories,

@@ -6,6 +6,7 @@ learns of it. Must not know any single call.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import dataclasses
 import logging
@@ -14,12 +15,13 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, TypeVar
 
-from quorepo.cluster.state.caller_lookups import StoredResult
+from quorepo.cluster.state.caller_lookups import StoredResult, stored_at_ms
 from quorepo.cluster.state.rewind_lookups import predates_rewind
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import RequestExpired, foreign_request
 from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import GROUP_STORAGE
 from quorepo.rpc.edge.request.origin import Origin, Step, parse_request_id
 from quorepo.rpc.edge.request.request_context import RequestContext
@@ -43,6 +45,7 @@ from quorepo.storage.logs import fields
 log = logging.getLogger(__name__)
 
 _T = TypeVar("_T")
+_LOOK_S = 1.0  # a node whose disk hangs must still refuse quickly
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -106,13 +109,20 @@ class Retries:
         """Returns the error to report for a failed change, with the request id in its metadata.
 
         That is AppliedBefore if the caller's request was applied, and its repository or right is
-        gone since. `in_storage` is false for a call that changes only the directory.
+        gone since. A node that cannot serve an applied request says OutcomeUnknown, since another
+        attempt may have steps to finish. `in_storage` is false for a call that changes only the
+        directory.
         """
         if identity is not None and may_be_retry and isinstance(error, Rejected):
             try:
                 await self.refuse_forgotten(identity, request_id)  # a stream skips `serve`
             except (RequestExpired, Unavailable) as other:
                 error = other
+        if identity is not None and may_be_retry and isinstance(error, Unavailable):
+            with contextlib.suppress(Unavailable, TimeoutError):
+                if await asyncio.wait_for(self._applied(identity, request_id), _LOOK_S):
+                    why = error.message.removesuffix("; nothing was changed")
+                    error = _no_result(why)
         if identity is not None and isinstance(
             error, (RepositoryNotFound if identity.reads_all else NotFound, PermissionDenied)
         ):
@@ -139,17 +149,32 @@ class Retries:
         actors = (identity.user, None) if identity.reads_all else (identity.user,)
         return [one for one in await self.reads.results.applied(origin) if one.actor in actors]
 
+    async def first_attempt_ms(self, origin: Origin, view: RepositoryView) -> int:
+        """Returns the log time of a request's first attempt, which marks it in the log.
+
+        Raises MembersTooOld, RequestExpired, Unavailable.
+        """
+        # Without its context, so that the request can still be cancelled afterwards.
+        command = dataclasses.replace(origin, ctx=None).step("first attempt").command()
+        command.first_seen_ms = min(command.first_seen_ms, int(1000 * time.time()))
+        command.end_retention.repository_id = view.repository_id
+        command.end_retention.only_time = True  # so it changes nothing
+        await self.core.propose(view.group, command, PROPOSE_TIMEOUT_S)
+        key = command.request_id, view.repository_id
+        found = await self.reads.states.in_group(view.group, lambda s: stored_at_ms(s, *key))
+        if found is None:
+            raise RequestExpired("the time of the request's first attempt is no longer known")
+        return found
+
     async def leave_receipt(self, origin: Origin, path: str) -> None:
         """Stores a result for a finished request whose step ids a retry cannot derive."""
-        if origin.ctx is None or not origin.ctx.has_proposed:
-            return
         try:
             view = await self.reads.open(path, consistency="local")
             command = origin.at(Step.RECEIPT).command()
             command.end_retention.repository_id = view.repository_id
             command.end_retention.only_time = True  # so it changes nothing
             await self.core.propose(view.group, command, PROPOSE_TIMEOUT_S)
-        except QuorepoError as error:  # the work is done, and doing it again is harmless
+        except QuorepoError as error:  # the work is done, and a retry finds none left
             log.info("could not store a request's receipt", extra=fields(error=str(error)))
 
     async def may_have_answer(self, origin: Origin, repository_id: str) -> bool:
@@ -174,10 +199,7 @@ class Retries:
             if is_foreign or not await self.may_have_answer(origin, repository_id):
                 raise foreign_request()
         except Unavailable as error:  # as it is, this would say that nothing happened
-            raise OutcomeUnknown(
-                f"the result is currently unavailable ({error.message})",
-                next_step="retry with the same request id",
-            ) from error
+            raise _no_result(error.message) from error
 
 
 def _is_retry_of(stored: StoredResult, request: Any, ctx: RequestContext) -> bool:
@@ -188,6 +210,12 @@ def _is_retry_of(stored: StoredResult, request: Any, ctx: RequestContext) -> boo
     is_elsewhere = stored.scope and ctx.used and stored.scope not in ctx.used.values()
     return stored.result.asker.request_digest == ctx.request_digest and (
         not is_elsewhere or hasattr(request, "new_path")
+    )
+
+
+def _no_result(why: str) -> OutcomeUnknown:
+    return OutcomeUnknown(
+        f"the result is currently unavailable ({why})", next_step="retry with the same request id"
     )
 
 

@@ -399,11 +399,12 @@ class Methods(grpc.GenericRpcHandler):
             error = QuorepoError("internal error; the node's log has the details")
         if change is not None:
             request_id = getattr(change.request, "request_id", "")
+            is_shed = isinstance(error, _TooManyCalls)  # that must stay cheap
             error = await self._retries.final_error(
                 error,
                 change.identity,
                 request_id,
-                may_be_retry=bool(request_id) and not change.has_new_id,
+                may_be_retry=bool(request_id) and not (change.has_new_id or is_shed),
                 in_storage=facts.changes_repository,
             )
             change.failed(error)

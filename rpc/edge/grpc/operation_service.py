@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -40,6 +41,7 @@ from quorepo.storage.errors import (
     OutcomeUnknown,
     QuorepoError,
     Rejected,
+    StorageFull,
     Unavailable,
 )
 from quorepo.storage.limits import StorageLimits
@@ -133,13 +135,21 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
             view = await self._reads.find(
                 normalize_path(header.repository), consistency="local"
             ) or await self._views.open(context, header.repository, common_pb2.Consistency())
-            async with Upload(view.layout, self._disk) as spool:
+            async with contextlib.AsyncExitStack() as stack:
+                spool = Upload(view.layout, self._disk)
                 limits = self._limits
                 incoming = Incoming(stream.content(view.object_format), limits.request_idle_s)
-                with Phase("receive", self._metrics.operation_phase("receive")):
-                    await spool.receive(incoming, limits.push_bytes_max, _HELD_BYTES_MAX)
+                no_space = None
+                try:
+                    await stack.enter_async_context(spool)
+                    with Phase("receive", self._metrics.operation_phase("receive")):
+                        await spool.receive(incoming, limits.push_bytes_max, _HELD_BYTES_MAX)
+                except StorageFull as error:  # a retry gets its first answer without a build
+                    no_space = error
 
                 async def build(view: RepositoryView) -> Built:
+                    if no_space is not None:
+                        raise no_space
                     tip = view.refs.get(branch)
                     parents = await self._parents(view, tip, header, stream.parents)
                     files = stream.operation(parents, spool, author, committer, message)

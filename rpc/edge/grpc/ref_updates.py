@@ -29,7 +29,7 @@ from quorepo.rpc.edge.reads.fork_walks import ForkWalks
 from quorepo.rpc.edge.reads.objects import parse_oid
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.request.origin import Origins, parse_request_id
+from quorepo.rpc.edge.request.origin import Origin, Origins, parse_request_id
 from quorepo.rpc.edge.request.record import Change, RefChange, current_change
 from quorepo.rpc.edge.request.request_context import note_repository
 from quorepo.rpc.edge.request.rights import Identity
@@ -294,8 +294,33 @@ class RefUpdates:
     async def _transact(
         self, request: _Request, ready: _Ready, identity: Identity, timeout_s: float
     ) -> ref_pb2.UpdateRefsResponse:
-        view, changes = ready.view, ready.changes
+        view = ready.view
         note_repository(view.path, view.repository_id)
+        origin = self._origins.new(identity.user, request.request_id.bytes)
+        try:
+            result = await self._commit_changes(request, ready, origin, timeout_s)
+        except Rejected:  # a retry's objects may have been pruned, or the rules changed
+            kept = await self._reads.results.of(origin, view.repository_id)
+            refs = kept.transaction.refs if kept else ()
+            if kept is None or all(ref.status != log_pb2.REF_STATUS_OK for ref in refs):
+                raise
+            result = kept.transaction
+        response = ref_pb2.UpdateRefsResponse(
+            revision=common_pb2.Revision(
+                incarnation=result.revision.incarnation, counter=result.revision.counter
+            ),
+            results=[_result_message(ref) for ref in result.refs],
+        )
+        if response.ByteSize() > ANSWER_BYTES_MAX:
+            for ref_result in response.results:
+                ref_result.ClearField("conflicting_name")
+                ref_result.ClearField("refusal")
+        return response
+
+    async def _commit_changes(
+        self, request: _Request, ready: _Ready, origin: Origin, timeout_s: float
+    ) -> log_pb2.TransactionResult:
+        view, changes = ready.view, ready.changes
         if isinstance(changes, QuorepoError):
             raise changes
 
@@ -313,24 +338,14 @@ class RefUpdates:
             await verify(target) if view.row.forked_from else Verified(target),
             changes,
             atomic=not request.message.allow_partial,
-            origin=self._origins.new(identity.user, request.request_id.bytes),
+            origin=origin,
             verify=verify,
             timeout_s=timeout_s,
             walks=self._walks.mine(),
         )
         if not request.message.allow_partial:
             raise_refusal(changes, result.refs)
-        response = ref_pb2.UpdateRefsResponse(
-            revision=common_pb2.Revision(
-                incarnation=result.revision.incarnation, counter=result.revision.counter
-            ),
-            results=[_result_message(ref) for ref in result.refs],
-        )
-        if response.ByteSize() > ANSWER_BYTES_MAX:
-            for ref_result in response.results:
-                ref_result.ClearField("conflicting_name")
-                ref_result.ClearField("refusal")
-        return response
+        return result
 
 
 def _not_looked_at(error: Exception) -> Unavailable:

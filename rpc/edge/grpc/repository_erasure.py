@@ -6,6 +6,7 @@ import dataclasses
 
 from quorepo.cluster.state.purge_lookups import former_tips
 from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.access.retries import Retries
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import check_result
 from quorepo.rpc.edge.grpc.repository_purge import RepositoryPurges
@@ -31,6 +32,7 @@ class RepositoryErasures:
     core: Core
     purges: RepositoryPurges
     reads: Reads
+    retries: Retries
     maintenance: Maintenance
     workers: WorkerPool
     clock: Clock
@@ -49,12 +51,16 @@ class RepositoryErasures:
         if request.dry_run or (kept is not None and check_result(kept)):
             return Outcome(view.row.revision, len(view.pack_rows), len(view.pack_rows)), erasure
         # A prune keeps what was reachable at the log's last entry, which may be the force push.
-        await self._propose(view, origin.another(), only_time=True)
+        as_of_ms = await self.retries.first_attempt_ms(origin, view)
         outcome = await self.maintenance.prune(
-            view.path, origin, grace_s=0, unnamed_lfs_files=request.unnamed_lfs_files
+            view.path,
+            origin,
+            grace_s=0,
+            unnamed_lfs_files=request.unnamed_lfs_files,
+            as_of_ms=as_of_ms,
         )
         try:
-            await self._propose(view, last, only_time=False)
+            await self._end_retention(view, last)
         except QuorepoError as error:
             raise OutcomeUnknown(
                 f"the prune is done, but the nodes may still keep the old packs: {error.message}",
@@ -62,13 +68,11 @@ class RepositoryErasures:
             ) from error
         return outcome, erasure
 
-    async def _propose(self, view: RepositoryView, step: Origin, *, only_time: bool) -> None:
+    async def _end_retention(self, view: RepositoryView, step: Origin) -> None:
         command = step.command()
         command.first_seen_ms = self.clock.now_ms()  # a prune may outlast the window of requests
         command.end_retention.CopyFrom(
-            log_pb2.EndRetention(
-                repository_id=view.repository_id, repository_path=view.path, only_time=only_time
-            )
+            log_pb2.EndRetention(repository_id=view.repository_id, repository_path=view.path)
         )
         check_result(await self.core.propose(view.group, command, PROPOSE_TIMEOUT_S))
 

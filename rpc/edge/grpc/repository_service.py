@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-from collections.abc import AsyncIterator, Awaitable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -17,6 +17,7 @@ from quorepo.cluster.state.lfs_lookups import lfs_totals
 from quorepo.cluster.state.listing_lookups import with_counts
 from quorepo.cluster.state.path_schema import is_temporary
 from quorepo.cluster.state.rows import RepositoryRow
+from quorepo.cluster.state.undo_lookups import log_time_ms
 from quorepo.cluster.state.work_schema import WORK_LEVEL
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.git_settings import is_hidden
@@ -30,6 +31,7 @@ from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import (
+    MembersTooOld,
     NotDeleted,
     Reverify,
     check_result,
@@ -467,8 +469,12 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         """Merges packs; goes on when the client goes away, since the work is half done then."""
         await self._guard.authorize("admin", request.path)
         path, origin = normalize_path(request.path), self._origins.of(request)
-        work = self._maintenance.optimize(path, origin, incremental=request.incremental)
-        outcome = await self._tasks.finish(self._with_receipt(work, origin, path), "optimize")
+        work = self._once(
+            origin,
+            path,
+            lambda _: self._maintenance.optimize(path, origin, incremental=request.incremental),
+        )
+        outcome = await self._tasks.finish(work, "optimize")
         return repository_pb2.OptimizeRepositoryResponse(
             revision=_revision(outcome), change=_pack_change(outcome)
         )
@@ -491,11 +497,9 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             erasing = self._erasures.run(request, origin)
             outcome, erasure = await self._tasks.finish(erasing, "erase")
         else:
-            path = normalize_path(request.path)
-            work = self._maintenance.prune(
-                path, origin, grace_s=grace_s, unnamed_lfs_files=request.unnamed_lfs_files
-            )
-            outcome = await self._tasks.finish(self._with_receipt(work, origin, path), "prune")
+            prune = partial(self._prune, origin, grace_s, request.unnamed_lfs_files)
+            work = self._once(origin, normalize_path(request.path), prune)
+            outcome = await self._tasks.finish(work, "prune")
         return repository_pb2.PruneRepositoryResponse(
             revision=_revision(outcome), change=_pack_change(outcome), erasure=erasure
         )
@@ -760,10 +764,28 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         )
         return made
 
-    async def _with_receipt(self, work: Awaitable[Outcome], origin: Origin, path: str) -> Outcome:
-        outcome = await work
+    async def _once(
+        self, origin: Origin, path: str, work: Callable[[RepositoryView], Awaitable[Outcome]]
+    ) -> Outcome:
+        """Runs maintenance, unless an earlier attempt of the request has finished it."""
+        view = await self._reads.open(path)
+        kept = await self._reads.results.of(origin.at(Step.RECEIPT), view.repository_id)
+        if kept is not None and not kept.HasField("rejection"):
+            return Outcome(view.row.revision, len(view.pack_rows), len(view.pack_rows))
+        outcome = await work(view)
         await self._retries.leave_receipt(origin, path)
         return outcome
+
+    async def _prune(
+        self, origin: Origin, grace_s: float | None, unnamed: bool, view: RepositoryView
+    ) -> Outcome:
+        """Prunes as of the request's first attempt, which may have ended without a receipt."""
+        as_of_ms = await self._reads.states.in_group(view.group, log_time_ms)
+        with contextlib.suppress(MembersTooOld):  # such a cluster stores no marks
+            as_of_ms = min(as_of_ms, await self._retries.first_attempt_ms(origin, view))
+        return await self._maintenance.prune(
+            view.path, origin, grace_s=grace_s, unnamed_lfs_files=unnamed, as_of_ms=as_of_ms
+        )
 
     async def _renamed(self, result: log_pb2.PathResult) -> repository_pb2.RenameRepositoryResponse:
         renamed = result.repository_id  # on a repeat, the old path may hold another by now

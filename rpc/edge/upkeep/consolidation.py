@@ -27,6 +27,7 @@ import functools
 import logging
 import math
 import random
+import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Literal
@@ -175,6 +176,7 @@ class Maintenance:
         *,
         grace_s: float | None,
         unnamed_lfs_files: bool = False,
+        as_of_ms: int = sys.maxsize,
         progress: Progress | None = None,
     ) -> Outcome:
         """Removes the objects that have been unreachable for `grace_s`; see `Pruning.prune`.
@@ -187,6 +189,7 @@ class Maintenance:
                 origin,
                 grace_s=grace_s,
                 unnamed_lfs_files=unnamed_lfs_files,
+                as_of_ms=as_of_ms,
                 progress=progress or silent,
             )
 

@@ -24,6 +24,7 @@ import dataclasses
 import hashlib
 import logging
 import random
+import sys
 from collections.abc import Callable, Container, Sequence
 from sqlite3 import Connection
 
@@ -76,6 +77,7 @@ class _Options:
     bytes_max: int = 0  # of the packs to rewrite; 0: no limit
     goes_unnamed: Callable[[bytes], bool] = lambda oid: False  # an LFS file without a pointer
     is_automatic: bool = False
+    as_of_ms: int = sys.maxsize  # the grace time counts back from this log time at the latest
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -136,19 +138,21 @@ class Pruning:
         *,
         grace_s: float | None,
         unnamed_lfs_files: bool = False,
+        as_of_ms: int = sys.maxsize,
         progress: Progress = silent,
     ) -> Outcome:
         """Removes the objects that have been unreachable for `grace_s` seconds of log time.
 
         None means storage.prune_grace_s, which a restore starts again. With `unnamed_lfs_files`,
-        older LFS files that no commit here has named go too.
+        older LFS files that no commit here has named go too. The grace time counts back from the
+        last entry, or from `as_of_ms` if that is earlier.
 
         Raises:
             HistoryWasCut: the grace time is longer than the history that is left.
             NotFound, Unavailable, OutcomeUnknown, StorageFull, DamagedPack
             Rejected: a replica refuses the new pack; a bug, or a damaged disk. Nothing changed.
         """
-        options = _Options(grace_s, goes_unnamed=lambda oid: unnamed_lfs_files)
+        options = _Options(grace_s, goes_unnamed=lambda oid: unnamed_lfs_files, as_of_ms=as_of_ms)
         return await self._prune(path, origin, options, progress)
 
     def is_due(self, use: PackUse, since_s: float) -> bool:
@@ -191,11 +195,12 @@ class Pruning:
     def _now_s(self) -> float:
         return self._clock.now_ms() / 1000
 
-    def _horizon_ms(self, state: Connection, grace_s: float | None) -> int:
-        if grace_s is not None:
-            return log_time_ms(state) - int(grace_s * 1000)
+    def _horizon_ms(self, state: Connection, options: _Options) -> int:
+        now_ms = min(log_time_ms(state), options.as_of_ms)
+        if options.grace_s is not None:
+            return now_ms - int(options.grace_s * 1000)
         grace_ms = int(self._storage_config.prune_grace_s * 1000)
-        return retention_horizon_ms(state, log_time_ms(state), grace_ms)
+        return retention_horizon_ms(state, now_ms, grace_ms)
 
     # ---- the steps
 
@@ -245,7 +250,7 @@ class Pruning:
         repository_id = view.repository_id
         async with self._pack_switch.turn(view.path):
             before_ms = await asyncio.to_thread(
-                self._storage.read, lambda state: self._horizon_ms(state, options.grace_s)
+                self._storage.read, lambda state: self._horizon_ms(state, options)
             )
             roots = await asyncio.to_thread(self._storage.prune_roots, repository_id, before_ms)
             if roots is None or roots.deleted:

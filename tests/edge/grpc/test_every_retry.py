@@ -4,6 +4,7 @@ import asyncio
 import copy
 import itertools
 import os
+import re
 import time
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
@@ -27,7 +28,8 @@ from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.record import current_change
 from quorepo.rpc.request_ids import new_request_uuid
-from quorepo.types import FileAction
+from quorepo.storage.errors import OutcomeUnknown, Unavailable
+from quorepo.types import FileAction, RefUpdate
 from quorepo.v1 import cluster_pb2
 
 CASES = once.CASES | once.ACCESS | once.MEMBERS
@@ -225,6 +227,130 @@ def test_a_call_is_retried_concurrently_after_a_rename_and_after_a_deletion(
     for one in paths:
         client.repositories.delete(f"moved/{one}")
     check_retry(call, first, APPLIED)
+
+
+def fill_the_disk(api, _client, _path, patch):
+    disk = api.under_test.edge.disk
+    full = os.statvfs_result((4096, 4096, 10**6, 0, 0, 10**6, 10**6, 10**6, 0, 255))
+    patch.setattr(disk, "_statvfs", lambda _path: full)
+    disk.look_again()
+
+
+def fill_the_logs_disk(api, _client, _path, patch):
+    patch.setattr(api.under_test.core, "propose", AsyncMock(side_effect=Unavailable("disk-full")))
+
+
+def replace_the_history(_api, client, path, _patch):
+    """Deletes a new branch and all other refs, and rewrites main."""
+
+    def commit(branch, **start):
+        files = [FileAction("create", unique("file"), os.urandom(8))]
+        client.operations.commit_files(path, branch, files, message="m", author=ADA, **start)
+
+    if list(client.refs.list(path)):
+        commit("lost", start="main")
+        root = client.refs.get("template", "refs/heads/main").oid
+        changes = {ref.name: "" for ref in client.refs.list(path)} | {b"refs/heads/main": root}
+        client.refs.update(path, [RefUpdate(name, new, None) for name, new in changes.items()])
+    commit("main")
+
+
+def prune_and_protect(_api, client, path, _patch):
+    client.repositories.prune(path, grace_s=0)
+    client.rules.set(path, "refs/*", pushers="@nobody", max_repository_bytes=1)
+
+
+def make_read_only(_api, client, path, _patch):
+    client.repositories.update(path, read_only=True)
+
+
+def conclusions(api, call):
+    """Makes a call, and returns what it, or each item of a batch, says has happened."""
+    try:
+        answer = invoke(api.channel, TOKEN, call)
+    except grpc.RpcError as error:
+        return {Refused(error).info.metadata["conclusion"]}
+    if call.method.endswith("BatchUpdateRefs"):
+        found = (re.search(r"conclusion.*?(rejected|unknown)", str(i.error)) for i in answer.items)
+        return {match[1] if match else "applied" for match in found}
+    if call.method.endswith("ReceivePack"):
+        statuses = set(re.findall("(ok|ng) refs/", str(answer)))
+        return {"applied" if one == "ok" else "rejected" for one in statuses} or {"unknown"}
+    return {"applied"}
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_a_retry_changes_nothing_and_is_not_rejected_whatever_came_between(
+    api, client, prepare, monkeypatch, name
+):
+    path, call = prepare(name)
+    invoke(api.channel, TOKEN, call)
+    paths = [one.path for one in client.repositories.list(path_prefix=path)]
+    changes = [fill_the_disk, fill_the_logs_disk]
+    if name in once.CASES and not name.startswith(("Cluster", "User")):
+        changes += [replace_the_history, prune_and_protect, make_read_only]
+
+    def state():
+        return history_size(api), [client.repositories.size(one) for one in paths]
+
+    for change in changes:
+        with monkeypatch.context() as patch:
+            for one in paths or [None] * (change in changes[:2]):
+                change(api, client, one, patch)
+            before = state()
+            told = conclusions(api, call)
+        api.under_test.edge.disk.look_again()
+        # Without its log a node may not be able to tell whether all steps were made.
+        allowed = {"applied", "unknown"} if change is fill_the_logs_disk else {"applied"}
+        assert told <= allowed, change.__name__
+        assert state() == before, change.__name__
+
+
+@pytest.mark.parametrize("erase", [False, True])
+@pytest.mark.parametrize("first", ["finds nothing", "is cut off before", "is cut off after"])
+def test_a_retried_prune_keeps_what_was_deleted_after_its_first_attempt(
+    api, client, prepare, monkeypatch, first, erase
+):
+    path, call = prepare("RepositoryService/PruneRepository")
+    call.request.erase = erase
+    work = client.operations.commit_files(
+        path, "work", [FileAction("create", "work", b"")], message=path, author=ADA, start="main"
+    )
+    core, kinds = api.under_test.core, []
+    real = core.propose
+
+    async def propose(group, command, timeout_s):
+        kinds.append(command.WhichOneof("kind"))
+        if "prune" in (kinds if first == "is cut off before" else kinds[:-1]):
+            raise OutcomeUnknown("leader-changed")
+        return await real(group, command, timeout_s)
+
+    with monkeypatch.context() as patch:
+        if first == "finds nothing":
+            client.repositories.prune(path, grace_s=0)
+        else:
+            patch.setattr(core, "propose", propose)
+        conclusions(api, call)
+    client.operations.delete_branch(path, "work")
+    client.repositories.update(path, description="log time passes the deletion")
+    client.repositories.update(path, description="by more than a millisecond")
+    dropped = invoke(api.channel, TOKEN, call).change.objects_dropped
+    assert bool(dropped) == (first == "is cut off before")
+    client.operations.create_branch(path, "work", work.commit_oid)
+
+
+def test_a_retried_batch_gets_its_answers_after_its_objects_were_pruned(api, client, prepare):
+    path, call = prepare("RefService/BatchUpdateRefs")
+    files = [FileAction("create", "gone", path.encode())]
+    made = client.operations.commit_files(
+        path, "gone", files, message="m", author=ADA, start="main"
+    )
+    for item in call.request.requests:
+        item.updates[0].new_oid = made.commit_oid
+    first = invoke(api.channel, TOKEN, call)
+    replace_the_history(api, client, path, None)
+    assert client.repositories.prune(path, grace_s=0).objects_dropped
+    assert invoke(api.channel, TOKEN, call) == first
 
 
 @pytest.mark.parametrize("name", ["ResumeMirror", "SyncMirrors"])
