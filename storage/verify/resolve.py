@@ -23,7 +23,7 @@ from typing import Final
 
 from dulwich.errors import ApplyDeltaError
 
-from quorepo.storage.errors import CorruptPack
+from quorepo.storage.errors import CorruptPack, LimitExceeded
 from quorepo.storage.git.tree_deltas import Origin
 from quorepo.storage.limits import StorageLimits, exceeded
 from quorepo.storage.objectformat import ObjectFormat
@@ -269,9 +269,9 @@ class PackResolver:
             raise CorruptPack(f"bad delta at offset {offset}: base has another size")
         # Before anything is allocated: a delta of a few bytes may declare any size.
         if size > limits.delta_result_bytes_max:
-            raise exceeded(limits, "delta_result_bytes_max", f"delta makes {size} bytes")
+            raise _too_large(limits, "delta_result_bytes_max", f"delta makes {size} bytes")
         if size > limits.object_bytes_max:
-            raise exceeded(limits, "object_bytes_max", f"object has {size} bytes")
+            raise _too_large(limits, "object_bytes_max", f"object has {size} bytes")
         if base_depth >= limits.delta_depth_max:
             raise exceeded(limits, "delta_depth_max", f"delta chain at offset {offset} is too long")
         self._count_inflated(size)
@@ -306,9 +306,7 @@ class PackResolver:
         if header.type_num not in TYPE_NAMES and header.type_num not in (OFS_DELTA, REF_DELTA):
             raise CorruptPack(f"unknown object type {header.type_num} at offset {offset}")
         if header.size > self._limits.object_bytes_max:
-            raise exceeded(
-                self._limits, "object_bytes_max", f"object at {offset} has {header.size} bytes"
-            )
+            raise _too_large(self._limits, "object_bytes_max", f"object has {header.size} bytes")
         self._count_inflated(header.size)
         try:
             return inflate(self._contents, header.body, self._end, header.size)
@@ -343,3 +341,14 @@ class PackResolver:
         if now_s >= self._progress_next_s:
             self._progress_next_s = now_s + _PROGRESS_EVERY_S
             self._progress(f"{what}: {100 * done // total:3d}% ({done}/{total})")
+
+
+def _too_large(limits: StorageLimits, key: str, what: str) -> LimitExceeded:
+    """Returns the error for a large object. Its id and path are unknown before it is inflated."""
+    error = exceeded(limits, key, what)
+    error.next_step = (
+        "find the file, which may be in an old commit, with `git rev-list --objects --all | "
+        "git cat-file --batch-check='%(objectsize) %(rest)' | sort -n | tail`; "
+        f"move it to Git LFS, or {error.next_step}"
+    )
+    return error

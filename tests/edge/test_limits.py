@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random
+import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -110,6 +112,21 @@ def test_a_pack_beyond_a_limit_is_refused_by_its_name(
     assert f"limits.{key} is {NARROW[key]}" in first
     assert second == "ng refs/tags/x unpacker error"
     assert b"refs/tags" not in advertised(server, path)
+
+
+def test_the_refusal_of_a_large_file_leads_to_its_path(server, path, tmp_path) -> None:
+    def shell(line: str) -> subprocess.CompletedProcess[str]:
+        home = {"PATH": os.environ["PATH"], "HOME": str(tmp_path)}
+        command = ["sh", "-c", line]
+        return subprocess.run(
+            command, cwd=tmp_path, env=home, capture_output=True, text=True, check=False
+        )
+
+    (tmp_path / "poster.psd").write_bytes(bytes(NARROW["object_bytes_max"] + 1))
+    commit = "git -c user.name=a -c user.email=a@example.com commit -qm m"
+    shell(f"git init -q && git add . && {commit} && git rm -q poster.psd && {commit}")
+    refusal = shell(f"git push {server.url(path)} HEAD:refs/heads/main").stderr
+    assert shell(refusal.split("`")[1]).stdout.endswith("4001 poster.psd\n")
 
 
 def test_a_pack_at_its_limits_is_taken(server: EdgeUnderTest, path: str) -> None:
