@@ -47,6 +47,9 @@ def list_(output: str) -> None:
         for name, entry in sorted(contexts.contexts.items())
     ]
 
+    if contexts.current and contexts.current_context() is None:
+        note(f"the current context {contexts.current!r} does not exist; next: quorepo context use")
+
     def table() -> None:
         if not documents:
             note("no contexts yet; next: quorepo context add NAME --endpoint HOST:PORT …")

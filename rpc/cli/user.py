@@ -334,11 +334,13 @@ def add_member(
     Example:
       quorepo user group add @developers alice bob
     """
-    group = "@" + group.removeprefix("@")
+    is_bare, group = not group.startswith("@"), "@" + group.removeprefix("@")
     if request_id and len(names) > 1:
         raise click.UsageError("--request-id takes one NAME; with several, retry without it")
     document: dict[str, Any] = {"group": group}
     with api_client(settings) as client:
+        if is_bare and group[1:] not in names:
+            _refuse_user_as_new_group(client, group)
         if len(names) == 1:
             document["name"] = names[0]
             change = client.users.add_to_group(group, names[0], request_id=request_id)
@@ -346,6 +348,22 @@ def add_member(
             document["names"] = list(names)
             change = _add_members(client, group, names, settings)
     emit_change(change, document, settings.output, f"added {', '.join(names)} to {group}")
+
+
+def _refuse_user_as_new_group(client: Client, group: str) -> None:
+    """Raises UsageError for a first argument that is probably a member: PowerShell drops an
+    unquoted `@group`."""
+    from quorepo.errors import InvalidArgument, NotFound
+
+    try:
+        client.users.get(group[1:])
+    except (InvalidArgument, NotFound):
+        return
+    if not any(client.users.list(group=group, page_size=1)):
+        raise click.UsageError(
+            f"{group[1:]!r} is a user; name the group first, in quotes in PowerShell: '@GROUP'. "
+            f"For a new group of that name, write '{group}'"
+        )
 
 
 def _add_members(

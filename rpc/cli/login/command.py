@@ -145,7 +145,8 @@ def _read_token(cluster: Cluster, given: Settings) -> str:
     else:
         token = as_utf8(sys.stdin.buffer.read()).decode(errors="replace")
     if not re.fullmatch(r"[!-~]+", token.strip()):
-        raise Failure("expected one token on standard input", exit_code=EXIT_USAGE)
+        what = "expected one token on standard input, without spaces or invisible characters"
+        raise Failure(what, exit_code=EXIT_USAGE)
     return token.strip()
 
 

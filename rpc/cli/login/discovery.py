@@ -69,6 +69,8 @@ def candidate_urls(address: str) -> list[list[str]]:
     scheme, host, path = (match["scheme"] or "").lower(), match["host"].lower(), match["path"] or ""
     port = int(match["port"] or 0)
     if scheme in ("http", "https"):
+        if re.match(":[^/]", path):  # such as a port with a sentence's full stop
+            raise Failure("the URL's port is not a number", exit_code=EXIT_USAGE)
         schemes, ports = [scheme], [port]
     else:
         schemes = ["https", "http"] if is_local(f"//{host}") else ["https"]

@@ -190,6 +190,17 @@ def test_a_group_gives_its_members_a_role(run, api, name, team, app):
     assert reading(api, app, token) == "NOT_FOUND"
 
 
+def test_a_user_is_not_taken_for_a_new_group(run, name, team):
+    """PowerShell drops an unquoted @group."""
+    for user in (name, team):
+        run(f"user add {user}")
+    assert "is a user" in run(f"user group add {team} {name}", 2).stderr
+    assert f"@{team}" not in [group["name"] for group in run.json("user group list")]
+    run(f"user group add {name} {name}")
+    run(f"user group add @{team} {team}")
+    run(f"user group add {team} {name}")
+
+
 def test_an_issuer_is_added_revoked_and_removed(run, api, name, team, app):
     key = ed25519.Ed25519PrivateKey.generate()
     form = (serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)

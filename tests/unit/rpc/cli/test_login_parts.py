@@ -85,6 +85,11 @@ def test_addresses_are_taken_as_people_bring_them(address, servers):
     assert [urls[0] for urls in discovery.candidate_urls(address)] == servers.split()
 
 
+def test_a_port_with_a_full_stop_is_not_dropped():
+    with pytest.raises(Failure, match="port"):
+        discovery.candidate_urls("https://git.example.com:7420.")
+
+
 def test_a_clone_url_behind_a_prefix_leads_to_the_public_urls_own_answer(serve):
     node, public = serve(), serve()
     describe(node, "/git", git_url=public.url)
