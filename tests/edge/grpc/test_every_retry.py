@@ -49,6 +49,8 @@ QUEUED = (
     "ImportRepository",
     "Sync",
 )
+# Streams, batches and maintenance have code of their own for retries.
+OWN_WAYS = re.compile("CommitFiles|ReceivePack|Bundle|UpdateRefs|Optimize|Prune")
 PAUSES = (
     (States, "confirm"),
     (States, "confirm_directory"),
@@ -279,7 +281,13 @@ def conclusions(api, call):
     return {"applied"}
 
 
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize(
+    "name",
+    [
+        name if OWN_WAYS.search(name) else pytest.param(name, marks=pytest.mark.slow)
+        for name in CASES
+    ],
+)
 def test_a_retry_changes_nothing_and_is_not_rejected_whatever_came_between(
     api, client, prepare, monkeypatch, name
 ):

@@ -27,6 +27,7 @@ from quorepo.cluster.peer.authority import (
 from quorepo.cluster.peer.certificates import issue_certificate, key_pem
 from quorepo.cluster.peer.clients import reloading_server_credentials
 from quorepo.cluster.peer.join_token import make_join_token, read_join_token
+from quorepo.rpc.common.text_files import as_utf8
 from quorepo.rpc.config.node_config import NodeConfig, load_config, section_model
 from quorepo.rpc.edge.access import tls
 from quorepo.rpc.edge.access.tls import api_credentials, listener_certificates
@@ -92,6 +93,7 @@ FORMS = HARMLESS | {
     ),
     "missing": None,
 }
+COMMON = ["byte order mark", "one line", "UTF-16", "a line lost", "key that cannot sign"]
 
 
 def file_keys(model=NodeConfig, prefix=""):
@@ -213,11 +215,12 @@ def start(node, warnings):
 @pytest.mark.parametrize(
     ("state", "key"), [(state, key) for state, (*_, tried) in STATES.items() for key in tried]
 )
-def test_both_accept_a_file_or_both_refuse_it_by_name(tmp_path, monkeypatch, state, key):
+@pytest.mark.parametrize("forms", ["common", pytest.param("rare", marks=pytest.mark.slow)])
+def test_both_accept_a_file_or_both_refuse_it_by_name(tmp_path, monkeypatch, state, key, forms):
     node = Node(tmp_path, state, key)
     monkeypatch.setattr(enrol, "_join", node.join)
     monkeypatch.setattr(file_checks, "EdgeMetrics", lambda: METRICS)  # they are slow to make
-    for form in FORMS:
+    for form in COMMON if forms == "common" else (one for one in FORMS if one not in COMMON):
         node.paste({key: form})
         if problems := file_problems(node.config):
             assert form not in HARMLESS, problems
@@ -266,3 +269,8 @@ def test_the_configuration_itself_may_have_a_byte_order_mark(tmp_path):
     node.path.write_text('ssh.ciphers = "a,b"')
     with pytest.raises(ConfigError, match=r"ssh\.ciphers: must be an array"):
         load_config(node.path, {})
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
+def test_a_clients_file_is_decoded_by_its_byte_order_mark(encoding):
+    assert as_utf8("\N{BYTE ORDER MARK}token".encode(encoding)) == b"token"
