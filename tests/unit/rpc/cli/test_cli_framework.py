@@ -196,10 +196,12 @@ def bare(run: Run, *arguments: str, **environment: str | None) -> int:
     return run(*arguments, **{**unset, **environment}).exit_code
 
 
-def test_the_list_says_that_the_current_context_is_missing(run: Run, token_file: Path) -> None:
+def test_the_list_says_that_the_current_context_is_missing(
+    run: Run, token_file: Path, tmp_path: Path
+) -> None:
     add(run, "test", "127.0.0.1:1", token_file=token_file)
-    saved = json.loads(contexts_path().read_text())
-    contexts_path().write_text(json.dumps({**saved, "current": "typo"}))
+    file = tmp_path / "home" / "quorepo" / "contexts.json"
+    file.write_text(json.dumps({**json.loads(file.read_text()), "current": "typo"}))
     assert "'typo' does not exist" in run("context", "list").stderr
 
 
