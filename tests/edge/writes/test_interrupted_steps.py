@@ -7,6 +7,7 @@ import itertools
 import threading
 
 import pytest
+from support.access import unique
 from support.edge import TOKEN
 from support.grpc_api import serving_api
 from support.interruptions import at_every_step
@@ -50,9 +51,9 @@ class Paths:
         call.cancel()
 
     def _closed(self, path):
-        """Creates a repository whose own rule would refuse a push to its successor."""
+        """Creates a repository whose own rule would refuse an atomic push to its successor."""
         made = self.repositories.create(path)
-        self.rules.set(path, "*", max_push_bytes=1)
+        self.rules.set(path, "refs/tags/*", max_push_bytes=1)
         return made.repository_id
 
     def refs(self, path):
@@ -63,7 +64,8 @@ class Paths:
         return self._call("CreateRepository", path=path)
 
     def push(self, path):
-        body = commands(f"{'0' * 40} {blob_id(BLOB)} refs/tags/pushed") + PACK
+        line = f"{'0' * 40} {blob_id(BLOB)} refs/tags/pushed"
+        body = commands(line, capabilities="report-status atomic") + PACK
         return lambda: push(self.api.under_test, path, body)
 
     def fork(self, path):
@@ -88,8 +90,8 @@ class Paths:
         return self._call("UndeleteRepository", repository_id=key, path=path)
 
     def rename(self, path):
-        self.repositories.create(f"{path}-old")
-        return self._call("RenameRepository", path=f"{path}-old", new_path=path)
+        old = self.repositories.create(unique("old")).path
+        return self._call("RenameRepository", path=old, new_path=path)
 
     def rename_to_reserved(self, path):
         server = self.api.under_test
