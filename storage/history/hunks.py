@@ -1,4 +1,4 @@
-"""Finds the line ranges in which two versions of a file differ, as git's blame does.
+"""Finds the line ranges in which two versions of a file differ, for blame and patches.
 
 libgit2 reads and hashes every line of both texts. Most versions differ in one place, so this module
 first trims the common lines that cannot change the answer.
@@ -6,6 +6,7 @@ first trims the common lines that cannot change the answer.
 
 from __future__ import annotations
 
+import re
 import threading
 from typing import Any
 
@@ -21,6 +22,9 @@ _COMPARED_BYTES_MAX = 4096
 _FLAGS = DiffOption.INDENT_HEURISTIC | DiffOption.FORCE_TEXT  # the former is git's default
 _OLD, _NEW = (pygit2.Oid(raw=bytes(19) + number) for number in (b"\1", b"\2"))
 _BLOB = 3
+_LOOKED_AHEAD_MAX = 22  # lines; xdiff's indent heuristic looks past 20 blank ones
+_LAST_HEADING = re.compile(rb".*\n(?=[A-Za-z_$])", re.DOTALL)  # a line that a hunk's header quotes
+_HUNK_HEADER = re.compile(rb"\n@@ -(\d+)(\S*) \+(\d+)")
 
 
 def hunks(old: bytes, new: bytes) -> list[Hunk]:
@@ -33,11 +37,45 @@ def hunks(old: bytes, new: bytes) -> list[Hunk]:
         old, new = old[start:], new[start:]
     return [
         (hunk.old_start + lines, hunk.old_lines, hunk.new_start + lines, hunk.new_lines)
-        for hunk in patch(old, new, 0).hunks
+        for hunk in _compared(old, new, 0).hunks
     ]
 
 
-def patch(old: bytes, new: bytes, context_lines: int) -> Any:
+def patch(old: bytes, new: bytes, context_lines: int) -> tuple[bytes, int, int]:
+    """Returns the hunks of a patch as text, and the numbers of added and deleted lines."""
+    lines = 0
+    if start := needless_head(old, new):
+        for _ in range(context_lines):
+            start = old.rfind(b"\n", 0, max(0, start - 1)) + 1
+        heading = _LAST_HEADING.match(old, 0, start)
+        start = heading.end() if heading else 0
+        lines = old.count(b"\n", 0, start)
+        cut = _needless_tail(old, new, context_lines + _LOOKED_AHEAD_MAX)
+        old, new = old[start : len(old) - cut], new[start : len(new) - cut]
+    found = _compared(old, new, context_lines)
+    text = found.data
+    if lines:
+        text = _HUNK_HEADER.sub(
+            lambda at: b"\n@@ -%d%s +%d" % (int(at[1]) + lines, at[2], int(at[3]) + lines), text
+        )
+    first = text.find(b"\n@@ ")
+    _, additions, deletions = found.line_stats
+    return text[first + 1 :] if first >= 0 else b"", additions, deletions
+
+
+def _needless_tail(old: bytes, new: bytes, lines_kept: int) -> int:
+    """Returns how many trailing bytes a diff can skip, for texts that have a `needless_head`."""
+    start = old.rfind(b"\n", 0, common_start(old, new)) + 1
+    old_end, new_end = _ends(old, new, start)
+    following = old[old_end : old.find(b"\n", old_end) + 1]
+    for text, end in ((old, old_end), (new, new_end)):
+        if end > start and text.startswith(following, start):
+            return 0  # git would move the change down
+    kept = re.compile(rb"(?:.*\n){%d}" % lines_kept).match(old, old_end)
+    return len(old) - kept.end() if kept else 0
+
+
+def _compared(old: bytes, new: bytes, context_lines: int) -> Any:
     """Returns libgit2's patch between two texts. The ids in its header mean nothing."""
     texts = getattr(_of_thread, "texts", None)
     if texts is None:

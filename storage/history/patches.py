@@ -1,12 +1,11 @@
 """Computes the patch of one changed file, and how many lines it adds and deletes.
 
-Owns the use of libgit2's xdiff and the text around hunks, which is git's. Must not know trees.
+Owns the text around hunks, which is git's. Must not know trees.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
 
 from quorepo.storage.history.attributes import Attributes
 from quorepo.storage.history.changed_paths import Change, Side
@@ -70,12 +69,9 @@ def file_patch(
             one, other = _names(change)
             text = head + _index_line(change) + b"Binary files %s and %s differ\n" % (one, other)
         return FilePatch(text, is_binary=True)
-    patch = _text_patch(old, new, context_lines)
-    _, additions, deletions = patch.line_stats
+    body, additions, deletions = _text_patch(old, new, context_lines)
     if not with_text:
         return FilePatch(None, additions, deletions)
-    body = patch.data
-    body = body[body.index(b"\n@@ ") + 1 :] if b"\n@@ " in body else b""
     if len(body) > bytes_max:
         return FilePatch(None, additions, deletions, is_left_out=True)
     one, other = _names(change)
@@ -85,7 +81,7 @@ def file_patch(
     return FilePatch(lines + body, additions, deletions)
 
 
-def _text_patch(old: bytes, new: bytes, context_lines: int) -> Any:
+def _text_patch(old: bytes, new: bytes, context_lines: int) -> tuple[bytes, int, int]:
     from quorepo.storage.history.hunks import patch  # loads pygit2, which is slow
 
     return patch(old, new, context_lines)
@@ -112,11 +108,9 @@ def _type_change(
             binary = True
             body = b"Binary files %s and %s differ\n" % _names(half)
         else:
-            patch = _text_patch(one, other, context_lines)
-            additions += patch.line_stats[1]
-            deletions += patch.line_stats[2]
-            data = patch.data
-            body = data[data.index(b"\n@@ ") + 1 :] if b"\n@@ " in data else b""
+            body, added, deleted = _text_patch(one, other, context_lines)
+            additions += added
+            deletions += deleted
             if body:
                 body = b"--- %s\n+++ %s\n" % tuple(map(_tabbed, _names(half))) + body
         text += _head(half) + _index_line(half) + body

@@ -8,7 +8,7 @@ import pygit2
 from pygit2.enums import DiffOption
 
 from quorepo.storage.common_bytes import common_end, common_start
-from quorepo.storage.history.hunks import hunks, needless_head
+from quorepo.storage.history.hunks import hunks, needless_head, patch
 
 # Many equal ones, so that changes can be moved up and down, and blank ones, which git looks past.
 WORDS = [b"\n", b"}\n", b"\t}\n", b"  x\n", b"if a:\n", b"b\n", b"\t\n"]
@@ -26,14 +26,21 @@ def plain_hunks(old: bytes, new: bytes) -> list[tuple[int, int, int, int]]:
     if cut:
         line_end = old.find(b"\n", len(old) - cut)
         cut = 0 if line_end < 0 else len(old) - line_end - 1
-    patch = pygit2.Patch.create_from(
+    found = pygit2.Patch.create_from(
         old[: len(old) - cut],
         new[: len(new) - cut],
         flag=DiffOption.INDENT_HEURISTIC | DiffOption.FORCE_TEXT,
         context_lines=0,
         interhunk_lines=0,
     )
-    return [(h.old_start, h.old_lines, h.new_start, h.new_lines) for h in patch.hunks]
+    return [(h.old_start, h.old_lines, h.new_start, h.new_lines) for h in found.hunks]
+
+
+def plain_patch(old: bytes, new: bytes, context_lines: int) -> tuple[bytes, int, int]:
+    flags = DiffOption.INDENT_HEURISTIC | DiffOption.FORCE_TEXT
+    found = pygit2.Patch.create_from(old, new, flag=flags, context_lines=context_lines)
+    _, mark, rest = found.data.partition(b"@@ ")
+    return mark + rest, *found.line_stats[1:]
 
 
 def changed(chance: random.Random, lines: list[bytes], words: list[bytes]) -> list[bytes]:
@@ -62,6 +69,8 @@ def test_random_changes_are_found_where_libgit2_finds_them_in_the_whole_texts() 
         old, new = b"".join(lines), b"".join(changed(chance, lines, words))
         old, new = (text[: len(text) - chance.choice([0, 0, 0, 1])] for text in (old, new))
         assert hunks(old, new) == plain_hunks(old, new)
+        context_lines = chance.choice([0, 1, 3, 30])
+        assert patch(old, new, context_lines) == plain_patch(old, new, context_lines)
         shortened += needless_head(old, new) > 0
     assert shortened > 500
 
