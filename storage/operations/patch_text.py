@@ -204,13 +204,14 @@ def _git_header(lines: _Lines) -> FilePatch:
 def _plain_header(lines: _Lines) -> FilePatch:
     """Parses a header without `diff --git`, from `diff -u`, quilt, Mercurial or Subversion."""
     labels = [lines.take()[4:].removesuffix(b"\n") for _ in range(2)]
-    (old, is_new), (new, is_gone) = map(_side, labels)
+    only_adds = lines.next.startswith(b"@@ -0,0 ")
+    (old, is_new), (new, is_gone) = (_side(label, only_adds) for label in labels)
     if not lines.next.startswith(b"@@"):
         raise _corrupt(new, "no hunk follows its header")
     if old == new == _NO_FILE:
         raise _corrupt(new, "its header names no file")
     # Files of a reproducible build have the time 0 too, so the hunk must agree.
-    is_new = old == _NO_FILE or (is_new and lines.next.startswith(b"@@ -0,0 "))
+    is_new = old == _NO_FILE or (is_new and only_adds)
     is_gone = new == _NO_FILE or (is_gone and b" +0,0 @@" in lines.next)
     name = old if new == _NO_FILE else new
     prefix = b"" if labels[1].endswith(_SUBVERSION) else name[: name.find(b"/") + 1]
@@ -227,13 +228,14 @@ def _plain_header(lines: _Lines) -> FilePatch:
     return FilePatch(kind, path, path, mode=mode, prefix=prefix, prefix_may_be_folder=not is_prefix)
 
 
-def _side(label: bytes) -> tuple[bytes, bool]:
+def _side(label: bytes, only_adds: bool) -> tuple[bytes, bool]:
     """The name behind `---` or `+++`, and whether its remark says that there is no such file."""
     is_absent = label.endswith(b"\t(nonexistent)")
     is_whole = label.endswith(b"\r")
     if found := _TIME.search(label):
-        is_whole = found[0].startswith(b"\t")  # then any other tab is a part of the name
-        label = label[: found.start()].rstrip(b"\t" if is_whole else b" ")
+        # As in git, a new file's name may have tabs. For other files a remark is more likely.
+        is_whole = only_adds and found[0].startswith(b"\t")
+        label = label[: found.start()].rstrip(b" " if found[0].startswith(b" ") else b"\t")
         with contextlib.suppress(ValueError):  # `diff -N` gives a missing file the time 0
             time = datetime.datetime.fromisoformat((found[1] + (found[2] or b"Z")).decode())
             is_absent = not time.timestamp()
