@@ -116,7 +116,7 @@ def main() -> int:
         root = Path(folder)
         given = arguments.path or generated("wide", arguments.cache or root)
         source = root / "source.git"
-        git("clone", "--quiet", "--mirror", str(given), str(source), timeout_s=1800)
+        git("clone", "--quiet", "--mirror", "--no-local", str(given), str(source), timeout_s=1800)
         git("repack", "-adq", cwd=source, timeout_s=1800)
         run(root, source)
     return 0

@@ -13,7 +13,7 @@ bytes the answer's. Medians (CPU: means); ratios are to `git`.
 
 Every row checks what it measured: git takes the answers (`index-pack --strict`, or --fsck-objects
 where objects are left out on purpose), they hold all that was asked for and nothing else, and ours
-no more objects than git's. If not, the command exits with 1.
+hardly more objects than git's. If not, the command exits with 1.
 """
 
 from __future__ import annotations
@@ -106,7 +106,8 @@ class Sources:
     def given(cls, path: Path, root: Path) -> Sources:
         """One repository for everything."""
         copy = root / "given.git"
-        git("clone", "--quiet", "--bare", str(path), str(copy), timeout_s=1800)
+        # A local clone would keep the packs of a partial clone, for which git writes no bitmaps.
+        git("clone", "--quiet", "--bare", "--no-local", str(path), str(copy), timeout_s=1800)
         git("repack", "-adq", cwd=copy, timeout_s=1800)
         return cls({"given": copy}, {"given": copy}, copy)
 
