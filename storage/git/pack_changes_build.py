@@ -24,6 +24,7 @@ from quorepo.storage.git.pack_changes import (
     encode_changes,
     path_hash,
 )
+from quorepo.storage.git.tree_deltas import Entry
 from quorepo.storage.git.tree_entries import TreeEntries, sort_of
 from quorepo.storage.git.tree_modes import KIND_OF
 from quorepo.storage.packs.pack_set import PackSet
@@ -67,12 +68,28 @@ class _CheckedOutside(PackSet):
         return kind, content
 
 
+class _SharedDifferences(TreeEntries):
+    """Compares each pair of trees once. A commit's paths and its objects need the same pairs."""
+
+    def __init__(self, objects: PackSet) -> None:
+        super().__init__(objects)
+        self.known: dict[tuple[bytes, bytes], tuple[set[Entry], set[Entry]]] = {}
+
+    def difference(self, tree: bytes, base: bytes) -> tuple[set[Entry], set[Entry]]:
+        """Keeps a result for the second call only, whose caller may change it."""
+        found = self.known.pop((tree, base), None)
+        if found is None:
+            found = self.known[tree, base] = super().difference(tree, base)
+            return set(found[0]), found[1]
+        return found
+
+
 class _Builder:
     def __init__(self, objects: PackSet, pack: PackFile) -> None:
         self._objects = objects
         self._pack = pack
         self._reader = CommitReader(objects)
-        self._trees = TreeEntries(_CheckedOutside(objects, pack))
+        self._trees = _SharedDifferences(_CheckedOutside(objects, pack))
         self._tables = ChangeTables()
         # Not a table of all ids, which would take 150 bytes for each.
         self._number = lru_cache(_NUMBERS_KEPT)(partial(_number_of, pack))
@@ -122,6 +139,7 @@ class _Builder:
         tables.path_starts.append(len(tables.paths))
         tables.paths.extend(self._paths(commit.tree, bases[0]) if bases else [ANY_PATH])
         changed = self._changed(commit.tree, bases)
+        self._trees.known.clear()
         numbers = list(map(self._number, changed))
         is_complete = NOTHING not in numbers
         tables.complete.append(is_complete)
