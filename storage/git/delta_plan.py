@@ -124,7 +124,7 @@ def _expected_base(selection: Selection, oid: bytes, candidate: _Candidate) -> t
     """Returns the version that the writer will take as the base, and how many versions earlier it
     is; 0 if there is none. That is the first one which is not sent, or is written earlier."""
     _, offset, pack, part = candidate
-    later = selection.ranges[selection.ranges.index(part) + 1 :] if part else []
+    later = selection.ranges[selection.ranges.index(part) + 1 :] if part is not None else []
     base, steps = oid, 0
     while steps < _STEPS_MAX:
         earlier, more = selection.earlier_than(base)
@@ -132,9 +132,9 @@ def _expected_base(selection: Selection, oid: bytes, candidate: _Candidate) -> t
             break
         base = earlier
         steps += more
-        is_here = base in (part.numbers if part else selection.chosen)
+        is_here = base in (selection.chosen if part is None else part)
         follows_here = is_here and (pack.find(base) or 0) > offset
-        if not follows_here and not any(base in other.numbers for other in later):
+        if not follows_here and not any(base in other for other in later):
             return base, steps
     return oid, 0
 

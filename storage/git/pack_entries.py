@@ -62,12 +62,7 @@ def deflate(content: bytes) -> bytes:
 
 def encode_distance(distance: int) -> bytes:
     """Encodes the distance from an OFS_DELTA to its base, in git's offset encoding."""
-    # Up to three bytes without a loop: a large fetch encodes thousands.
-    if distance < 0x80:
-        return distance.to_bytes()
-    if distance < 0x4080:
-        return (0x8000 | (distance - 0x80 >> 7) << 8 | distance & 0x7F).to_bytes(2)
-    if distance < 0x204080:
+    if 0x4080 <= distance < 0x204080:  # three bytes, which a large fetch needs thousands of times
         rest = distance - 0x4080
         return (0x808000 | rest >> 14 << 16 | (rest >> 7 & 0x7F) << 8 | rest & 0x7F).to_bytes(3)
     encoded = bytearray([distance & 0x7F])

@@ -12,18 +12,17 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left
-from collections.abc import Container, Iterable, Iterator, Sequence, Set
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import compress
-from operator import itemgetter
 
 from quorepo.storage.git.commit_graph import commit_graph_of
 from quorepo.storage.git.deltas import LARGE_ENTRY_BYTES_MIN
 from quorepo.storage.git.entry_types import entry_types
 from quorepo.storage.git.pack_changes import NOTHING, PackChanges, pack_changes
 from quorepo.storage.git.walk import CommitRange
-from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.pack_set import LISTED_PER_LOOKUP, PackSet
 from quorepo.storage.packs.packfile import BLOB, PackFile
 
 # With fewer commits, comparing their trees takes less than opening a large table.
@@ -32,9 +31,9 @@ _MANY_COMMITS = 16
 _STEPS_MAX = 1000
 
 
-@dataclass
+@dataclass(eq=False)
 class PackPart:
-    """The entries of one stored pack that a clone sends, as entry numbers in ascending order."""
+    """The entries of one stored pack that an answer has, as entry numbers in ascending order."""
 
     pack: PackFile
     numbers: Sequence[int]
@@ -43,12 +42,16 @@ class PackPart:
         return len(self.numbers)
 
     def __contains__(self, oid: object) -> bool:
-        offset = self.pack.find(oid) if isinstance(oid, bytes) else None
+        return isinstance(oid, bytes) and self.number_of(oid) is not None
+
+    def number_of(self, oid: bytes) -> int | None:
+        """Returns the number of an object's entry; None if it is not selected here."""
+        offset = self.pack.find(oid)
         if offset is None:
-            return False
+            return None
         number = self.pack.number_at(offset)
         place = bisect_left(self.numbers, number)
-        return place < len(self.numbers) and self.numbers[place] == number
+        return number if place < len(self.numbers) and self.numbers[place] == number else None
 
     def leading_run(self) -> int:
         """Counts the entries at the start of the pack that can be copied as one block: all are
@@ -58,20 +61,45 @@ class PackPart:
 
 
 @dataclass(eq=False)
-class RangePart:
+class RangePart(PackPart):
     """The objects that some new commits changed, all in one pack that has a table of changes."""
 
-    pack: PackFile
     changes: PackChanges
     had: bytearray  # by rank: the client has this commit
-    numbers: dict[bytes, int]  # of the entries, by object id; in ascending order
     before: dict[int, int]  # the number of the previous version at the same path, or NOTHING
     goes_first: bool = False  # it has bases of what older packs contribute
+    _by_id: dict[bytes, int] | None = None
+
+    def by_id(self) -> dict[bytes, int]:
+        """Maps the selected objects to their numbers. A fetch from one pack seldom needs that."""
+        if self._by_id is None:
+            self._by_id = dict(
+                zip(self.pack.oids_numbered(self.numbers), self.numbers, strict=True)
+            )
+        return self._by_id
+
+    def number_of(self, oid: bytes) -> int | None:
+        return super().number_of(oid) if self._by_id is None else self._by_id.get(oid)
+
+    def among(self, oids: Set[bytes]) -> dict[bytes, int]:
+        """Maps those of these objects that are selected here to their numbers."""
+        if self._by_id is not None or len(oids) * LISTED_PER_LOOKUP > len(self):
+            oids = self.by_id().keys() & oids
+        return {oid: number for oid in oids if (number := self.number_of(oid)) is not None}
+
+    def update(self, added: Mapping[bytes, int], removed: Collection[bytes]) -> None:
+        """Selects more entries, and deselects some objects."""
+        if added or removed:
+            by_id = self.by_id()
+            by_id.update(added)
+            for oid in removed:
+                del by_id[oid]
+            self.numbers = sorted(by_id.values())
 
     def at_least(self, size: int) -> list[int]:
         """Returns the numbers of the entries that are stored in so many bytes or more."""
         offsets = self.changes.offsets
-        return [n for n in self.numbers.values() if offsets[n + 1] - offsets[n] >= size]
+        return [number for number in self.numbers if offsets[number + 1] - offsets[number] >= size]
 
     @cached_property
     def _replaced(self) -> set[int]:
@@ -91,14 +119,13 @@ class RangePart:
         bases = self.changes.bases
         others = self._replaced.difference(self.before, [NOTHING])
         deltas = [number for number in others if bases[number] in self.before]
-        for oid, number in zip(self.pack.oids_numbered(deltas), deltas, strict=True):
-            for part in older:
-                if oid in part.numbers and part.changes.bases[part.numbers[oid]] == NOTHING:
-                    del part.numbers[oid]
-                    self.numbers[oid] = number
-                    self.goes_first = True
-        if self.goes_first:
-            self.numbers = dict(sorted(self.numbers.items(), key=itemgetter(1)))
+        offered = dict(zip(self.pack.oids_numbered(deltas), deltas, strict=True))
+        for part in older:
+            stored = part.among(offered.keys())
+            whole = [oid for oid, number in stored.items() if part.changes.bases[number] == NOTHING]
+            part.update({}, whole)
+            self.update({oid: offered[oid] for oid in whole}, ())
+            self.goes_first |= bool(whole)
 
     def earlier_than(self, number: int) -> tuple[int, int]:
         """Follows an entry's versions back, past those that are written after it. Returns the
@@ -169,8 +196,7 @@ def _part(
     numbers = changes.not_brought_by(sorted(before), had)
     if not keeps_blobs:
         numbers = [number for number in numbers if changes.types[number] != BLOB]
-    oids = pack.oids_numbered(numbers)
-    return RangePart(pack, changes, had, dict(zip(oids, numbers, strict=True)), before)
+    return RangePart(pack, numbers, changes, had, before)
 
 
 def _unexplained(part: RangePart) -> Iterator[bytes]:

@@ -214,18 +214,18 @@ class _PackWriter:
         pack, chosen, offsets = part.pack, self._chosen, part.changes.offsets
         # A written object in `chosen` was needed as a base before its turn.
         special = set(chosen) if self._selection.is_clone else self._planned.union(chosen)
-        skipped = {part.numbers[oid] for oid in part.numbers.keys() & special}
+        skipped = set(part.among(special).values())
         copy = PartCopy(pack, part.changes.bases, self._out, partial(self._copy_bytes, False))
         self._range_shifts[pack] = copy.shifts
-        copied = len(part.numbers)
-        for number in copy.copy(part.numbers.values(), skipped):
+        copied = len(part)
+        for number in copy.copy(part.numbers, skipped):
             position = self._out.position
             if number in skipped or not self._copy_rebased(part, number):
                 copied -= 1
                 count = len(chosen)
                 position = self._write_of_range(part, number)
-                newest = islice(reversed(chosen), len(chosen) - count)
-                skipped.update(part.numbers[oid] for oid in newest if oid in part.numbers)
+                newest = set(islice(reversed(chosen), len(chosen) - count))
+                skipped.update(part.among(newest).values())
             copy.shifts[number] = position - offsets[number]
         self._written += copied
         self._reused += copied
@@ -322,7 +322,7 @@ class _PackWriter:
             if offset is not None:
                 return self._whole_copy.position_of(offset)
         for one in self._selection.ranges if position < 0 else ():
-            if (number := one.numbers.get(oid)) is not None:
+            if (number := one.number_of(oid)) is not None:
                 shift = self._range_shifts.get(one.pack, {}).get(number)
                 return 0 if shift is None else one.changes.offsets[number] + shift
         part = self._selection.part

@@ -7,6 +7,7 @@ selected, nor what becomes of an entry that cannot be copied.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 
 from quorepo.storage.git.pack_changes import NOTHING
@@ -16,6 +17,8 @@ from quorepo.storage.packs.packfile import OFS_DELTA, PackFile
 
 _SLICE_BYTES_MAX = 1 << 18
 _NOT_AN_ENTRY = -1
+_OFS_BITS = OFS_DELTA << 4
+_SHORT_MAX = 0x4080  # distances of up to two bytes
 
 
 class HeaderBases:
@@ -67,8 +70,9 @@ class PartCopy:
         `shifts` and `skipped`."""
         contents, bases, shifts = self._pack.contents, self._bases, self.shifts
         offsets, ends, _, _ = self._pack.entry_table()
-        emit, run = self._out.emit, self._run
-        copied = end = 0  # these bytes of the pack are to be written next
+        short, run = _short_distances(), self._run
+        pieces: list[bytes] = []
+        flushed = copied = end = 0  # the pack's bytes from `copied` to `end` follow the pieces
         shift = self._out.position
         for number in numbers:
             base = bases[number]
@@ -76,37 +80,51 @@ class PartCopy:
             if base_shift is None and 0 <= base < run:
                 base_shift = 0
             if (base_shift is None and base != NOTHING) or number in skipped:
-                self._write(copied, end)
+                self._write(pieces, copied, end)
                 yield number
                 copied = end = 0
                 shift = self._out.position
                 continue
             start = offsets[number]
             if start != end:
-                self._write(copied, end)
+                if end - flushed > _SLICE_BYTES_MAX:
+                    self._write(pieces, copied, end)
+                    flushed = start
+                else:
+                    pieces.append(contents[copied:end])
                 shift -= start - end
                 copied = start
             end = ends[number]
             shifts[number] = shift
-            if base_shift == shift or base_shift is None or contents[start] >> 4 & 7 != OFS_DELTA:
+            if base_shift == shift or base_shift is None or contents[start] & 0x70 != _OFS_BITS:
                 continue
             place = start
             while contents[place] & 0x80:  # the size
                 place += 1
-            body = place = place + 1
-            while contents[body] & 0x80:  # the old distance
-                body += 1
-            distance = encode_distance(start + shift - offsets[base] - base_shift)
-            if place - copied > _SLICE_BYTES_MAX:
-                self._write(copied, place)
-                copied = place
-            emit(contents[copied:place] + distance)
-            copied = body + 1
+            place += 1
+            if place - flushed > _SLICE_BYTES_MAX:
+                self._write(pieces, copied, place)
+                flushed = copied = place
+            new = start + shift - offsets[base] - base_shift
+            distance = short[new] if new < _SHORT_MAX else encode_distance(new)
+            pieces += contents[copied:place], distance
+            copied = place + 1
+            while contents[copied - 1] & 0x80:  # the old distance
+                copied += 1
             shift += len(distance) - (copied - place)
-        self._write(copied, end)
+        self._write(pieces, copied, end)
 
-    def _write(self, start: int, end: int) -> None:
-        if end - start > _SLICE_BYTES_MAX:
+    def _write(self, pieces: list[bytes], start: int, end: int) -> None:
+        """Writes the pieces, and then a byte range of the pack."""
+        is_long = end - start > _SLICE_BYTES_MAX
+        if not is_long:
+            pieces.append(self._pack.slice(start, end))
+        self._out.emit(b"".join(pieces))
+        pieces.clear()
+        if is_long:
             self._copy(self._pack, start, end)
-        elif end > start:
-            self._out.emit(self._pack.slice(start, end))
+
+
+@functools.cache
+def _short_distances() -> list[bytes]:
+    return list(map(encode_distance, range(_SHORT_MAX)))

@@ -62,21 +62,22 @@ class Selection:
         """Returns whether an object is selected. The objects of `whole` do not count."""
         if oid in self.chosen or (self.part is not None and oid in self.part):
             return True
-        return any(oid in part.numbers for part in self.ranges)
+        return any(oid in part for part in self.ranges)
 
     def __len__(self) -> int:
         """Counts the objects to send, apart from `whole`."""
-        in_ranges = sum(len(part.numbers) for part in self.ranges)
+        in_ranges = sum(map(len, self.ranges))
         return len(self.chosen) + (0 if self.part is None else len(self.part)) + in_ranges
 
     def take(self, ranges: Sequence[RangePart]) -> None:
         """Adds what tables have selected, each object once. Only tags may be selected later."""
         for place, part in enumerate(ranges):
-            for others in (self.known, *(older.numbers.keys() for older in ranges[:place])):
-                for oid in part.numbers.keys() & others:
-                    del part.numbers[oid]
-            self.drop((part.numbers.keys() & self.chosen.keys()).__contains__)
-            part.take_over(ranges[:place])
+            older = ranges[:place]
+            for others in (self.known, *(one.by_id().keys() for one in older)):
+                part.update({}, part.among(others))
+            self.drop(part.among(self.chosen.keys()).__contains__)
+            if older:
+                part.take_over(older)
         self.ranges = [part for part in reversed(ranges) if part.goes_first]
         self.ranges += [part for part in ranges if not part.goes_first]
         # An earlier version lies in a parent's tree, so the client has it unless it is sent.

@@ -44,7 +44,7 @@ _DELTA_HEAD_BYTES = 1024
 # much as to probe it that often, so a set that is asked only a few times indexes nothing.
 _SEARCHES_PER_INDEXING = 32
 _INDEXED_AT_ONCE_MAX = 32  # packs in one lookup on the event loop
-_LISTED_PER_LOOKUP = 6  # listing so many ids of a pack takes as long as looking for one
+LISTED_PER_LOOKUP = 6  # listing so many ids of a pack takes as long as looking for one
 _LISTS_HELD_MAX = 16  # repositories
 
 
@@ -83,7 +83,7 @@ def apply_delta_bytes(base: bytes, delta: bytes) -> bytes:
 
 def find_all(pack: PackFile, oids: set[bytes]) -> list[tuple[int, bytes]]:
     """(offset, id) of those of `oids` that a pack holds, in ascending order."""
-    is_large = pack.object_count > _LISTED_PER_LOOKUP * len(oids)
+    is_large = pack.object_count > LISTED_PER_LOOKUP * len(oids)
     known = oids if is_large else oids.intersection(pack.iter_oids())
     found = [(offset, oid) for oid in known if (offset := pack.find(oid)) is not None]
     found.sort()

@@ -10,7 +10,7 @@ from support.repositories.contents import SHAPES
 from support.repositories.merging import pushed_in_steps, switch
 from support.repositories.packing import PackStore, PackWriter, commit, git_bytes, object_id, tree
 
-from quorepo.storage.git import delta_plan, pack_changes, pack_part, pack_writer
+from quorepo.storage.git import delta_plan, pack_changes, pack_part, pack_writer, part_copy
 from quorepo.storage.git.commit_reader import CommitReader
 from quorepo.storage.git.deltas import make_delta
 from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
@@ -170,6 +170,7 @@ def test_a_fetch_across_any_mix_of_packs_and_tables_is_complete(tmp_path, monkey
     ):
         monkeypatch.setattr(module, name, 1)
     monkeypatch.setattr(pack_changes, "_ANCHOR_RANKS", 4)
+    monkeypatch.setattr(part_copy, "_SLICE_BYTES_MAX", 300)
     chance = random.Random(seed)
     store, source = pushed_in_steps(tmp_path, seed, 12)
     for search in (False, True):
