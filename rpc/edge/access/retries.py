@@ -16,7 +16,9 @@ from functools import partial
 from typing import Any, TypeVar
 
 from quorepo.cluster.state.caller_lookups import StoredResult, stored_at_ms
+from quorepo.cluster.state.commands import REQUEST_WINDOW_MS
 from quorepo.cluster.state.rewind_lookups import predates_rewind
+from quorepo.cluster.state.undo_lookups import log_time_ms
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import RequestExpired, foreign_request
@@ -156,10 +158,18 @@ class Retries:
         """
         # Without its context, so that the request can still be cancelled afterwards.
         command = dataclasses.replace(origin, ctx=None).step("first attempt").command()
-        command.first_seen_ms = min(command.first_seen_ms, int(1000 * time.time()))
+        now_ms = int(1000 * time.time())
+        command.first_seen_ms = min(command.first_seen_ms, now_ms)
         command.end_retention.repository_id = view.repository_id
         command.end_retention.only_time = True  # so it changes nothing
-        await self.core.propose(view.group, command, PROPOSE_TIMEOUT_S)
+        try:
+            await self.core.propose(view.group, command, PROPOSE_TIMEOUT_S)
+        except RequestExpired:
+            if command.first_seen_ms < now_ms - REQUEST_WINDOW_MS:
+                raise
+            # The request is recent, so log time is ahead. Maintenance does not depend on that.
+            command.first_seen_ms = await self.reads.states.in_group(view.group, log_time_ms)
+            await self.core.propose(view.group, command, PROPOSE_TIMEOUT_S)
         key = command.request_id, view.repository_id
         found = await self.reads.states.in_group(view.group, lambda s: stored_at_ms(s, *key))
         if found is None:
