@@ -6,7 +6,6 @@ Before each fetch the client's repository is copied, and the copy fetches from `
 from __future__ import annotations
 
 import dataclasses
-import os
 import random
 import shutil
 from pathlib import Path
@@ -131,11 +130,11 @@ def random_fetch(chance: random.Random, is_first: bool, count: int) -> list[str]
     return [chance.choice(limits), *chance.sample(BRANCHES, chance.choice([1, 1, 2]))]
 
 
-SEEDS = int(os.environ.get("QUOREPO_EXAMPLES", "30"))
+SEEDS = 30
 
 
 @pytest.mark.parametrize(
-    "seed", [pytest.param(n, marks=[pytest.mark.slow] * (n > 0)) for n in range(SEEDS)]
+    "seed", [pytest.param(n, marks=[pytest.mark.slow] * (n != 15)) for n in range(SEEDS)]
 )
 def test_random_fetches_give_what_git_gives_at_its_cost(pair, seed):
     chance = random.Random(seed)
