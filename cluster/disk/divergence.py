@@ -115,8 +115,8 @@ def diverged(
                 digests[rewind, f"change {one.lfs_counter} of its LFS files"] = one.lfs_digest
             if one.locks_digest:
                 digests[rewind, f"log entry {one.locks_index} of its LFS locks"] = one.locks_digest
-            for counter, digest in digests.items():
-                revision = (one.group, one.repository_id, one.incarnation, *counter)
+            for moment, digest in digests.items():
+                revision = (one.group, one.repository_id, one.incarnation, *moment)
                 seen[revision].setdefault(digest, set()).add(node.node)
     found: dict[str, list[core_pb2.CorePackFault]] = {}
     for (group, repository_id, _, _, counter), by_digest in seen.items():

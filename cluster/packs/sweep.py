@@ -208,7 +208,7 @@ class Sweeper:
                 found = await asyncio.to_thread(
                     self._find, group, first_index, replaced_ms, *self._times(group)
                 )
-                if found and await asyncio.to_thread(self.writes_base, group):
+                if found and await self._awaits_base(group):
                     found = await self._despite_base(group, first_index, found)
                 if not found:
                     break
@@ -222,6 +222,9 @@ class Sweeper:
             )
         self._waits = {k: at for k, at in self._waits.items() if k[0] != group or at[1] >= began}
         return removed
+
+    async def _awaits_base(self, group: int) -> bool:
+        return await asyncio.to_thread(self.writes_base, group)
 
     async def _despite_base(self, group: int, first_index: int, due: list[_Found]) -> list[_Found]:
         """Returns what may go during a base: purged and erased files, and staged packs."""
@@ -280,7 +283,7 @@ class Sweeper:
             self._note_wait(group, "a member that is down or behind")
         async with self._locks[group]:
             found = await read(look)
-            if await asyncio.to_thread(self.writes_base, group):
+            if await self._awaits_base(group):
                 self._note_wait(group, _BASE)
                 return 0
             return await self._sweep_found(group, found)
@@ -343,7 +346,7 @@ class Sweeper:
             # A snapshot in transit holds the cut back, and may name what later merges replaced.
             extent = (await asyncio.wrap_future(self._host.extents()))[group]
             found, _, _ = await asyncio.to_thread(find, min(index_max, extent.first_index))
-            may_go = found and not await asyncio.to_thread(self.writes_base, group)
+            may_go = found and not await self._awaits_base(group)
             removed = await self._sweep_found(group, found) if may_go else 0
         if removed:
             log.info(
