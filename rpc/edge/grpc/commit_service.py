@@ -54,7 +54,6 @@ _LAST_COMMITS_MAX = 100
 # Each last commit is cut to these sizes when the answer would be too large.
 _LAST_MESSAGE_BYTES_MAX, _LAST_HEADER_BYTES_MAX = 16 * 1024, 2048
 _MATCHES = 100
-_SHORT_LOG_COMMITS_MAX = 40  # more would exceed the event loop's read budget
 _COMMITS_AT_ONCE_MAX = 40  # more would use up the budget of the event loop, and be read twice
 _CHECKED_AT_ONCE_MAX = 50  # names; more are looked up in a thread
 # Commits that the names of one request may walk past (`~N`, `^`): enough for any single name,
@@ -277,7 +276,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
 
         timeout_s = read_timeout_s(self._api, context)
         searches = paths or request.author or request.message_contains
-        is_short = not searches and start["offset"] + size <= _SHORT_LOG_COMMITS_MAX
+        is_short = not searches and start["offset"] + size <= _COMMITS_AT_ONCE_MAX
         return await self._history.ask(
             view, questions.Log, prepare, finish, timeout_s, is_short=is_short
         )
