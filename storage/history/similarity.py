@@ -47,7 +47,7 @@ class Similarity:
         ours, theirs = self._chunks_of(old), self._chunks_of(new)
         common = ours.keys() & theirs.keys()
         counts = map(min, map(ours.__getitem__, common), map(theirs.__getitem__, common))
-        copied = sum(map(operator.mul, map(len, common), counts))
+        copied: int = sum(map(operator.mul, map(len, common), counts))
         return copied * SCORE_MAX // larger
 
     def may_be_alike(self, old: Side, new: Side) -> bool:

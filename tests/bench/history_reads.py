@@ -39,7 +39,7 @@ from quorepo.v1 import commit_pb2, diff_pb2
 
 _PAGE = 30
 _ROUNDS = 4  # the nodes and git take turns, so that what disturbs one disturbs all
-_IDLE_S = 5
+_IDLE_LOOKS = 10  # of half a second each
 
 
 class Subject(NamedTuple):
@@ -121,9 +121,10 @@ class Server:
         self.client = client
         self.used_s = 0.0
         self._pid = pid
-        before = cpu_seconds(family(pid))
-        time.sleep(_IDLE_S)
-        self._idle_share = (cpu_seconds(family(pid)) - before) / _IDLE_S
+        before, started = cpu_seconds(family(pid)), time.monotonic()
+        for _ in range(_IDLE_LOOKS):
+            eventually(Idleness(pid), timeout_s=600, what="an idle node")
+        self._idle_share = (cpu_seconds(family(pid)) - before) / (time.monotonic() - started)
 
     def answers(self, row: Row, subjects: list[Subject]) -> list[str]:
         """Asks about each subject, and adds the time to `used_s`."""
