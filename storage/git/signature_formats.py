@@ -159,9 +159,17 @@ def _revocations(certificate: bytes) -> dict[str, list[bytes]]:
     found: dict[str, list[bytes]] = {}
     for packet in pgp.PacketPile.from_bytes(certificate):
         key_id = packet.key_id or key_id
-        if packet.signature_type in kinds:
+        if _type_of(packet) in kinds:
             found.setdefault(key_id.upper(), []).append(bytes(packet))
     return found
+
+
+def _type_of(packet: Any) -> Any:
+    """Returns a signature's type; None for any other packet, and for a type that is unknown."""
+    try:
+        return packet.signature_type
+    except RuntimeError:
+        return None
 
 
 def standing_of(certificate: bytes) -> tuple[float, str]:
@@ -232,7 +240,7 @@ def _self_signatures(certificate: bytes) -> list[tuple[Any, str | None, Any]]:
             key, user_id = packet, None
         elif not packet.signature_created:
             user_id = packet.user_id or ""  # a photo has none
-        elif packet.signature_type in (kinds.KeyRevocation, kinds.SubkeyRevocation):
+        elif _type_of(packet) in (None, kinds.KeyRevocation, kinds.SubkeyRevocation):
             continue
         elif packet.issuer_key_id in own or packet.issuer_fingerprint in own:
             found.append((key, user_id, packet))

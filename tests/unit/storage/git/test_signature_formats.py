@@ -157,3 +157,16 @@ def test_a_compressed_packet_never_reaches_the_parser(header, monkeypatch):
         assert not signature_formats.signer_of(
             pysequoia.armor(data, pysequoia.ArmorKind.Signature).encode()
         )
+
+
+def test_a_key_with_a_signature_of_an_unknown_type_still_signs():
+    key = pysequoia.Tsk.generate("ada")
+    certificate = bytes(key.extract_certificate())
+    last = list(PacketPile.from_bytes(certificate))[-1]
+    unknown = bytearray(bytes(last))
+    unknown[1 - len(last.body)] = 0x53  # after the version
+    armored = pysequoia.armor(certificate + bytes(unknown), pysequoia.ArmorKind.PublicKey)
+    content = signature_formats.read_certificate(armored.encode()).content
+    assert signature_formats.standing_of(content) == signature_formats.standing_of(certificate)
+    signature = signature_formats.sign(str(key).encode(), b"x")
+    assert signature_formats.verifies(b"x", signature, [content])
