@@ -47,7 +47,7 @@ class RepositoryErasures:
         erasure = await self._describe(view, request.forks_after)
         last = origin.at(Step.END_RETENTION)
         # A repeated request must not take what has become unreachable since.
-        kept = await self.reads.results.of(last)
+        kept = await self.reads.results.of(last, view.repository_id)
         if request.dry_run or (kept is not None and check_result(kept)):
             return Outcome(view.row.revision, len(view.pack_rows), len(view.pack_rows)), erasure
         # A prune keeps what was reachable at the log's last entry, which may be the force push.

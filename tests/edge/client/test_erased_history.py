@@ -263,6 +263,11 @@ def test_a_repeated_erasure_finishes_the_work_and_then_takes_nothing_more(
         work.git("push", api.under_test.url(APP), change)
     client.call(request)
     assert client.commits.get(APP, leaked)
+    # For a new repository at the path, the same id is a new request.
+    client.repositories.delete(APP)
+    for change in ("main", "+main~:main"):
+        work.git("push", api.under_test.url(APP), change)
+    assert client.call(request).change.objects_dropped
 
 
 def test_only_revisions_before_the_branch_point_work(api, client, tag, run):
