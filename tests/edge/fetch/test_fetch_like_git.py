@@ -3,8 +3,9 @@
 The same random bytes go to this server and to `git upload-pack` over a clone of the repository.
 What may differ: once git is ready it acknowledges also commits that it does not have; this server
 tells as soon as it looks that a depth leaves nothing, git only when it sends; both are free to be
-ready early or late; git since 2.52 acknowledges no parent of what it acknowledged. What
-`deepen-relative` means for other depths differs between versions of git: see test_deepening.py.
+ready early or late; git since 2.52 acknowledges no parent of what it acknowledged; for
+`deepen-not`, git also names ends that it never sends. What `deepen-relative` means for other depths
+differs between versions of git: see test_deepening.py.
 """
 
 from __future__ import annotations
@@ -44,6 +45,9 @@ class Asker:
         self.commits = list(self.parents)
         listed = git("for-each-ref", "--format=%(objectname) %(refname)", cwd=repository).stdout
         self.refs = [tuple(line.split()) for line in listed.splitlines()]
+        tips = [oid for oid, _ in self.refs]
+        peeled = git("rev-parse", *(f"{oid}^{{}}" for oid in tips), cwd=repository).stdout.split()
+        self.peeled = dict(zip(tips, peeled, strict=True))
 
     def some(self, *words: str) -> list[str]:
         return [word for word in words if self.random.random() < 0.5]
@@ -101,6 +105,21 @@ class Asker:
         haves = {oid.decode() for oid in re.findall(rb"have ([0-9a-f]{40})", body)}
         return {f"ACK {p}" for oid in haves for p in self.parents.get(oid, ()) if p in haves}
 
+    def unsent_ends(self, body: bytes, said: set[str]) -> set[str]:
+        """The `shallow` lines of an answer whose commits lie behind other ends."""
+        asked = [line.split()[:2] for line in re.findall(r"(?:want|shallow).*", body.decode())]
+        told = [line.split()[:2] for line in said if line.startswith(("shallow ", "unshallow "))]
+        ends = {oid for word, oid in asked + told if word == "shallow"}
+        opened = {oid for word, oid in told if word == "unshallow"}
+        tips = {name: oid for oid, name in self.refs}
+        wants = [tips.get(name, name) for word, name in asked if word.startswith("want")]
+        pending, reached = [*map(self.peeled.get, wants), *opened], set()
+        while pending:
+            if (oid := pending.pop()) in self.parents and oid not in reached:
+                reached.add(oid)
+                pending += self.parents[oid] if oid not in ends - opened else []
+        return {f"shallow {oid}" for oid in ends - reached}
+
     def said(self, answer: bytes, *, done: bool) -> set[str]:
         """The lines before the pack, whether in bands or not."""
         found: set[str] = set()
@@ -157,6 +176,8 @@ def test_what_is_said_before_the_pack_is_what_git_says(
             continue
         if "acknowledgments" in expected:
             expected |= asker.implied(body)
+        if b"deepen-not" in body:
+            expected -= asker.unsent_ends(body, expected)
         assert ours == expected, body
         compared += 1
     assert compared > _REQUESTS * 0.7
