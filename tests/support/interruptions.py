@@ -6,6 +6,7 @@ import itertools
 import threading
 from unittest import mock
 
+from quorepo.rpc.edge.request.request_context import current_request
 from quorepo.storage.errors import OutcomeUnknown, Unavailable
 
 
@@ -30,6 +31,8 @@ class Interruption:
     async def _counted(self, group, command, timeout_s):
         if self.steps_left <= 0 and self._how == "crash":
             raise Unavailable("the node is down")
+        if current_request() is None:  # a background job, which nothing would start again
+            return await self._propose(group, command, timeout_s)
         try:
             return await self._propose(group, command, timeout_s)
         finally:
