@@ -46,9 +46,9 @@ BARS = (
     Bar("Clone, 4 million objects", _MONOREPO, "`clone`"),
     Bar("Uncached clone of depth 1", _SERVING, "generated-180k | depth=1 clone, first time"),
     Bar(
-        "Uncached fetch of 1,000 commits",
+        "Uncached fetch of 1,000 commits of express",
         _SERVING,
-        "generated-40k | fetch of 1,000 commits, first time",
+        "express | fetch of 1,000 commits, first time",
     ),
     Bar(
         "Clone after 10,000 pushes, with git's client",

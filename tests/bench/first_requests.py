@@ -116,7 +116,8 @@ def main() -> int:
         root = Path(folder)
         given = arguments.path or generated("wide", arguments.cache or root)
         source = root / "source.git"
-        git("clone", "--quiet", "--mirror", "--no-local", str(given), str(source), timeout_s=1800)
+        # Only branches and tags are pushed, so the pack must hold nothing else.
+        git("clone", "--quiet", "--bare", "--no-local", str(given), str(source), timeout_s=1800)
         git("repack", "-adq", cwd=source, timeout_s=1800)
         run(root, source)
     return 0
