@@ -171,8 +171,9 @@ class WorkersSection(Section):
     fronts: Annotated[int, Field(ge=0, le=64)] | Literal["auto"] = Field(
         0,
         description="Front processes, from 0 to 64, or `auto`. They terminate TLS and SSH and "
-        "serve fetches and LFS downloads, so that this work uses several cores. `auto` follows the "
-        "CPU and memory limits, and starts none below four cores.",
+        "serve fetches, LFS downloads, API reads and repositories' pages, so that this work uses "
+        "several cores. `auto` follows the CPU and memory limits, and starts none below four "
+        "cores.",
     )
 
     @field_validator("fronts", mode="wrap")

@@ -376,7 +376,7 @@ class EdgeMetrics:
         self.questions = self._counter(
             "quorepo_history_questions",
             "Questions about history (logs, diffs, blame, archives), by where they are answered: "
-            "edge or worker.",
+            "edge (which includes the fronts) or worker.",
             "question",
             "where",
         )

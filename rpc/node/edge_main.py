@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from quorepo.rpc.edge.access.tls import ListenerCertificate
     from quorepo.rpc.edge.config_watch import ConfigWatch
     from quorepo.rpc.edge.ssh.ssh_server import SshServer
-    from quorepo.rpc.edge.wiring import Edge
+    from quorepo.rpc.edge.wiring.edge import Edge
 
 
 log = logging.getLogger(__name__)
@@ -43,7 +43,7 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None, 
     from quorepo.rpc.edge.access.users_file import load_users
     from quorepo.rpc.edge.config_watch import ConfigWatch
     from quorepo.rpc.edge.health.loop_lag import watch_loop_lag
-    from quorepo.rpc.edge.wiring import open_edge
+    from quorepo.rpc.edge.wiring.edge import open_edge
     from quorepo.rpc.node.edge_stop import EdgeStop
     from quorepo.storage.garbage import freeze_imports
     from quorepo.storage.logs import fields

@@ -24,7 +24,7 @@ from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S
 from quorepo.rpc.edge.fronts.servers import READS_GRACE_S
 from quorepo.rpc.edge.grpc.grpc_server import GrpcServer
 from quorepo.rpc.edge.http.http_server import end_keep_alive, stop_listening
-from quorepo.rpc.edge.wiring import Edge
+from quorepo.rpc.edge.wiring.edge import Edge
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.logs import fields
 
@@ -84,6 +84,7 @@ class EdgeStop:
             if self.ssh is not None:
                 group.create_task(self.ssh.stop(READS_GRACE_S))
             group.create_task(self.edge.tasks.drain(READS_GRACE_S))
+        await self.edge.fronts.stop("flush")  # only now have their gRPC calls ended
 
     async def _wait_for_writes(self, failed: asyncio.Event, timeout_s: float) -> None:
         now = asyncio.get_running_loop().time

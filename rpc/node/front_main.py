@@ -28,7 +28,6 @@ async def _serve(arguments: argparse.Namespace) -> int:
     from quorepo.rpc.edge.access.tls import listener_certificates
     from quorepo.rpc.edge.access.users_file import load_users
     from quorepo.rpc.edge.core_client.client import CoreClient
-    from quorepo.rpc.edge.front_wiring import Front
     from quorepo.rpc.edge.fronts.handover import join_edge
     from quorepo.rpc.edge.fronts.messages import Stop
     from quorepo.rpc.edge.fronts.servers import FrontServers
@@ -37,6 +36,7 @@ async def _serve(arguments: argparse.Namespace) -> int:
     from quorepo.rpc.edge.metrics import EdgeMetrics
     from quorepo.rpc.edge.request.failures import exit_at_once
     from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
+    from quorepo.rpc.edge.wiring.front import Front
     from quorepo.storage.garbage import freeze_imports
 
     def fail(error: FatalError) -> None:
@@ -45,13 +45,12 @@ async def _serve(arguments: argparse.Namespace) -> int:
 
     if (joined := await join_edge(runtime_dir := arguments.runtime_dir)) is None:
         return EXIT_OK
-    link, handover, config_text = joined
-    config = load_config(arguments.config, text=config_text)
+    config = load_config(arguments.config, text=joined.config_text)
     start_logging(arguments.name, config.node.name, config.log)
     core = CoreClient(runtime_dir / "core.sock", config.proposals)
     users = load_users(config.auth.tokens_file)
     front = Front(config, core, users, fail, Changes(arguments.changes_fd))
-    front.wire(link, handover, arguments.fronts)
+    front.wire(joined, arguments.fronts)
     jobs, tls, ssh = [*front.vital_jobs(), *front.jobs()], None, None
     # With metrics of its own, because the edge counts each reload for the node.
     if certificate := listener_certificates(config, EdgeMetrics(), ["http"]).get("http"):
@@ -62,14 +61,16 @@ async def _serve(arguments: argparse.Namespace) -> int:
         host_keys, _ = load_ssh_credentials(config)
         ssh = front.ssh_server(front.ssh_routing.serve, config.listen.ssh, host_keys)
     http = await start_server(front.git_application(runtime_dir), None)
-    servers = FrontServers(handover, http, tls, ssh, front.tasks, front.traces)
+    servers = FrontServers(
+        joined.handover, http, tls, ssh, front.stopping, front.tasks, front.traces
+    )
     async with front.job_runner.running(jobs):
         servers.start()
         report_listening()
         freeze_imports()
         log.info("front is serving")
         with watch_loop_lag(lambda _lag_s: None):  # it logs; the metric is the edge's
-            await link.serve({**front.handlers, Stop: servers.stop}, front.failures)
+            await joined.link.serve({**front.handlers, Stop: servers.stop}, front.failures)
         os._exit(EXIT_OK)
 
 

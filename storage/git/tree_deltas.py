@@ -48,7 +48,7 @@ class TreeEnds:
 
     def __init__(self) -> None:
         self._ends: dict[TreeName, Sequence[int]] = {}
-        self._kept = 0
+        self.kept = 0  # offsets, of four bytes each
 
     def get(self, tree: TreeName) -> Sequence[int] | None:
         """Returns the end offsets of a tree's entries; None if they are not cached."""
@@ -57,10 +57,10 @@ class TreeEnds:
     def keep(self, tree: TreeName, ends: Sequence[int], *, shared: bool = False) -> None:
         """Caches the end offsets of a tree's entries. `shared`: another tree's are reused."""
         cost = _KEY_COST if shared else len(ends) + _KEY_COST
-        self._kept += cost
-        if self._kept > _KEPT_MAX:
+        self.kept += cost
+        if self.kept > _KEPT_MAX:
             self._ends.clear()
-            self._kept = cost
+            self.kept = cost
         self._ends[tree] = ends
 
 

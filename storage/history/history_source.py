@@ -56,6 +56,13 @@ class Caches:
         self.unchanged_commits = 0
         self.ancestors: dict[bytes, Ancestors] = {}
 
+    def estimated_bytes(self) -> int:
+        """Returns about how much memory the caches hold."""
+        ids = len(self.commits.kinds) + self.unchanged_commits
+        ids += sum(map(len, list(self.ancestors.values())))
+        items = self.tree_entries + self.versions.items_held
+        return 400 * len(self.commits) + 200 * items + 100 * ids + 4 * self.commits.trees.kept
+
 
 class History:
     """Reads a repository's objects at one revision for one query, with caches and a work budget."""

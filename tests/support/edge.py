@@ -17,7 +17,9 @@ from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.http.http_server import start_server
 from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.rights import Identity
-from quorepo.rpc.edge.wiring import Edge, open_edge
+from quorepo.rpc.edge.wiring.edge import Edge, open_edge
+from support import fronts
+from support.edge_fronts import serving_fronts
 from support.fake_core import FakeCore
 from support.fake_tier import EVICTS, evict_after_every_request
 from support.waiting import eventually
@@ -150,12 +152,15 @@ def running_edge(config: NodeConfig) -> Iterator[EdgeUnderTest]:
         stack.push_async_callback(core.close)
         keys = load_ssh_keys(config.auth.tokens_file) if config.listen.ssh else {}
         edge = await stack.enter_async_context(
-            open_edge(config, core, FileUsers({"admin": TOKEN}, keys))
+            open_edge(config, core, FileUsers({"admin": TOKEN}, keys), front_count=fronts.wanted())
         )
         if EVICTS:
             evict_after_every_request(edge, core.tier)
-        http = await start_server(edge.git_application(), config.listen.http)
+        address = None if edge.fronts.count else config.listen.http
+        http = await start_server(edge.git_application(), address)
         stack.push_async_callback(http.cleanup)
+        if edge.fronts.count:
+            await stack.enter_async_context(serving_fronts(edge, http))
         if config.listen.ssh:
             ssh = await edge.start_ssh(config.listen.ssh)
             stack.push_async_callback(ssh.stop, 10.0)

@@ -55,7 +55,7 @@ persistence:
 keepClaims: false
 
 # A node sizes its workers by `limits`. Without any, it has two; config.workers.count changes that.
-# With limits of at least 4 CPUs and 2Gi, `config.workers.fronts: auto` spreads fetches over the cores.
+# With limits of at least 4 CPUs and 2Gi, `config.workers.fronts: auto` spreads reads over the cores.
 resources:
   requests:
     cpu: 500m

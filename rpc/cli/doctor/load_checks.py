@@ -37,7 +37,7 @@ def check_edge_load(machine: Machine) -> Iterator[Finding]:
         step = "give the node at least four cores and 2 GiB (in a pod: as limits), and restart it"
     else:
         step = (
-            'if `quorepo top` shows mostly fetches, set workers.fronts = "auto" and restart the '
+            'if `quorepo top` shows mostly reads, set workers.fronts = "auto" and restart the '
             "node; that needs four cores. Otherwise spread the clients over more nodes"
         )
     # No warning, because one busy second must not fail a script that runs `doctor --strict`.

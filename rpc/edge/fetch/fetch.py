@@ -42,6 +42,7 @@ from quorepo.rpc.edge.fetch.fetch_keys import (
 )
 from quorepo.rpc.edge.fetch.pack_stream import send_pack, small_reply
 from quorepo.rpc.edge.fetch.small_replies import SmallReplies, SmallReply
+from quorepo.rpc.edge.memory_caches import MemoryCaches
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.advertisement import UPLOAD_PACK, Advertisement, encoded_refs
 from quorepo.rpc.edge.reads.fork_walks import ForkWalks
@@ -127,6 +128,7 @@ class Fetches:
     fetch_cache: FetchCache  # a front's holds only negotiations
     fork_walks: ForkWalks
     guard: Guard
+    memory: MemoryCaches
     reads: Reads
     small_replies: SmallReplies
     stale_reads: StaleReads
@@ -336,6 +338,7 @@ class Fetches:
             )
             if found != known:
                 self.small_replies.clear()
+                self.memory.erase()
                 known, doomed = found, self.fetch_cache.keys()
             if doomed:
                 doomed = self.fetch_cache.drop_idle(doomed)

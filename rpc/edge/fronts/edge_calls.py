@@ -20,6 +20,7 @@ from quorepo.rpc.edge.lfs.transfer_slots import TransferSlots
 from quorepo.rpc.edge.reads.question_workers import QuestionWorkers
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.request.phases import current_phases
+from quorepo.rpc.edge.request.read_slots import ReadSlots
 from quorepo.rpc.edge.ssh.commands import SshCommands
 from quorepo.storage.git.fetch_jobs import BuildPack
 from quorepo.storage.workers.jobs import decode, encode
@@ -33,6 +34,7 @@ class EdgeCalls:
     builds: EdgeBuilds
     logins: Logins
     questions: QuestionWorkers
+    read_slots: ReadSlots
     reads: Reads
     refused_logins: RefusedLogins
     ssh_commands: SshCommands
@@ -48,17 +50,25 @@ class EdgeCalls:
             messages.BuildClaimed: self._build,
             messages.UseClaim: self._use_claim,
             messages.TakeSlot: self._take_slot,
+            messages.TakeReadSlot: self._take_read_slot,
             messages.CheckKey: self._check_key,
             messages.RunCommand: self._run_command,
             messages.ChannelData: self._feed,
             messages.Records: self._record,
         }
 
-    async def _run_job(self, asked: messages.RunJob, _call: Call) -> bytes:
+    async def _run_job(self, asked: messages.RunJob, call: Call) -> bytes:
         builds, repository = self.builds, asked.order.repository
         job = asked.order.decode_job(asked.job)
         if asked.question_on:
-            return encode(await self.questions.run(job, repository, question_on=asked.question_on))
+            result = await self.questions.run(
+                job,
+                repository,
+                question_on=asked.question_on,
+                timeout_s=asked.timeout_s,
+                progress=call.tell if asked.tells_progress else None,
+            )
+            return encode(result)
         if key := asked.negotiation_key:
             return encode(await builds.cache.negotiation(key, lambda: builds.run(job, repository)))
         return encode(await builds.run(job, repository))
@@ -91,6 +101,10 @@ class EdgeCalls:
                 await stack.enter_async_context(self.reads.loads.cold_slot())
             else:
                 await self.transfer_slots.wait(stack, asked.kind)
+            await call.hold()
+
+    async def _take_read_slot(self, asked: messages.TakeReadSlot, call: Call) -> None:
+        async with self.read_slots.take_for(asked.kind, asked.address):
             await call.hold()
 
     async def _check_key(self, asked: messages.CheckKey, _call: Call) -> str:

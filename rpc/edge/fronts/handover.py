@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from quorepo.rpc.edge.fronts.link import Link
+from quorepo.rpc.edge.request.node_counts import NodeCounts
 from quorepo.storage.process import shared_file
 
 FRONTS_SOCKET = "fronts.sock"  # in the node's private folder
@@ -85,11 +86,17 @@ class Handover:
         return True
 
 
-async def join_edge(runtime_dir: Path) -> tuple[Link, Handover, str] | None:
-    """Connects a front to its edge, once that has started. Returns None if it ends meanwhile.
+class Joined(NamedTuple):
+    """What a front gets from its edge."""
 
-    Also returns the text of the edge's configuration, because the file may have changed since.
-    """
+    link: Link
+    handover: Handover
+    counts: NodeCounts
+    config_text: str  # the file may have changed since the edge read it
+
+
+async def join_edge(runtime_dir: Path) -> Joined | None:
+    """Connects a front to its edge, once that has started. Returns None if it ends meanwhile."""
     channel = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     while channel.connect_ex(str(runtime_dir / FRONTS_SOCKET)):  # noqa: ASYNC110
         await asyncio.sleep(_RETRY_S)
@@ -101,11 +108,19 @@ async def join_edge(runtime_dir: Path) -> tuple[Link, Handover, str] | None:
     reader, writer = await asyncio.open_unix_connection(sock=ours, limit=_BUFFER_BYTES)
     if not (line := await reader.readline()).endswith(b"\n"):
         return None
-    return Link(reader, writer), Handover(channel, memory), json.loads(line)
+    (row,), (table,), *_ = socket.recv_fds(channel, 1, 1)  # it was sent before the line
+    counts = NodeCounts(table, row)
+    os.close(table)
+    return Joined(Link(reader, writer), Handover(channel, memory), counts, json.loads(line))
 
 
-async def greet_front(channel: socket.socket, config_text: str) -> tuple[Link, Handover] | None:
-    """Answers `join_edge`. Returns None if the front has ended meanwhile."""
+async def greet_front(
+    channel: socket.socket, config_text: str, table: int, row: int
+) -> tuple[Link, Handover] | None:
+    """Answers `join_edge`. Returns None if the front has ended meanwhile.
+
+    `table` is the descriptor of the node's `NodeCounts`, and `row` the front's row in it.
+    """
     loop, readable = asyncio.get_running_loop(), asyncio.Event()
     loop.add_reader(channel.fileno(), readable.set)
     try:
@@ -118,5 +133,7 @@ async def greet_front(channel: socket.socket, config_text: str) -> tuple[Link, H
     os.set_inheritable(calls, False)
     handover, connection = Handover(channel, memory), socket.socket(fileno=calls)
     reader, writer = await asyncio.open_unix_connection(sock=connection, limit=_BUFFER_BYTES)
+    with contextlib.suppress(ConnectionError):  # the link is then closed too
+        socket.send_fds(channel, [bytes([row])], [table])
     writer.write(json.dumps(config_text).encode() + b"\n")
     return Link(reader, writer), handover

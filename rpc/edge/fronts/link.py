@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import itertools
 import json
 import logging
@@ -37,6 +38,7 @@ log = logging.getLogger(__name__)
 _T = TypeVar("_T")
 _Kind = Literal["call", "cancel", "result", "error", "tell", "cpu", "enter", "leave"]
 _SIZE_BYTES = 4
+_decode_call = msgpack.Decoder(tuple[str, str, Raw]).decode
 
 
 class Message(Struct, Generic[_T], array_like=True):
@@ -73,7 +75,8 @@ Handlers = Mapping[type[Message[Any]], Callable[[Any, Call], Awaitable[object]]]
 class _Waiter:
     """A call that this process has made, with the request that it works for."""
 
-    def __init__(self, tell: Tell | None) -> None:
+    def __init__(self, kind: type, tell: Tell | None) -> None:
+        self.kind = kind
         self.result: asyncio.Future[Raw] = asyncio.Future()
         self._tell, self._account, self._requests = tell, cpu_account(), current_phases.get()
         self.phases: list[str] = []
@@ -123,6 +126,13 @@ class Link:
         """Makes a call that gets no answer. Calls start in the order in which they were made."""
         self.send("call", -next(self._numbers), (type(message).__name__, "", message))
 
+    def abandon(self, kind: type[Message[Any]]) -> None:
+        """Cancels the unanswered calls of a kind. Their callers get LinkClosed."""
+        for number, waiter in self._waiters.items():
+            if waiter.kind is kind and not waiter.result.done():
+                self.send("cancel", number)
+                waiter.result.set_exception(LinkClosed())
+
     def send(self, kind: _Kind, number: int, value: object = None) -> None:
         """Sends a frame. Callers wait for their results, which bounds the buffer."""
         frame = msgpack.encode((kind, number, value), enc_hook=os.fsencode)
@@ -131,15 +141,16 @@ class Link:
 
     async def serve(self, handlers: Handlers, failures: Failures) -> None:
         """Serves calls until the other process ends, and then cancels those that still run."""
-        by_name = {kind.__name__: kind for kind in handlers}
+        by_name = {kind.__name__: (handlers[kind], _decoder(kind)) for kind in handlers}
 
         async def answer(number: int, body: Raw) -> None:
-            name, user, message = msgpack.decode(body, type=tuple[str, str, Raw])
+            name, user, message = _decode_call(body)
+            handler, decode = by_name[name]
             current_phases.set((call := Call(self, number),))
             other_account.set(lambda seconds: self.send("cpu", number, seconds))
             try:
                 with counted_as(user):
-                    result = await handlers[by_name[name]](_decoded(message, by_name[name]), call)
+                    result = await handler(decode(message), call)
                 self.send("result", number, result)
             except asyncio.CancelledError:
                 if not self._served[number].cancelling():  # not the call, but what it waited for
@@ -189,9 +200,9 @@ class Link:
             raise LinkClosed
         kind: Any = type(message)
         self.send("call", number, (kind.__name__, user_served(), message))
-        waiter = self._waiters[number] = _Waiter(tell)
+        waiter = self._waiters[number] = _Waiter(kind, tell)
         try:
-            result: _T = _decoded(await waiter.result, get_args(kind.__orig_bases__[0])[0])
+            result: _T = _result_decoder(kind)(await waiter.result)
             return result
         finally:
             del self._waiters[number]
@@ -206,8 +217,13 @@ class LinkClosed(Unavailable):
         super().__init__("a process of this node has ended", next_step="try again")
 
 
-def _decoded(body: Raw, kind: Any) -> Any:
-    return msgpack.decode(body, type=kind, dec_hook=lambda _path, name: Path(os.fsdecode(name)))
+def _decoder(kind: Any) -> Callable[[Raw], Any]:
+    return msgpack.Decoder(kind, dec_hook=lambda _path, name: Path(os.fsdecode(name))).decode
+
+
+@functools.cache
+def _result_decoder(message: Any) -> Callable[[Raw], Any]:
+    return _decoder(get_args(message.__orig_bases__[0])[0])
 
 
 def _encoded_error(error: Exception) -> str:

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
+
+from msgspec import Struct
 
 from quorepo.rpc.edge.audit.audit_entries import Entry
 from quorepo.rpc.edge.fetch.builds import PackSource
 from quorepo.rpc.edge.fronts.link import Message
 from quorepo.rpc.edge.metrics import Figure
+from quorepo.rpc.edge.request.read_slots import ReadKind
 from quorepo.rpc.edge.ssh.commands import Session
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.workers.jobs import Order
 
-StopStep = Literal["end_keep_alive", "stop_listening", "close"]
+StopStep = Literal["end_keep_alive", "stop_listening", "close", "flush"]
 
 
 class CachedPack(NamedTuple):
@@ -48,6 +51,8 @@ class RunJob(Message[bytes]):
     job: bytes
     negotiation_key: bytes = b""  # equal negotiations run once
     question_on: str = ""  # a path: the job waits with the questions, and not with the fetches
+    timeout_s: float | None = None  # of a question
+    tells_progress: bool = False
 
 
 class ClaimPack(Message[tuple[str, CachedPack | None]]):
@@ -80,6 +85,13 @@ class TakeSlot(Message[None]):
     kind: Literal["download", "load"]
 
 
+class TakeReadSlot(Message[None]):
+    """Holds one of the `ReadSlots`."""
+
+    kind: ReadKind
+    address: str
+
+
 class CheckKey(Message[str]):
     """Returns the user of an SSH key that only a login callback may know."""
 
@@ -104,6 +116,39 @@ class Records(Message[None]):
 
 
 # ---- from the edge to a front
+
+
+class CallPart(Struct, array_like=True):
+    """The next messages of a gRPC call's answer."""
+
+    headers: list[tuple[str, str]] = []
+    messages: list[bytes] = []
+    code: str = ""  # the name of the status; only the last part has one
+    details: str = ""
+    trailers: list[tuple[str, Any]] = []
+
+
+class RunCall(Message[CallPart | None]):
+    """Begins a gRPC read. Returns None if only the edge can authenticate its caller."""
+
+    number: int
+    path: str
+    request: bytes
+    metadata: list[tuple[str, str]]
+    peer: str
+    deadline: float | None  # by `time.monotonic`, which all processes share
+
+
+class ContinueCall(Message[CallPart]):
+    """Returns the next part of a stream. The edge asks once it has sent the part before."""
+
+    number: int
+
+
+class DropCall(Message[None]):
+    """Cancels a stream."""
+
+    number: int
 
 
 class Report(Message[None]):

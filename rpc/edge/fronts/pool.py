@@ -1,4 +1,4 @@
-"""The fronts as the edge sees them: it gives them connections, and asks all of them questions.
+"""The fronts as the edge sees them: it gives them connections and calls, and asks them questions.
 
 Without a front that answers and can relay, the edge serves a connection itself.
 """
@@ -27,11 +27,14 @@ from quorepo.rpc.edge.fronts.link import Handlers, Link, LinkClosed, Message
 from quorepo.rpc.edge.fronts.relay import RELAY_SOCKET, RelayedConnection
 from quorepo.rpc.edge.listening import BACKLOG, when_free
 from quorepo.rpc.edge.metrics import EdgeMetrics, Figure, summed
+from quorepo.rpc.edge.reads.history import remove_streams_of
 from quorepo.rpc.edge.reads.loads import Loads
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.request.failures import Failures
+from quorepo.rpc.edge.request.node_counts import NodeCounts, format_counts
 from quorepo.storage.errors import OutcomeUnknown, QuorepoError
 from quorepo.storage.logs import fields
+from quorepo.storage.process import shared_file
 from quorepo.storage.tasks import log_failure
 from quorepo.v1.observation_pb2 import ActivityNode, CancelRequestResponse, GetActivityResponse
 
@@ -50,22 +53,37 @@ _ACCEPTS_MAX = 64  # at once
 
 
 @dataclasses.dataclass(eq=False)
-class _Front:
+class JoinedFront:
     """A connected front. Its last reports count for as long as it sends no newer ones."""
 
     link: Link
     handover: Handover
     is_up: bool = False
+    calls: int = 0  # of gRPC, whose answers the edge waits for
     missed_reports: int = 0
     is_probed: bool = True
     readers: bytes = b""  # without a report, no pack may be freed
     figures: list[Figure] = dataclasses.field(default_factory=list)
 
+    def load(self) -> int:
+        """Returns the number of the front's clients that are not idle."""
+        return self.calls + self.handover.load()
+
+    async def work(self, message: Message[_T]) -> _T:
+        """Makes a call that counts as load. Raises as `Link.call`."""
+        self.calls += 1
+        try:
+            return await self.link.call(message)
+        finally:
+            self.calls -= 1
+
     def note_silence(self) -> None:
+        """Counts a missed report, and gives up on a front that misses too many."""
         self.missed_reports += 1
         about = fields(pid=(pid := self.handover.peer_pid()))
         if self.is_up and self.missed_reports >= _DOWN_AFTER:
             self.is_up = False
+            self.link.abandon(messages.RunCall)  # the edge serves them
             log.warning("a front does not answer, and gets no new connections", extra=about)
         if self.missed_reports == _KILL_AFTER:  # it holds packs and slots
             log.error("killing a front that does not answer", extra=about)
@@ -82,9 +100,20 @@ class Fronts:
     stale_reads: StaleReads
     failures: Failures
     metrics: EdgeMetrics
+    data_dir: Path
 
     def __post_init__(self) -> None:
-        self._fronts: list[_Front] = []  # the one that has waited longest for a connection first
+        self.counts = NodeCounts()
+        self._free_rows: asyncio.Queue[int] = asyncio.Queue()
+        if self.count:
+            self._table = shared_file("counts")
+            format_counts(self._table.fileno(), 1 + self.count)
+            self.counts = NodeCounts(self._table.fileno())
+            for row in range(1, 1 + self.count):
+                self._free_rows.put_nowait(row)
+        self._fronts: list[
+            JoinedFront
+        ] = []  # the one that has waited longest for a connection first
         self._figures_of_ended: list[Figure] = []
         self._tasks: set[asyncio.Task[None]] = set()
         self._ports = contextlib.ExitStack()
@@ -107,7 +136,7 @@ class Fronts:
         relay = await loop.create_unix_server(
             lambda: RelayedConnection(http), self._relay_path, backlog=BACKLOG
         )
-        with contextlib.closing(relay), contextlib.ExitStack() as stack, self._ports:
+        with contextlib.closing(relay), contextlib.ExitStack() as stack, self._ports, self._table:
             listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             (runtime_dir / FRONTS_SOCKET).unlink(missing_ok=True)
             listener.bind(str(runtime_dir / FRONTS_SOCKET))
@@ -129,7 +158,7 @@ class Fronts:
         def pass_on(connection: socket.socket) -> None:
             self._check_relay()
             fronts = [] if is_full() else self._usable()
-            for front in sorted(fronts, key=lambda each: each.handover.load()):
+            for front in sorted(fronts, key=JoinedFront.load):
                 if front.handover.give(kind, connection):
                     self._fronts.remove(front)
                     self._fronts.append(front)
@@ -139,6 +168,10 @@ class Fronts:
         bind = functools.partial(asyncio.to_thread, listening_sockets, *split_address(address))
         for listener in await when_free(bind):
             _accept(self._ports, listener, pass_on)
+
+    def least_busy(self) -> JoinedFront | None:
+        """Returns the front for a gRPC call, if one is up."""
+        return min(self._up(), key=JoinedFront.load, default=None)
 
     def logins(self) -> int:
         """Returns the number of SSH clients that are logging in at fronts."""
@@ -200,13 +233,13 @@ class Fronts:
         """Makes all fronts take a step of the graceful shutdown."""
         if step != "end_keep_alive":
             self._ports.close()
-        await self._ask(messages.Stop(step), _CLOSE_S if step == "close" else _ANSWER_S)
+        await self._ask(messages.Stop(step), _CLOSE_S if step in ("close", "flush") else _ANSWER_S)
         await self.collect_records()
 
-    def _up(self) -> list[_Front]:
+    def _up(self) -> list[JoinedFront]:
         return [front for front in self._fronts if front.is_up]
 
-    def _usable(self) -> list[_Front]:
+    def _usable(self) -> list[JoinedFront]:
         return self._up() if self._has_relay else []
 
     def _check_relay(self) -> None:
@@ -224,11 +257,13 @@ class Fronts:
             self.stale_reads.is_learner, self.stale_reads.is_superseded, self.loads.is_on
         )
 
-    async def _ask(self, message: Message[_T], timeout_s: float = _ANSWER_S) -> dict[_Front, _T]:
+    async def _ask(
+        self, message: Message[_T], timeout_s: float = _ANSWER_S
+    ) -> dict[JoinedFront, _T]:
         """Returns the answers that came in time. The job reports a front that is silent."""
-        answers: dict[_Front, _T] = {}
+        answers: dict[JoinedFront, _T] = {}
 
-        async def ask(front: _Front) -> None:
+        async def ask(front: JoinedFront) -> None:
             with contextlib.suppress(QuorepoError, TimeoutError):
                 async with asyncio.timeout(timeout_s):
                     answers[front] = await front.link.call(message)
@@ -236,7 +271,7 @@ class Fronts:
         await asyncio.gather(*map(ask, self._up()))
         return answers
 
-    async def _probe(self, front: _Front) -> None:
+    async def _probe(self, front: JoinedFront) -> None:
         front.is_probed = True
         with contextlib.suppress(LinkClosed):
             await front.link.call(self._report())
@@ -245,10 +280,15 @@ class Fronts:
             self._all_up.set()
 
     async def _serve(self, channel: socket.socket, handlers: Callable[[Link], Handlers]) -> None:
-        with channel:
-            if (ends := await greet_front(channel, self._config_text)) is None:
+        with channel, contextlib.ExitStack() as stack:
+            row = await self._free_rows.get()  # waits until the front's predecessor is gone
+            stack.callback(self._free_rows.put_nowait, row)
+            stack.callback(self.counts.clear, row)
+            ends = await greet_front(channel, self._config_text, self._table.fileno(), row)
+            if ends is None:
                 return
-            self._fronts.append(front := _Front(*ends))
+            self._fronts.append(front := JoinedFront(*ends))
+            stack.callback(remove_streams_of, self.data_dir, front.handover.peer_pid())
             self._spawn(self._probe(front))
             try:
                 await front.link.serve(handlers(front.link), self.failures)

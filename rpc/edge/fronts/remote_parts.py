@@ -25,6 +25,7 @@ from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.mirrors.records import Mirror
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.sources import Need
+from quorepo.rpc.edge.request.read_slots import ReadKind, ReadSlots
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.shared_calls import Tell
 from quorepo.storage.errors import QuorepoError, Unavailable
@@ -47,13 +48,16 @@ class NeedsEdge(Unavailable):
 
 @dataclasses.dataclass(eq=False, repr=False)
 class RemoteBuilds:
-    """Implements `Builds` by calls to the edge."""
+    """Implements `Builds` and `Questions` by calls to the edge."""
 
     link: Link
 
-    async def run(self, job: Job[_T], repository: PackSetDescription, **how: Any) -> _T:
+    async def run(
+        self, job: Job[_T], repository: PackSetDescription, progress: Tell | None = None, **how: Any
+    ) -> _T:
         asked = messages.RunJob(Order.of(job, repository), encode(job), **how)
-        return job.decode_result(await self.link.call(asked))
+        asked.tells_progress = progress is not None
+        return job.decode_result(await self.link.call(asked, progress))
 
     async def negotiate(
         self, key: bytes, job: Negotiate, repository: PackSetDescription
@@ -107,6 +111,18 @@ class _Claim:
         answer, asked = _Answer(*cached), messages.UseClaim(self._number, "trailer")
         answer.ask_trailer = functools.partial(self._link.call, asked)
         return answer
+
+
+class RemoteReadSlots(ReadSlots):
+    """Takes the edge's slots for a front's pages and downloads."""
+
+    def __init__(self, link: Link) -> None:
+        self._link = link
+
+    @contextlib.asynccontextmanager
+    async def take_for(self, kind: ReadKind, address: str) -> AsyncIterator[None]:
+        async with self._link.holding(messages.TakeReadSlot(kind, address)):
+            yield
 
 
 class RemoteTransferSlots(TransferSlots):

@@ -1,13 +1,14 @@
 """Decides for each request and each SSH command whether a front serves it or relays it.
 
-A front serves a fetch or an LFS download if it knows the repository and the caller by itself. In
-any doubt it relays, so the edge alone asks other servers.
+A front serves a read if it knows the repository and the caller by itself. In any doubt it relays,
+so the edge alone asks other servers.
 """
 
 from __future__ import annotations
 
 import asyncio
 import dataclasses
+import functools
 import itertools
 import logging
 from typing import Any
@@ -15,7 +16,11 @@ from typing import Any
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
+from quorepo.cluster.state.levels import LEVEL
 from quorepo.rpc.common.git_over_ssh import parse_command
+from quorepo.rpc.common.methods import Method, all_methods
+from quorepo.rpc.common.option_levels import paths_up_to
+from quorepo.rpc.edge.access.cookies import Cookies
 from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.fronts import messages
 from quorepo.rpc.edge.fronts.channels import Outflow
@@ -23,6 +28,7 @@ from quorepo.rpc.edge.fronts.handover import Handover
 from quorepo.rpc.edge.fronts.link import Call, Link, LinkClosed
 from quorepo.rpc.edge.fronts.relay import Relay
 from quorepo.rpc.edge.fronts.remote_parts import NoSources
+from quorepo.rpc.edge.http.go_import import asks_for_go_import
 from quorepo.rpc.edge.http.http_server import note_running
 from quorepo.rpc.edge.lfs.tokens import SCHEME, TransferTokens
 from quorepo.rpc.edge.reads.advertisement import UPLOAD_PACK
@@ -30,20 +36,46 @@ from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.shared_calls import Tell
 from quorepo.rpc.edge.ssh.commands import FAILED, Session, SshCommands
 from quorepo.rpc.edge.ssh.ssh_client import Streams, pieces
+from quorepo.rpc.edge.web.site import Site
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.moments import path_of
 from quorepo.storage.names import AT
 
 log = logging.getLogger(__name__)
 
+# Workers do their work. An archive may have to ask a forge, and a merge needs the write path.
+_READS_OF_EDGE = frozenset({"GetArchive", "MergeCheck"})
+
+
+@functools.cache
+def front_methods() -> dict[str, Method]:
+    """Returns the API methods that fronts serve, by path: the reads of repositories."""
+    return {
+        path: method
+        for method in all_methods()
+        if "consistency" in method.request.DESCRIPTOR.fields_by_name
+        and not (method.changes or method.descriptor.name in _READS_OF_EDGE)
+        for path in paths_up_to(method.path, LEVEL)
+    }
+
+
+async def knows_caller(logins: Logins, authorization: str | None) -> bool:
+    """Returns whether a front accepts a credential. The edge may know one that it does not."""
+    try:
+        return (await logins.by_header(authorization)).proof is not None
+    except QuorepoError:
+        return False
+
 
 @dataclasses.dataclass(eq=False, repr=False)
 class HttpRouting:
     """Routes a front's HTTP requests."""
 
+    cookies: Cookies
     handover: Handover
     logins: Logins
     relay: Relay
+    site: Site | None
     sources: NoSources
     tokens: TransferTokens
 
@@ -70,26 +102,40 @@ class HttpRouting:
     async def _is_local(self, request: web.Request) -> bool:
         if request.match_info.http_exception is not None:  # it names no path, as in CONNECT
             return True
-        asked, headers = request.match_info.get("path"), request.headers
-        if asked is None or asked.find(".git/") != asked.find(AT):  # a file may be `info/refs`
+        if "Expect" in request.headers:
             return False
-        if "Expect" in headers:
-            return False
-        header = headers.get("Authorization")
-        if request.path.endswith("/info/refs") and request.query.get("service") != UPLOAD_PACK:
-            return not header  # every push begins with this 401
+        header = request.headers.get("Authorization")
+        if "call" in request.match_info:
+            return request.path in front_methods() and await knows_caller(self.logins, header)
         try:
-            if not self.sources.is_plain(path := path_of(asked)):
-                return False
-            if not header:
-                return True
-            if header.startswith(SCHEME):
-                identity = await self.tokens.holder(header, path, "download")
-            else:
-                identity = await self.logins.by_header(header)
+            if "page" in request.match_info:
+                return await self._is_local_page(request, header)
+            return await self._is_local_fetch(request, header)
         except QuorepoError:
             return False
-        return identity.proof is not None  # only the edge knows a guest's rights
+
+    async def _is_local_page(self, request: web.Request, header: str | None) -> bool:
+        assert self.site is not None
+        path = self.site.repository_of(request)
+        if asks_for_go_import(request) or not self.sources.is_plain(path):
+            return False
+        if header:
+            return await knows_caller(self.logins, header)
+        await self.cookies.holder(request.cookies)  # raises if an issuer's keys must be fetched
+        return True
+
+    async def _is_local_fetch(self, request: web.Request, header: str | None) -> bool:
+        asked = request.match_info.get("path")
+        if asked is None or asked.find(".git/") != asked.find(AT):  # a file may be `info/refs`
+            return False
+        if request.path.endswith("/info/refs") and request.query.get("service") != UPLOAD_PACK:
+            return not header  # every push begins with this 401
+        if not self.sources.is_plain(path := path_of(asked)):
+            return False
+        if header and header.startswith(SCHEME):
+            identity = await self.tokens.holder(header, path, "download")
+            return identity.proof is not None  # only the edge knows a guest's rights
+        return not header or await knows_caller(self.logins, header)
 
 
 @dataclasses.dataclass(eq=False, repr=False)

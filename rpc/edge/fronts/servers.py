@@ -31,6 +31,7 @@ class FrontServers:
     http: web.AppRunner
     tls: ssl.SSLContext | None
     ssh: SshServer | None
+    stopping: asyncio.Event
     tasks: Tasks
     traces: Traces | None
 
@@ -51,10 +52,11 @@ class FrontServers:
             if self.ssh is not None:
                 self.ssh.stop_listening()
         elif asked.step == "close":
+            self.stopping.set()
             ssh = [] if self.ssh is None else [self.ssh.stop(READS_GRACE_S)]
             await asyncio.gather(self.http.cleanup(), *ssh)
-            if self.traces is not None:
-                await self.traces.close()
+        elif asked.step == "flush" and self.traces is not None:
+            await self.traces.close()
 
     def _take(self) -> None:
         try:

@@ -25,6 +25,7 @@ from quorepo.rpc.common.option_levels import paths_up_to
 from quorepo.rpc.edge.grpc import openapi
 from quorepo.rpc.edge.grpc.connect_messages import CONTENT_TYPES, Codec, envelope
 from quorepo.rpc.edge.grpc.interceptor import Methods
+from quorepo.rpc.edge.request.http_keys import ANSWERED_READ
 
 # By the number of gRPC's code.
 _HTTP_STATUS = (200, 499, 500, 400, 504, 404, 409, 403, 429, 400, 409, 400, 501, 500, 503, 500, 401)
@@ -120,6 +121,7 @@ class _Call:
             )
         finally:
             self._has_ended = True
+        self._request[ANSWERED_READ] = not (self._status.code or self._method.changes)
         return await self._end()
 
     def _read_headers(self) -> str:

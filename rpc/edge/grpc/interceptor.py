@@ -149,6 +149,7 @@ class Methods(grpc.GenericRpcHandler):
     def __init__(
         self,
         auditor: Auditor,
+        calls: Shares,
         cookies: Cookies,
         directory: Directory,
         guard: Guard,
@@ -178,16 +179,18 @@ class Methods(grpc.GenericRpcHandler):
         self._config = config
         self._proxies = TrustedProxies(config.listen.trusted_proxies)
         self._handlers: dict[str, Any] = {}
-        self._calls = Shares(api.calls_max)
+        self.passed_on: dict[str, Any] = {}  # gRPC's handlers of the reads that fronts serve
+        self._calls = calls
         # Watch enforces api.watchers_max. This also bounds the calls that have not reached it.
         self._watches = Shares(api.watchers_max + api.calls_max)
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
         """The handler of a call."""
-        return self._handlers.get(handler_call_details.method)
+        path = handler_call_details.method
+        return self.passed_on.get(path) or self._handlers.get(path)
 
     def handler(self, path: str) -> Any:
-        """The handler of a call that came over HTTP."""
+        """Returns the handler that serves a call in this process."""
         return self._handlers[path]
 
     def add_generic_rpc_handlers(self, handlers: object) -> None:
@@ -275,6 +278,7 @@ class Methods(grpc.GenericRpcHandler):
             # gRPC sends the headers with the first message. If that write is interrupted, it sends
             # them again with the error, which fails, and the client never hears of the end.
             first: asyncio.Task[None] | None = None
+            is_buffered = getattr(context, "buffers_writes", False)  # a front has no such problem
             try:
                 with (
                     await self._admit(request, context, facts, change) as ctx,
@@ -289,11 +293,12 @@ class Methods(grpc.GenericRpcHandler):
                     async with contextlib.aclosing(answers) as responses:
                         async for response in responses:
                             ctx.note_read()
-                            if first is None:
-                                first = asyncio.create_task(_write(context, _encoded(response)))
+                            data = _encoded(response)
+                            if first is None and not is_buffered:
+                                first = asyncio.create_task(write_message(context, data))
                                 await asyncio.shield(first)
                             else:
-                                await _write(context, _encoded(response))
+                                await write_message(context, data)
             except grpc.aio.AbortError:
                 raise
             except asyncio.CancelledError as error:
@@ -341,7 +346,7 @@ class Methods(grpc.GenericRpcHandler):
             else:
                 identity = await self._logins.by_header(text, lambda: self._guests_path(request))
             if identity.warning and via == "grpc" and WARNING_HEADER in metadata:
-                await _send_warning(context, identity.warning)
+                await send_headers(context, [(WARNING_HEADER, identity.warning)])
                 identity = self._logins.again(identity)  # no context would notice a revocation yet
             if change is not None and identity.is_replicated and self._directory.is_cut_off:
                 # A proposal could outwait the cut, and with it a revocation that this node missed.
@@ -519,14 +524,16 @@ def _encoded(response: Message) -> bytes:
     return data
 
 
-async def _send_warning(context: Context, warning: str) -> None:
+async def send_headers(context: Context, headers: list[tuple[str, str]]) -> None:
+    """Sends the headers of a call's answer."""
     try:
-        await context.send_initial_metadata(((WARNING_HEADER, warning),))
+        await context.send_initial_metadata(tuple(headers))
     except grpc.aio.InternalError:  # the client has left
         raise asyncio.CancelledError from None
 
 
-async def _write(context: Context, response: bytes) -> None:
+async def write_message(context: Context, response: bytes) -> None:
+    """Sends one message of a stream. Raises Unavailable if the client stops reading."""
     try:
         with Phase("send"):
             async with asyncio.timeout(_WRITE_TIMEOUT_S):

@@ -140,6 +140,7 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
             name = start["commit"].encode()
             containing = await self._containing(context, view, name, request.prefix)
         by_date = request.order == ref_pb2.REF_ORDER_COMMITTER_DATE
+        is_by_name = not (by_date or containing is not None or target)
 
         def chosen() -> Page:
             rows = rows_under(view, request.prefix)
@@ -160,10 +161,9 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
             return Page(ref_pb2.ListRefsResponse(refs=refs[:count]), last, revisions)
 
         def read() -> ref_pb2.ListRefsResponse:
-            if by_date or containing is not None or target:
-                response, last, revisions = chosen()
-            else:
-                response, last, revisions = page_by_name(view, request, after, size)
+            response, last, revisions = (
+                page_by_name(view, request, after, size) if is_by_name else chosen()
+            )
             if last:
                 following = {**start, "after": last.hex(), "first": revisions.hex()}
                 response.next_page_token = encoded_page(key, following, view)
@@ -171,6 +171,8 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
             response.revision.CopyFrom(revision_message(view))
             return response
 
+        if is_by_name and view.knows_refs and size <= _PAGE_SIZE:
+            return read()  # a thread would cost more than such a page
         return await self._reads.states.in_thread(read)
 
     async def GetRef(

@@ -28,11 +28,12 @@ from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.health.process_metrics import ProcessMetrics
 from quorepo.rpc.edge.health.readiness import Readiness
 from quorepo.rpc.edge.http.ready_route import ready_routes
-from quorepo.rpc.edge.http.smart_http import RECORD, error_response
+from quorepo.rpc.edge.http.smart_http import error_response
 from quorepo.rpc.edge.listening import BACKLOG, when_free
 from quorepo.rpc.edge.metrics import EdgeMetrics, Figure
 from quorepo.rpc.edge.request.client_address import TrustedProxies
 from quorepo.rpc.edge.request.failures import Failures
+from quorepo.rpc.edge.request.http_keys import ANSWERED_READ, RECORD
 from quorepo.rpc.edge.request.rights import EVERYTHING
 from quorepo.storage.errors import FatalError, QuorepoError, Unauthenticated
 from quorepo.storage.limits import StorageLimits
@@ -139,9 +140,12 @@ def _level(request: web.Request, status: str) -> int:
     """Returns the log level of a request's line.
 
     Pushes and refused logins are logged elsewhere, every git begins with a 401, and successful
-    probes may come every two seconds, so these get DEBUG.
+    probes may come every two seconds, so these get DEBUG. So do successful API reads, as the line
+    would cost a small one a quarter of its time, and the audit counts them.
     """
     if status == "200" and request.path in ("/healthz", "/readyz"):
+        return logging.DEBUG
+    if request.get(ANSWERED_READ):
         return logging.DEBUG
     change = request.get(RECORD)
     is_logged = status == "401" or (change is not None and change.has_line)

@@ -21,10 +21,11 @@ from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.access.refused_logins import RefusedLogins
 from quorepo.rpc.edge.audit.auditor import Auditor
 from quorepo.rpc.edge.http.no_cache import NO_CACHE
-from quorepo.rpc.edge.http.smart_http import LFS_TYPE, PATH, REALM, RECORD
+from quorepo.rpc.edge.http.smart_http import LFS_TYPE, PATH, REALM
 from quorepo.rpc.edge.lfs.tokens import SCHEME, Operation, TransferTokens
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.request.http_body import Body
+from quorepo.rpc.edge.request.http_keys import RECORD
 from quorepo.rpc.edge.request.record import Change
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.request.uploads import Incoming

@@ -21,13 +21,13 @@ from quorepo.rpc.edge.http.byte_ranges import asked_range, content_range
 from quorepo.rpc.edge.http.lfs_endpoint import RETRY_AFTER_S, LfsEndpoint, answer
 from quorepo.rpc.edge.http.no_cache import NO_CACHE
 from quorepo.rpc.edge.http.sendfile import send_file
-from quorepo.rpc.edge.http.smart_http import RECORD
 from quorepo.rpc.edge.lfs.content import LfsFile, OpenFile, checked_oid
 from quorepo.rpc.edge.lfs.files import LfsFiles, Verdict
 from quorepo.rpc.edge.lfs.links import lfs_url
 from quorepo.rpc.edge.lfs.tokens import SCHEME, Operation, Ticket, TransferTokens
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.sources import NoRoom
+from quorepo.rpc.edge.request.http_keys import RECORD
 from quorepo.rpc.edge.request.request_context import count_sent
 from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.storage.disk.lfs_files import WrongContent

@@ -16,7 +16,7 @@ import time
 import zlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from functools import partial
-from typing import Any, Protocol
+from typing import Protocol
 from weakref import WeakKeyDictionary
 
 from aiohttp import HttpVersion11, web
@@ -43,6 +43,7 @@ from quorepo.rpc.edge.reads.advertisement import (
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.request.conversation import Conversation
 from quorepo.rpc.edge.request.http_body import COMPRESSIONS, Body
+from quorepo.rpc.edge.request.http_keys import RECORD
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.record import Change, current_change
 from quorepo.rpc.edge.request.reply import Bytes, FilePart, FileReply
@@ -73,11 +74,6 @@ _COMMANDS_BYTES_MAX = 16 * 1024 * 1024  # what may stand before a pack: 10,000 r
 LFS_TYPE = "application/vnd.git-lfs+json"
 _BAD_REQUEST = 400
 REALM = 'Basic realm="quorepo"'
-
-
-# The key of a request's record, for the code that logs requests. Before aiohttp 3.14 keys were
-# strings; newer versions warn about strings.
-RECORD: Any = web.RequestKey("record", Change) if hasattr(web, "RequestKey") else "record"
 
 
 class Pages(Protocol):

@@ -28,6 +28,7 @@ from quorepo.rpc.config.sections import AuthSection, NodeSection
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.core_client.rejections import MembersTooOld
+from quorepo.rpc.edge.memory_caches import MemoryCaches
 from quorepo.rpc.edge.reads.confirmations import FRESH_S, OVERLAP_AFTER_S
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, States
 from quorepo.rpc.edge.reads.timestamp_file import TimestampFile
@@ -57,9 +58,16 @@ class Directory:
     """
 
     def __init__(
-        self, core: Core, states: States, clock: Clock, auth: AuthSection, node: NodeSection
+        self,
+        core: Core,
+        memory: MemoryCaches,
+        states: States,
+        clock: Clock,
+        auth: AuthSection,
+        node: NodeSection,
     ) -> None:
         self._core = core
+        self._memory = memory
         self._states = states
         self._clock = clock
         self._auth = auth
@@ -96,7 +104,7 @@ class Directory:
         try:
             found: _T = remembered[key]
         except KeyError:
-            if self._remembered_bytes >= _REMEMBERED_BYTES_MAX:
+            if self._remembered_bytes >= self._memory.limit(_REMEMBERED_BYTES_MAX):
                 remembered.clear()
                 self._remembered_bytes = 0
             self._remembered_bytes += _ANSWER_BYTES + _text_bytes(arguments)

@@ -17,6 +17,7 @@ from cachetools import LRUCache
 
 from quorepo.cluster.state.fork_lookups import ref_values
 from quorepo.cluster.state.reader import StateReader
+from quorepo.rpc.edge.memory_caches import MemoryCaches
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.caches import trim
 from quorepo.storage.git.commit_graph import is_at_hand
@@ -58,11 +59,11 @@ class _Fork:
 class Forks:
     """Checks and caches which objects a fork's refs ever reached, so that the rest stay hidden.
 
-    Each edge has one instance. Its methods may block. Inside `at_once`, they raise TooMuchWork
-    instead.
+    Its methods may block. Inside `at_once`, they raise TooMuchWork instead.
     """
 
-    def __init__(self, readers: Mapping[int, StateReader]) -> None:
+    def __init__(self, memory: MemoryCaches, readers: Mapping[int, StateReader]) -> None:
+        self._ids_max = memory.limit(_IDS_CACHED_MAX)
         self._readers = readers
         self._forks: LRUCache[tuple[str, tuple[int, ...]], _Fork] = LRUCache(_FORKS_CACHED_MAX)
         self._lock = threading.Lock()
@@ -109,7 +110,7 @@ class Forks:
         with self._lock:
             forks = self._forks
             if key not in forks:
-                trim(forks, _IDS_CACHED_MAX, lambda one: len(one.reach.found) + len(one.answers))
+                trim(forks, self._ids_max, lambda one: len(one.reach.found) + len(one.answers))
                 forks[key] = _Fork()
             return forks[key]
 

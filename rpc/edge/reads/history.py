@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import os
 import threading
 import uuid
 from collections.abc import AsyncGenerator, Callable, Collection
@@ -23,12 +24,14 @@ from cachetools import LRUCache
 from msgspec.structs import replace
 
 from quorepo.rpc.config.sections import ApiSection, NodeSection
+from quorepo.rpc.edge.memory_caches import MemoryCaches
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.fork_walks import ForkWalks
-from quorepo.rpc.edge.reads.question_workers import QuestionWorkers, took_too_long
+from quorepo.rpc.edge.reads.question_workers import Questions, took_too_long
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import Foreign, RepositoryView
+from quorepo.storage.caches import trim
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
 from quorepo.storage.history import revisions
 from quorepo.storage.history.blame import BlameInterrupted, BlameState
@@ -53,7 +56,8 @@ from quorepo.storage.workers.jobs import Job
 _BUDGET_AT_ONCE = 150
 _BUDGET = 1500  # commits and trees looked at in this process: 10 to 20 ms
 _STREAMED_HERE_BYTES_MAX = 1024 * 1024
-_REPOSITORIES_CACHED_MAX = 16
+_REPOSITORIES_CACHED_MAX = 256
+_CACHED_BYTES_MAX = 192 * 1024 * 1024  # of all repositories
 _CACHED_MAX = 30_000  # commits, and pairs of tree entries, of one repository: about 12 MB
 
 _T = TypeVar("_T")
@@ -126,13 +130,14 @@ def tree_of(
 class HistoryReads:
     """Runs history queries such as log, diff and blame: small ones here, large ones in a worker.
 
-    One per edge.
+    One per process.
     """
 
     def __init__(
         self,
         fork_walks: ForkWalks,
-        questions: QuestionWorkers,
+        memory: MemoryCaches,
+        questions: Questions,
         reads: Reads,
         metrics: EdgeMetrics,
         api: ApiSection,
@@ -145,7 +150,14 @@ class HistoryReads:
         self._api = api
         self._caches: LRUCache[str, Caches] = LRUCache(_REPOSITORIES_CACHED_MAX)
         self._lock = threading.Lock()
+        self._cached_bytes_max = memory.limit(_CACHED_BYTES_MAX)
+        self._uses_since_trim = 0
         self._folder = node.data_dir / "tmp"
+        memory.on_erasure(self._clear)
+
+    def _clear(self) -> None:
+        with self._lock:
+            self._caches.clear()
 
     def history(self, view: RepositoryView, budget: int | None = None) -> History:
         """Returns a reader of a view's history, with its repository's caches. Opens pack indexes:
@@ -156,6 +168,10 @@ class HistoryReads:
         key = view.repository_id + (f"+{foreign.source.repository_id}" if foreign else "")
         key += f"@{healed_ns(view.layout)}"  # nor keep what it read from a damaged pack
         with self._lock:
+            self._uses_since_trim += 1
+            if self._uses_since_trim > len(self._caches) // 8:  # a trim looks at all of them
+                self._uses_since_trim = 0
+                trim(self._caches, self._cached_bytes_max, Caches.estimated_bytes)
             caches = self._caches.get(key)
             if caches is None or len(caches.commits) + caches.tree_entries // 2 > _CACHED_MAX:
                 caches = self._caches[key] = Caches(caches)
@@ -302,7 +318,7 @@ class HistoryReads:
     async def _from_worker(
         self, view: RepositoryView, stream: Stream, timeout_s: float
     ) -> AsyncGenerator[Part, None]:
-        out = self._folder / f"read-{uuid.uuid4().hex}.parts"
+        out = self._folder / f"read-{os.getpid()}-{uuid.uuid4().hex}.parts"
         grown = _Grown()
         job = asyncio.create_task(
             self._run(
@@ -334,16 +350,22 @@ class HistoryReads:
         timeout_limit: str,
         progress: Callable[[str], None] | None = None,
     ) -> _T:
-        async with self._questions.one(view.path) as workers:
-            repository = await self._reads.states.in_thread(view.describe)
-            try:
-                return await workers.run(job, repository, timeout_s, progress)
-            except LimitExceeded as error:
-                if error.limit != "limits.worker_timeout_s":
-                    raise
-                what = f"the question {label!r}"
-                api = self._api
-                raise took_too_long(api, what, timeout_s, timeout_limit) from None
+        repository = await self._reads.states.in_thread(view.describe)
+        try:
+            return await self._questions.run(
+                job, repository, question_on=view.path, timeout_s=timeout_s, progress=progress
+            )
+        except LimitExceeded as error:
+            if error.limit != "limits.worker_timeout_s":
+                raise
+            what = f"the question {label!r}"
+            raise took_too_long(self._api, what, timeout_s, timeout_limit) from None
+
+
+def remove_streams_of(data_dir: Path, pid: int) -> None:
+    """Deletes the files of the answers that a process was streaming when it ended."""
+    for file in (data_dir / "tmp").glob(f"read-{pid}-*.parts"):
+        file.unlink(missing_ok=True)
 
 
 class _Grown:

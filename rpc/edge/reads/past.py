@@ -18,6 +18,7 @@ from quorepo.cluster.state.recovery_schema import repository_cut
 from quorepo.cluster.state.rewind_records import last_rewind
 from quorepo.cluster.state.undo_lookups import log_time_ms
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
+from quorepo.rpc.edge.memory_caches import MemoryCaches
 from quorepo.rpc.edge.reads.moment_history import MomentHistory, NotYet
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import PastView, RepositoryView, Then
@@ -46,6 +47,7 @@ class Past:
         self,
         authorize: Callable[[Resource], Awaitable[None]],
         core: Core,
+        memory: MemoryCaches,
         reads: Reads,
         clock: Clock,
     ) -> None:
@@ -54,7 +56,7 @@ class Past:
         self._core = core
         self._reads = reads
         self._clock = clock
-        self._cached = sized_cache(_CACHED_MAX, _cost)
+        self._cached = sized_cache(memory.limit(_CACHED_MAX), _cost)
         self._finding: SharedCalls[Then] = SharedCalls()
         self._stamping: SharedCalls[None] = SharedCalls()
         self._next_stamp_s = 0.0

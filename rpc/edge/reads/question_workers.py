@@ -32,7 +32,15 @@ _T = TypeVar("_T")
 class Questions(Protocol):
     """The part of `QuestionWorkers` that a front can call."""
 
-    async def run(self, job: Job[_T], repository: PackSetDescription, *, question_on: str) -> _T:
+    async def run(
+        self,
+        job: Job[_T],
+        repository: PackSetDescription,
+        *,
+        question_on: str,
+        timeout_s: float | None = None,
+        progress: Callable[[str], None] | None = None,
+    ) -> _T:
         """Runs a job as a question about the repository at a path."""
 
 
@@ -82,10 +90,20 @@ class QuestionWorkers:
             with Phase("work"):
                 yield workers
 
-    async def run(self, job: Job[_T], repository: PackSetDescription, *, question_on: str) -> _T:
+    async def run(
+        self,
+        job: Job[_T],
+        repository: PackSetDescription,
+        *,
+        question_on: str,
+        timeout_s: float | None = None,
+        progress: Callable[[str], None] | None = None,
+    ) -> _T:
         """See `Questions`."""
+        if timeout_s is None:
+            timeout_s = self._limits.worker_timeout_s
         async with self.one(question_on) as workers:
-            return await workers.run(job, repository, self._limits.worker_timeout_s)
+            return await workers.run(job, repository, timeout_s, progress)
 
     def charge_running_jobs(self) -> None:
         """Charges the CPU time that running jobs have used so far to their requests."""

@@ -18,6 +18,7 @@ from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import PackRow, PathRow, RepositoryRow, RepositorySnapshot
 from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.edge.background import BackgroundJob
+from quorepo.rpc.edge.memory_caches import MemoryCaches
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S, lacks
 from quorepo.rpc.edge.reads.forks import Forks
 from quorepo.rpc.edge.reads.loads import Loads
@@ -63,6 +64,7 @@ class Reads:
     def __init__(
         self,
         loads: Loads,
+        memory: MemoryCaches,
         states: States,
         tasks: Tasks,
         pack_cache: PackCache,
@@ -75,16 +77,16 @@ class Reads:
         self._tasks = tasks
         self._readers = states.readers
         self._nonblocking = states.nonblocking
-        self.forks = Forks(states.readers)
+        self.forks = Forks(memory, states.readers)
         self._pack_cache = pack_cache
         self._hidden = hidden_prefixes
-        self._peeled = PeeledCache(_PEELED_MAX)
+        self._peeled = PeeledCache(memory.limit(_PEELED_MAX))
         self._tables = {
             group: RefTables(reader, states.layout(group), pack_cache, self._peeled)
             for group, reader in states.readers.items()
         }
         held_open_max = _HELD_OPEN * pack_cache.open_packs_max
-        self._views = ViewCache(_VIEW_COST_MAX, held_open_max)
+        self._views = ViewCache(memory.limit(_VIEW_COST_MAX), held_open_max)
         self._finding: dict[str, asyncio.Task[RepositoryView | None]] = {}  # by path
         # A reader thread calls this with every new view.
         self.on_new_view: Callable[[RepositoryView], None] = lambda view: None

@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from time import monotonic
 
+from quorepo.rpc.edge.request.node_counts import BODY_BYTES, NodeCounts
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout
@@ -26,10 +27,10 @@ _BODIES_BYTES_MAX = 256 * 1024 * 1024
 _SMALL_BODY_BYTES = 1024 * 1024
 
 
-class _Bodies:
+class Bodies:
     """Counts the memory of all request bodies that are being read. Only the event loop uses it."""
 
-    held_bytes = 0
+    counts = NodeCounts()  # the wiring replaces it with the node's table
 
 
 class Incoming:
@@ -134,15 +135,16 @@ class Incoming:
         """
         pieces: list[bytes] = []
         total = 0
+        counts = Bodies.counts
         try:
             while piece := await self.read():
                 total += len(piece)
-                _Bodies.held_bytes += len(piece)
+                counts.add(BODY_BYTES, len(piece))
                 if total > bytes_max:
                     raise LimitExceeded(
                         f"the request exceeds {limit} ({bytes_max} bytes)", limit=limit
                     )
-                if total > _SMALL_BODY_BYTES and _Bodies.held_bytes > _BODIES_BYTES_MAX:
+                if total > _SMALL_BODY_BYTES and counts.total(BODY_BYTES) > _BODIES_BYTES_MAX:
                     raise Unavailable(
                         "this node is busy: it is receiving too many large requests",
                         next_step="try again later, or try another node",
@@ -150,7 +152,7 @@ class Incoming:
                 pieces.append(piece)
             return b"".join(pieces)
         finally:
-            _Bodies.held_bytes -= total
+            counts.add(BODY_BYTES, -total)
 
     async def drain(self, bytes_max: int, timeout_s: float = _DRAIN_TIMEOUT_S) -> bool:
         """Throws the rest away, so that the client gets to read the answer.

@@ -13,7 +13,7 @@ from quorepo.rpc.edge.health.activity import SIGN_IN_SCHEME, Activity
 from quorepo.rpc.edge.health.health_watch import HealthWatch
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.web.cluster_picture import drawn_nodes, prose_and_commands, timeline
-from quorepo.rpc.edge.web.page import Page, Route, SiteRoute
+from quorepo.rpc.edge.web.page import Page, SiteRoute
 from quorepo.storage.errors import PermissionDenied, Unavailable
 from quorepo.v1.observation_pb2 import GetActivityResponse, RunningRequest
 
@@ -37,7 +37,7 @@ class ClusterPage:
         self._health_watch = health_watch
         self._asked: dict[str, asyncio.Task[GetActivityResponse]] = {}  # by user
 
-    def routes(self) -> list[Route | SiteRoute]:
+    def routes(self) -> list[SiteRoute]:
         """Returns the routes that `Site` registers."""
         return [SiteRoute("cluster", self._show, needs_sign_in=True)]
 

@@ -23,13 +23,14 @@ from quorepo.cluster.state.lfs_lookups import lfs_totals
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.http.byte_ranges import asked_range, content_range
 from quorepo.rpc.edge.lfs.files import LfsFiles
+from quorepo.rpc.edge.memory_caches import MemoryCaches
 from quorepo.rpc.edge.reads.archives import Archive, bring_lfs_files, lfs_contents
 from quorepo.rpc.edge.reads.blob_chunks import BlobChunks
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.visible_commits import VisibleCommits, is_ref
-from quorepo.rpc.edge.request.download_slots import DownloadSlots
 from quorepo.rpc.edge.request.phases import Phase
+from quorepo.rpc.edge.request.read_slots import ReadSlots
 from quorepo.rpc.edge.request.request_context import count_sent
 from quorepo.rpc.edge.web.charsets import charset_of
 from quorepo.rpc.edge.web.history_pages import compared
@@ -42,7 +43,6 @@ from quorepo.storage.history.archive_files import may_substitute
 from quorepo.storage.history.archive_lfs import damaged_lfs_file
 from quorepo.storage.packs.packfile import BLOB
 from quorepo.storage.packs.read_budget import TooMuchWork
-from quorepo.storage.workers.shares import FairSemaphore
 
 _ARCHIVE = re.compile(rb"(.+)\.(tar\.gz|zip|tar)", re.DOTALL)
 _ARCHIVE_TYPES = {
@@ -50,9 +50,6 @@ _ARCHIVE_TYPES = {
     "zip": "application/zip",
     "tar": "application/x-tar",
 }
-_ARCHIVES_MAX = 8  # at a time: each lies on the disk until its client has read it
-_STRANGERS_ARCHIVES = 4
-_STRANGERS_LFS_FILES = 8
 _LOOKED_AT_TREES_MAX = 5000
 _KEPT_BYTES = 1024 * 1024
 
@@ -68,17 +65,14 @@ class Downloads:
     commits: VisibleCommits
     history: HistoryReads
     lfs_files: LfsFiles
+    memory: MemoryCaches
     reads: Reads
+    slots: ReadSlots
     spots: Spots
     api: ApiSection
 
     def __post_init__(self) -> None:
-        self._substituting: KeptAnswers[bool] = KeptAnswers(_KEPT_BYTES)
-        users = FairSemaphore(
-            _ARCHIVES_MAX, self.api.calls_max, "archives wait", extra=4, patience_s=5
-        )
-        self._archives = DownloadSlots(users, _STRANGERS_ARCHIVES, "archives")
-        self._lfs = DownloadSlots(None, _STRANGERS_LFS_FILES, "LFS files")
+        self._substituting: KeptAnswers[bool] = KeptAnswers(self.memory, _KEPT_BYTES)
 
     def routes(self) -> list[Route]:
         endings = b".patch", b".diff"
@@ -106,7 +100,7 @@ class Downloads:
         async with contextlib.AsyncExitStack() as stack:
             file = None
             if pointer and pointer.size:
-                await stack.enter_async_context(self._lfs.take())
+                await stack.enter_async_context(self.slots.take("LFS files"))
                 await bring_lfs_files(self.reads, view, {pointer.oid: pointer.size})
                 await stack.enter_async_context(self.lfs_files.transfer_slots.take("download"))
                 file = await stack.enter_async_context(self.lfs_files.open_in(view, pointer.oid))
@@ -146,7 +140,7 @@ class Downloads:
         limits = api.diff_files_max, api.diff_file_bytes_max, api.diff_bytes_max
         stream = streams.PatchFile(base, head, dots == b"..", kind == b"patch", *limits)
         parts = self.history.stream(view, streams.PatchFile, lambda _: stream, api.read_timeout_s)
-        async with self._archives.take(), contextlib.aclosing(parts):
+        async with self.slots.take("archives"), contextlib.aclosing(parts):
             chunks = (part async for part in parts if isinstance(part, bytes))
             first = await anext(chunks, b"")
             media = _text_type(charset_of(first, is_whole=False))
@@ -192,7 +186,7 @@ class Downloads:
         if page.request.method == "HEAD":
             return response
         wanted = Archive(commit.hex().encode(), b"", kind, name + b"/")
-        async with self._archives.take():
+        async with self.slots.take("archives"):
             return await self._send_archive(page, response, wanted, with_lfs)
 
     async def _send_archive(

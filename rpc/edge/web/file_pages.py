@@ -9,6 +9,7 @@ import re
 from aiohttp import web
 
 from quorepo.rpc.config.sections import ApiSection
+from quorepo.rpc.edge.memory_caches import MemoryCaches
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.web.commit_summaries import Summary
@@ -35,13 +36,14 @@ class FilePages:
 
     history: HistoryReads
     last_commits: LastCommits
+    memory: MemoryCaches
     reads: Reads
     spots: Spots
     texts: FileTexts
     api: ApiSection
 
     def __post_init__(self) -> None:
-        self._blames: KeptAnswers[_Hunks] = KeptAnswers(_KEPT_BYTES)
+        self._blames: KeptAnswers[_Hunks] = KeptAnswers(self.memory, _KEPT_BYTES)
 
     def routes(self) -> list[Route]:
         return [Route("blob", self.blob), Route("blame", self.blame)]

@@ -12,6 +12,7 @@ import time
 from markupsafe import Markup
 
 from quorepo.rpc.edge.lfs.files import LfsFiles
+from quorepo.rpc.edge.memory_caches import MemoryCaches
 from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.states import States
@@ -81,15 +82,17 @@ def is_markdown(spot: Spot) -> bool:
 
 
 class FileTexts:
-    """Reads files for web pages, and renders them as highlighted code or Markdown. One per edge."""
+    """Reads files for web pages, and renders them as highlighted code or Markdown."""
 
-    def __init__(self, history: HistoryReads, lfs_files: LfsFiles, states: States) -> None:
+    def __init__(
+        self, history: HistoryReads, lfs_files: LfsFiles, memory: MemoryCaches, states: States
+    ) -> None:
         self._history = history
         self._lfs_files = lfs_files
         self._states = states
-        self._code: KeptAnswers[Code] = KeptAnswers(_KEPT_BYTES)
-        self._documents: KeptAnswers[str] = KeptAnswers(_KEPT_BYTES // 2)
-        self._paused_until: KeptAnswers[float] = KeptAnswers(_KEPT_BYTES // 16)
+        self._code: KeptAnswers[Code] = KeptAnswers(memory, _KEPT_BYTES)
+        self._documents: KeptAnswers[str] = KeptAnswers(memory, _KEPT_BYTES // 2)
+        self._paused_until: KeptAnswers[float] = KeptAnswers(memory, _KEPT_BYTES // 16)
 
     async def read(self, spot: Spot) -> Text:
         """Reads a file's text; for an LFS pointer, that of its LFS file. Raises DamagedPack."""

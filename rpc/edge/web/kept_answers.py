@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import TypeVar
 
+from quorepo.rpc.edge.memory_caches import MemoryCaches
 from quorepo.storage.caches import BytesCache
 
 _T = TypeVar("_T")
@@ -15,3 +16,7 @@ _T = TypeVar("_T")
 
 class KeptAnswers(BytesCache[Hashable, _T]):
     """A cache of one kind of result that web pages compute. Only the event loop uses it."""
+
+    def __init__(self, memory: MemoryCaches, bytes_max: int) -> None:
+        super().__init__(memory.limit(bytes_max))
+        memory.on_erasure(self.clear)

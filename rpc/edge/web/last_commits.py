@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from quorepo.rpc.edge.memory_caches import MemoryCaches
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.web.commit_summaries import Summary, summary_of
 from quorepo.rpc.edge.web.kept_answers import KeptAnswers
@@ -26,11 +27,12 @@ def summaries(history: History, oids: Iterable[bytes]) -> dict[bytes, Summary]:
 
 
 class LastCommits:
-    """Finds and caches the last commit that changed each entry of a folder. One per edge."""
+    """Finds and caches the last commit that changed each entry of a folder."""
 
-    def __init__(self, history: HistoryReads) -> None:
+    def __init__(self, history: HistoryReads, memory: MemoryCaches) -> None:
         self._history = history
-        self._kept: KeptAnswers[tuple[Traced, dict[bytes, Summary]]] = KeptAnswers(_KEPT_BYTES)
+        self._kept: KeptAnswers[tuple[Traced, dict[bytes, Summary]]]
+        self._kept = KeptAnswers(memory, _KEPT_BYTES)
 
     async def of_entry(self, spot: Spot) -> Summary | None:
         """Returns the last commit that changed the page's file or folder."""

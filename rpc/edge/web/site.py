@@ -11,13 +11,11 @@ import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
-from typing import Any
 from urllib.parse import quote, unquote
 
 from aiohttp import web
 
 from quorepo.rpc.config.listener_config import AdvertiseSection
-from quorepo.rpc.config.sections import WorkersSection
 from quorepo.rpc.edge.access.cookies import Cookies
 from quorepo.rpc.edge.access.grants import is_public
 from quorepo.rpc.edge.access.guard import Guard
@@ -28,11 +26,11 @@ from quorepo.rpc.edge.audit.auditor import Auditor
 from quorepo.rpc.edge.http.base_urls import base_url
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.directory import Directory
-from quorepo.rpc.edge.reads.question_workers import slots_of_strangers
 from quorepo.rpc.edge.reads.sources import Sources
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
-from quorepo.rpc.edge.request.download_slots import AnonymousSlotsFull, anonymous_slot
 from quorepo.rpc.edge.request.failures import Failures
+from quorepo.rpc.edge.request.http_keys import PAGE_HEADERS
+from quorepo.rpc.edge.request.read_slots import AnonymousSlotsFull, ReadSlots
 from quorepo.rpc.edge.request.rights import ANONYMOUS, Resource
 from quorepo.rpc.edge.web.answers import add_headers, error_answer, robots, static_file
 from quorepo.rpc.edge.web.page import Page, RepositoryPage, Route, SiteRoute, is_browser, unquoted
@@ -48,16 +46,8 @@ from quorepo.storage.errors import (
     Unauthenticated,
 )
 from quorepo.storage.names import normalize_path
-from quorepo.storage.workers.shares import FairSemaphore
 
 log = logging.getLogger(__name__)
-
-_SLOW_PAGE_S = 0.5  # beside such a page, strangers get one more slot
-_STRANGERS_WAITING_MAX = 32
-_STRANGERS_WAIT_S = 3.0
-
-# The key of a request's function that completes the headers; see `RECORD`.
-_HEADERS: Any = web.RequestKey("headers", object) if hasattr(web, "RequestKey") else "headers"
 
 _Serve = Callable[[Page], Awaitable[web.StreamResponse]]
 
@@ -77,13 +67,13 @@ class Site:
         repository_list: RepositoryList,
         routes: list[Route | SiteRoute],
         sign_in: SignIn,
+        slots: ReadSlots,
         sources: Sources,
         stale_reads: StaleReads,
         visible_refs: VisibleRefs,
         failures: Failures,
         metrics: EdgeMetrics,
         advertise: AdvertiseSection,
-        workers: WorkersSection,
     ) -> None:
         self._auditor = auditor
         self._cookies = cookies
@@ -103,10 +93,7 @@ class Site:
         self._failures = failures
         self._metrics = metrics
         self._advertise = advertise
-        slots = slots_of_strangers(workers.count)
-        self._strangers = FairSemaphore(
-            slots, _STRANGERS_WAITING_MAX, "pages wait", 1, _SLOW_PAGE_S
-        )
+        self._slots = slots
 
     @property
     def pattern(self) -> str:
@@ -116,8 +103,7 @@ class Site:
 
     async def serve(self, request: web.Request) -> web.StreamResponse | None:
         """Answers a request that is not git's; None if it names no page either."""
-        raw = request.rel_url.raw_path
-        raw = raw.removeprefix(kept_prefix(request, self._advertise.public_url))
+        raw = self._raw_path(request)
         url = unquote(raw)
         if url in self._forms and request.method in ("GET", "HEAD", "POST"):
             return await self._answer(request, url.removeprefix("/-/"), self._forms[url])
@@ -145,10 +131,19 @@ class Site:
         # Programs that probe a server get a 404 as ever, and no challenge.
         return response if is_browser(request) or response.status not in (400, 401, 404) else None
 
+    def repository_of(self, request: web.Request) -> str:
+        """Returns the path of a request that matches `pattern`. Raises InvalidArgument."""
+        before = unquoted(self._raw_path(request)).partition(b".git/")[0]
+        return normalize_path(before.decode("utf-8", "surrogateescape").strip("/"))
+
+    def _raw_path(self, request: web.Request) -> str:
+        prefix = kept_prefix(request, self._advertise.public_url)
+        return request.rel_url.raw_path.removeprefix(prefix)
+
     @staticmethod
     async def on_prepare(request: web.Request, response: web.StreamResponse) -> None:
         """Sets a page's headers. aiohttp's signal calls it, for streamed responses too."""
-        if (complete := request.get(_HEADERS)) is not None:
+        if (complete := request.get(PAGE_HEADERS)) is not None:
             complete(response)
 
     async def _answer(
@@ -157,7 +152,7 @@ class Site:
         public_url, started = self._advertise.public_url, time.monotonic()
         urls = Urls(base_url(request, public_url), public_url, kept_prefix(request, public_url))
         page = Page(request, ANONYMOUS, urls)
-        request[_HEADERS] = lambda response: add_headers(
+        request[PAGE_HEADERS] = lambda response: add_headers(
             response, is_private=bool(page.identity.user), is_file=is_file
         )
         try:
@@ -201,10 +196,7 @@ class Site:
 
     def _share(self, page: Page) -> contextlib.AbstractAsyncContextManager[None]:
         """Limits how many pages anonymous visitors get at a time. Client addresses take turns."""
-        if page.identity.user:
-            return contextlib.nullcontext()
-        address = page.request.remote or ""
-        return anonymous_slot(self._strangers, address, _STRANGERS_WAIT_S, "are requesting pages")
+        return contextlib.nullcontext() if page.identity.user else self._slots.take("pages")
 
     async def _repository_page(
         self, route: Route, asked: str, rest: bytes, page: Page

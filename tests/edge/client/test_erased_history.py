@@ -23,6 +23,7 @@ from quorepo.internal.v1.core_pb2 import CoreCondition
 from quorepo.rpc.edge.events.event_cursors import WHOLE, Cursor, Mark
 from quorepo.rpc.edge.grpc import repository_purge
 from quorepo.rpc.edge.grpc.conversions import PageKey
+from quorepo.rpc.edge.web.kept_answers import KeptAnswers
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.storage.errors import Unavailable
 from quorepo.types import RefUpdate, Revision
@@ -170,10 +171,16 @@ def test_cached_answers_go_after_a_purge(api, client, work, tmp_path):
     edge = api.under_test.edge
     work.git("clone", "--depth=1", api.under_test.url(APP), str(tmp_path / "clone"))
     assert edge.fetch_cache.answers_held
+    assert list(client.commits.list(APP, "main"))
+    assert edge.history._caches
+    of_pages = KeptAnswers(edge.memory, 10_000)
+    of_pages.keep("file", "secret", 6)
     client.repositories.purge(client.repositories.delete(APP).repository_id)
     with api.under_test.running(edge.fetches.job()):
         eventually(lambda: not edge.fetch_cache.answers_held)
     assert not edge.small_replies.bytes_held
+    assert not edge.history._caches
+    assert not of_pages.bytes_held
 
 
 @pytest.fixture

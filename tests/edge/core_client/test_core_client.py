@@ -27,7 +27,7 @@ from quorepo.rpc.edge.core_client.rejections import (
     RequestExpired,
     Reverify,
 )
-from quorepo.rpc.edge.wiring import open_edge
+from quorepo.rpc.edge.wiring.edge import open_edge
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import (
     AlreadyExists,

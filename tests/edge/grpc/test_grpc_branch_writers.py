@@ -51,7 +51,7 @@ def second_node(api: Api, folder: Path) -> Iterator[Api]:
     address = edge_config(folder).listen.grpc
 
     async def start() -> GrpcServer:
-        api.under_test.edge.wire_api(api.under_test.edge.config)  # with queues of its own
+        api.under_test.edge.wire_api()  # with queues of its own
         server = api.under_test.edge.grpc_server(address)
         await server.start()
         return server

@@ -391,7 +391,7 @@ def test_a_timeout_ends_a_call_and_a_cut_answer_fails_in_curl(api: Api) -> None:
 
 
 def test_a_call_holds_its_place_until_its_client_goes(api: Api, caplog: Any) -> None:
-    methods = api.under_test.edge._methods
+    methods = api.under_test.edge.methods
     header = json_format.MessageToDict(good_writes("a/b", "")["CommitFiles"])
     start = envelope(0, json.dumps({"header": header}).encode())
     for name, body, headers in [
@@ -496,3 +496,11 @@ def test_a_time_in_json_keeps_its_zone(api, client, path, form, given, zone):
     assert "code" not in answer, answer
     time = client.commits.get(path, answer["commit_oid" if form else "commitOid"]).author.time
     assert (time.timestamp(), time.utcoffset().total_seconds()) == (1_709_265_600, zone * 60)
+
+
+def test_only_a_read_that_fails_is_logged_at_info(api, caplog):
+    caplog.set_level("DEBUG", "quorepo.rpc.edge.http.http_server")
+    for repository in ("a/b", "absent"):
+        post(api, "GetRef", MAIN | {"repository": repository})
+    lines = [record for record in caplog.records if record.msg == "request"]
+    assert [line.levelname for line in lines] == ["DEBUG", "INFO"]

@@ -73,3 +73,21 @@ def test_a_pack_that_was_healed_is_read_again(tmp_path: Path, work: WorkTree, pa
         healed.rename(pack)
         os.utime(view.layout.damaged)
         assert len(api.under_test.do(reads.open(path)).packs.get(blob)[1]) == 80_000
+
+
+def test_history_caches_are_bounded_by_size_and_not_by_a_few_repositories(api, client, pushed):
+    history = api.under_test.edge.history
+    paths = [f"{pushed}-{number}" for number in range(20)]
+
+    def read_all():
+        for path in paths:
+            list(client.commits.list(path, "main"))
+        return sum(caches.estimated_bytes() for caches in list(history._caches.values()))
+
+    for path in paths:
+        client.repositories.fork(pushed, path)
+    size = read_all()
+    assert len(history._caches) >= 20
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(history, "_cached_bytes_max", size // 4)
+        assert read_all() < size // 2

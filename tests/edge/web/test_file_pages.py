@@ -23,7 +23,7 @@ from support.lfs_pointers import oid, pointer
 from support.pages import Browser
 from support.waiting import PATIENCE_S
 
-from quorepo.rpc.edge.request import download_slots
+from quorepo.rpc.edge.request import read_slots
 from quorepo.rpc.edge.web import downloads, last_commits, optional_answers
 from quorepo.storage.errors import WorkerBug
 
@@ -238,7 +238,7 @@ def test_slow_strangers_shut_out_neither_users_nor_other_addresses(api, work, pa
             ask("127.0.0.1", f"{url}?slow=1")
             assert held.acquire(timeout=PATIENCE_S)
         assert ask("127.0.0.2", url).getresponse().status == 200
-        monkeypatch.setattr(download_slots, "_WAIT_S", 0)
+        monkeypatch.setattr(read_slots, "_WAIT_S", 0)
         refused = ask("127.0.0.1", url).getresponse()
         assert (refused.status, refused.headers["Retry-After"]) == (503, "1")
         assert b'busy_refusals_total{limit="pages"} 1' in server.edge.metrics.text()

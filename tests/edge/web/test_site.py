@@ -18,7 +18,7 @@ from support.waiting import PATIENCE_S, eventually
 
 from quorepo.rpc.edge.web import text
 from quorepo.rpc.edge.web.page import Route
-from quorepo.rpc.edge.wiring import Edge
+from quorepo.rpc.edge.wiring import pages
 
 CURL = {"Accept": "*/*"}
 BEARER = {"Authorization": f"Bearer {TOKEN}"}
@@ -53,11 +53,11 @@ async def broken(page):
 @pytest.fixture(scope="module")
 def api(tmp_path_factory):
     """An edge with the real pages, and with some that show what the door does."""
-    real = Edge._pages
+    real = pages._repository_routes
     more = [Route(each.__name__, each) for each in (echo, held, left, broken)]
     more += [Route("stream", stream, is_file=True), Route("writers", echo, right="write")]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Edge, "_pages", lambda *given: [*real(*given), *more])
+        patch.setattr(pages, "_repository_routes", lambda *given: [*real(*given), *more])
         with serving_api(tmp_path_factory.mktemp("node") / "data") as api:
             raise_level(api.under_test)
             yield api

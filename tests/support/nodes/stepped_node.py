@@ -17,9 +17,9 @@ from quorepo.cluster import core
 from quorepo.cluster.backup.archiver.repeated_tasks import RepeatedTasks
 from quorepo.cluster.state.store import StateStore
 from quorepo.rpc.cli.demo.demo_folder import prepare
-from quorepo.rpc.edge import wiring
 from quorepo.rpc.edge.background import JobRunner
 from quorepo.rpc.edge.core_client.client import CoreClient
+from quorepo.rpc.edge.wiring.edge import Edge
 from quorepo.rpc.node import archiver_main, core_main, edge_main
 from quorepo.storage.process import shared_file
 from support.edge import TOKEN
@@ -102,7 +102,7 @@ class SteppedNode:
         CoreClient.propose, StateStore.apply_batch = note_proposer, apply_for_job
 
     def _patch(self):
-        spawn, start, jobs = core.Background.spawn, JobRunner._start, wiring.Edge.jobs
+        spawn, start, jobs = core.Background.spawn, JobRunner._start, Edge.jobs
         monotonic = time.monotonic
 
         def add_round(name, *step):
@@ -141,5 +141,5 @@ class SteppedNode:
 
         core.Background.spawn, JobRunner._start = spawn_in_core, start_in_edge
         RepeatedTasks.spawn = lambda _, name, step: self.rounds.update({f"archiver: {name}": step})
-        wiring.Edge.jobs, time.monotonic = note_edge, now
+        Edge.jobs, time.monotonic = note_edge, now
         uvloop.Loop.add_signal_handler = lambda *_: None  # only the main thread may

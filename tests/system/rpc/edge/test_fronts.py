@@ -1,6 +1,7 @@
 """A node with front processes behaves as one server. n1 has two fronts, and its peers have none."""
 
 import contextlib
+import copy
 import functools
 import gzip
 import http.client
@@ -16,9 +17,14 @@ import time
 from pathlib import Path
 from urllib.parse import urlsplit
 
+import grpc
 import jwt
 import pytest
+from google.protobuf import json_format
+from google.rpc import status_pb2
 from support import fronts
+from support.api.api_methods import REVISIONS, good, reads, variants
+from support.api.repository_calls import PAGES
 from support.callbacks import NO, SECRET, YES, serving_hook
 from support.demo import Demo, standing_still
 from support.git import WorkTree, git, refs_of
@@ -28,16 +34,21 @@ from support.nodes.demo_access import new_user
 from support.nodes.small_disks import SmallDisks, can_mount
 from support.oidc import serving_provider
 from support.raw_http import FETCH_TYPE, packet
+from support.repositories.large_shapes import FILE
 from support.ssh import make_key, needs_openssh, ssh_command, with_key
 from support.waiting import PATIENCE_S, eventually, listens
 
 import quorepo
+from quorepo.rpc.common.methods import WARNING_HEADER, method_taking
+from quorepo.rpc.edge.fronts.routing import front_methods
+from quorepo.v1 import blob_pb2, commit_pb2, ref_pb2, repository_pb2
 
 pytestmark = [pytest.mark.system, needs_openssh]
 
 MIB = 1024**2
 LARGE = 16 * MIB  # more than all buffers between a node and a client hold
 REFS = "/large/info/refs?service=git-upload-pack"
+COMMIT = commit_pb2.GetCommitRequest(repository="large", commit=b"main")
 SETTINGS = (
     *("workers.queue_max=1", "callbacks.allow_http=true", "callbacks.allow_private=true"),
     *("storage.sweep_interval_s=1", "storage.consolidate=false", f"storage.reserve_bytes={MIB}"),
@@ -56,7 +67,8 @@ class Node:
 
     def restart(self, **variables):
         self.demo.kill("n1")
-        self.demo.restart("n1", QUOREPO_SSH__LOGINS_MAX="3", **{fronts.VARIABLE: "2"}, **variables)
+        limits = {"QUOREPO_SSH__LOGINS_MAX": "3", "QUOREPO_API__CALLS_MAX": "8"}
+        self.demo.restart("n1", **limits, **{fronts.VARIABLE: "2"}, **variables)
         self.variables = variables
         self.wait_for_fronts()
 
@@ -113,6 +125,31 @@ class Node:
         connections = self.at_each_front().items()
         return {pid: self.fetch(each, **options).getresponse() for pid, each in connections}
 
+    @functools.cached_property
+    def large_blob(self):
+        oid = self.api.commits.entry("large", "file").oid
+        return blob_pb2.ReadBlobRequest(repository="large", oid=oid)
+
+    def channel(self, name="n1"):
+        """Opens a gRPC channel whose window stays small, so that an unread stream stalls."""
+        options = [("grpc.http2.bdp_probe", 0), ("grpc.enable_retries", 0)]
+        return self.stack.enter_context(grpc.insecure_channel(self.demo.nodes[name].grpc, options))
+
+    def begin(self, request, token=None, channel=None, timeout_s=PATIENCE_S):
+        """Begins a gRPC call, and returns the stream of its encoded answers."""
+        stub = (channel or self.channel()).unary_stream(method_taking(request).path)
+        metadata = [("authorization", f"Bearer {token or self.demo.token}"), (WARNING_HEADER, "1")]
+        call = stub(request.SerializeToString(), metadata=metadata, timeout=timeout_s)
+        self.stack.callback(call.cancel)
+        return call
+
+    def post(self, connection, request, token=None):
+        """Sends a Connect call, and returns its unread response."""
+        body = json_format.MessageToJson(request)
+        target = method_taking(request).path
+        self.send(connection, target, body, token, Content_Type="application/json")
+        return connection.getresponse()
+
     def running(self, action="fetch"):
         return [one for one in self.api.observation.activity().requests if one.action == action]
 
@@ -137,6 +174,24 @@ def is_whole(response):
         return False
 
 
+def answer_of(response):
+    body = response.read()
+    if body.startswith(b'{"code"'):  # each process encodes the maps of an error in its own order
+        body = json.loads(re.sub(rb'"value": ".*?", ', b"", body))
+    return response.status, body, dict(response.headers) | {"Date": ""}
+
+
+def outcome_of(call):
+    """Returns all that the client of a gRPC call can see."""
+    answers = []
+    with contextlib.suppress(grpc.RpcError):
+        answers.extend(call)
+    trailers = dict(call.trailing_metadata())
+    if status := trailers.pop("grpc-status-details-bin", b""):
+        trailers["status"] = json_format.MessageToDict(status_pb2.Status.FromString(status))
+    return call.code().name, call.details(), call.initial_metadata(), answers, trailers
+
+
 @pytest.fixture(scope="module")
 def shared_node(tmp_path_factory):
     folder = tmp_path_factory.mktemp("fronts")
@@ -157,7 +212,7 @@ def node(shared_node):
     node.wait_for_fronts()
     demo.wait_until_whole()
     with quorepo.Client(demo.nodes["n1"].grpc, token=demo.token) as node.api, node.stack:
-        eventually(lambda: not node.running())
+        eventually(lambda: not (node.running() or node.running("ReadBlob") or node.running("raw")))
         yield node
 
 
@@ -166,6 +221,8 @@ def test_each_request_of_a_connection_is_routed_by_itself(node):
     assert node.get(connection, "/healthz") == b"ok\n"
     with standing_still(node.pids("edge")):
         assert node.large_head.encode() in node.get(connection, REFS)
+        assert node.large_head.encode() in node.post(connection, COMMIT).read()
+        assert node.large_head.encode() in node.get(connection, "/large.git/commits/main")
         node.send(connection, REFS.replace("upload", "receive"))
     assert b"report-status" in connection.getresponse().read()
 
@@ -200,13 +257,137 @@ def test_unusual_requests_get_the_answers_of_a_node_without_fronts(node, work, p
     def answer(connection, method, target, body, headers):
         login = {"Authorization": f"Bearer {node.demo.token}"}
         connection.request(method, target, body, login | headers)
-        response = connection.getresponse()
-        return response.status, response.read(), dict(response.headers) | {"Date": ""}
+        return answer_of(connection.getresponse())
 
     ours, theirs = node.connect(), http.client.HTTPConnection(node.demo.nodes["n2"].http[7:])
     with contextlib.closing(theirs):
         for request in requests:
             assert answer(ours, *request) == answer(theirs, *request), request[:2]
+
+
+def test_every_read_call_and_page_is_answered_as_without_fronts(node, work, path):
+    work.commit("first", {"README": "hello\n", FILE: "a\n"})
+    work.git("tag", "--annotate", "--message=release", "v1")
+    work.commit("second", {FILE: "b\n", "new/large": os.urandom(MIB)})
+    work.git("push", node.demo.url("n1", path), "main", "v1")
+    stranger = node.api.access.mint_token("large").token
+    cases = []
+    for method in reads():
+        cases += [(good(method, path), token) for token in (None, stranger, "wrong")]
+        cases += [(good(method, place), None) for place in ("absent", "a//b")]
+        for field in REVISIONS:
+            cases += [(copy.copy(bad), None) for bad in variants(good(method, path), field, b"no")]
+    assert {method_taking(request) for request, _ in cases} >= set(front_methods().values())
+    channels = [node.channel("n1"), node.channel("n2")]
+    connections = [node.connect(), http.client.HTTPConnection(node.demo.nodes["n2"].http[7:])]
+    node.stack.callback(connections[1].close)
+    codes = set()
+    for request, token in cases:
+        ours, theirs = (outcome_of(node.begin(request, token, each)) for each in channels)
+        assert ours == theirs, request
+        codes.add(ours[0])
+        if ours[0] == "OK" or not ours[3]:  # else HTTP's connection breaks on purpose
+            ours, theirs = (answer_of(node.post(each, request, token)) for each in connections)
+            assert ours == theirs, request
+    assert codes >= {"OK", "NOT_FOUND", "INVALID_ARGUMENT", "UNAUTHENTICATED"}
+
+    def page(connection, url, token):
+        sent = node.send(connection, f"/{path}.git/{url}", token=token, Host="git")
+        status, body, headers = answer_of(sent.getresponse())
+        return status, re.sub(rb"127.0.0.1:\d+|<time.*?</time>", b"", body), headers.keys()
+
+    for url in PAGES:
+        for token, status in ((None, 200), (stranger, 404)):
+            ours, theirs = (page(each, url, token) for each in connections)
+            assert (ours, ours[0]) == (theirs, status), url
+
+
+def test_a_passed_stream_waits_for_its_client_and_is_counted_once(node):
+    user = new_user(node.demo)
+    call = node.begin(node.large_blob, user.token)
+    sent = [-1]
+
+    def stalled():
+        sent.append(sum(one.sent_bytes for one in node.running("ReadBlob")))
+        return len(set(sent[-8:])) == 1 and sent[-1] > 1000
+
+    eventually(stalled)
+    (request,) = node.running("ReadBlob")
+    assert (request.user, request.via, request.client) == (user.user, "grpc", "127.0.0.1")
+    assert (request.phase, request.sent_bytes < 2 * MIB) == ("send", True)
+    assert sum(map(len, call)) > LARGE
+    (usage,) = (one for one in node.api.observation.activity().users if one.name == user.user)
+    assert usage.requests == 1
+    assert [record.count for record in node.audit("large") if record.user == user.user] == [1]
+
+
+def test_a_passed_stream_ends_with_its_access_its_client_and_its_deadline(node):
+    user = new_user(node.demo)
+    cancelled = node.metric(series := 'grpc_calls_cancelled_total{method="ReadBlob"}')
+    revoked = node.begin(node.large_blob, user.token)
+    left = node.begin(node.large_blob)
+    late = node.begin(node.large_blob, timeout_s=3)
+    assert all(map(next, (revoked, left, late)))
+    node.api.users.disable(user.user)
+    left.cancel()
+    eventually(lambda: not node.running("ReadBlob"), timeout_s=30)  # before the write timeout
+    assert (outcome_of(revoked)[0], outcome_of(late)[0]) == ("UNAUTHENTICATED", "DEADLINE_EXCEEDED")
+    assert node.metric(series) == cancelled + 2
+
+
+def test_the_limits_of_calls_and_large_files_hold_for_the_node(node):
+    token = new_user(node.demo).token
+    lookup = ref_pb2.GetRefRequest(repository="large", name=b"HEAD")  # the edge serves it
+    connections = node.at_each_front().values()
+    # Each sends its first message before it waits for one of the four slots for large files.
+    held = [node.post(each, node.large_blob, token) for each in node.at_each_front().values()]
+    calls = [node.begin(node.large_blob, token) for _ in range(6)]
+    assert [each.status for each in held] == [200, 200]
+    assert all(map(next, calls))
+
+    def verdicts(token):
+        by_grpc = [outcome_of(node.begin(each, token))[0] for each in (COMMIT, lookup)]
+        return {*by_grpc, *(answer_of(node.post(each, COMMIT, token))[0] for each in connections)}
+
+    assert verdicts(token) == {"RESOURCE_EXHAUSTED", 429}
+    assert verdicts(node.demo.token) == {"OK", 200}  # from the reserve
+    eventually(lambda: [one.phase for one in node.running("ReadBlob")].count("wait") in (3, 4))
+    calls[0].cancel()
+    eventually(lambda: verdicts(token) == {"OK", 200})
+
+
+def test_the_slots_of_anonymous_downloads_hold_for_the_node(node):
+    node.api.access.grant("@anyone", "read", "large")
+    node.stack.callback(node.api.access.revoke, "@anyone", "large")
+    for connection in [each for _ in range(2) for each in node.at_each_front().values()]:
+        connection.request("GET", "/large.git/raw/main/file")
+    expected = ["send"] * 3 + ["wait"]  # two slots, and one of the reserve
+
+    def phases():
+        return sorted(one.phase for one in node.running("raw") if one.age_s > 1)
+
+    eventually(lambda: phases() == expected)
+
+
+def test_a_dead_fronts_calls_are_answered_again_or_fail_and_it_leaves_nothing(node):
+    token = new_user(node.demo).token
+    bundle = node.begin(repository_pb2.CreateBundleRequest(path="large"), token)
+    begun = [bundle, *(node.begin(node.large_blob, token) for _ in range(7))]
+    assert all(map(next, begun))
+    eventually(lambda: [f for f in node.disk.glob("tmp/read-*.parts") if f.stat().st_size > LARGE])
+    eventually(lambda: not node.metric("workers_busy"))
+    channel = node.channel()
+    for pid in (victims := node.pids()):
+        os.kill(pid, signal.SIGSTOP)
+    unanswered = node.begin(COMMIT, channel=channel)
+    lookup = ref_pb2.GetRefRequest(repository="large", name=b"HEAD")
+    assert next(node.begin(lookup, channel=channel))  # so the edge has passed the call before it
+    for pid in victims:
+        os.kill(pid, signal.SIGKILL)
+    assert node.large_head.encode() in next(unanswered)
+    assert {outcome_of(call)[0] for call in begun} == {"UNAVAILABLE"}
+    assert outcome_of(node.begin(COMMIT, token))[0] == "OK"  # its eight slots are free
+    assert not list(node.disk.glob("tmp/read-*"))
 
 
 def test_a_plain_api_stream_is_refused_over_http_1_0_also_after_http_1_1(node):
@@ -365,8 +546,10 @@ def test_a_front_lists_what_another_node_has_just_acknowledged(node, work, path)
         head = node.push(work, path, at="n2")
         for connection in connections:
             node.send(connection, target)
+        call = node.begin(commit_pb2.GetCommitRequest(repository=path, commit=b"main"))
         assert not select.select([each.sock for each in connections], [], [], 0.3)[0]
     assert all(head.encode() in each.getresponse().read() for each in connections)
+    assert head.encode() in next(call)
 
 
 def test_a_revocation_ends_clones_at_every_front_within_a_second(node):
@@ -424,10 +607,19 @@ def test_an_erasure_reaches_the_caches_of_every_front(node, work, path):
     def answers(want):
         return [node.fetch(each, path, want).getresponse().read() for each in connections.values()]
 
+    def statuses():
+        log = commit_pb2.ListCommitsRequest(repository=path, revisions=[leaked.encode()])
+        for each in connections.values():
+            yield answer_of(node.post(each, log))[0]
+            for page in (f"tree/{leaked}", f"blob/{leaked}/key", f"commit/{leaked}"):
+                yield answer_of(node.send(each, f"/{path}.git/{page}").getresponse())[0]
+
+    assert set(statuses()) == {200}
     assert all(b"PACK" in answer for answer in answers(leaked) + answers(leaked))
     work.git("push", "--force", node.demo.url("n1", path), f"{first}:refs/heads/main")
     node.api.repositories.erase(path)
     assert all(b"not our ref" in answer for answer in answers(leaked))
+    assert set(statuses()) == {404}
     eventually(lambda: node.metric("fetch_cache_answers") == 0)
     for pid in connections:
         maps = Path(f"/proc/{pid}/maps")
@@ -457,7 +649,8 @@ def test_metrics_audit_top_cancel_and_profile_cover_the_fronts(node):
 def test_the_edge_gets_the_clients_address_whatever_the_client_claims(node, work, path):
     node.push(work, path)
     claims = {"X_Forwarded_For": "192.0.2.1", "X_Real_IP": "192.0.2.1"}
-    assert b"file" in node.get(node.connect("127.0.0.7"), f"/{path}.git/", **claims)
+    for relayed in ({}, {"Expect": "100-continue"}):
+        assert b"file" in node.get(node.connect("127.0.0.7"), f"/{path}.git/", **claims, **relayed)
     assert {record.client for record in node.audit(path) if record.node} == {"127.0.0.7"}
     client = node.connect().sock
     client.sendall(b'{"peername":["192.0.2.1",1]}\nGET /healthz HTTP/1.1\r\nHost: a\r\n\r\n')
@@ -482,6 +675,7 @@ def test_the_relay_reads_an_upload_only_as_fast_as_the_edge(node):
 def test_a_relayed_download_waits_for_its_client_and_never_ends_as_if_whole(node, version):
     client = node.connect().sock
     login = f"Host: a\r\nAuthorization: Bearer {node.demo.token}"
+    login += "\r\nExpect: 100-continue"  # a front relays such a request
     client.sendall(f"GET /large.git/archive/main.tar.gz HTTP/{version}\r\n{login}\r\n\r\n".encode())
     with contextlib.closing(http.client.HTTPResponse(client)) as response:
         response.begin()
@@ -555,6 +749,7 @@ def test_a_front_that_dies_fails_only_its_own_connections(node):
 
 def test_the_edge_serves_while_all_fronts_hang(node):
     with standing_still(node.pids()):
+        assert node.large_head.encode() in next(node.begin(COMMIT))
         eventually(lambda: node.metric('fronts{state="up"}') == 0)
         assert node.large_head.encode() in node.get(node.connect(), REFS)
         assert git("ls-remote", f"{node.ssh_url}/large", environment=with_key(node.key)).stdout

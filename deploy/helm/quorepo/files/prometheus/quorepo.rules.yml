@@ -546,13 +546,13 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the edge process of {{ $labels.instance }} uses a whole core, and cannot use more"
-          action: "if quorepo top shows mostly fetches and the node has four cores, set workers.fronts to auto and restart it; if it already has fronts, spread the clients over more nodes"
+          action: "if quorepo top shows mostly reads and the node has four cores, set workers.fronts to auto and restart it; if it already has fronts, spread the clients over more nodes"
       - alert: QuorepoFrontsDown
         expr: min_over_time(quorepo_fronts{state="up"}[2m]) < ignoring (state) quorepo_fronts{state="configured"}
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "front processes of {{ $labels.instance }} keep failing, so it serves fewer fetches"
+          summary: "front processes of {{ $labels.instance }} keep failing, so it serves fewer reads"
           action: "the node's log says why they exit; if memory is low, lower workers.fronts"
       - alert: QuorepoCallbacksFail
         expr: sum by (job) (rate(quorepo_callbacks_total{result=~"failed|busy"}[2m])) > 0

@@ -1,0 +1,27 @@
+"""Sizes the in-memory caches of one process, and empties them after an erasure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+
+class MemoryCaches:
+    """The caches of the edge, or of one front. docs/sizing.md has the sum of their limits."""
+
+    def __init__(self, fraction: float = 1.0) -> None:
+        """`fraction` is the size of this process's caches relative to the edge's."""
+        self._fraction = fraction
+        self._clears: list[Callable[[], None]] = []
+
+    def limit(self, in_edge: int) -> int:
+        """Returns this process's limit for a cache, in the unit of `in_edge`."""
+        return int(in_edge * self._fraction)
+
+    def on_erasure(self, clear: Callable[[], None]) -> None:
+        """Registers a cache that holds repositories' content, and would outlast their packs."""
+        self._clears.append(clear)
+
+    def erase(self) -> None:
+        """Empties the registered caches."""
+        for clear in self._clears:
+            clear()

@@ -1,0 +1,79 @@
+"""Counts running calls and buffered bytes for all processes of a node, in shared memory.
+
+Asking the edge for each slot would make it the bottleneck again. Each process writes only its own
+row and reads the sum of all rows, so no process that hangs or dies can hold a lock. In return,
+processes that check a limit in the same microsecond can each exceed it by one.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import mmap
+import os
+
+from quorepo.storage.workers.shares import Shares, user_of
+
+BODY_BYTES, _CALLS, _FIRST_CALLER = range(3)  # the columns
+_COLUMNS = 32_768
+_ROW_BYTES = 8 * _COLUMNS
+_SALT_BYTES = 16
+
+
+class NodeCounts:
+    """One process's access to a table of counters with a row for each process."""
+
+    def __init__(self, descriptor: int = -1, row: int = 0) -> None:
+        """Maps the file that `format_counts` has prepared; by default, a private table."""
+        memory = mmap.mmap(descriptor, _SALT_BYTES + _ROW_BYTES if descriptor < 0 else 0)
+        self.salt = memory[:_SALT_BYTES]
+        self._cells = memoryview(memory)[_SALT_BYTES:].cast("q")
+        self._start = row * _COLUMNS
+
+    def add(self, column: int, amount: int) -> None:
+        """Changes this process's counter."""
+        self._cells[self._start + column] += amount
+
+    def total(self, column: int) -> int:
+        """Returns the sum for all processes."""
+        return sum(self._cells[column::_COLUMNS])
+
+    def clear(self, row: int) -> None:
+        """Releases all that an ended process has counted."""
+        self._cells[row * _COLUMNS : (row + 1) * _COLUMNS] = memoryview(bytes(_ROW_BYTES)).cast("q")
+
+
+def format_counts(descriptor: int, rows: int) -> None:
+    """Makes an empty file a table for `NodeCounts`."""
+    os.write(descriptor, os.urandom(_SALT_BYTES))
+    os.ftruncate(descriptor, _SALT_BYTES + rows * _ROW_BYTES)
+
+
+class NodeCalls(Shares):
+    """Shares `api.calls_max` among callers, whichever processes serve their calls.
+
+    A caller's column is a hash of its name. Two callers in one column count as one, which matters
+    only for the reserve of a full node. The salt keeps anybody from choosing such a name.
+    """
+
+    def __init__(self, count_max: int, counts: NodeCounts) -> None:
+        super().__init__(count_max)
+        self._counts = counts
+
+    def has_room(self, caller: str) -> bool:
+        self.taken = self._counts.total(_CALLS)
+        return super().has_room(caller)
+
+    def add(self, caller: str, count: int) -> None:
+        self._counts.add(_CALLS, count)
+        for name in {caller, user_of(caller)}:
+            self._counts.add(_column(name, self._counts.salt), count)
+
+    def of(self, caller: str) -> int:
+        return self._counts.total(_column(caller, self._counts.salt))
+
+
+@functools.lru_cache(maxsize=4096)
+def _column(caller: str, salt: bytes) -> int:
+    digest = hashlib.blake2s(caller.encode(errors="replace"), key=salt, digest_size=8).digest()
+    return _FIRST_CALLER + int.from_bytes(digest) % (_COLUMNS - _FIRST_CALLER)
