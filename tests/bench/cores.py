@@ -42,7 +42,7 @@ _LARGE_MIB = 16
 _TICK_S = 0.005
 _SAVED_S = 0.1  # a held process saves its unused share for this long, like a cgroup's period
 _WARM_UP_S = 4
-_KINDS = ("edge", "front", "core", "other")
+KINDS = ("edge", "front", "core", "other")
 
 
 class Inputs:
@@ -69,7 +69,34 @@ class Inputs:
         return git(*arguments, cwd=self.small.path, environment=environment).stdout.strip()
 
 
-class Node:
+class Metered:
+    """The processes of the node n1 of `demo`."""
+
+    def processes(self):
+        """Returns the kind of each process by its id."""
+        kinds, pids = {}, [self.demo.nodes["n1"].pid]
+        for pid in pids:
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # a worker has ended
+                main = re.search(
+                    r"(edge|front|core)_main", Path(f"/proc/{pid}/cmdline").read_text()
+                )
+                kinds[pid] = main[1] if main else "other"
+                for children in Path(f"/proc/{pid}/task").glob("*/children"):
+                    pids += map(int, children.read_text().split())
+        return kinds
+
+    def cpu_s(self):
+        """Returns the CPU time so far by kind of process. Ended workers count as `other`."""
+        used = collections.Counter()
+        for pid, kind in self.processes().items():
+            with contextlib.suppress(OSError):
+                stat = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+                used[kind] += _cpu_s(pid)
+                used["other"] += (int(stat[13]) + int(stat[14])) / os.sysconf("SC_CLK_TCK")
+        return used
+
+
+class Node(Metered):
     """A cluster of one node, and its clients. An operation yields its progress: a count or MiB."""
 
     def __init__(self, name, inputs, stack, program, fronts=0):
@@ -94,29 +121,6 @@ class Node:
         )
         demo.wait_until_serving("n1")
         eventually(lambda: len(demo.child_pids("n1", "front")) == fronts, what="all fronts")
-
-    def processes(self):
-        """Returns the kind of each process by its id."""
-        kinds, pids = {}, [self.demo.nodes["n1"].pid]
-        for pid in pids:
-            with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # a worker has ended
-                main = re.search(
-                    r"(edge|front|core)_main", Path(f"/proc/{pid}/cmdline").read_text()
-                )
-                kinds[pid] = main[1] if main else "other"
-                for children in Path(f"/proc/{pid}/task").glob("*/children"):
-                    pids += map(int, children.read_text().split())
-        return kinds
-
-    def cpu_s(self):
-        """Returns the CPU time so far by kind of process. Ended workers count as `other`."""
-        used = collections.Counter()
-        for pid, kind in self.processes().items():
-            with contextlib.suppress(OSError):
-                stat = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-                used[kind] += _cpu_s(pid)
-                used["other"] += (int(stat[13]) + int(stat[14])) / os.sysconf("SC_CLK_TCK")
-        return used
 
     def poll(self, way):
         assert self.inputs.small_head in self.inputs.git("ls-remote", f"{self.urls[way]}/small")
@@ -176,7 +180,7 @@ def _cpu_s(pid):
     return time.clock_gettime(~pid << 3 | 2)  # the id that clock_getcpuclockid(3) gives
 
 
-def _row(*cells):
+def print_row(*cells):
     print(f"| {' | '.join(cells)} |", flush=True)
 
 
@@ -186,12 +190,12 @@ def _cost_ms(node, operation, way, count):
     with ThreadPoolExecutor(8) as clients:
         amount = sum(clients.map(sum, [operation(node, way) for _ in range(count)]))
     used = node.cpu_s() - before
-    return {kind: 1000 * used[kind] / amount for kind in _KINDS}
+    return {kind: 1000 * used[kind] / amount for kind in KINDS}
 
 
 def cpu(nodes, arguments):
     """Prints the turn with the median cost. The nodes take turns, so they meet the same noise."""
-    _row("ms of CPU", "node", *_KINDS, "all", "edge's share", "ratio to the row above")
+    print_row("ms of CPU", "node", *KINDS, "all", "edge's share", "ratio to the row above")
     operations = {
         "poll": Node.poll,
         "small clone": Node.small_clone,
@@ -210,7 +214,7 @@ def cpu(nodes, arguments):
             total = statistics.median_low(by_total)
             times = (f"{ms:.1f}" for ms in (*by_total[total].values(), total))
             share = f"{by_total[total]['edge'] / total:.0%}"
-            _row(
+            print_row(
                 f"{name}, {way}", node.name, *times, share, f"{total / above:.2f}" if above else ""
             )
             above = total
@@ -236,9 +240,25 @@ def _hold(pids, share, released):
             os.kill(pid, signal.SIGCONT)
 
 
+@contextlib.contextmanager
+def holding(node, share):
+    """Holds each of a node's processes to a share of a core."""
+    spawning = multiprocessing.get_context("spawn")  # gRPC's threads do not survive a fork
+    released = spawning.Event()
+    # A thread would wait for the clients' interpreter lock.
+    holder = spawning.Process(target=_hold, args=(list(node.processes()), share, released))
+    holder.start()
+    try:
+        yield
+    finally:
+        released.set()
+        holder.join()
+    assert holder.exitcode == 0
+
+
 def _held_rate(node, operation, way, clients, arguments):
     """Returns the progress per second, and the cores that each kind of process really used."""
-    progress, done, released = [], threading.Event(), multiprocessing.Event()
+    progress, done = [], threading.Event()
 
     def client():
         while not done.is_set():
@@ -246,12 +266,7 @@ def _held_rate(node, operation, way, clients, arguments):
                 progress.append(amount)  # it is read meanwhile
 
     _cost_ms(node, operation, way, 8)  # fills the caches
-    # A thread would wait for the clients' interpreter lock.
-    holder = multiprocessing.Process(
-        target=_hold, args=(list(node.processes()), arguments.share, released)
-    )
-    holder.start()
-    with ThreadPoolExecutor(clients) as threads:
+    with ThreadPoolExecutor(clients) as threads, holding(node, arguments.share):
         try:
             running = [threads.submit(client) for _ in range(clients)]
             done.wait(_WARM_UP_S)
@@ -261,17 +276,14 @@ def _held_rate(node, operation, way, clients, arguments):
             used = node.cpu_s() - before
         finally:
             done.set()
-            released.set()
-            holder.join()
     for one in running:
         one.result()
-    assert holder.exitcode == 0
-    return amount / seconds, [used[kind] / seconds for kind in _KINDS]
+    return amount / seconds, [used[kind] / seconds for kind in KINDS]
 
 
 def held(nodes, arguments):
     """Prints the rates while every process, the core too, is held to the share."""
-    _row("a second", "node", "rate", "ratio to the row above", *(f"{k}, cores" for k in _KINDS))
+    print_row("a second", "node", "rate", "ratio to the row above", *(f"{k}, cores" for k in KINDS))
     for name, operation, way, clients in (
         ("small clones", Node.light_clone, "HTTPS", 32),
         ("MiB cloned", Node.large_clone, "SSH", 16),
@@ -280,8 +292,17 @@ def held(nodes, arguments):
         for node in nodes:
             rate, cores = _held_rate(node, operation, way, clients, arguments)
             ratio = f"{rate / above:.2f}" if above else ""
-            _row(f"{name}, {way}", node.name, f"{rate:.1f}", ratio, *(f"{c:.2f}" for c in cores))
+            print_row(
+                f"{name}, {way}", node.name, f"{rate:.1f}", ratio, *(f"{c:.2f}" for c in cores)
+            )
             above = rate
+
+
+def last_release():
+    """Returns the program of the last release."""
+    cache = ROOT / ".pytest_cache/d/released"  # as in tests/released; an install is slow
+    cache.mkdir(parents=True, exist_ok=True)
+    return provide(RELEASES[-1], cache)
 
 
 def main():
@@ -299,11 +320,9 @@ def main():
         parser.error(f"no table {min(unknown)!r}; there are: {' '.join(tables)}")
     with contextlib.ExitStack() as stack:
         root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="quorepo-bench-")))
-        inputs, release = Inputs(root), RELEASES[-1]
-        cache = ROOT / ".pytest_cache/d/released"  # as in tests/released; an install is slow
-        cache.mkdir(parents=True, exist_ok=True)
+        inputs = Inputs(root)
         nodes = [
-            Node(release.version, inputs, stack, provide(release, cache)),
+            Node(RELEASES[-1].version, inputs, stack, last_release()),
             Node("no fronts", inputs, stack, OURS),
             Node(f"{arguments.fronts} fronts", inputs, stack, OURS, arguments.fronts),
         ]
