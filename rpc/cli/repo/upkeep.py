@@ -143,24 +143,19 @@ def prune(
 def _erase(
     path: str, unnamed: bool, dry_run: bool, yes: bool, request_id: str | None, settings: Settings
 ) -> None:
-    from quorepo import errors
-
     with api_client(settings) as client:
         erase = functools.partial(
             client.repositories.erase,
             path,
             unnamed_lfs_files=unnamed,
             timeout_s=max(settings.timeout_s, _TIMEOUT_S_MIN),
+            request_id=request_id,
         )
         sentence = f"{path}: nothing was changed"
-        try:
-            _tell_losses(erasure := erase(dry_run=True), unnamed)
-        except (errors.NotFound, errors.PermissionDenied):
-            if dry_run or not (request_id and yes):  # only the real call finds an earlier attempt
-                raise
+        _tell_losses(erasure := erase(dry_run=True), unnamed)
         if not dry_run:
             confirm(f"Permanently prune {path}?", yes=yes, again="repeat the command with --yes")
-            erasure = erase(request_id=request_id)
+            erasure = erase()
             sentence = (
                 f"erased {erasure.change.objects_dropped} objects and "
                 f"{erasure.change.lfs_files_dropped} LFS files from {path}; "

@@ -46,9 +46,16 @@ class RepositoryErasures:
         view = await self.reads.open(normalize_path(request.path))
         erasure = await self._describe(view, request.forks_after)
         last = origin.at(Step.END_RETENTION)
-        # A repeated request must not take what has become unreachable since.
-        kept = await self.reads.results.of(last, view.repository_id)
-        if request.dry_run or (kept is not None and check_result(kept)):
+        if request.dry_run:  # `of` would refuse another admin, because a dry run is another request
+            applied = await self.reads.results.applied(origin, Step.END_RETENTION)
+            is_done = any(one.repository_id == view.repository_id for one in applied)
+        else:
+            kept = await self.reads.results.of(last, view.repository_id)
+            is_done = kept is not None and bool(check_result(kept))
+        if is_done:  # a retry neither takes nor lists what has become unreachable since
+            erasure.unreachable_objects = erasure.ref_count = 0
+            del erasure.refs[:]
+        if request.dry_run or is_done:
             return Outcome(view.row.revision, len(view.pack_rows), len(view.pack_rows)), erasure
         # A prune keeps what was reachable at the log's last entry, which may be the force push.
         as_of_ms = await self.retries.first_attempt_ms(origin, view)

@@ -251,7 +251,7 @@ def test_an_erasure_waits_for_level_13(client):
 
 
 def test_a_repeated_erasure_finishes_the_work_and_then_takes_nothing_more(
-    api, client, work, leaked, monkeypatch
+    api, client, work, leaked, monkeypatch, run, endpoint
 ):
     core, request_id = api.under_test.core, str(new_request_uuid())
     propose = core.propose
@@ -268,12 +268,17 @@ def test_a_repeated_erasure_finishes_the_work_and_then_takes_nothing_more(
     client.call(request)
     for change in ("main", "+main~:main"):
         work.git("push", api.under_test.url(APP), change)
-    client.call(request)
+    assert not client.call(request).erasure.unreachable_objects
+    said = run(f"repo prune {APP} --erase --yes --request-id {request_id}")
+    assert ("good: 0 unreachable" in said, "undone" in said) == (True, False)
+    with quorepo.Client(endpoint, token=add_user(api, "admin", "/").token) as other:
+        assert not other.repositories.erase(APP, dry_run=True, request_id=request_id).refs
     assert client.commits.get(APP, leaked)
     # For a new repository at the path, the same id is a new request.
     client.repositories.delete(APP)
     for change in ("main", "+main~:main"):
         work.git("push", api.under_test.url(APP), change)
+    assert client.repositories.erase(APP, dry_run=True, request_id=request_id).refs
     assert client.call(request).change.objects_dropped
 
 
