@@ -129,7 +129,42 @@ def merged(stored: bytes, uploaded: bytes) -> bytes:
     It keeps every revocation, and the replaced self-signatures, which earlier commits need.
     """
     parse = _sequoia().Cert.from_bytes
-    return bytes(parse(stored).merge(parse(uploaded)))
+    return _without_outdated_user_ids(bytes(parse(stored).merge(parse(uploaded))))
+
+
+def _without_outdated_user_ids(certificate: bytes) -> bytes:
+    """Drops the user ids that an extension left out, if they keep it from taking effect.
+
+    gpg cannot extend a deleted user id, but we still store it. If that was the primary one, Sequoia
+    takes the key's expiry from it, whereas gpg takes that of the newest user id.
+    """
+    pgp = _sequoia()
+    named = [one for one in _self_signatures(certificate) if one[1] and one[2].key_validity_period]
+    if len(named) < 2:
+        return certificate
+    *earlier, (key, name, newest) = named
+    end = key.key_created + newest.key_validity_period
+    packets = list(pgp.packet.PacketPile.from_bytes(certificate))
+    alone = b"".join(map(bytes, [key, *(one for one in packets if one.user_id == name), newest]))
+    try:
+        # Sequoia verifies the extension, which `_self_signatures` does not.
+        now, extended = (pgp.Cert.from_bytes(one).expiration for one in (certificate, alone))
+    except RuntimeError:
+        return certificate
+    if not (now and now < end == extended and newest.key_flags):
+        return certificate
+    outdated = {
+        user_id
+        for _, user_id, signature in earlier
+        if signature.signature_created < newest.signature_created
+        and signature.key_validity_period < newest.key_validity_period
+    }
+    kept, user_id = [], None
+    for packet in packets:
+        user_id = user_id if packet.tag == pgp.packet.Tag.Signature else packet.user_id
+        if user_id not in outdated:
+            kept.append(bytes(packet))
+    return with_revocations(b"".join(kept), certificate)
 
 
 def revoked_keys(certificate: bytes) -> list[str]:

@@ -19,6 +19,7 @@ DAY_S = 86400
 NOW_S = int(time.time())
 # What happens to a key: days ago, gpg's command, and the answers to its questions. Each starts from
 # the new key, as on another machine, so a history is the union of some of them.
+# After a `|`, the command runs again on the next day.
 REVOKE = "revkey\ny\n{}\n\ny\nsave"
 EVENTS = {
     "extended": (100, "--quick-set-expire KEY 2y", ""),
@@ -28,6 +29,12 @@ EVENTS = {
     "subkey expired": (150, "--quick-set-expire KEY 10d *", ""),
     "renamed": (50, "--quick-add-uid KEY other", ""),
     "renamed early": (280, "--edit-key KEY", "adduid\nearly\n\n\nuid 2\nprimary\nsave"),
+    "expired as primary": (150, "--edit-key KEY", "uid 1\nprimary\nsave|expire\n10d\nsave"),
+    "replaced": (
+        40,
+        "--edit-key KEY",
+        "adduid\nlater\n\n\nuid 1\ndeluid\ny\nsave|expire\n2y\nsave",
+    ),
     "may not sign": (140, "--edit-key KEY", "change-usage\nS\nQ\nsave"),
     "subkey may not sign": (140, "--edit-key KEY", "key 1\nchange-usage\nS\nA\nQ\nsave"),
     "compromised": (120, "--edit-key KEY", REVOKE.format(1)),
@@ -55,7 +62,9 @@ class History:
         }
         self.exports, unchanged = {}, ring.read_bytes()
         for name, (days, command, answers) in EVENTS.items():
-            self.gpg(days, f"--command-fd=0 {command.replace('KEY', self.key)}", answers + "\n")
+            arguments = f"--command-fd=0 {command.replace('KEY', self.key)}"
+            for day, part in enumerate(answers.split("|")):
+                self.gpg(days - day, arguments, part + "\n")
             self.exports[name] = self.gpg(0, "--export")
             assert self.exports[name] != self.new, name
             ring.write_bytes(unchanged)
@@ -82,13 +91,15 @@ class History:
 
     def compare(self, events):
         certificate = self.exports[events[0]]
+        union = pysequoia.Cert.from_bytes(certificate)  # gpg also gets what `merged` drops
         for name in events[1:]:
             certificate = signature_formats.merged(certificate, self.exports[name])
+            union = union.merge(pysequoia.Cert.from_bytes(self.exports[name]))
         wrong, verdicts = [], []
         for form, signature in self.forms():
             armored = pysequoia.armor(signature, pysequoia.ArmorKind.Signature).encode()
             verdicts.append(is_good := signature_formats.verifies(b"x", armored, [certificate]))
-            if is_good and not self.good_for_gpg(certificate, signature):
+            if is_good and not self.good_for_gpg(bytes(union), signature):
                 wrong.append((events, "laxer", form))
             if not is_good and form[2] and HARMLESS.issuperset(events):
                 wrong.append((events, "refused", form))
@@ -130,6 +141,23 @@ def test_a_binding_that_the_key_did_not_sign_extends_nothing(history):
     assert not signature_formats.verifies(
         b"x", armored, [signature_formats.merged(history.new, forged)]
     )
+
+
+def test_a_deleted_user_id_does_not_keep_an_extended_key_expired(history):
+    old, new = history.exports["expired as primary"], history.exports["replaced"]
+    assert "expired" in signature_formats.standing_of(old)[1]
+    extended = signature_formats.merged(old, new)
+    assert signature_formats.standing_of(extended) == signature_formats.standing_of(new)
+    assert signature_formats.merged(extended, old) == extended
+    for signature in history.signatures.values():
+        armored = pysequoia.armor(signature, pysequoia.ArmorKind.Signature).encode()
+        assert signature_formats.verifies(b"x", armored, [extended])
+    assert history.compare(("expired as primary", "replaced")) == []
+    # Only the key itself can extend it.
+    binding = list(PacketPile.from_bytes(new))[2].body
+    forged = new.replace(binding, binding[:-8] + bytes(8))
+    stored = signature_formats.merged(old, history.exports["renamed early"])
+    assert "expired" in signature_formats.standing_of(signature_formats.merged(stored, forged))[1]
 
 
 @pytest.mark.parametrize("suite", ["Cv25519", "Cv448", "P384"])
