@@ -394,6 +394,8 @@ def _author_and_message(
     author, message, encoding = text.author or b"", text.message, text.encoding.partition(b"\n")[0]
     if not encoding:
         return author, message, b""
+    if in_utf8(encoding, b"<>") != [b"<>"]:  # UTF-16 would garble the author, whose syntax is ASCII
+        return author, message, encoding
     words = in_utf8(encoding, author, message)
     if words and b"\n" not in words[0] and not any(b"\0" in part for part in words):
         return words[0], words[1], b""

@@ -139,6 +139,23 @@ def test_every_call_and_page_works_with_odd_objects(api, client, shape):
     assert len(list(client.commits.blame(path, FILE, "of-tag"))) == 3
 
 
+def test_a_commit_whose_encoding_does_not_fit_its_author_is_copied_as_it_is(client, path):
+    """git writes this with `i18n.commitEncoding=UTF-16`. Any even number of bytes decodes."""
+    pack, ada, empty = PackWriter(), repository_calls.ADA, object_id(TREE, b"")
+    base = commit(empty, [])
+    root = tree(("100644", b"file", object_id(BLOB, b"")))
+    odd = b"tree %b\nauthor Al <a@b> 1 +0000\n" % object_id(TREE, root).hex().encode()
+    odd += b"committer %b\nencoding UTF-16\n\nfix\n" % IDENT
+    for kind, content in ((BLOB, b""), (TREE, b""), (TREE, root), (COMMIT, base), (COMMIT, odd)):
+        pack.whole(kind, content)
+    client.repositories.create(path, default_branch="main")
+    refs = {b"heads/main": object_id(COMMIT, base), b"heads/odd": object_id(COMMIT, odd)}
+    push(client, path, refs, pack)
+    client.operations.cherry_pick(path, "main", "odd", committer=ada)
+    copy, original = (client.commits.get(path, name) for name in ("main", "odd"))
+    assert (copy.author, copy.message) == (original.author, original.message)
+
+
 @pytest.mark.parametrize("kind", ObjectFormat)
 def test_the_empty_tree_can_be_read_everywhere_but_no_ref_may_need_it(client, path, kind):
     empty, ada = kind.new_hash(b"tree 0\0").hexdigest(), repository_calls.ADA
