@@ -29,6 +29,7 @@ from quorepo.storage.operations.conflicts import Conflict, first_warnings
 from quorepo.storage.operations.content_merges import Contents
 from quorepo.storage.operations.merging import Conflicts, Merge, combine
 from quorepo.storage.operations.new_objects import NewObjects
+from quorepo.storage.operations.portability import unportable_paths
 from quorepo.storage.operations.replays import Growth, Replay
 from quorepo.storage.operations.threeway import ThreeWay
 from quorepo.storage.packs.pack_set import PackSet
@@ -240,6 +241,9 @@ class _Chain:
                 error.next_step = error.next_step.replace(_REBASE, _rebase_after(done[-1]))
             raise
         made.skipped = len(done)
+        old, new = objects.tree_of(self._tip), objects.tree_of(made.tip)
+        warnings = [*made.warnings, *unportable_paths(objects.history, old, new)]
+        made.warnings = list(dict.fromkeys(warnings))  # a criss-cross merge already has them
         return made
 
     def _check_no_copy(self, objects: NewObjects, oid: bytes, mark: bytes) -> None:

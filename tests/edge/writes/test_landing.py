@@ -602,3 +602,10 @@ def test_an_upgraded_cluster(tmp_path, path, work, push):
         else:
             assert project.land().returncode == 0
             assert "refs/land/main" in refs_of(project.url)
+
+
+def test_a_landing_warns_of_paths_that_it_makes_collide(project):
+    project.moved({"README": "theirs"})
+    project.fork("mine", {"readme": "mine"})
+    done = project.land()
+    assert (done.returncode, done.stderr.count("are one path on macOS")) == (0, 1)
