@@ -177,3 +177,20 @@ def test_deepening_takes_nothing_from_a_branch_that_is_not_fetched(pair):
     before = pair.fetch("--depth=20", "b0").commits
     after = pair.fetch("--deepen=1", "b0").commits
     assert (before <= after, len(after - before)) == (True, 1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pair", [0], indirect=True)
+@pytest.mark.parametrize(("release", "branch"), [("2.12.2", "b0"), ("2.56.0", "b2")])
+def test_before_protocol_2_gits_server_shortens_that_branch_too(pair, release, branch, monkeypatch):
+    """The boundary comes before the haves. A newer git deepens only the fetched branches."""
+    pair.publish([("b1", []), ("b1", [0]), ("b2", [1]), ("b0", []), ("b0", [3])])
+    pair.fetch("b1")
+    before = pair.fetch("--depth=1", "b0", "b2").commits
+    copy = shutil.copytree(pair.client, pair.folder / "other")
+    after = pair.fetch("--deepen=1", branch).commits
+    program = installed(f"git-{release}/bin/git")
+    monkeypatch.setitem(ENVIRONMENT, "PATH", f"{program.parent}:{ENVIRONMENT['PATH']}")
+    git("-c", "protocol.version=0", "fetch", "--deepen=1", pair.source.as_uri(), branch, cwd=copy)
+    theirs = set(git("rev-list", "--all", cwd=copy).stdout.split())
+    assert before - after == before - theirs != set()
