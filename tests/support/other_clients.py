@@ -15,6 +15,7 @@ import pytest
 
 from support.git import ENVIRONMENT, WorkTree
 from support.ssh import with_key
+from support.waiting import PATIENCE_S
 
 ROOT = Path(__file__).parents[2]
 INSTALLED = ROOT / "build/clients"
@@ -136,7 +137,7 @@ class Program:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            timeout=60,
+            timeout=PATIENCE_S,
             check=False,
         )
         assert not check or done.returncode == 0, done.stdout
