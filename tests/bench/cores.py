@@ -220,10 +220,11 @@ def cpu(nodes, arguments):
             above = total
 
 
-def _hold(pids, share, released):
+def _hold(pids, share, begun, released):
     """Stops each process while it has used more than its share. Unlike cgroups it needs no root."""
     allowed, last = {pid: _cpu_s(pid) for pid in pids}, time.monotonic()
     stopped = set()
+    begun.set()
     try:
         while not released.wait(_TICK_S):
             passed = time.monotonic() - last
@@ -244,11 +245,13 @@ def _hold(pids, share, released):
 def holding(node, share):
     """Holds each of a node's processes to a share of a core."""
     spawning = multiprocessing.get_context("spawn")  # gRPC's threads do not survive a fork
+    begun = spawning.Event()
     released = spawning.Event()
     # A thread would wait for the clients' interpreter lock.
-    holder = spawning.Process(target=_hold, args=(list(node.processes()), share, released))
+    holder = spawning.Process(target=_hold, args=(list(node.processes()), share, begun, released))
     holder.start()
     try:
+        assert begun.wait(PATIENCE_S)
         yield
     finally:
         released.set()

@@ -28,6 +28,8 @@ class _Front(Front):
     def __setattr__(self, name, value):
         is_shared = name in ("clock", "metrics", "stopping", "users_file")
         super().__setattr__(name, getattr(self.edge, name) if is_shared else value)
+        if name == "directory":
+            value.now_ms = lambda: self.edge.directory.now_ms()  # which a test may patch later
 
 
 async def _no_figures(_asked, _call):

@@ -67,7 +67,7 @@ def test_a_stream_whose_client_leaves_is_ended_and_leaves_nothing(
     api: Api, work: WorkTree, method: MethodDescriptor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whatever the size of its answer: the second message of each waits for ever."""
-    write = interceptor._write
+    write = interceptor.write_message
     written: list[str] = []
 
     async def one_only(context: Any, response: Any) -> None:
@@ -76,7 +76,7 @@ def test_a_stream_whose_client_leaves_is_ended_and_leaves_nothing(
         written.append(method.name)
         await write(context, response)
 
-    monkeypatch.setattr(interceptor, "_write", one_only)
+    monkeypatch.setattr(interceptor, "write_message", one_only)
     before = cancelled(api, method.name)
     call = stub_of(api, method)(request_of(method, work), timeout=120, metadata=METADATA)
     next(call)
@@ -95,7 +95,7 @@ async def test_a_write_that_fails_because_its_client_left_is_a_cancellation() ->
     """gRPC fails the write a moment before it cancels the call."""
     context = mock.Mock(write=mock.AsyncMock(side_effect=cygrpc.ExecuteBatchError()))
     with pytest.raises(asyncio.CancelledError):
-        await interceptor._write(context, b"")
+        await interceptor.write_message(context, b"")
 
 
 def test_a_call_whose_client_leaves_while_it_waits_is_ended(
