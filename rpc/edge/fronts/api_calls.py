@@ -108,7 +108,8 @@ class CallSpreader:
                 part = await front.work(messages.ContinueCall(asked.number))
             return part
         except QuorepoError as error:  # the front has ended, or the client reads nothing
-            self.metrics.errors.labels(error.reason).inc()
+            if isinstance(error, LinkClosed):  # otherwise the front counts the call
+                self.metrics.errors.labels(error.reason).inc()
             await abort(context, error, self.config)
         finally:
             if is_stream and (part is None or not part.code):

@@ -111,9 +111,7 @@ class Fronts:
             self.counts = NodeCounts(self._table.fileno())
             for row in range(1, 1 + self.count):
                 self._free_rows.put_nowait(row)
-        self._fronts: list[
-            JoinedFront
-        ] = []  # the one that has waited longest for a connection first
+        self._fronts: list[JoinedFront] = []  # the one with the newest connection is last
         self._figures_of_ended: list[Figure] = []
         self._tasks: set[asyncio.Task[None]] = set()
         self._ports = contextlib.ExitStack()

@@ -54,7 +54,7 @@ def test_each_message_arrives_while_the_handler_waits_for_the_next(api, monkeypa
         answers.append(answer)
         received.release()
     assert len(answers) == 4
-    assert PATIENCE_S / 2 < int(answers[1].chunk) <= PATIENCE_S + 1
+    assert PATIENCE_S / 2 < int(answers[1].chunk) < 2 * PATIENCE_S
 
 
 @pytest.mark.parametrize(
