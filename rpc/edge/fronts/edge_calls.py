@@ -46,6 +46,7 @@ class EdgeCalls:
         self._channels: dict[int, RelayedStreams] = {}
         self.handlers: Handlers = {
             messages.RunJob: self._run_job,
+            messages.RemoveFiles: self._remove_files,
             messages.ClaimPack: self._claim,
             messages.BuildClaimed: self._build,
             messages.UseClaim: self._use_claim,
@@ -72,6 +73,10 @@ class EdgeCalls:
         if key := asked.negotiation_key:
             return encode(await builds.cache.negotiation(key, lambda: builds.run(job, repository)))
         return encode(await builds.run(job, repository))
+
+    async def _remove_files(self, asked: messages.RemoveFiles, _call: Call) -> None:
+        for file in asked.files:
+            file.unlink(missing_ok=True)
 
     async def _claim(self, asked: messages.ClaimPack, call: Call) -> None:
         async with self.builds.claim(asked.key, asked.seen, asked.packs) as claim:

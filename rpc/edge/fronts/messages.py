@@ -55,6 +55,12 @@ class RunJob(Message[bytes]):
     tells_progress: bool = False
 
 
+class RemoveFiles(Message[None]):
+    """Deletes a cancelled job's files. The job may have finished before the cancel arrived."""
+
+    files: list[Path]
+
+
 class ClaimPack(Message[tuple[str, CachedPack | None]]):
     """Holds a `Claim`, which later calls name by `claim`."""
 

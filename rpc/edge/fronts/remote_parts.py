@@ -31,6 +31,7 @@ from quorepo.rpc.edge.shared_calls import Tell
 from quorepo.storage.errors import QuorepoError, Unavailable
 from quorepo.storage.git.fetch_jobs import Negotiate
 from quorepo.storage.git.fetch_request import Negotiation
+from quorepo.storage.history.streams import WriteStream
 from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.workers.jobs import Job, Order, encode
 
@@ -57,7 +58,12 @@ class RemoteBuilds:
     ) -> _T:
         asked = messages.RunJob(Order.of(job, repository), encode(job), **how)
         asked.tells_progress = progress is not None
-        return job.decode_result(await self.link.call(asked, progress))
+        try:
+            return job.decode_result(await self.link.call(asked, progress))
+        except asyncio.CancelledError:
+            if isinstance(job, WriteStream):
+                self.link.notify(messages.RemoveFiles(job.abandoned_files()))
+            raise
 
     async def negotiate(
         self, key: bytes, job: Negotiate, repository: PackSetDescription

@@ -11,15 +11,16 @@ from support import fronts
 from support.edge import TOKEN
 from support.git import WorkTree
 from support.grpc_api import push_history, serving_api
-from support.waiting import PATIENCE_S
+from support.waiting import PATIENCE_S, eventually
 
 from quorepo.rpc.common.methods import WARNING_HEADER
 from quorepo.rpc.edge.access.logins import Logins
+from quorepo.rpc.edge.fronts.link import Link
 from quorepo.rpc.edge.reads.blob_chunks import BlobChunks
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.request.request_context import current_request
 from quorepo.storage.errors import NotFound
-from quorepo.v1 import blob_pb2
+from quorepo.v1 import blob_pb2, repository_pb2
 
 HELLO = {"repository": "a/b", "oid": "ce013625030ba8dba906f756967f9e9ca394464a"}
 OPTIONS = {
@@ -87,3 +88,30 @@ def test_headers_and_trailers_reach_the_client(api, monkeypatch, name):
     assert b"hello" in b"".join(call)
     assert dict(call.initial_metadata()) == {WARNING_HEADER: "it expires"}
     assert dict(call.trailing_metadata()) == {"quorepo-state-age-ms": "7"}
+
+
+def test_a_worker_that_finishes_just_before_the_cancel_leaves_no_file(api, monkeypatch):
+    started = threading.Event()
+    files = []
+
+    async def run(job, *_arguments, **_options):
+        started.set()
+        try:
+            await asyncio.Future()
+        finally:
+            job.out.touch()
+            files.append(job.out)
+
+    def late(link, kind, *arguments):
+        """Delivers each frame after the front has looked for the file."""
+        frames.append((link, kind, *arguments))
+        asyncio.get_running_loop().call_later(0.05, lambda: send(*frames.pop(0)))
+
+    frames = []
+    send = Link.send
+    monkeypatch.setattr(Link, "send", late)
+    monkeypatch.setattr(api.under_test.edge.questions, "run", run)
+    call = api.repositories.CreateBundle(repository_pb2.CreateBundleRequest(path="a/b"), **OPTIONS)
+    assert started.wait(PATIENCE_S)
+    call.cancel()
+    eventually(lambda: files and not files[0].exists(), timeout_s=20)
