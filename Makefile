@@ -130,6 +130,8 @@ test-evicting: $(VENV)/.dev
 # Some system tests again, with two fronts on every node. FRONTS_TESTS=tests/system/rpc runs others.
 test-fronts test-fronts-sample: $(VENV)/.dev
 	$(PYTEST) --fronts 2 $(FRONTS_TESTS) $(TEST_ARGS)
+# Four such clusters do not start in time on two cores.
+test-fronts: WORKERS := 2
 test-fronts-sample: WORKERS := 0
 test-fronts-sample: FRONTS_TESTS := tests/clients/test_every_client.py -k "[git-http] or [git-ssh] or go-git"
 

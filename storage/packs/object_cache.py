@@ -48,6 +48,13 @@ class ObjectCache:
                 _, (_, dropped) = self._objects.popitem(last=False)
                 self._bytes -= len(dropped) + _OVERHEAD_BYTES
 
+    def drop_oversized(self) -> None:
+        """Drops the newest object if it alone exceeds the bound."""
+        with self._lock:
+            if self._bytes > self._bytes_max:
+                self._objects.clear()
+                self._bytes = 0
+
     def keep_only(self, pack_numbers: Container[int]) -> None:
         """Drops the objects of all other packs."""
         with self._lock:

@@ -340,6 +340,7 @@ class PackCache:
     def let_removed_go(self) -> frozenset[PackFile]:
         """Drops the packs whose files were deleted, because an open file keeps its disk space.
         Returns those packs; a caller that keeps a PackSet must release them, too."""
+        self._objects.drop_oversized()  # or each idle process would keep a copy of a large file
         with self._lock:
             packs = list(self._living.values())
         removed = frozenset(pack for pack in packs if pack.is_removed())

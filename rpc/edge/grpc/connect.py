@@ -219,6 +219,7 @@ class _Call:
         try:
             stream = await self._started()
             await stream.write(envelope(0, data) if self._codec.is_framed else data)
+            await asyncio.sleep(0)  # `write` waits only for a client that is behind
         except ConnectionError:  # the client is gone, which is no failure of the node
             raise asyncio.CancelledError from None
 

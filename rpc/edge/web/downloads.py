@@ -6,6 +6,7 @@ later error the connection is reset, so that no client takes a part for the whol
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import dataclasses
 import functools
@@ -287,6 +288,7 @@ async def _sent(
         while chunk is not None:
             with Phase("send"):
                 await response.write(chunk)
+                await asyncio.sleep(0)  # `write` waits only for a client that is behind
             count_sent(len(chunk))
             chunk = await anext(rest, None)
     except BaseException:

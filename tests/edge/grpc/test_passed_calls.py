@@ -3,11 +3,12 @@ tests/system/rpc/edge/test_fronts.py has real ones."""
 
 import asyncio
 import dataclasses
+import json
 import threading
 
 import grpc
 import pytest
-from support import fronts
+from support import fronts, raw_http
 from support.edge import TOKEN
 from support.git import WorkTree
 from support.grpc_api import push_history, serving_api
@@ -34,7 +35,7 @@ def api(tmp_path_factory):
     folder = tmp_path_factory.mktemp("node")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(fronts.VARIABLE, "1")
-        with serving_api(folder / "data") as api:
+        with serving_api(folder / "data", api={"over_http": True}) as api:
             push_history(api, WorkTree(folder / "work"), "a/b")
             api.under_test.edge.views.open = None  # so that a read which the edge serves fails
             yield api
@@ -115,3 +116,22 @@ def test_a_worker_that_finishes_just_before_the_cancel_leaves_no_file(api, monke
     assert started.wait(PATIENCE_S)
     call.cancel()
     eventually(lambda: files and not files[0].exists(), timeout_s=20)
+
+
+@pytest.mark.parametrize("target", ["/a/b.git/raw/main/README", "/quorepo.v1.BlobService/ReadBlob"])
+def test_a_download_whose_client_keeps_up_does_not_block_its_front(api, monkeypatch, target):
+    """The edge would take that front for hung, and no revocation could end the download."""
+    turns = []
+    seen = []
+
+    async def chunks(*_arguments):
+        for byte in b"hello\n":
+            seen.append(len(turns))
+            asyncio.get_running_loop().call_soon(turns.append, None)
+            yield bytes([byte])
+
+    monkeypatch.setattr(BlobChunks, "of", chunks)
+    headers = {"Content-Type": "application/json", "Authorization": f"Bearer {TOKEN}"}
+    method, body = ("GET", None) if "raw" in target else ("POST", json.dumps(HELLO).encode())
+    assert raw_http.request(api.under_test, method, target, body, headers).status == 200
+    assert seen == list(range(6))

@@ -372,3 +372,11 @@ def test_the_index_is_what_git_writes(tmp_path: Path) -> None:
     index = load_pack_index(index_path, ObjectFormat.SHA1.dulwich)
     index.check()
     index.close()
+
+
+def test_an_object_that_exceeds_the_cache_goes_with_the_next_cleanup():
+    cache = PackCache(cache_bytes_max=1000)
+    for size, stays in ((500, True), (2000, False)):
+        cache._objects.put((1, size), 3, bytes(size))
+        cache.let_removed_go()
+        assert (cache._objects.get((1, size)) is not None) == stays
