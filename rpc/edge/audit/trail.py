@@ -46,12 +46,16 @@ class Tally:
         self._clock_ms = clock_ms
         self._batch: _Batch = {}
         self._of_user: collections.Counter[str] = collections.Counter()
-        self.forward: Callable[[Entry, str], None] | None = None  # in a front
+        self._taken_ms = 0
+        self.forward: Callable[[Entry, str, int], None] | None = None  # in a front
 
-    def count(self, entry: Entry, share_of: str = "") -> None:
-        """Counts one request. The texts of the entry must be valid Unicode."""
+    def count(self, entry: Entry, share_of: str = "", front_ms: int | None = None) -> None:
+        """Counts one request. The texts of the entry must be valid Unicode.
+
+        `front_ms` is the time at which a front has counted it.
+        """
         if self.forward is not None:
-            self.forward(entry, share_of)  # the edge dates it, which keeps the files in order
+            self.forward(entry, share_of, self._clock_ms())
             return
         counted = self._batch.get(entry)
         if counted is None:
@@ -63,10 +67,14 @@ class Tally:
                 self._of_user[share_of] += 1
             counted = self._batch.setdefault(entry, [self._clock_ms(), 0])
         counted[1] += 1
+        if front_ms is not None:  # not before the last batch, which keeps the files in order
+            counted[0] = min(counted[0], max(front_ms, self._taken_ms))
 
     def take(self) -> _Batch:
-        """Returns the entries counted so far, and starts a new batch."""
-        batch, self._batch = self._batch, {}
+        """Returns the entries counted so far in order of time, and starts a new batch."""
+        batch = dict(sorted(self._batch.items(), key=lambda item: item[1][0]))
+        self._batch = {}
+        self._taken_ms = self._clock_ms()
         self._of_user.clear()
         return batch
 
@@ -102,7 +110,7 @@ class Trail:
         self._writing = asyncio.Lock()
         self.collect: Callable[[], Awaitable[None]] | None = None  # brings the fronts' requests
 
-    def divert(self, forward: Callable[[str, Entry, str], None]) -> None:
+    def divert(self, forward: Callable[[str, Entry, str, int], None]) -> None:
         """Gives `forward` each request with its tally's name, because only the edge writes."""
         for name, tally in self.tallies.items():
             tally.forward = functools.partial(forward, name)

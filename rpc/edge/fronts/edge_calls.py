@@ -129,8 +129,8 @@ class EdgeCalls:
             await streams.feed(asked.data)
 
     async def _record(self, records: messages.Records, _call: Call) -> None:
-        for tally, entry, share_of in records.audit:
-            self.trail.tallies[tally].count(entry, share_of)
+        for tally, entry, share_of, time_ms in records.audit:
+            self.trail.tallies[tally].count(entry, share_of, time_ms)
         for refusal in records.refused_logins:
             self.refused_logins.tell(*refusal)
         self.logins.used.update(records.used_credentials)

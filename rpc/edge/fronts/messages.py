@@ -114,7 +114,7 @@ class RunCommand(Message[int]):
 class Records(Message[None]):
     """What a front has noted for the edge since its last report."""
 
-    audit: list[tuple[str, Entry, str]]  # the tally's name, and the arguments of `count`
+    audit: list[tuple[str, Entry, str, int]]  # the tally's name, and the arguments of `count`
     refused_logins: list[list[str]]
     used_credentials: list[bytes]
     viewed: list[str]  # paths with large packs, which may lack derived files

@@ -1,0 +1,24 @@
+"""A request that a front reports later keeps its time, and the audit's files stay in order."""
+
+from quorepo.rpc.edge.audit.audit_entries import Entry
+from quorepo.rpc.edge.audit.trail import Tally
+
+
+def test_a_fronts_request_keeps_its_time_unless_a_later_batch_was_written():
+    now_ms = 0
+    front, edge = (Tally("read", None, 10, lambda: now_ms) for _ in range(2))
+    reported = []
+    front.forward = lambda *counted: reported.append(counted)
+
+    def taken():
+        return [(entry.user, *counted) for entry, counted in edge.take().items()]
+
+    for process, user in ((front, "a"), (front, "b"), (front, "late"), (edge, "c"), (edge, "b")):
+        now_ms += 10
+        process.count(Entry(user=user, action="read"))
+    for counted in reported[:2]:
+        edge.count(*counted)
+    assert taken() == [("a", 10, 1), ("b", 20, 2), ("c", 40, 1)]
+    now_ms += 10
+    edge.count(*reported[2])
+    assert taken() == [("late", 50, 1)]
