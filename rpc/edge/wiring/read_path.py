@@ -90,6 +90,7 @@ from quorepo.rpc.edge.writes.transactions import Transactions
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError
+from quorepo.storage.packs.object_cache import CACHE_BYTES_MAX
 from quorepo.storage.packs.pack_set import PackCache
 from quorepo.storage.workers.shares import Shares
 
@@ -154,8 +155,9 @@ class ReadPath:
         self.disk.evict = self.loads.make_room
         self.job_runner = JobRunner(core, self.metrics, on_fatal, changes)
         layouts = {group: GroupLayout(config.node.data_dir, group) for group in GROUPS}
-        # A smaller cache of objects would cost a front a tenth more CPU.
-        self.pack_cache = PackCache(config.limits.open_packs_max)
+        self.pack_cache = PackCache(
+            config.limits.open_packs_max, self.memory.limit(CACHE_BYTES_MAX)
+        )
         self.states = States(self.core, self.loads, layouts, changes)
         self.reads = Reads(
             loads=self.loads,
