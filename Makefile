@@ -17,6 +17,7 @@ LOWEST_LOCK := tests/lock-lowest.txt
 DOCS := build/docs
 DOCS_LOCK := docs/site/lock.txt
 FUZZ := build/fuzz
+COVERAGE := build/coverage
 TOOLS := build/tools
 TOOLS_LOCK := .ci/tools-lock.txt
 # Together these files use every dependency.
@@ -41,7 +42,7 @@ FRONTS_TESTS := tests/clients/test_every_client.py tests/clients/test_git_lfs.py
     cluster/disk/test_full_disk.py cluster/packs/test_leaked_secret.py cluster/packs/test_merged_packs.py cluster/tier \
     test_mixed_work.py::test_every_answer_and_every_restore_is_right_whatever_happens)
 
-.PHONY: dist audit lock docs demo test test-all test-suites test-release test-lowest test-evicting test-fronts test-fronts-sample clients test-clients promtool seaweedfs browser kubernetes guest actionlint check generate clean simulate fuzz
+.PHONY: dist audit lock docs demo test test-all test-suites test-release test-lowest test-evicting test-fronts test-fronts-sample clients test-clients promtool seaweedfs browser kubernetes guest actionlint check generate clean simulate fuzz coverage
 
 # $(call install,ENVIRONMENT,LOCK,ARGUMENTS OF PIP). The build backend comes first and from the lock too:
 # for an isolated build pip would take the newest.
@@ -66,6 +67,12 @@ $(LOWEST)/.installed: pyproject.toml $(LOWEST_LOCK)
 # atheris has wheels for Python 3.11 to 3.13 on x86-64; elsewhere it needs clang.
 $(FUZZ)/venv/.installed: pyproject.toml $(LOCK)
 	$(call install,$(@D),$(LOCK),atheris==3.0.0 --editable .)
+	touch $@
+
+$(COVERAGE)/venv/.installed: pyproject.toml $(LOCK)
+	$(call install,$(@D),$(LOCK),coverage==7.18.1 --editable '.[$(EXTRAS)]')
+	cd $(@D)/lib/python3*/site-packages && ln -sf "$(CURDIR)/tests/support/record_coverage.py" . && \
+	    echo 'import record_coverage' > record_coverage.pth
 	touch $@
 
 $(DOCS)/venv/.installed: $(DOCS_LOCK)
@@ -134,6 +141,18 @@ test-fronts test-fronts-sample: $(VENV)/.dev
 test-fronts: WORKERS := 2
 test-fronts-sample: WORKERS := 0
 test-fronts-sample: FRONTS_TESTS := tests/clients/test_every_client.py -k "[git-http] or [git-ssh] or go-git"
+
+# The branches that the tests of `.ci/run` reach, in all processes. SUITES="tier backup" measures others.
+# Failed tests do not stop the report: the recorder's time, memory and thread disturb those that measure such things.
+coverage: BIN := $(COVERAGE)/venv/bin
+coverage: SUITES := first unit edge sample
+coverage: $(COVERAGE)/venv/.installed
+	rm -rf $(COVERAGE)/data
+	-$(PYTEST) --suites="$(SUITES)" $(TEST_ARGS)
+	$(BIN)/coverage combine --quiet --data-file $(COVERAGE)/all $(COVERAGE)/data/*
+	$(BIN)/coverage report --data-file $(COVERAGE)/all --show-missing --skip-covered \
+	    $$(git ls-files 'cluster/*.py' 'rpc/*.py' 'storage/*.py') > $(COVERAGE)/report.txt
+	@tail -n 3 $(COVERAGE)/report.txt && echo "$(COVERAGE)/report.txt lists what no test reached."
 
 # The clients that the tests drive beside the machine's git, where `go`, `mvn` and `micromamba` can get them.
 clients:

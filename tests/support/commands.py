@@ -102,7 +102,8 @@ def _import_the_same(folder):
         for name in Path(folder, "imported").read_text().split():
             with contextlib.suppress(ImportError):  # another module makes this one
                 importlib.import_module(name)
-    assert len(list(Path("/proc/self/task").iterdir())) == 1, "a fork copies only one thread"
+    threads = 2 if "record_coverage" in sys.modules else 1
+    assert len(list(Path("/proc/self/task").iterdir())) == threads, "a fork copies only one thread"
     gc.freeze()
 
 
