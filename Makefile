@@ -20,29 +20,8 @@ FUZZ := build/fuzz
 COVERAGE := build/coverage
 TOOLS := build/tools
 TOOLS_LOCK := .ci/tools-lock.txt
-# Together these files use every dependency.
-LOWEST_TESTS := $(addprefix tests/unit/, \
-    rpc/cli/test_cli.py rpc/cli/test_cli_config.py rpc/cli/test_cli_framework.py rpc/cli/test_cli_nodes.py \
-    rpc/config/test_config.py rpc/client/test_endpoints.py rpc/edge/access/test_listener_tls.py \
-    cluster/peer/test_peer_certificates.py storage/history/test_hunks.py storage/history/test_patterns.py) \
-    $(addprefix tests/edge/, \
-    grpc/test_grpc_every_method.py grpc/test_grpc_merges.py imports/test_imports.py test_edge_process.py \
-    writes/test_git_push.py http/test_smart_http.py ssh/test_git_over_ssh.py ssh/test_ssh_logins.py \
-    access/test_signed_tokens.py web/test_file_pages.py)
-# An endpoint of each kind.
-EVICTING_TESTS := $(addprefix tests/edge/, \
-    fetch/test_git_fetch.py ssh/test_git_over_ssh.py grpc/test_grpc_objects.py web/test_history_pages.py \
-    lfs/test_lfs_transfers.py mirrors/test_sending.py)
-# Clients, access, drain, full disks, the tier, and chaos.
-FRONTS_TESTS := tests/clients/test_every_client.py tests/clients/test_git_lfs.py $(addprefix tests/system/, \
-    $(addprefix rpc/edge/, test_access_nodes.py test_activity_of_nodes.py test_audit_of_nodes.py test_bad_input.py \
-        test_git_protocol.py test_health.py test_lfs_over_http.py test_push_and_clone.py test_sign_in_everywhere.py \
-        test_ssh.py test_without_majority.py) \
-    $(addprefix rpc/node/, test_certificate_renewal.py test_rolling_restart.py test_stop.py) \
-    cluster/disk/test_full_disk.py cluster/packs/test_leaked_secret.py cluster/packs/test_merged_packs.py cluster/tier \
-    test_mixed_work.py::test_every_answer_and_every_restore_is_right_whatever_happens)
 
-.PHONY: dist audit lock docs demo test test-all test-suites test-release test-lowest test-evicting test-fronts test-fronts-sample clients test-clients promtool seaweedfs browser kubernetes guest actionlint check generate clean simulate fuzz coverage
+.PHONY: dist audit lock docs demo test test-release test-lowest test-evicting test-fronts clients promtool seaweedfs browser kubernetes guest actionlint check generate clean simulate fuzz coverage
 
 # $(call install,ENVIRONMENT,LOCK,ARGUMENTS OF PIP). The build backend comes first and from the lock too:
 # for an isolated build pip would take the newest.
@@ -110,37 +89,31 @@ demo: $(VENV)/.runtime
 	$(BIN)/python -m compileall -q quorepo rpc cluster storage
 	$(BIN)/quorepo demo $(DEMO_ARGS)
 
-# Installs what the tests need, and passes the suite `first` of tests/suites.toml.
-# TEST_ARGS="tests/unit -q" runs all tests of a folder or a file instead, "-n 0" one test at a time.
-test: $(VENV)/.dev
-	$(PYTEST) --suites first $(TEST_ARGS)
-
-# All tests, or those of some suites: SUITES="edge web". TEST_ARGS="--slow" adds the long runs.
+# Installs what the tests need, and tests each promise of the README. SUITES="unit edge" runs suites of tests/suites.toml instead.
+# In this and the next targets, TEST_ARGS goes to pytest: a folder or file runs all its tests, and --slow adds the long ones.
 # Without the `=`, pytest takes the suite `deploy` for the folder of that name.
-test-all test-suites: $(VENV)/.dev
-	$(PYTEST) $(if $(SUITES),--suites="$(SUITES)") $(TEST_ARGS)
+test: SUITES := first
+test: $(VENV)/.dev
+	$(PYTEST) --suites="$(SUITES)" $(TEST_ARGS)
 
 # Everything, with the slow tests, in parts. PARTS="tier chaos" runs some of them.
 test-release:
 	.ci/release $(PARTS)
 
-# Some tests with every dependency at its lower bound. LOWEST_TESTS=tests/edge/http runs others.
+# Some tests with every dependency at its lower bound.
 # docs/cli.md is not compared there: it has the usage lines of the newest click.
 test-lowest: BIN := $(LOWEST)/bin
 test-lowest: $(LOWEST)/.installed
-	$(PYTEST) $(LOWEST_TESTS) -k "not test_the_reference_is_current" $(TEST_ARGS)
+	$(PYTEST) --suites=lowest -k "not test_the_reference_is_current" $(TEST_ARGS)
 
-# Some tests again, with all packs and LFS files evicted after every request. EVICTING_TESTS=tests/edge runs all.
+# Some tests again, with all packs and LFS files evicted after every request.
 test-evicting: $(VENV)/.dev
-	QUOREPO_TEST_EVICTS=1 $(PYTEST) $(EVICTING_TESTS) $(TEST_ARGS)
+	QUOREPO_TEST_EVICTS=1 $(PYTEST) --suites=evicting $(TEST_ARGS)
 
-# Some system tests again, with two fronts on every node. FRONTS_TESTS=tests/system/rpc runs others.
-test-fronts test-fronts-sample: $(VENV)/.dev
-	$(PYTEST) --fronts 2 $(FRONTS_TESTS) $(TEST_ARGS)
-# Four such clusters do not start in time on two cores.
+# Some system tests again, with two fronts on every node. Four such clusters do not start in time on two cores.
 test-fronts: WORKERS := 2
-test-fronts-sample: WORKERS := 0
-test-fronts-sample: FRONTS_TESTS := tests/clients/test_every_client.py -k "[git-http] or [git-ssh] or go-git"
+test-fronts: $(VENV)/.dev
+	$(PYTEST) --fronts 2 --suites=fronts $(TEST_ARGS)
 
 # The branches that the tests of `.ci/run` reach, in all processes. SUITES="tier backup" measures others.
 # Failed tests do not stop the report: the recorder's time, memory and thread disturb those that measure such things.
@@ -157,10 +130,6 @@ coverage: $(COVERAGE)/venv/.installed
 # The clients that the tests drive beside the machine's git, where `go`, `mvn` and `micromamba` can get them.
 clients:
 	tests/clients/install.sh
-
-# Their tests, none of them skipped. `make test-all` runs them too, as far as the clients are there.
-test-clients: $(VENV)/.dev clients
-	QUOREPO_REQUIRED=1 $(PYTEST) tests/clients $(TEST_ARGS)
 
 # Prometheus' own check of the alerts, for tests/prometheus. What is there already is used.
 promtool:
@@ -196,13 +165,13 @@ fuzz: export PYTHONPATH := tests
 fuzz: $(FUZZ)/venv/.installed
 	$(<D)/bin/python -m fuzz.run $(FUZZ) $(FUZZ_ARGS)
 
-# Exactly what CI runs before the tests: lint, order of imports, types, style of the protos.
+# Lint, order of imports, types, style of the protos. Each tool runs even if another fails.
 check: $(VENV)/.dev
-	$(BIN)/ruff check .
-	$(BIN)/ruff format --check .
-	$(BIN)/lint-imports --no-cache --no-logo
-	$(BIN)/mypy
-	$(BIN)/buf lint
+	@code=0; \
+	for tool in 'ruff check .' 'ruff format --check .' 'lint-imports --no-cache --no-logo' mypy 'buf lint'; do \
+	    echo "$(BIN)/$$tool"; $(BIN)/$$tool || code=1; \
+	done; \
+	exit $$code
 
 # $(call page,MODULE,FILE). A generator that fails leaves the page as it was.
 page = $(BIN)/python -m quorepo.rpc.$(1) > build/page.md && mv build/page.md docs/$(2)

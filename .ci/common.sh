@@ -1,4 +1,4 @@
-# The start of .ci/run and .ci/release: the Python, the end of all processes, and the table of times.
+# The start of .ci/run and .ci/release: the Python, the end of all processes, the stages, and the final summary.
 
 # A distribution's Python is built with profile-guided optimization, one of pyenv is not: a fifth less time for all of it.
 system=/usr/bin/python3
@@ -19,20 +19,46 @@ unset PYTHONDONTWRITEBYTECODE
 logs=$(mktemp -d)
 mkdir -p build
 : >build/times.txt
-export PYTEST_ADDOPTS="--times=$PWD/build/times.txt"
+export PYTEST_ADDOPTS="--times=$PWD/build/times.txt --failures=$logs/failures"
+touch "$logs/stages" "$logs/failures"
+
+parts=$("$PYTHON" tests/support/suites.py)
+require_known() { # KNOWN NAME...
+    local name
+    for name in "${@:2}"; do
+        if [[ " $1 " != *" $name "* ]]; then
+            echo "there is no '$name'; choose from: $1" >&2
+            exit 2
+        fi
+    done
+}
+
+stage() { # NAME COMMAND...: a failure does not stop the run, but fails it at the end
+    local began=$SECONDS verdict=passed
+    echo "== $1"
+    "${@:2}" || verdict=FAILED
+    printf '%-12s%s in %d min\n' "$1" "$verdict" $(((SECONDS - began + 59) / 60)) >>"$logs/stages"
+}
 
 sums() { # AWK-EXPRESSION: the seconds by that key, the most first
     awk "{ key = \$2; $1; sum[key] += \$1 } END { for (key in sum) printf \"%7.1f  %s\\n\", sum[key], key }" build/times.txt |
         sort -rn
 }
 at_the_end() {
+    local code=$?
     if [ -s build/times.txt ]; then
         echo "== seconds by folder; several tests run at a time"
         sums 'sub("/[^/]*$", "", key)'
         echo "== seconds by file, if at least 5; build/times.txt has each test"
         sums '' | awk '$1 >= 5'
     fi
-    echo "== $((SECONDS / 60)) min $((SECONDS % 60)) s in all"
+    if [ -s "$logs/stages" ]; then
+        echo "== summary of $((SECONDS / 60)) min $((SECONDS % 60)) s"
+        cat "$logs/stages"
+        sort -u "$logs/failures"
+    fi
+    if grep -q FAILED "$logs/stages"; then code=1; fi
     rm -rf "$logs"
+    exit "$code"
 }
 trap at_the_end EXIT

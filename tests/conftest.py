@@ -1,5 +1,6 @@
 """Options and fixtures of the whole test suite."""
 
+import functools
 import gc
 import itertools
 import os
@@ -11,6 +12,7 @@ import pytest
 from hypothesis import settings
 from support import fronts, node_logs, suites
 from support.git import WorkTree
+from xdist.scheduler import LoadFileScheduling
 
 # The same examples in every run, so that a failure is one of the change. How long an example takes
 # says nothing on a machine that others use too.
@@ -52,8 +54,10 @@ def caplog(caplog):
 def pytest_addoption(parser):
     parser.addoption("--slow", action="store_true", help="also long chaos and simulation runs")
     parser.addoption("--suites", type=str.split, help="only these of tests/suites.toml")
+    parser.addoption("--after-first", action="store_true", help="omit the tests of `make test`")
     parser.addoption("--fronts", type=int, help="give every node that many front processes")
     parser.addoption("--times", metavar="FILE", help="append the seconds that tests take")
+    parser.addoption("--failures", metavar="FILE", help="append the names of the failed tests")
     parser.addoption("--forks", type=int, default=200_000, help="the size of test_many_forks.py")
     parser.addoption("--lfs-mib", type=int, default=5120, help="the size of the largest LFS upload")
 
@@ -87,9 +91,10 @@ def pytest_collection_modifyitems(config, items):
     for item in items:
         found = suites.suites_of(name_of(item.path), item.name)
         is_run = slow or "slow" not in item.keywords
-        used |= {one for one in found.items() if is_run or one[0] not in ("first", "sample")}
+        used |= {one for one in found.items() if is_run or one[0] not in suites.SELECTIONS}
         is_wanted = wanted is None or not found.keys().isdisjoint(wanted)
-        (chosen if is_wanted and is_run else left).append(item)
+        has_run = config.option.after_first and "first" in found
+        (chosen if is_wanted and is_run and not has_run else left).append(item)
     # Else a test that is renamed or marked as slow would leave `make test` or CI unnoticed.
     unused = [p for name in wanted or () for p in suites.PATTERNS[name] if (name, p) not in used]
     if unused and not config.getoption("lf", False):  # --last-failed collects fewer files
@@ -99,9 +104,28 @@ def pytest_collection_modifyitems(config, items):
 
 
 def turn_of(item):
-    """Files with clusters of their own take longest, and come first. Those that share a cluster
-    follow each other. The short files fill the gaps."""
-    return is_without_nodes(item), bool(item.get_closest_marker("any_cluster"))
+    """The files that share a cluster take longest together, and come first. Files with clusters of
+    their own follow. The short files fill the gaps."""
+    return is_without_nodes(item), not item.get_closest_marker("any_cluster")
+
+
+class OneSharedCluster(LoadFileScheduling):
+    """Gives all files with the mark `any_cluster` to one worker, or each would start a cluster."""
+
+    def _split_scope(self, nodeid):
+        file = super()._split_scope(nodeid)
+        return "any_cluster" if shares_a_cluster(self.config.rootpath / file) else file
+
+
+@functools.cache
+def shares_a_cluster(file):
+    """Reads the source, because the process that schedules tests does not collect them."""
+    return "mark.any_cluster" in file.read_text(encoding="utf-8")
+
+
+def pytest_xdist_make_scheduler(config, log):
+    is_worthwhile = config.option.dist == "loadfile" and not config.option.slow
+    return OneSharedCluster(config, log) if is_worthwhile else None
 
 
 def is_without_nodes(item):
@@ -124,6 +148,14 @@ class Times:
     def pytest_runtest_logreport(self, report):
         with open(self.file, "a", encoding="utf-8") as times:
             print(f"{report.duration:.4f}", *report.nodeid.split("::", 1), file=times)
+
+
+def pytest_terminal_summary(terminalreporter, config):
+    if config.option.failures and not hasattr(config, "workerinput"):
+        with open(config.option.failures, "a", encoding="utf-8") as failures:
+            for outcome in ("failed", "error"):
+                for report in terminalreporter.getreports(outcome):
+                    print(f"{outcome}: {report.nodeid}", file=failures)
 
 
 def pytest_collection_finish():

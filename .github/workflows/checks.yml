@@ -42,7 +42,7 @@ jobs:
       - run: python -m pip install -c deploy/lock.txt --no-build-isolation ".[mcp]"
       - run: python tests/support/laptop/tour.py
 
-  runs: # the arguments of .ci/run: none, and for main also each suite
+  runs: # splits .ci/run into jobs, and for main `.ci/run --all`
     runs-on: ubuntu-24.04
     outputs:
       arguments: ${{ steps.list.outputs.arguments }}
@@ -54,8 +54,10 @@ jobs:
         run: |
           python3 - >>"$GITHUB_OUTPUT" <<'END'
           import json, os, runpy
-          suites = runpy.run_path("tests/support/suites.py")["SUITES"] if os.environ["GITHUB_EVENT_NAME"] == "push" else []
-          print("arguments=" + json.dumps(["", *(f"--suite {name}" for name in suites)]))
+          table = runpy.run_path("tests/support/suites.py")
+          is_main = os.environ["GITHUB_EVENT_NAME"] == "push"
+          names = [*table["SUITES"], *table["RERUNS"]] if is_main else ["unit", "edge", "sample"]
+          print("arguments=" + json.dumps([f"--after-first --suite {name}" for name in ["check", "first", *names]]))
           END
 
   ci:

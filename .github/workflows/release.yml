@@ -32,7 +32,7 @@ jobs:
     container: # the tests make namespaces and mounts, and unpack packages of Debian 12
       image: debian:12
       options: --privileged --init
-    timeout-minutes: 60
+    timeout-minutes: 180
     steps:
       - run: apt-get update && apt-get install --yes --no-install-recommends ca-certificates git
       - uses: actions/checkout@v7.0.1

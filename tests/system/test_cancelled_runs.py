@@ -119,7 +119,7 @@ def test_no_schedule_outlives_a_cancelled_run_of_the_simulator(start, cancel):
 
 CI_STEPS = [
     *("clients", ".venv/.dev", "check", "docs", "simulate"),
-    *("test", "test-lowest", "test-evicting", "test-fronts", "test-suites"),
+    *("test", "test-lowest", "test-evicting", "test-fronts"),
 ]
 
 
@@ -130,14 +130,13 @@ def ci_with(folder, rules, script=".ci/run"):
     for name in ("support/leave_nothing.py", "support/suites.py", "suites.toml"):
         shutil.copy2(ROOT / "tests" / name, folder / "tests" / name)
     targets = [*CI_STEPS, "promtool", "seaweedfs", "browser", "kubernetes", "actionlint", "guest"]
-    targets.append("test-fronts-sample")
     (folder / "Makefile").write_text(f"{' '.join(targets)}:\n{rules}\n")
     return str(folder / script)
 
 
 @pytest.mark.parametrize("cancel", WAYS)
 def test_ci_leaves_nothing_in_the_background(start, tmp_path, cancel):
-    run = start(ci_with(tmp_path, "clients check test:\n\tsetsid sleep 3600 & sleep 3600"))
+    run = start(ci_with(tmp_path, "clients check docs:\n\tsetsid sleep 3600 & sleep 3600"))
     run.wait_for(6, "sleep")
     cancel(run)
     check_end(run)
@@ -150,9 +149,20 @@ def test_ci_fails_when_any_step_does(start, tmp_path, step):
     assert "the reason" in run.log.read_text()
 
 
+def test_ci_reports_lint_first_and_sums_up_all_failures(start, tmp_path):
+    failing_test = "test:\n\t@echo failed: test_it >> $${PYTEST_ADDOPTS#*--failures=}; false"
+    run = start(ci_with(tmp_path, f"check simulate:\n\t@false\n{failing_test}"))
+    check_end(run)
+    _, first, *_, summary = run.log.read_text().split("== ")
+    assert first.startswith("check\n")
+    assert set(re.findall(r"(\w+) +FAILED", summary)) == {"check", "first", "suites", "simulator"}
+    assert set(re.findall(r"(\w+) +passed", summary)) == {"programs", "docs", "fronts"}
+    assert summary.endswith("failed: test_it\n")
+
+
 def test_ci_ends_with_the_seconds_of_each_folder_and_file(start, tmp_path):
     lines = "for n in 2 3 9; do echo $$n a/file$$n test; done; echo 30 b/c/file test"
-    rule = f"test test-suites:\n\t@({lines}) >> $${{PYTEST_ADDOPTS#--times=}}"
+    rule = f"test:\n\t@({lines}) >> build/times.txt"
     run = start(ci_with(tmp_path, rule))
     assert run.process.wait() == 0
     *_, folders, files, _ = (part.splitlines()[1:] for part in run.log.read_text().split("== "))
@@ -161,9 +171,8 @@ def test_ci_ends_with_the_seconds_of_each_folder_and_file(start, tmp_path):
 
 
 def test_ci_runs_its_sample_one_suite_or_everything(start, tmp_path):
-    script = ci_with(
-        tmp_path, f"{' '.join(CI_STEPS)} test-fronts-sample:\n\t@echo made $@ $(SUITES)"
-    )
+    recipe = "@echo made $@ $(SUITES) $(filter --after-first,$(TEST_ARGS))"
+    script = ci_with(tmp_path, f"{' '.join(CI_STEPS)}:\n\t{recipe}")
 
     def made(*arguments):
         run = start(script, *arguments)
@@ -171,17 +180,19 @@ def test_ci_runs_its_sample_one_suite_or_everything(start, tmp_path):
         return set(re.findall(r"(?m)^made (.*)", run.log.read_text()))
 
     setup, first = {".venv/.dev", "clients"}, {"check", "docs", "test"}
-    samples = {"simulate", "test-fronts-sample", "test-suites unit edge sample"}
+    samples = {"simulate", "test-fronts", "test unit edge sample --after-first"}
     assert made() == setup | first | samples
-    assert made("--suite", "tier") == setup | {"test-evicting", "test-suites tier"}
+    assert made("--suite", "tier") == setup | {"test tier"}
+    assert made("--after-first", "--suite", "tier") == setup | {"test tier --after-first"}
+    assert made("--after-first", "--suite", "first") == {".venv/.dev", "test"}
     assert start(script, "--suite", "none").process.wait() == 2
     assert {step.split()[0] for step in made("--all")} == set(CI_STEPS)
 
 
 def test_a_release_runs_every_part_and_names_the_one_that_fails(start, tmp_path):
-    rule = 'test-suites:\n\t@echo made $(SUITES) $(TEST_ARGS); test "$(SUITES)" != web'
+    rule = 'test:\n\t@echo made $(SUITES) $(TEST_ARGS); test "$(SUITES)" != tier'
     run = start(ci_with(tmp_path, rule, ".ci/release"))
     check_end(run)
     told = run.log.read_text()
-    assert re.findall(r"made (\w+) --slow", told) == [name for name in SUITES if SUITES[name]]
-    assert re.findall(r"(\w+) +FAILED", told) == ["web"]
+    assert re.findall(r"made (\w+) --slow", told) == list(SUITES)
+    assert re.findall(r"(\w+) +FAILED", told) == ["tier"]

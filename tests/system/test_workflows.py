@@ -1,13 +1,14 @@
-"""GitHub's workflows are valid, and call the three commands that a contributor calls."""
+"""GitHub's workflows are valid, call a contributor's three commands, and run each test once."""
 
 import json
 import os
 import re
 import subprocess
+import sys
 
 import pytest
 import yaml
-from support.suites import ROOT, SUITES
+from support.suites import RERUNS, ROOT, SUITES
 
 from quorepo import __version__
 
@@ -31,14 +32,35 @@ def test_they_call_the_three_commands():
     } <= commands
 
 
-@pytest.mark.parametrize(("event", "suites"), [("push", SUITES), ("pull_request", ())])
-def test_a_push_to_main_also_runs_every_suite(tmp_path, event, suites):
+@pytest.mark.parametrize(
+    ("event", "suites"), [("push", SUITES | RERUNS), ("pull_request", ("unit", "edge", "sample"))]
+)
+def test_each_suite_has_its_own_job(tmp_path, event, suites):
     jobs = yaml.safe_load((ROOT / ".github/workflows/checks.yml").read_text())["jobs"]
     variables = {"GITHUB_EVENT_NAME": event, "GITHUB_OUTPUT": str(tmp_path / "output")}
     script = jobs["runs"]["steps"][-1]["run"]
     subprocess.run(["bash", "-ec", script], cwd=ROOT, env=os.environ | variables, check=True)
     arguments = json.loads((tmp_path / "output").read_text().removeprefix("arguments="))
-    assert arguments == ["", *(f"--suite {name}" for name in suites)]
+    assert arguments == [f"--after-first --suite {name}" for name in ("check", "first", *suites)]
+
+
+def collected(suites, options=""):
+    make = ["make", f"VENV={sys.prefix}", f"--old-file={sys.prefix}/.dev", "test"]
+    done = subprocess.run(
+        [*make, f"SUITES={suites}", f"TEST_ARGS=--collect-only -q {options}"],
+        cwd=ROOT, env={"PATH": os.environ["PATH"]}, capture_output=True, text=True,
+    )  # fmt: skip
+    assert done.returncode == 0, done.stdout + done.stderr
+    return set(re.findall(r"(?m)^tests/(.*::.*)", done.stdout))
+
+
+def test_make_finds_a_suite_that_has_the_name_of_a_folder():
+    assert {test.startswith(tuple(SUITES["deploy"])) for test in collected("deploy")} == {True}
+
+
+def test_a_suite_has_the_tests_of_make_test_unless_they_have_run():
+    (omitted,) = collected("simulation") - collected("simulation", "--after-first")
+    assert "test_fresh_schedules" in omitted
 
 
 @pytest.mark.parametrize("tag", [f"v{__version__}", f"v{__version__}-rc1", "v0.1.0"])

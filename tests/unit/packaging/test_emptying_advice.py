@@ -16,12 +16,17 @@ ADVICE = re.compile(
     r"|\brm -r\w* \S*data\b",
     re.IGNORECASE,
 )
+KEYWORD = re.compile(r"empt[yi]|wipe|erase|director|disk|away|rm -r")  # each wording has one
+
+
+def is_advice(text):
+    return KEYWORD.search(text.lower()) and ADVICE.search(text)  # the first is much faster
 
 
 def messages(path):
     """The strings of a module; of its docstrings, only those that become a command's help."""
     tree = ast.parse(path.read_text(encoding="utf-8"))
-    statements = () if path.parent.name == "cli" else ast.walk(tree)
+    statements = () if path.is_relative_to(ROOT / "rpc/cli") else ast.walk(tree)
     docstrings = {id(node.value) for node in statements if isinstance(node, ast.Expr)}
     for node in ast.walk(tree):
         if isinstance(node, ast.JoinedStr):
@@ -32,7 +37,8 @@ def messages(path):
 
 def test_only_one_function_words_the_advice():
     paths = [path for name in ("storage", "cluster", "rpc") for path in (ROOT / name).rglob("*.py")]
-    worded = {p.relative_to(ROOT) for p in paths if any(map(ADVICE.search, messages(p)))}
+    paths = [path for path in paths if KEYWORD.search(path.read_text(encoding="utf-8").lower())]
+    worded = {p.relative_to(ROOT) for p in paths if any(map(is_advice, messages(p)))}
     assert worded == {Path("storage/empty_disk_advice.py")}
     assert re.search(r"quorepo node export .*, then empty", advice_to_empty("n1"))
 
@@ -60,4 +66,4 @@ def test_docs_and_alerts_name_the_export_first():
     ],
 )
 def test_other_wordings_are_recognised(text):
-    assert ADVICE.search(text)
+    assert is_advice(text)

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import ast
 import re
 import subprocess
 import sys
 import tomllib
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -22,14 +20,10 @@ def modules(layer: str) -> list[Path]:
     return found
 
 
-def imported_names(path: Path) -> Iterator[str]:
-    for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
-        if isinstance(node, ast.Import):
-            yield from (alias.name for alias in node.names)
-        elif isinstance(node, ast.ImportFrom):
-            assert node.level == 0, f"{path}: imports are absolute"
-            assert node.module is not None
-            yield node.module
+def imported_names(path: Path) -> list[str]:
+    """Relies on ruff's format, which is far cheaper than parsing all modules."""
+    statement = r"(?m)^ *(?:from (?=\S+ import )|import )([\w.]+)"
+    return re.findall(statement, path.read_text(encoding="utf-8"))
 
 
 @pytest.mark.parametrize("layer", LAYERS)
@@ -38,7 +32,7 @@ def test_folders_are_imported_by_their_quorepo_name_only(layer: str) -> None:
         f"{path.relative_to(ROOT)} imports {name}"
         for path in modules(layer)
         for name in imported_names(path)
-        if name.split(".")[0] in LAYERS
+        if name.split(".")[0] in (*LAYERS, "")
     ]
     assert wrong == []
 

@@ -1,9 +1,6 @@
 """Each test has a suite, and CI takes a sample of each suite."""
 
-import os
 import re
-import subprocess
-import sys
 
 import pytest
 from support import suites
@@ -14,9 +11,9 @@ TESTS = [str(file.relative_to(ROOT / "tests")) for file in (ROOT / "tests").rglo
 
 def test_each_test_file_has_a_suite_and_each_pattern_a_file():
     assert len(TESTS) > 400
-    used = {pattern for file in TESTS for _, pattern, _ in suites._rows_for(file)}
+    used = {pattern for file in TESTS for _, pattern, _ in suites.rows_for(file)}
     assert used == {pattern for patterns in PATTERNS.values() for pattern in patterns}
-    with pytest.raises(LookupError, match="no suite for tests/new/test_it"):
+    with pytest.raises(LookupError, match="tests/new/test_it"):
         suites.suites_in("new/test_it.py")
 
 
@@ -26,27 +23,15 @@ def test_a_new_test_of_unit_or_edge_needs_no_listing():
 
 
 def test_the_sample_has_tests_of_every_suite_that_has_quick_ones():
-    rows = [(file, test) for file in TESTS for _, _, test in suites._rows_for(file)]
-    found = [suites.suites_of(*row) for row in rows]
+    found = map(suites.suites_in, TESTS)
     sampled = {name for names in found if "sample" in names for name in names}
-    own_targets = {"first", "fronts", "lowest"}
-    assert SUITES.keys() - sampled == own_targets | {"unit", "edge", "forks", "hosts"}
-
-
-@pytest.mark.parametrize("name", [name for name in SUITES if (ROOT / name).exists()])
-def test_make_finds_a_suite_that_has_the_name_of_a_folder(name):
-    make = ["make", f"VENV={sys.prefix}", f"--old-file={sys.prefix}/.dev", "test-suites"]
-    done = subprocess.run(
-        [*make, f"SUITES={name}", "TEST_ARGS=--collect-only -q"],
-        cwd=ROOT, env={"PATH": os.environ["PATH"]}, capture_output=True, text=True,
-    )  # fmt: skip
-    assert done.returncode == 0, done.stdout + done.stderr
-    tests = re.findall(r"(?m)^tests/(.*?)::(.*)", done.stdout)
-    assert {one for test in tests for one in suites.suites_of(*test)} - {"sample"} == {name}
+    assert SUITES.keys() - sampled == {"unit", "edge", "hosts"}
 
 
 def test_make_test_shows_each_promise_of_the_readme():
     table = (ROOT / "README.md").read_text().partition("## Guarantees")[2].partition("\n## ")[0]
     rows = [re.findall(r"`tests/(.*?)`", row) for row in re.findall(r"(?m)^\| [A-Z].*", table)]
     assert len(rows) >= 13
-    assert [row for row in rows if not any(p.startswith(tuple(row)) for p in SUITES["first"])] == []
+    assert [
+        row for row in rows if not any(p.startswith(tuple(row)) for p in PATTERNS["first"])
+    ] == []

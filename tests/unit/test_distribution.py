@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).resolve().parents[3]
+ROOT = Path(__file__).resolve().parents[2]
 PARTS = ("quorepo", "cluster", "storage", "rpc", "protos")
 FILES = ("pyproject.toml", "MANIFEST.in", "README.md", "LICENSE")
 
