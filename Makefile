@@ -120,9 +120,9 @@ test-fronts: $(VENV)/.dev
 coverage: BIN := $(COVERAGE)/venv/bin
 coverage: SUITES := first unit edge sample
 coverage: $(COVERAGE)/venv/.installed
-	rm -rf $(COVERAGE)/data
+	rm -rf $(COVERAGE)/data && mkdir $(COVERAGE)/data
 	-$(PYTEST) --suites="$(SUITES)" $(TEST_ARGS)
-	$(BIN)/coverage combine --quiet --data-file $(COVERAGE)/all $(COVERAGE)/data/*
+	$(BIN)/python -c 'import record_coverage; record_coverage.combine()'
 	$(BIN)/coverage report --data-file $(COVERAGE)/all --show-missing --skip-covered \
 	    $$(git ls-files 'cluster/*.py' 'rpc/*.py' 'storage/*.py') > $(COVERAGE)/report.txt
 	@tail -n 3 $(COVERAGE)/report.txt && echo "$(COVERAGE)/report.txt lists what no test reached."

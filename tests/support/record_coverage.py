@@ -1,11 +1,15 @@
 """Records the coverage of each process that uses the Python of `make coverage`.
 
-A .pth file runs it. coverage.py's own hook needs a variable, which workers do not inherit. It also
-saves only at a normal exit, but workers always end by SIGKILL, and so do many nodes. Here a killed
-process loses at most its last second.
+A .pth file imports it. coverage.py's own hook needs a variable, which workers do not inherit. It
+also saves only at a normal exit, but workers always end by SIGKILL, and so do many nodes. Here a
+killed process loses at most its last half second.
+
+Calling `Coverage.save` that often makes a node four times slower. So each process appends only its
+new branches to a file, which needs an internal of the pinned coverage.py.
 """
 
 import atexit
+import json
 import os
 import threading
 from pathlib import Path
@@ -13,36 +17,50 @@ from pathlib import Path
 import coverage
 
 ROOT = Path(__file__).resolve().parents[2]
+FOLDER = ROOT / "build/coverage"
+
+_recorder = coverage.Coverage(
+    data_file=FOLDER / "all", branch=True, config_file=False,
+    include=[f"{ROOT}/{folder}/*" for folder in ("cluster", "rpc", "storage")],
+)  # fmt: skip
+_recorder.start()
+_arcs = _recorder._collector.data  # a set for each source file
+_saved = {}
 
 
-def record():
-    recorder = coverage.Coverage(
-        data_file=ROOT / "build/coverage/data/process", data_suffix=True, branch=True,
-        include=[f"{ROOT}/{folder}/*" for folder in ("cluster", "rpc", "storage")],
-        config_file=False,
-    )  # fmt: skip
-    recorder.set_option("run:disable_warnings", ["no-data-collected"])
-    recorder.start()
-    exiting = threading.Event()
-    saving = threading.Lock()  # a fork must not copy a half-finished save
-    os.register_at_fork(
-        before=saving.acquire, after_in_parent=saving.release, after_in_child=saving.release
-    )
-
-    def save_every_second():
-        while not exiting.wait(1):
-            with saving:
-                recorder.save()
-
-    saver = threading.Thread(target=save_every_second, name="coverage", daemon=True)
-    saver.start()
-
-    @atexit.register  # after `start`, so that it runs before coverage.py closes its file
-    def finish():
-        exiting.set()
-        saver.join()
-        recorder.stop()
-        recorder.save()
+@atexit.register
+def _save():
+    grown = {
+        file: arcs.copy()
+        for file, arcs in _arcs.copy().items()
+        if len(arcs) > len(_saved.get(file, ()))
+    }
+    if grown:
+        new = {file: list(arcs.difference(_saved.get(file, ()))) for file, arcs in grown.items()}
+        with open(f"{FOLDER}/data/{os.getpid()}", "ab", buffering=0) as output:
+            output.write(f"\n{json.dumps(new)}".encode())
+        _saved.update(grown)
 
 
-record()
+def _keep_saving():
+    never = threading.Event()
+    while not never.wait(0.5):
+        _save()
+
+
+def combine():
+    """Writes the branches of all processes into coverage.py's data file."""
+    found = {}
+    for path in (FOLDER / "data").iterdir():
+        for line in path.read_text().splitlines():
+            if line.endswith("}"):  # unless a kill has truncated it
+                for file, arcs in json.loads(line).items():
+                    # The C tracer packs the two lines of an arc into one number.
+                    pairs = (tuple(arc) if isinstance(arc, list) else arc for arc in arcs)
+                    found.setdefault(file, set()).update(pairs)
+    _saved.update(found)
+    _arcs.update(found)
+    _recorder.save()
+
+
+threading.Thread(target=_keep_saving, name="coverage", daemon=True).start()
