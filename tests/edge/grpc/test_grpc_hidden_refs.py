@@ -92,6 +92,13 @@ def test_no_read_answers_with_a_hidden_ref_or_takes_its_name(
                 assert ask(api, method, changed), "an admin sees it"
 
 
+@pytest.mark.parametrize(("target", "source"), [(HIDDEN, b"main"), (b"main", HIDDEN)])
+def test_a_merge_check_does_not_take_a_hidden_name(api: Api, target: bytes, source: bytes) -> None:
+    request = OPERATION.MergeCheckRequest(repository=PATH, target=target, source=source)
+    assert api.refused(api.operations.MergeCheck, request, WRITER).code == "NOT_FOUND"
+    assert api.call(api.operations.MergeCheck, request).up_to_date
+
+
 @pytest.mark.parametrize("name", ["GetTag", "GetSignedBytes"])
 def test_a_hidden_name_leads_to_no_tag(api: Api, name: str) -> None:
     request = getattr(commit_pb2, f"{name}Request")(repository=PATH, tag=b"private/v1")

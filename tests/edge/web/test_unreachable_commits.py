@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from urllib.parse import quote
 
 import pytest
+from support.api.repository_calls import all_pages
 from support.edge import TOKEN
 from support.git import WorkTree, git
 from support.grpc_api import serving_api
@@ -84,6 +85,11 @@ def site(tmp_path_factory) -> Iterator[SimpleNamespace]:
 
 def visit(browser: Browser, page: str, revision: str, path: str = "team/app"):
     return browser.get(f"/{path}.git/{page.format(quote(revision))}")
+
+
+def test_every_page_that_takes_a_revision_is_listed():
+    listed = {"/" + page.partition("/")[0].partition("?")[0] for page in PAGES}
+    assert all_pages() - listed == {"/", "/branches", "/tags", "/ref-log", "/cluster"}
 
 
 @pytest.mark.parametrize("page", PAGES)

@@ -10,25 +10,18 @@ from typing import Any
 import grpc
 from google.protobuf.descriptor import FieldDescriptor, MethodDescriptor
 
+from support.api.api_writes import all_methods
 from support.edge import TOKEN
 from support.grpc_api import Api, Refused
 
-SERVICES = ("blob", "commit", "diff", "lfs", "ref", "repository")
 REVISIONS = ("commit", "revisions", "exclusions", "ancestor", "descendant", "left", "right",
              "commits", "pointing_at", "containing", "head", "base")  # fmt: skip
 
 
 def reads() -> list[MethodDescriptor]:
-    found = []
-    for name in SERVICES:
-        module = importlib.import_module(f"quorepo.v1.{name}_pb2")
-        for service in module.DESCRIPTOR.services_by_name.values():
-            found += [
-                method
-                for method in service.methods
-                if "consistency" in method.input_type.fields_by_name
-            ]
-    return found
+    """Returns the reads of repositories, except MergeCheck, which `good_writes` has."""
+    found = [one for one in all_methods() if "consistency" in one.input_type.fields_by_name]
+    return [one for one in found if one.name != "MergeCheck"]
 
 
 def stub_of(api: Api, method: MethodDescriptor) -> Any:

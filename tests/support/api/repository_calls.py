@@ -169,5 +169,5 @@ def steps(client, work, url, path, done):
 
 
 def all_pages():
-    source = "".join(file.read_text() for file in Path(web.__file__).parent.glob("*.py"))
+    source = "".join(file.read_text() for file in Path(web.__file__).parent.rglob("*.py"))
     return {f"/{name}" for name in re.findall(r'Route\(\s*"(.*?)"', source)}

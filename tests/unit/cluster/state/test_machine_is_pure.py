@@ -5,36 +5,11 @@ from __future__ import annotations
 import ast
 from pathlib import Path
 
-import pytest
-
 import quorepo.cluster.state
 
 FOLDER = Path(quorepo.cluster.state.__file__).parent
-MODULES = [
-    *sorted(FOLDER.glob("machine*.py")),
-    FOLDER / "access_schema.py",
-    FOLDER / "actor_labels.py",
-    FOLDER / "chosen_refs.py",
-    FOLDER / "commands.py",
-    FOLDER / "effects.py",
-    FOLDER / "expiry_lookups.py",
-    FOLDER / "export.py",
-    FOLDER / "formats.py",
-    FOLDER / "history_details.py",
-    FOLDER / "levels.py",
-    FOLDER / "lfs_schema.py",
-    FOLDER / "local_indexes.py",
-    FOLDER / "lock_lookups.py",
-    FOLDER / "migrations.py",
-    FOLDER / "path_schema.py",
-    FOLDER / "recovery_schema.py",
-    FOLDER / "repository_row.py",
-    FOLDER / "rewind_records.py",
-    FOLDER / "shared_entries.py",
-    FOLDER / "tier_lookups.py",
-    FOLDER / "tier_schema.py",
-    FOLDER / "work_schema.py",
-]
+PACKAGE = quorepo.cluster.state.__name__
+ROOTS = ("machine", "export", "levels")  # apply, the digest of its result, and what it accepts
 IMPORTS = {
     "__future__",
     "collections",
@@ -45,65 +20,74 @@ IMPORTS = {
     "hashlib",
     "itertools",
     "json",
-    "quorepo",
+    "math",
     "re",
     "sqlite3",
     "typing",
 }
-QUOREPO_IMPORTS = {
-    "quorepo.cluster.raft.interface",
-    "quorepo.cluster.state",
-    "quorepo.cluster.state.access_schema",
-    "quorepo.cluster.state.actor_labels",
-    "quorepo.cluster.state.commands",
-    "quorepo.cluster.state.credential_lookups",
-    "quorepo.cluster.state.effects",
-    "quorepo.cluster.state.expiry_lookups",
-    "quorepo.cluster.state.formats",
-    "quorepo.cluster.state.history_details",
-    "quorepo.cluster.state.lfs_lookups",
-    "quorepo.cluster.state.lfs_schema",
-    "quorepo.cluster.state.lock_lookups",
-    "quorepo.cluster.state.machine_access",
-    "quorepo.cluster.state.machine_batch",
-    "quorepo.cluster.state.machine_level",
-    "quorepo.cluster.state.machine_membership",
-    "quorepo.cluster.state.machine_packs",
-    "quorepo.cluster.state.machine_refs",
-    "quorepo.cluster.state.machine_repositories",
-    "quorepo.cluster.state.machine_transactions",
-    "quorepo.cluster.state.migrations",
-    "quorepo.cluster.state.path_schema",
-    "quorepo.cluster.state.recovery_schema",
-    "quorepo.cluster.state.repository_row",
-    "quorepo.cluster.state.rewind_records",
-    "quorepo.cluster.state.shared_entries",
-    "quorepo.cluster.state.tier_lookups",
-    "quorepo.cluster.state.tier_schema",
-    "quorepo.cluster.state.work_schema",
-    "quorepo.internal.v1",
-    "quorepo.storage.errors",
-    "quorepo.storage.git.refnames",
-    "quorepo.storage.objectformat",
-    "quorepo.v1.rule_pb2",
-}
+# What may come from outside the folder, unchecked: types, errors and conversions of names.
+OUTSIDE = (
+    "quorepo.cluster.raft.interface.",
+    "quorepo.internal.v1.",
+    "quorepo.storage.disk.lfs_files.lfs_name.",
+    "quorepo.storage.errors.",
+    "quorepo.storage.git.refnames.",
+    "quorepo.storage.objectformat.",
+    "quorepo.v1.",
+)
 # `hash` and `id` differ between processes; `repr` of a str depends on Python's Unicode tables.
 CALLS = {"set", "frozenset", "hash", "id", "repr", "open", "input", "globals", "vars", "print"}
 SQL_WORDS = ("current_time", "current_date", "datetime(", "strftime(", "random(", "randomblob(")
 PURE_MODULES_ELSEWHERE = [FOLDER.parent.parent / "storage" / "git" / "refnames.py"]
 
 
-def problems(source: str) -> list[str]:
+def imported(node: ast.AST) -> list[str]:
+    """Returns the full names that a statement imports."""
+    match node:
+        case ast.Import(names=names):
+            return [one.name for one in names]
+        case ast.ImportFrom(module=module, names=names):
+            return [f"{module}.{one.name}" for one in names]
+    return []
+
+
+def modules_of_apply() -> dict[str, ast.Module]:
+    """Returns all modules of the folder that ROOTS import, directly or not."""
+    trees = {}
+    pending = set(ROOTS)
+    while pending:
+        module = pending.pop()
+        trees[module] = ast.parse((FOLDER / f"{module}.py").read_text("utf-8"))
+        names = [name for node in ast.walk(trees[module]) for name in imported(node)]
+        inside = {name.split(".")[3] for name in names if name.startswith(f"{PACKAGE}.")}
+        pending |= inside - trees.keys()
+    return trees
+
+
+def drop_other_queries(trees: dict[str, ast.Module]) -> None:
+    """Removes the functions of lookup modules that apply never names. Readers may use sets."""
+    lookups = [tree for name, tree in trees.items() if name.endswith(("_lookups", "_table"))]
+    unused = {
+        node for tree in lookups for node in tree.body
+        if isinstance(node, ast.FunctionDef) and not node.decorator_list
+    }  # fmt: skip
+    used = {node for tree in trees.values() for node in tree.body} - unused
+    while used:
+        nodes = [inner for node in used for inner in ast.walk(node)]
+        names = {getattr(node, field, None) for node in nodes for field in ("id", "attr", "name")}
+        used = {function for function in unused if function.name in names}
+        unused -= used
+    for tree in lookups:
+        tree.body = [node for node in tree.body if node not in unused]
+
+
+def problems(tree: ast.AST) -> list[str]:
     found = []
-    for node in ast.walk(ast.parse(source)):
+    allowed = (*(f"{name}." for name in IMPORTS), *OUTSIDE, f"{PACKAGE}.")
+    for node in ast.walk(tree):
         where = f"line {getattr(node, 'lineno', 0)}"
+        found += [f"{where}: import {n}" for n in imported(node) if not f"{n}.".startswith(allowed)]
         match node:
-            case ast.Import(names=names):
-                found += [f"{where}: import {n.name}" for n in names if n.name not in IMPORTS]
-            case ast.ImportFrom(module=str(module)):
-                top = module.split(".")[0]
-                if top not in IMPORTS or (top == "quorepo" and module not in QUOREPO_IMPORTS):
-                    found.append(f"{where}: import from {module}")
             case ast.Set() | ast.SetComp():
                 found.append(f"{where}: a set, whose order differs between processes")
             case ast.Call(func=ast.Name(id=name)) if name in CALLS:
@@ -123,9 +107,18 @@ def problems(source: str) -> list[str]:
     return found
 
 
-@pytest.mark.parametrize("path", MODULES, ids=lambda path: path.name)
-def test_machine_uses_nothing_but_state_and_entry(path: Path) -> None:
-    assert problems(path.read_text("utf-8")) == []
+def test_machine_uses_nothing_but_state_and_entry() -> None:
+    trees = modules_of_apply()
+    assert trees.keys() > {"pack_table", *(path.stem for path in FOLDER.glob("machine*.py"))}
+    drop_other_queries(trees)
+    assert [f"{name}, {one}" for name, tree in trees.items() for one in problems(tree)] == []
+
+
+def test_a_query_is_checked_if_apply_can_reach_it() -> None:
+    queries = "def direct(): inner()\ndef inner(): set()\ndef of_readers(): set()"
+    trees = {"machine": ast.parse("a_lookups.direct()"), "a_lookups": ast.parse(queries)}
+    drop_other_queries(trees)
+    assert problems(trees["a_lookups"]) == ["line 2: call of set()"]
 
 
 def test_the_check_sees_what_it_forbids() -> None:
@@ -134,7 +127,7 @@ def test_the_check_sees_what_it_forbids() -> None:
         "import random",
         "import os",
         "from os import environ",
-        "from quorepo.cluster.state.store import x",
+        "from quorepo.storage.disk import layout",
         "{1, 2}",
         "{x for x in y}",
         "set(y)",
@@ -146,7 +139,7 @@ def test_the_check_sees_what_it_forbids() -> None:
         "'VALUES (CURRENT_TIMESTAMP)'",
         "1.5",
     ):
-        assert problems(line), line
+        assert problems(ast.parse(line)), line
 
 
 def test_names_are_checked_without_state() -> None:

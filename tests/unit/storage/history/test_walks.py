@@ -158,7 +158,7 @@ def test_what_names_nothing_is_refused(
         resolve(stored.history, text.encode(), refs.get)
 
 
-def test_an_ambiguous_id_names_its_candidates(stored: StoredHistory) -> None:
+def test_a_very_short_prefix_finds_objects_but_is_no_revision(stored: StoredHistory) -> None:
     ids = sorted(
         stored.git("cat-file", "--batch-all-objects", "--batch-check=%(objectname)").split()
     )
@@ -167,8 +167,20 @@ def test_an_ambiguous_id_names_its_candidates(stored: StoredHistory) -> None:
         resolve(stored.history, prefix, lambda name: None)
     found = stored.store.packs.packs[0].oids_beginning_with(prefix.decode() + "", 1000)
     assert [oid.hex().encode() for oid in found] == [oid for oid in ids if oid.startswith(prefix)]
-    error = AmbiguousObject("abcd", ["abcd1", "abcd2"])
-    assert error.candidates == ["abcd1", "abcd2"]
+
+
+def test_an_ambiguous_id_names_its_candidates(tmp_path: Path) -> None:
+    stored = StoredHistory(tmp_path / "r", 1, 1)
+    ids = sorted(
+        stored.git("hash-object", "-w", "--stdin", stdin=content).strip()
+        for content in (b"195\n", b"389\n")  # both ids begin with 6bb2f
+    )
+    for oid in ids:
+        stored.store.add(stored.git("pack-objects", "--stdout", "-q", stdin=oid + b"\n"))
+    with pytest.raises(AmbiguousObject) as raised:
+        resolve(stored.history, b"6bb2", lambda name: None)
+    assert raised.value.candidates == [oid.decode() for oid in ids]
+    assert resolve(stored.history, ids[1][:6], lambda name: None).hex() == ids[1].decode()
 
 
 def test_a_question_that_needs_more_than_its_budget_says_so(stored: StoredHistory) -> None:
