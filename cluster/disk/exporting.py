@@ -83,7 +83,7 @@ def export_node(
         target.mkdir(mode=0o700, parents=True, exist_ok=True)
         # No part of a repository's path ends in ".lock".
         scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(".lock", dir=target)))
-        disk = StoppedDisk(data_dir, scratch, stack)
+        disk = StoppedDisk(data_dir, groups, scratch, stack)
         exported: list[Exported] = []
         paths = _paths(disk)
         for group in (group for group in groups if group != DIRECTORY_GROUP):

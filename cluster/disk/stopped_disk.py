@@ -46,7 +46,8 @@ def kept_stopped(data_dir: Path) -> Iterator[None]:
 
 def copy_without_packs(data_dir: Path, groups: Sequence[int], target: Path) -> None:
     """Copies the journal and the states, so that `target` can be opened as a start opens a disk."""
-    paths = list(data_dir.glob("journal/*"))
+    journal = data_dir / "journal"
+    paths = list(journal.iterdir()) if journal.exists() else []  # `glob` hides a PermissionError
     for group in groups:
         folder = GroupLayout(data_dir, group).state_dir
         paths += [*folder.glob("CURRENT"), *folder.glob("state.*")]
@@ -63,15 +64,16 @@ class StoppedDisk:
     `faults` lists what could not be read. The copies stay open until the caller closes `stack`.
     """
 
-    def __init__(self, data_dir: Path, scratch: Path, stack: contextlib.ExitStack) -> None:
+    def __init__(
+        self, data_dir: Path, groups: Sequence[int], scratch: Path, stack: contextlib.ExitStack
+    ) -> None:
         self._data_dir, self._scratch, self._stack = data_dir, scratch, stack
         self._journal: Journal | None = None
         self._inline: dict[bytes, tuple[int, int]] = {}  # a pack's digest: group and index
         self.faults: list[str] = []
+        copy_without_packs(data_dir, groups, scratch)
         try:
-            shutil.copytree(
-                data_dir / "journal", scratch / "journal", copy_function=shutil.copyfile
-            )
+            (data_dir / "journal").stat()  # opening a missing journal would create an empty one
             self._journal = stack.enter_context(Journal.open(scratch / "journal"))
         except (FatalError, FileNotFoundError) as error:
             self._lacks_entries("the journal cannot be read", error)
@@ -84,10 +86,9 @@ class StoppedDisk:
         layout = GroupLayout(self._data_dir, group)
         if (generation := current_generation(layout)) is None:
             return None
-        source, copy = state_path(layout, generation), self._scratch / f"state-{group}.sqlite3"
-        shutil.copyfile(source, copy)
-        with contextlib.suppress(FileNotFoundError):  # a clean stop leaves no write-ahead log
-            shutil.copyfile(f"{source}-wal", f"{copy}-wal")
+        source = state_path(layout, generation)
+        copy = self._scratch / source.relative_to(self._data_dir)
+        source.stat()  # connecting to a missing database would create an empty one
         state = self._stack.enter_context(contextlib.closing(connect_writer(copy)))
         check_format(state, source, group)
         try:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json
-import tempfile
 from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -117,12 +116,17 @@ def furthest(survivors: Sequence[Survivor]) -> Survivor:
 async def _opened(
     data_dir: Path, groups: Sequence[int], scratch: Path | None
 ) -> AsyncIterator[NodeDisk]:
-    """Opens and repairs the disk, or with `scratch` a temporary copy of it in that folder."""
+    """Opens and repairs the disk, or with `scratch` a copy of it in that folder.
+
+    The copy stays for the next call, so each disk needs its own `scratch`.
+    """
     async with contextlib.AsyncExitStack() as stack:
         metrics, opened = ClusterMetrics(CollectorRegistry()), data_dir
         if scratch is not None:
-            opened = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=scratch)))
-            copy_without_packs(data_dir, groups, opened)
+            opened = scratch / "disk"
+            if not opened.exists():
+                opened.mkdir(mode=0o700)
+                copy_without_packs(data_dir, groups, opened)
         try:
             disk = await open_disk(opened, groups, DiskReserve(opened, 0), metrics, stack)
         except FatalError as error:

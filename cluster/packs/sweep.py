@@ -166,12 +166,12 @@ class Sweeper:
         """Sweeps every group at each interval, for ever."""
         await asyncio.sleep(schedule.start_delay_s)
         while True:
-            if await asyncio.to_thread(schedule.is_due):
-                await asyncio.to_thread(schedule.start)
-                for group in sorted(self._layouts):
-                    await self.sweep(group)
-                await asyncio.to_thread(schedule.finish)
+            await schedule.run_if_due(self._sweep_all)
             await asyncio.sleep(schedule.poll_s)
+
+    async def _sweep_all(self) -> None:
+        for group in sorted(self._layouts):
+            await self.sweep(group)
 
     async def sweep(self, group: int, replaced_s_max: float | None = None) -> int:
         """Removes a group's unneeded files and folders, and returns their number. `replaced_s_max`

@@ -41,10 +41,10 @@ MEMBER_DNS_NAME = "member.quorepo"
 _BACKDATED = datetime.timedelta(days=1)
 # Selects the SSH host keys and the default algorithms (rpc/edge/ssh/defaults.py). It is a comment
 # in the CA's certificate, and a line after the PEM block of its key, where 0.9.0 looks for it.
-ECDSA_HOST_KEY_MARK = b"quorepo-ssh-host-keys: ed25519 ecdsa"
+SSH_DEFAULTS_MARK = b"quorepo-ssh-host-keys: ed25519 ecdsa"
 MARK_EXTENSION = x509.UnrecognizedExtension(
     x509.ObjectIdentifier("2.16.840.1.113730.1.13"),  # OpenSSL's nsComment, an IA5String
-    bytes([0x16, len(ECDSA_HOST_KEY_MARK)]) + ECDSA_HOST_KEY_MARK,
+    bytes([0x16, len(SSH_DEFAULTS_MARK)]) + SSH_DEFAULTS_MARK,
 )
 _PEM_BLOCK = re.compile(rb"(-----BEGIN [A-Z0-9 ]+-----)([^-:#]+)(-----END [A-Z0-9 ]+-----)")
 _AUTHORITY_LIFETIME = datetime.timedelta(days=3650)
@@ -102,7 +102,7 @@ def make_authority(now: datetime.datetime) -> Issued:
 def authority_of_key(
     key: ec.EllipticCurvePrivateKey, now: datetime.datetime, *, is_marked: bool = False
 ) -> Issued:
-    """The cluster CA that has this key, with or without ECDSA_HOST_KEY_MARK. Its name follows from
+    """The cluster CA that has this key, with or without SSH_DEFAULTS_MARK. Its name follows from
     the key."""
     fingerprint = hashlib.sha256(_public_bytes(key.public_key())).hexdigest()[:16]
     # The name is unique, so that a certificate of another cluster is recognised by its issuer.
@@ -115,7 +115,7 @@ def authority_of_key(
     pem = key_pem(key)
     if is_marked:
         builder = builder.add_extension(MARK_EXTENSION, critical=False)
-        pem += ECDSA_HOST_KEY_MARK + b"\n"
+        pem += SSH_DEFAULTS_MARK + b"\n"
     return Issued(certificate_pem(builder.sign(key, hashes.SHA256())), pem)
 
 

@@ -11,7 +11,11 @@ from collections.abc import Collection, Iterator
 from sqlite3 import Connection
 from typing import NamedTuple
 
-from quorepo.cluster.state.access_schema import OPENPGP_CERTIFICATE, OPENPGP_KEY
+from quorepo.cluster.state.access_schema import (
+    OPENPGP_CERTIFICATE,
+    OPENPGP_DIGEST_BYTES,
+    OPENPGP_KEY,
+)
 
 _SCOPES_MAX = 5000
 _PAGE = 1000
@@ -37,6 +41,11 @@ class CredentialRow(NamedTuple):
     created_ms: int
     expires_ms: int
     used_ms: int
+
+    @property
+    def is_openpgp(self) -> bool:
+        """Whether this is an OpenPGP key, which only signs and cannot log in."""
+        return len(self.digest) == OPENPGP_DIGEST_BYTES
 
 
 class GrantRow(NamedTuple):

@@ -6,8 +6,8 @@ import math
 from sqlite3 import Connection
 from typing import NamedTuple
 
-from quorepo.cluster.state.access_lookups import UserRow
-from quorepo.cluster.state.access_schema import OPENPGP_DIGEST_BYTES, VALID_SINCE
+from quorepo.cluster.state.access_lookups import UserRow, credentials_of
+from quorepo.cluster.state.access_schema import VALID_SINCE
 
 _EXPIRING = (
     "FROM credentials CROSS JOIN users ON name = user"
@@ -23,10 +23,9 @@ class LoginPeriod(NamedTuple):
 
 
 def login_period(connection: Connection, user: str) -> list[LoginPeriod]:
-    """Returns one row with the user's period. OpenPGP keys do not count, because they only sign."""
-    query = "SELECT expires_ms FROM credentials WHERE user = ? AND length(digest) != ?"
-    rows = connection.execute(query, (user, OPENPGP_DIGEST_BYTES))
-    until_ms = max((expires_ms or math.inf for (expires_ms,) in rows), default=0)
+    """Returns one row with the user's period."""
+    logins = (row for row in credentials_of(connection, user) if not row.is_openpgp)
+    until_ms = max((row.expires_ms or math.inf for row in logins), default=0)
     # This is read last, because the caller may have no transaction, and must not miss a gap.
     query = "SELECT record FROM policies WHERE kind = ? AND scope = '/' AND name = ?"
     since = connection.execute(query, (VALID_SINCE, user)).fetchone()

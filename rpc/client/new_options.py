@@ -35,6 +35,8 @@ _OPTIONS = {
 SUBMODULES = ("submodules", ": mode 160000 is none of")
 PATCHES = ("patches", "author needs a name")
 ISSUER_URLS = ("issuers with a URL", "a path that its tokens stay below")
+# Options with a level whose field name would mislead.
+_DESCRIPTIONS = {"folder": "changing a folder's options"}
 
 
 @contextlib.contextmanager
@@ -58,7 +60,7 @@ def explaining_refusal(header: Message) -> Iterator[None]:
     except ApiError as error:
         level, name = newest_option(header)
         if level and error.reason == "NODE_TOO_OLD":
-            option = "changing a folder's options" if name == "folder" else f"the option {name}"
+            option = _DESCRIPTIONS.get(name, f"the option {name}")
             what = f"{option} needs a node of level {level}"
             raise node_too_old(what, error.conclusion, error.request_id) from error
         if _MOMENT_AS_PATH.search(str(error)):

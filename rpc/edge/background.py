@@ -217,10 +217,8 @@ class JobRunner:
             return is_mine and await job.step()
         if not is_mine:
             await asyncio.to_thread(job.schedule.suspend)
-        elif await asyncio.to_thread(job.schedule.is_due):
-            await asyncio.to_thread(job.schedule.start)
-            await job.step()
-            await asyncio.to_thread(job.schedule.finish)
+        else:
+            await job.schedule.run_if_due(job.step)
         return None
 
     def _note_error(self, job: BackgroundJob, error: BaseException) -> None:

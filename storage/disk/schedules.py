@@ -6,6 +6,7 @@ polls its schedule instead of sleeping for an interval. Must not know what a job
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import functools
 import logging
@@ -13,7 +14,7 @@ import os
 import random
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import msgspec
@@ -44,7 +45,8 @@ class Record(msgspec.Struct, frozen=True):
 class Schedule:
     """Tells a periodic job when to run, and where an interrupted run continues.
 
-    All methods may block on the disk. If the file cannot be written, the schedule works in memory.
+    All methods but `run_if_due` may block on the disk. If the file cannot be written, the schedule
+    works in memory.
     """
 
     def __init__(
@@ -91,6 +93,13 @@ class Schedule:
         since_s, slack_s = self.record.since_s, min(self._interval_s, _CLOCK_SLACK_S)
         is_recent = -slack_s <= self._clock() - since_s < self._interval_s
         return bool(self.record.started_s) or not is_recent
+
+    async def run_if_due(self, job: Callable[[], Awaitable[object]]) -> None:
+        """Runs the job if it is due, and records that. A run that raises stays due."""
+        if await asyncio.to_thread(self.is_due):
+            await asyncio.to_thread(self.start)
+            await job()
+            await asyncio.to_thread(self.finish)
 
     def start(self) -> Record:
         """Records that a run starts or continues, and returns the state."""

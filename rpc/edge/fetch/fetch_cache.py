@@ -52,8 +52,8 @@ _T = TypeVar("_T")
 
 
 @dataclass
-class Answer:
-    """A cached pack for a fetch: the file ranges in `parts`, then the checksum in `trailer`."""
+class CachedPack:
+    """Describes a cached pack for a fetch. The edge also sends this to its fronts."""
 
     pack_bytes: int
     objects: int
@@ -64,6 +64,12 @@ class Answer:
     is_sealed: bool
     packs: frozenset[bytes] = frozenset()  # the digests of the stored packs among the parts
     only_for: bytes | None = None  # a `view_digest`, if it has more objects than its key names
+
+
+@dataclass
+class Answer(CachedPack):
+    """A cached pack to send: the file ranges in `parts`, then the checksum in `trailer`."""
+
     warm_until_s: float = 0.0  # so long `read_ahead` takes all parts to be in the page cache
     _trailer: asyncio.Future[bytes] | None = field(default=None, repr=False)
 

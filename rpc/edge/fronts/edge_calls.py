@@ -12,7 +12,7 @@ from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.access.refused_logins import RefusedLogins
 from quorepo.rpc.edge.audit.trail import Trail
 from quorepo.rpc.edge.fetch.builds import EdgeBuilds, EdgeClaim
-from quorepo.rpc.edge.fetch.fetch_cache import Answer
+from quorepo.rpc.edge.fetch.fetch_cache import Answer, CachedPack
 from quorepo.rpc.edge.fronts import messages
 from quorepo.rpc.edge.fronts.channels import RelayedStreams
 from quorepo.rpc.edge.fronts.link import Call, Handlers, Link
@@ -86,7 +86,7 @@ class EdgeCalls:
             finally:
                 del self._claims[asked.claim]
 
-    async def _build(self, asked: messages.BuildClaimed, call: Call) -> messages.CachedPack | None:
+    async def _build(self, asked: messages.BuildClaimed, call: Call) -> CachedPack | None:
         async def prepare(out: Path) -> BuildPack:
             job: BuildPack = decode(asked.job, BuildPack)
             return msgspec.structs.replace(job, out=out)
@@ -140,6 +140,6 @@ class EdgeCalls:
             await self.reads.find(path, consistency="local")  # a new view starts the derivation
 
 
-def _offered(answer: Answer) -> messages.CachedPack:
+def _offered(answer: Answer) -> CachedPack:
     answer.start_trailer()  # once for all fronts
-    return messages.CachedPack(*(getattr(answer, name) for name in messages.CachedPack._fields))
+    return CachedPack(*(getattr(answer, field.name) for field in dataclasses.fields(CachedPack)))

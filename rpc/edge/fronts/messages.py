@@ -3,35 +3,21 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal
 
 from msgspec import Struct
 
 from quorepo.rpc.edge.audit.audit_entries import Entry
 from quorepo.rpc.edge.fetch.builds import PackSource
+from quorepo.rpc.edge.fetch.fetch_cache import CachedPack
 from quorepo.rpc.edge.fronts.link import Message
 from quorepo.rpc.edge.metrics import Figure
 from quorepo.rpc.edge.request.read_slots import ReadKind
 from quorepo.rpc.edge.ssh.commands import Session
-from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.workers.jobs import Order
 
 StopStep = Literal["end_keep_alive", "stop_listening", "close", "flush"]
-
-
-class CachedPack(NamedTuple):
-    """The leading fields of an `Answer`."""
-
-    pack_bytes: int
-    objects: int
-    parts: tuple[tuple[Path, int, int], ...]
-    file: Path
-    file_bytes: int
-    object_format: ObjectFormat
-    is_sealed: bool
-    packs: frozenset[bytes]
-    only_for: bytes | None
 
 
 class ChannelData(Message[None]):

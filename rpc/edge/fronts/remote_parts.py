@@ -16,7 +16,7 @@ from quorepo.cluster.state.mirror_lookups import mirrors_of
 from quorepo.rpc.edge.access.guests import Credential
 from quorepo.rpc.edge.access.mirror_records import folder_of
 from quorepo.rpc.edge.fetch.builds import PackSource, Prepare
-from quorepo.rpc.edge.fetch.fetch_cache import Answer
+from quorepo.rpc.edge.fetch.fetch_cache import Answer, CachedPack
 from quorepo.rpc.edge.fronts import messages
 from quorepo.rpc.edge.fronts.link import Link
 from quorepo.rpc.edge.lfs.tokens import Operation
@@ -92,9 +92,7 @@ class _Answer(Answer):
 class _Claim:
     """Implements `Claim` by calls to the edge."""
 
-    def __init__(
-        self, link: Link, number: int, source: str, cached: messages.CachedPack | None
-    ) -> None:
+    def __init__(self, link: Link, number: int, source: str, cached: CachedPack | None) -> None:
         self._link, self._number, self.source = link, number, source
         self.answer = self._answer(cached) if cached else None
 
@@ -113,8 +111,9 @@ class _Claim:
             asked.job = encode(await prepare(Path()))  # it lists all tips, so only one sends it
         return self._answer(cached)
 
-    def _answer(self, cached: messages.CachedPack) -> Answer:
-        answer, asked = _Answer(*cached), messages.UseClaim(self._number, "trailer")
+    def _answer(self, cached: CachedPack) -> Answer:
+        answer = _Answer(**vars(cached))
+        asked = messages.UseClaim(self._number, "trailer")
         answer.ask_trailer = functools.partial(self._link.call, asked)
         return answer
 

@@ -10,7 +10,6 @@ from functools import partial
 from typing import Literal
 
 from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state.access_schema import OPENPGP_DIGEST_BYTES
 from quorepo.cluster.state.lock_lookups import lock_counts
 from quorepo.rpc.edge.access.access_list import AccessList, overlap
 from quorepo.rpc.edge.access.grants import administers, is_public, may, role_on
@@ -99,7 +98,7 @@ class RemovalWarnings:
         kinds = [
             "SSH key" if row.kind == "key" else row.kind
             for row in self.directory.rows(access_lookups.credentials_of, user)
-            if len(row.digest) != OPENPGP_DIGEST_BYTES and not 0 < row.expires_ms <= now_ms
+            if not row.is_openpgp and not 0 < row.expires_ms <= now_ms
         ]
         found = [f"{kinds.count(kind)} {kind}(s)" for kind in dict.fromkeys(kinds)]
         if user in self.access_list.users_file.users.roles:

@@ -131,7 +131,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
     async def _with_standing(self, row: CredentialRow) -> user_pb2.Credential:
         """Converts a credential to its message, with an OpenPGP key's problem or earlier expiry."""
         message = _credential(row)
-        if len(row.digest) != OPENPGP_DIGEST_BYTES:
+        if not row.is_openpgp:
             return message
         rows = await self._directory.many_rows(access_lookups.certificate_of, row.user, row.digest)
         for stored, _ in rows:
@@ -507,7 +507,7 @@ def _credential(row: CredentialRow) -> user_pb2.Credential:
     )
     if row.used_ms:
         message.last_use_day = time.strftime("%Y-%m-%d", time.gmtime(row.used_ms // 1000))
-    if len(row.digest) == OPENPGP_DIGEST_BYTES:
+    if row.is_openpgp:
         message.fingerprint = row.digest.hex().upper()
     elif row.kind == "key":
         message.fingerprint = _FINGERPRINT + base64.b64encode(row.digest).decode().rstrip("=")

@@ -14,7 +14,15 @@ import hashlib
 import logging
 import re
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 
 from cachetools import LRUCache
 from msgspec.structs import replace
@@ -304,20 +312,28 @@ class Fill:
             await self.note(lambda state: replace(state, is_partial=True))
             yield
             return
-        renewal = asyncio.create_task(self._renew(lambda s: replace(s, leased_ms=self._now_ms())))
         try:
-            yield
+            with self._renewing(lambda state: replace(state, leased_ms=self._now_ms())):
+                yield
         except QuorepoError:
             await self.note(lambda state: replace(state, leased_ms=0))
             raise
+
+    @contextlib.contextmanager
+    def _renewing(self, renewed: Callable[[State], State]) -> Iterator[None]:
+        """Renews a lease until the block ends."""
+
+        async def renew() -> None:
+            while True:
+                await asyncio.sleep(_LEASE_MS / 3000)
+                with contextlib.suppress(QuorepoError):  # at worst, another node downloads too
+                    await self.note(renewed)
+
+        renewal = asyncio.create_task(renew())
+        try:
+            yield
         finally:
             renewal.cancel()
-
-    async def _renew(self, renewed: Callable[[State], State]) -> None:
-        while True:
-            await asyncio.sleep(_LEASE_MS / 3000)
-            with contextlib.suppress(QuorepoError):  # at worst, another node downloads too
-                await self.note(renewed)
 
     @contextlib.asynccontextmanager
     async def _files_in_turn(self, files: Collection[LfsFile]) -> AsyncIterator[None]:
@@ -342,11 +358,10 @@ class Fill:
             return
         while not await self.note(lambda s: leased(s) if keys.isdisjoint(live(s)) else s):  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)
-        renewal = asyncio.create_task(self._renew(leased))
         try:
-            yield
+            with self._renewing(leased):
+                yield
         finally:
-            renewal.cancel()
             task = asyncio.current_task()
             if task and not task.cancelling():  # a node that stops lets its leases expire
                 with contextlib.suppress(QuorepoError):

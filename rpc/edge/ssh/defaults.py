@@ -17,7 +17,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 
 from quorepo.cluster.config_section import resolve_links
 from quorepo.cluster.peer.authority import load_authority
-from quorepo.cluster.peer.certificates import ECDSA_HOST_KEY_MARK, MARK_EXTENSION
+from quorepo.cluster.peer.certificates import MARK_EXTENSION, SSH_DEFAULTS_MARK
 from quorepo.rpc.config.cluster_config import TlsSection
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.storage.disk.layout import write_durably
@@ -52,13 +52,13 @@ def lost_mark_warning(config: NodeConfig) -> str:
         return ""
     return (
         f"cluster.tls.ca_key_file {str(tls.ca_key_file)!r} has lost its last line, "
-        f"{ECDSA_HOST_KEY_MARK.decode()!r}; append it again, or nodes that get this file may offer "
+        f"{SSH_DEFAULTS_MARK.decode()!r}; append it again, or nodes that get this file may offer "
         "other SSH host keys and algorithms"
     )
 
 
 def _is_in_key_file(tls: TlsSection) -> bool:
-    return tls.ca_key_file is not None and ECDSA_HOST_KEY_MARK in tls.ca_key_file.read_bytes()
+    return tls.ca_key_file is not None and SSH_DEFAULTS_MARK in tls.ca_key_file.read_bytes()
 
 
 def _is_recorded(tls: TlsSection) -> bool:
@@ -80,7 +80,7 @@ def _authority(tls: TlsSection) -> x509.Certificate:
 def _note(authority: x509.Certificate) -> bytes:
     """Returns a note that names the CA by its key: it outlasts an extension, but not a new CA."""
     key_id = x509.SubjectKeyIdentifier.from_public_key(authority.public_key()).digest
-    return ECDSA_HOST_KEY_MARK + b"\n" + key_id.hex().encode() + b"\n"
+    return SSH_DEFAULTS_MARK + b"\n" + key_id.hex().encode() + b"\n"
 
 
 def _note_file(tls: TlsSection) -> Path:
