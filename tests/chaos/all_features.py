@@ -3,9 +3,17 @@
     PYTHONPATH=tests python -m chaos.all_features [--seed N] [--seconds 120] [--owners 3]
 
 Owners push, upload LFS files, land, merge across forks, prune, purge and evict. The nodes evict all
-that is idle, both stores expire, and a webhook gets every push. At the end every acknowledged write
-is on every node, in the webhook's deliveries, and in a cluster that is restored from the archive
-alone. One node is never killed, and in a long run its memory and open files must stay flat.
+that is idle, both stores expire, and a webhook gets every push. A developer and the jobs of a full
+cache often hang up. Nodes have fronts, which are killed too.
+
+The backup begins under that load, and the cache evicts during its first base. With an even seed the
+tier is in use by then. Halfway through, all clocks jump so far that the certificates are renewed,
+and `cluster rewind-time` brings log time back.
+
+At the end every acknowledged write is on every node, in the webhook's deliveries, and in a cluster
+that is restored from the archive alone. Every path serves, the replicas and the backup pass their
+checks, and the cluster is healthy. After the first base, one node is never killed, and in a long
+run its memory and open files must stay flat.
 """
 
 import collections
@@ -27,9 +35,13 @@ from unittest import mock
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from support import fronts
 from support.demo import Demo
+from support.http_backend import backend
+from support.load.impatient import CacheJobs, Developer
 from support.load.owner import check_everywhere
 from support.load.team import Keeper, Team
+from support.nodes.changing_site import ChangingSite
 from support.nodes.mishaps import Mishaps
 from support.nodes.small_disks import namespace
 from support.waiting import PATIENCE_S, eventually
@@ -41,6 +53,7 @@ from quorepo import Client
 _SPARED = "n3"
 _LOOK_INTERVAL_S = 10.0
 _COPY_INTERVAL_S = 300.0
+_LEASE_S = 65  # a cache evicts nothing that was read in the last minute
 _FLAT_AFTER_S = 1200  # caches fill at first
 _EXPIRE_TIER = ("tier", "expire", "--yes", "-o", "json")
 _EXPIRE_BACKUP = ("backup", "expire", "--keep=2min", "--wait=2min", "--yes")
@@ -51,7 +64,6 @@ def settings(folder):
         "tier.url": (folder / "tier").as_uri(),
         "tier.free_bytes_min": 2**50,  # so every idle repository goes
         "tier.backlog_bytes_max": 2**24,
-        "backup.url": (folder / "archive").as_uri(),
         "backup.base_interval_s": 60,
         "callbacks.allow_http": "true",
         "callbacks.allow_private": "true",
@@ -66,28 +78,153 @@ class Run:
         self._demo, self._folder, self._chance = demo, folder, random.Random(seed)
         self._mishaps = Mishaps(demo, seed, disks=False, spared=_SPARED)
         self._began, self._ended = time.monotonic(), threading.Event()
+        self._copy_due = self._began
+        self._looks = 0
         self.counts = collections.Counter()
         self.uses = []  # of the spared node: MiB in all, open files, and MiB by process
 
-    def suffer(self, seconds, people):
-        end, copy_due = time.monotonic() + seconds, time.monotonic() + min(seconds / 2, 60)
+    def begin(self, seed, owners, receiver, forge):
+        """Starts all users and both stores, and leaves a snapshot of all disks."""
+        demo = self._demo
+        if seed % 2 == 0:
+            demo.enable_tier()
+        self._receiver = receiver
+        (secret := self._folder / "hook.secret").write_text(SECRET)
+        demo.cli("webhook", "add", "/", receiver.url, "--secret-file", str(secret))
+        self._jobs = CacheJobs(demo, seed, self._folder, forge)
+        self._developer = Developer(demo, seed, self._folder)
+        first = Team(demo, "first", seed, self._folder)
+        self._owners = [first]
+        self._wait(first.acknowledged, "a first write")
+        first.finish()
+        self._wait(lambda: self._jobs.steps >= CacheJobs.CACHED, "a full cache")
+        self._owners.append(Team(demo, "team", seed, self._folder))
+        self._owners += [Keeper(demo, f"owner{n}", seed, self._folder) for n in range(owners - 1)]
+        self._progress(self._developer, 2)  # the log is compacted past the cache's packs
+        with demo.writing_first_base((self._folder / "archive").as_uri()):
+            demo.clock.set(seconds=0)
+            self._progress(self._jobs, 2)
+            self._progress(self._developer, 3)  # several sweeps
+        self._say("the cache has evicted during the first base")
+        eventually(lambda: self._cli("backup", "now"), what="the first base")
+        self._verify_the_backup()  # an expiry would hide its faults
+        if not demo.has_tier:
+            demo.enable_tier()
+        demo.cli("tier", "evict", "first/app", "--yes")
+        eventually(lambda: demo.copy_disks(self._folder / "snapshot"))  # a worker may come or go
+
+    def _people(self):
+        return [*self._owners, self._developer, self._jobs]
+
+    def _wait(self, condition, what):
+        """Raises a user's failure at once."""
+        eventually(lambda: condition() or any(one.failure for one in self._people()), what=what)
+        for one in self._people():
+            if one.failure:
+                raise one.failure
+
+    def _progress(self, person, steps):
+        goal = person.steps + steps
+        self._wait(lambda: person.steps >= goal, f"{steps} more steps of {type(person).__name__}")
+
+    def suffer(self, seconds):
+        end = time.monotonic() + seconds
+        self._ended.clear()
         with ThreadPoolExecutor(1) as pool:
             upkeep = pool.submit(self._keep_up)
             try:
-                while time.monotonic() < end and not any(one.failure for one in people):
+                while time.monotonic() < end and not any(one.failure for one in self._people()):
                     self._ended.wait(self._chance.uniform(1, 8))  # the load between two mishaps
                     self._say(self._damage_the_tier())
+                    self._say(self._mishaps.kill_front())
                     self._say(
                         self._lose_a_disk()
                         if self._chance.random() < 0.08
                         else self._mishaps.happen()
                     )
-                    if time.monotonic() > copy_due:
+                    if time.monotonic() > self._copy_due:
                         self._say(self._run_the_copy())
-                        copy_due += _COPY_INTERVAL_S
+                        self._copy_due = time.monotonic() + _COPY_INTERVAL_S
             finally:
                 self._ended.set()
         upkeep.result()
+
+    def jump(self):
+        """The owners and the backup's expiry pause, because they use the right time."""
+        demo = self._demo
+        with contextlib.ExitStack() as stack:
+            for owner in self._owners:
+                stack.enter_context(owner.paused())
+                owner.deleted.clear()  # the jump ends their retention
+            demo.wait_until_whole()
+            self._check_deliveries()
+            old = demo.certificates()
+            demo.clock.set(days=300)
+            eventually(lambda: old.isdisjoint(demo.certificates()), what="new certificates")
+            self._progress(self._jobs, 1)
+            self._progress(self._developer, 2)
+            eventually(self._developer.upload, what="an upload with a wrong date")
+            demo.clock.set(days=0)
+            with demo.frozen(self._chance.choice(["n1", "n2"])):
+                eventually(lambda: self._cli("cluster", "rewind-time", "--yes"), what="the rewind")
+        self._say("the clocks were 300 days ahead, and the certificates were renewed")
+        self._progress(self._jobs, 1)
+
+    def finish(self):
+        """Stops all users, and expires both stores once more."""
+        try:
+            for person in self._people():
+                person.finish()
+        finally:
+            refusals = sum((one.refusals for one in self._people()), collections.Counter())
+            for words, count in refusals.most_common():
+                print(f"{count:5} refusals: {words}")
+        assert not [words for words in refusals if "left this node" in words]
+        self.counts["hang-ups"] = self._developer.hang_ups + self._jobs.hang_ups
+        eventually(self.expire, what="an expiry of the tier")
+        eventually(self.expire_the_backup, what="an expiry of the backup")
+
+    def check(self):
+        demo = self._demo
+        demo.wait_until_whole()
+        self.check_writes(demo)
+        self._jobs.check_in(demo)
+        self._check_deliveries()
+        with Client(demo.nodes[_SPARED].grpc, token=demo.token, timeout_s=PATIENCE_S) as client:
+            tier = client.tier.status()
+            client.backup.now()
+        own = next(node for node in tier.nodes if node.name == _SPARED)
+        assert (tier.lost_files, own.loads > 0, own.evictions > 0) == (0, True, True), tier
+        eventually(self._is_healthy, what="a healthy cluster")  # before `verify` can heal it
+        demo.cli("cluster", "verify", timeout_s=PATIENCE_S)
+        self._verify_the_backup()
+        eventually(self._is_healthy, what="a healthy cluster after its checks")
+        self._say("the cluster and its backup are sound")
+
+    def check_writes(self, cluster):
+        check_everywhere(cluster, self._owners)
+        for person in (*self._owners, self._developer):
+            person.check_in(cluster)
+
+    def _is_healthy(self):
+        return self._demo.cli("cluster", "health").stdout.startswith("healthy")
+
+    def _verify_the_backup(self):
+        self._demo.cli("backup", "verify", "--all", timeout_s=PATIENCE_S)
+
+    def _check_deliveries(self):
+        written = set(self._developer.refs.copy().items())
+        written.update(*(owner.acknowledged() for owner in self._owners))
+
+        def has_all():
+            requests = list(self._receiver.requests)
+            assert not (lost := written - {(r.body["ref"], r.body["after"]) for r in requests}), (
+                lost
+            )
+            return True
+
+        eventually(has_all, what="all deliveries")
+        self._say(f"the webhook has all {len(written)} acknowledged writes")
 
     def _say(self, text):
         print(f"{time.monotonic() - self._began:6.1f} s  {text}", flush=True)
@@ -121,7 +258,11 @@ class Run:
         script = 'ip link set lo up && exec "$@"'
         command = [sys.executable, "-m", "chaos.all_features", "--be-copy", str(self._folder)]
         command.append(f"--base-port={self._demo.base_port}")
-        environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[1])}
+        environment = {
+            **os.environ,
+            "PYTHONPATH": str(Path(__file__).parents[1]),
+            fronts.VARIABLE: "0",
+        }
         subprocess.run(
             [*namespace(), "--net", "sh", "-c", script, "sh", *command], env=environment, check=True
         )
@@ -151,13 +292,12 @@ class Run:
         return is_done
 
     def _keep_up(self):
-        looks = 0
         while not self._ended.wait(_LOOK_INTERVAL_S):
             self.uses.append(_use_of(self._demo.nodes[_SPARED].pid))
-            looks += 1
-            if looks % 2 == 0:
+            self._looks += 1
+            if self._looks % 2 == 0:
                 self.expire()
-            if looks % 6 == 2:
+            if self._looks % 6 == 2:
                 self.expire_the_backup()
                 mib, files, by_process = self.uses[-1]
                 self._say(f"{_SPARED} has {mib} MiB {by_process} and {files} open files")
@@ -192,7 +332,8 @@ def _resident_mib(process):
 
 def be_copy(folder, base_port):
     """A drill that purges the repository which it has, and then runs both expiries."""
-    with Demo(folder / "copy", *settings(folder), base_port=base_port) as copy:
+    backup = f"--set=backup.url={(folder / 'archive').as_uri()}"
+    with Demo(folder / "copy", *settings(folder), backup, base_port=base_port) as copy:
         copy.cli("repo", "delete", "first/app", "--yes")
         copy.cli("repo", "purge", "first/app", "--yes")
         assert "two clusters with this id" in copy.cli(*_EXPIRE_TIER, check=False).stderr
@@ -201,71 +342,29 @@ def be_copy(folder, base_port):
         eventually(lambda: list(folder.glob("tier/clusters/*-copy")), what="the copy's record")
 
 
-def _begin(demo, folder, seed, receiver):
-    """Leaves a snapshot of all disks. Returns the owner of the only repository in it."""
-    demo.cli("tier", "enable", "--yes")
-    first = Team(demo, "first", seed, folder)
-    eventually(lambda: first.acknowledged() or first.failure, what="a first write")
-    first.finish()
-    demo.cli("tier", "evict", "first/app", "--yes")
-    for name in demo.nodes:
-        demo.kill(name)
-    shutil.copytree(demo.directory, folder / "snapshot")
-    for name in demo.nodes:
-        demo.restart(name)
-    demo.wait_until_whole()
-    (secret := folder / "hook.secret").write_text(SECRET)
-    demo.cli("webhook", "add", "/", receiver.url, "--secret-file", str(secret))
-    return first
-
-
-def _check(demo, people, receiver):
-    demo.wait_until_whole()
-    check_everywhere(demo, people)
-    for person in people:
-        person.check_in(demo)
-    written = set().union(*(person.acknowledged() for person in people[1:]))
-
-    def undelivered():
-        return written - {(one.body["ref"], one.body["after"]) for one in list(receiver.requests)}
-
-    with contextlib.suppress(AssertionError):  # the next line says more
-        eventually(lambda: not undelivered())
-    assert not undelivered()
-    print(f"the webhook has all {len(written)} acknowledged writes", flush=True)
-    with Client(demo.nodes[_SPARED].grpc, token=demo.token, timeout_s=PATIENCE_S) as client:
-        tier = client.tier.status()
-        client.backup.now()
-    own = next(node for node in tier.nodes if node.name == _SPARED)
-    assert (tier.lost_files, own.loads > 0, own.evictions > 0) == (0, True, True), tier
-
-
 def work(folder, seed, seconds, owners):
     """Raises what went wrong."""
-    with mock.patch.dict(os.environ, EAGER | IMPORTS), receiving() as receiver:
-        with Demo(folder / "demo", *settings(folder)) as demo:
-            people = [_begin(demo, folder, seed, receiver), Team(demo, "team", seed, folder)]
-            people += [Keeper(demo, f"owner{n}", seed, folder) for n in range(owners - 1)]
+    environment = EAGER | IMPORTS | {fronts.VARIABLE: str(fronts.wanted() or 1)}
+    demo = ChangingSite(folder, *settings(folder))
+    demo.clock.set(seconds=-_LEASE_S)  # so that the first evictions need no wait
+    with (
+        mock.patch.dict(os.environ, environment),
+        receiving() as receiver,
+        backend(folder / "forge") as forge,
+    ):
+        with demo:
             run = Run(demo, folder, seed)
-            try:
-                run.suffer(seconds, people)
-                for person in people[1:]:
-                    person.finish()
-            finally:
-                refusals = sum((one.refusals for one in people), collections.Counter())
-                for words, count in refusals.most_common():
-                    print(f"{count:5} refusals: {words}")
-            assert not [words for words in refusals if "left this node" in words]
-            eventually(run.expire, what="an expiry of the tier")
-            eventually(run.expire_the_backup, what="an expiry of the backup")
-            _check(demo, people, receiver)
+            run.begin(seed, owners, receiver, forge)
+            run.suffer(seconds / 2)
+            run.jump()
+            run.suffer(seconds / 2)
+            run.finish()
+            run.check()
         print(dict(run.counts), flush=True)
-        assert min(run.counts[one] for one in ("damaged objects", "runs of the copy")) > 0
+        assert all(run.counts[one] for one in ("damaged objects", "runs of the copy", "hang-ups"))
         (folder / "tier").rename(folder / "tier.gone")
         with Demo(folder / "restored", f"--restore-from={folder / 'archive'}", nodes=1) as restored:
-            check_everywhere(restored, people)
-            for person in people:
-                person.check_in(restored)
+            run.check_writes(restored)
     if seconds >= _FLAT_AFTER_S:
         run.check_flat()
 

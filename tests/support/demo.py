@@ -320,7 +320,8 @@ def standing_still(pids: list[int]) -> Iterator[None]:
         yield
     finally:
         for pid in pids:
-            os.kill(pid, signal.SIGCONT)
+            with contextlib.suppress(ProcessLookupError):  # the others must still continue
+                os.kill(pid, signal.SIGCONT)
 
 
 def kill_node(supervisor: int) -> None:

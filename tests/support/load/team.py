@@ -1,7 +1,9 @@
 """Owners for a long run with all features: their data stays small, and they note each write."""
 
+import contextlib
 import http.client
 import itertools
+import threading
 from urllib.parse import urlsplit
 
 from quorepo import errors
@@ -22,9 +24,25 @@ class Keeper(Hoarder):
 
     def __init__(self, cluster, name, seed, folder):
         self._written = {}  # the refs and values that it has set, by repository id
+        self._stepping = threading.Lock()
+        self._pausing = threading.Lock()
         super().__init__(cluster, name, seed, folder, _STEP_BYTES)
 
+    @contextlib.contextmanager
+    def paused(self):
+        """Waits for the end of the current step, and begins no other within the block."""
+        with self._pausing, self._stepping:
+            yield
+
     def _do_something(self):
+        with self._pausing:
+            self._stepping.acquire()
+        try:
+            self._step_and_tidy()
+        finally:
+            self._stepping.release()
+
+    def _step_and_tidy(self):
         before = {one.repository_id: set(one.refs.items()) for one in self.owned.values()}
         self._step()
         for one in self.owned.values():
@@ -46,6 +64,8 @@ class Keeper(Hoarder):
         self._written.pop(repository_id, None)
 
     def _evict(self, path):
+        if not self._cluster.has_tier:
+            return
         try:
             self._patient.tier.evict(self._begin("evict", path), timeout_s=8)
         except (errors.Unavailable, errors.OutcomeUnknown):
