@@ -87,6 +87,17 @@ def test_a_folders_admin_sees_every_way_in_and_no_other_path(
     assert "nobody can push" in said(client.rules.set(app, "main", pushers=lead.user))
 
 
+def test_a_suspended_callback_is_no_way_in(api, client, endpoint, team, app):
+    owner = add_user(api, "admin")
+    url = f"http://{api.under_test.address}/hook"
+    with quorepo.Client(endpoint, token=owner.token) as own:
+        own.callbacks.set(f"{team}/", url, secret=SECRET, authenticates=True)
+    assert "callback" in [entry.kind for entry in client.access.who(app)]
+    client.users.remove(owner.user)
+    assert "callback" not in [entry.kind for entry in client.access.who(app)]
+    client.callbacks.remove(f"{team}/")
+
+
 REMOVALS = {
     "remove": lambda c, user, group, path: c.users.remove(user.user),
     "disable": lambda c, user, group, path: c.users.disable(user.user),

@@ -1,12 +1,15 @@
 """A cache at its quota: it evicts, passes reads to the forge, and says that it is full."""
 
+import asyncio
 import contextlib
+import dataclasses
 import http.client
 import json
 import random
 
 import pytest
 from cachetools import TTLCache
+from msgspec.structs import replace
 from support.callbacks import SECRET
 from support.edge import TOKEN
 from support.git import WorkTree, git
@@ -153,6 +156,86 @@ def test_a_stored_credential_keeps_a_last_copy_and_passes_nothing(cache, old, a_
     a_minute_passes()
     assert cache.fetch("c")
     assert cache.stored() == "ac"
+
+
+def test_a_copy_stays_if_the_forge_has_only_an_empty_repository(cache, old, a_minute_passes):
+    cache.add(evict=True, decides=False, max_repositories=1)
+    assert cache.fetch("a")
+    (old.served.root / "a.git").rename(old.served.root / "gone")
+    git("init", "--bare", str(old.served.root / "a.git"))
+    a_minute_passes()
+    assert not cache.fetch("b")
+    assert cache.stored() == "a"
+
+
+def test_a_cache_evicts_nothing_of_another_below_it(cache, old, team, a_minute_passes):
+    cache.add(evict=True, max_repositories=1)
+    inner = Cache(cache.node, old, f"{team}/inner")
+    inner.add(evict=True, max_repositories=1)
+    assert inner.fetch("a")
+    a_minute_passes()
+    assert cache.fetch("b")
+    assert cache.client.repositories.exists(f"{inner.folder}a")
+
+
+@pytest.mark.parametrize("step", ["search", "choice"])
+def test_a_read_during_an_eviction_keeps_its_repository(cache, a_minute_passes, monkeypatch, step):
+    evictor = cache.node.edge.cache_space.eviction
+    part, name = (
+        (cache.node.edge.directory, "many_rows") if step == "search" else (evictor, "_size")
+    )
+    real = getattr(part, name)
+
+    async def and_read(first, *rest):
+        result = await real(first, *rest)
+        if step == "choice" or first is least_recently_read:
+            await evictor.hold(f"{cache.folder}a")
+        return result
+
+    cache.add(evict=True, max_repositories=1)
+    assert cache.fetch("a")
+    a_minute_passes()
+    monkeypatch.setattr(part, name, and_read)
+    assert cache.fetch("b")
+    assert cache.stored() == "a"
+
+
+def test_a_rule_set_just_before_the_mark_keeps_its_repository(cache, a_minute_passes, monkeypatch):
+    evict = eviction.Eviction._evict
+
+    async def after_a_rule(*arguments):
+        await asyncio.to_thread(cache.client.rules.set, f"{cache.folder}a", "x", no_force=True)
+        await evict(*arguments)
+
+    cache.add(evict=True, max_repositories=1)
+    assert cache.fetch("a")
+    a_minute_passes()
+    monkeypatch.setattr(eviction.Eviction, "_evict", after_a_rule)
+    assert cache.fetch("b")
+    assert cache.stored() == "a"
+
+
+def test_own_refs_and_a_requested_run_keep_a_repository(cache):
+    cache.add(evict=True, max_repositories=1)
+    assert cache.fetch("a")
+    evictor = cache.node.edge.cache_space.eviction
+
+    async def may_evict(**changes):
+        mirror = evictor.folders.mirror_at(f"{cache.folder}a")
+        mirror = dataclasses.replace(mirror, state=replace(mirror.state, **changes))
+        async with evictor.folders.permits.as_owner(mirror):
+            return await evictor._may_evict(mirror)
+
+    assert cache.node.do(may_evict())
+    for changes in {"kept": (b"refs/heads/own",)}, {"kept": None}, {"answered": -1}:
+        assert not cache.node.do(may_evict(**changes)), changes
+
+
+def test_nothing_is_passed_around_a_callback(cache, old):
+    cache.add(max_repositories=1)
+    assert all(map(cache.fetch, "ab"))
+    cache.client.callbacks.set(cache.folder, old.served.url("hook"), secret=SECRET)
+    assert not cache.fetch("b")
 
 
 def test_after_a_clock_jump_eviction_waits_for_one_lease(cache, a_minute_passes, monkeypatch):

@@ -19,7 +19,8 @@ from support.waiting import eventually
 from quorepo import errors
 from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.edge.request.origin import Origin
-from quorepo.storage.errors import OutcomeUnknown, Unavailable
+from quorepo.rpc.request_ids import new_request_uuid
+from quorepo.storage.errors import OutcomeUnknown, Rejected, Unavailable
 from quorepo.v1.cluster_pb2 import RewindTimeRequest
 
 JUMP_S = 400 * 86_400
@@ -116,6 +117,35 @@ def test_nothing_expires_in_the_pause_and_what_is_whole_can_be_undeleted(api, cl
     repositories.undelete(ids["whole"])
     with pytest.raises(errors.ApiError, match="any more"):
         repositories.undelete(ids["swept"])
+
+
+@pytest.mark.parametrize("cause", ["the pause has ended", "history was cut"])
+def test_nothing_comes_back_whose_files_may_be_gone(api, client, team, cause):
+    node = api.under_test
+    client.repositories.delete(path := client.repositories.create(f"{team}/gone").path)
+    cut_ms = node.edge.clock.now_ms() + 1
+    with clocks_ahead(api):
+        if cause == "history was cut":
+            node.do(node.edge.history_cuts.cut(Origin.new("test"), cut_ms))
+        else:
+            node.core.condition.deletion_pause_s = 0
+    assert path in rewind(client).unrecoverable
+
+
+def test_a_retry_whose_answer_the_jump_dropped_is_not_called_rejected(api, client, team):
+    client.repositories.create(f"{team}/app")
+    request_id = str(new_request_uuid())
+    client.repositories.delete(f"{team}/app")  # as that request would have
+    with clocks_ahead(api):
+        pass
+    rewind(client)
+    with pytest.raises(errors.OutcomeUnknown):
+        client.repositories.delete(f"{team}/app", request_id=request_id)
+
+
+def test_a_clock_before_this_release_is_refused_although_the_caller_agrees(api):
+    with pytest.raises(Rejected, match="before this release"):
+        api.under_test.edge.time_rewind._check_clocks(RewindTimeRequest(now={"seconds": 5}), 5000)
 
 
 def test_a_moment_is_refused_only_where_changes_have_no_date(api, client, team, work):

@@ -16,6 +16,7 @@ from support.webhook_receiver import SECRET, receiving
 from quorepo import errors
 from quorepo.cluster.state import history_lookups
 from quorepo.rpc.edge.access import guard
+from quorepo.rpc.edge.access.users_file import FileUsers
 from quorepo.rpc.edge.events.event_cursors import parsed
 from quorepo.rpc.edge.events.event_stream import EventStream
 from quorepo.rpc.edge.events.watch_admission import WatchAdmission
@@ -219,6 +220,29 @@ def test_idle_watchers_end_with_their_rights(api, client, team, watch, monkeypat
             list(call)
         assert caught.value.code().name in ("NOT_FOUND", "UNAUTHENTICATED")
         monkeypatch.undo()
+
+
+@pytest.mark.parametrize("source", ["file", "group"])
+def test_an_idle_watcher_ends_with_its_files_or_groups_right(api, client, team, watch, source):
+    create(api, path := f"{team}/app")
+    file = api.under_test.edge.users_file
+    before = file.users
+    if source == "file":
+        token = "the-token-of-a-leaver"
+        file.users = FileUsers({"admin": TOKEN, "leaver": token})
+    else:
+        user = add_user(api)
+        token = user.token
+        client.users.add_to_group(group=f"@{team}", user=user.user)
+        grant(api, f"@{team}", "read", f"{team}/")
+    pass_others(api, [call := watch(token, repository=path)])
+    if source == "file":
+        file.users = before
+    else:
+        revoke(api, f"@{team}", f"{team}/")
+    with pytest.raises(grpc.RpcError) as caught:
+        list(call)
+    assert caught.value.code().name in ("NOT_FOUND", "UNAUTHENTICATED")
 
 
 def test_a_path_narrows_the_audit_and_a_watch_from_the_beginning(

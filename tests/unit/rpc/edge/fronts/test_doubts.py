@@ -1,0 +1,47 @@
+"""What the edge does about a silent front, and a front about a caller whom it does not know."""
+
+import signal
+import subprocess
+from unittest import mock
+
+import pytest
+from aiohttp.test_utils import make_mocked_request
+from support.waiting import PATIENCE_S
+
+from quorepo.rpc.edge.fronts.pool import Fronts, JoinedFront
+from quorepo.rpc.edge.fronts.routing import HttpRouting
+from quorepo.rpc.edge.lfs.tokens import SCHEME
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.storage.errors import OutcomeUnknown
+
+
+@pytest.mark.parametrize(("reports", "end"), [(59, signal.SIGTERM), (60, signal.SIGKILL)])
+def test_a_front_is_killed_after_a_minute_of_silence(reports, end):
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
+        front = JoinedFront(mock.Mock(), mock.Mock(peer_pid=lambda: process.pid), is_up=True)
+        for _ in range(reports):
+            front.note_silence()
+        process.terminate()
+        assert process.wait(PATIENCE_S) == -end
+    assert not front.is_up
+
+
+async def test_a_cancel_is_uncertain_while_a_front_is_silent(tmp_path):
+    fronts = Fronts(0, None, None, None, EdgeMetrics(), tmp_path)
+    link = mock.Mock(call=mock.AsyncMock(side_effect=[b"", TimeoutError]))
+    fronts._fronts.append(JoinedFront(link, mock.Mock(), is_up=True))
+    assert await fronts.cancel("id", "admin") is None
+    with pytest.raises(OutcomeUnknown):
+        await fronts.cancel("id", "admin")
+
+
+@pytest.mark.parametrize("header", ["Bearer token", f"{SCHEME}token"])
+@pytest.mark.parametrize("proof", [None, "a token's digest"])
+async def test_a_front_serves_no_caller_without_a_proof(header, proof):
+    log_in = mock.AsyncMock(return_value=mock.Mock(proof=proof))
+    routing = HttpRouting(
+        cookies=None, handover=None, relay=None, site=None, sources=mock.Mock(),
+        logins=mock.Mock(by_header=log_in), tokens=mock.Mock(holder=log_in),
+    )  # fmt: skip
+    request = make_mocked_request("POST", "/app/git-upload-pack", match_info={"path": "app"})
+    assert await routing._is_local_fetch(request, header) == bool(proof)
