@@ -78,7 +78,7 @@ class Run:
         self._demo, self._folder, self._chance = demo, folder, random.Random(seed)
         self._mishaps = Mishaps(demo, seed, disks=False, spared=_SPARED)
         self._began, self._ended = time.monotonic(), threading.Event()
-        self._copy_due = self._began
+        self._copy_due = self._began + 2 * _COPY_INTERVAL_S
         self._looks = 0
         self.counts = collections.Counter()
         self.uses = []  # of the spared node: MiB in all, open files, and MiB by process
@@ -143,18 +143,25 @@ class Run:
                         else self._mishaps.happen()
                     )
                     if time.monotonic() > self._copy_due:
-                        self._say(self._run_the_copy())
+                        with self._owners_paused():  # or its nodes start too slowly on two cores
+                            self._say(self._run_the_copy())
                         self._copy_due = time.monotonic() + _COPY_INTERVAL_S
             finally:
                 self._ended.set()
         upkeep.result()
 
-    def jump(self):
-        """The owners and the backup's expiry pause, because they use the right time."""
-        demo = self._demo
+    @contextlib.contextmanager
+    def _owners_paused(self):
         with contextlib.ExitStack() as stack:
             for owner in self._owners:
                 stack.enter_context(owner.paused())
+            yield
+
+    def jump(self):
+        """The owners and the backup's expiry pause, because they use the right time."""
+        demo = self._demo
+        with self._owners_paused():
+            for owner in self._owners:
                 owner.deleted.clear()  # the jump ends their retention
             demo.wait_until_whole()
             self._check_deliveries()
@@ -168,6 +175,7 @@ class Run:
             with demo.frozen(self._chance.choice(["n1", "n2"])):
                 eventually(lambda: self._cli("cluster", "rewind-time", "--yes"), what="the rewind")
         self._say("the clocks were 300 days ahead, and the certificates were renewed")
+        self._copy_due = 0
         self._progress(self._jobs, 1)
 
     def finish(self):
