@@ -184,10 +184,9 @@ class Run:
             for person in self._people():
                 person.finish()
         finally:
-            refusals = sum((one.refusals for one in self._people()), collections.Counter())
-            for words, count in refusals.most_common():
+            self.refusals = sum((one.refusals for one in self._people()), collections.Counter())
+            for words, count in self.refusals.most_common():
                 print(f"{count:5} refusals: {words}")
-        assert not [words for words in refusals if "left this node" in words]
         self.counts["hang-ups"] = self._developer.hang_ups + self._jobs.hang_ups
         eventually(self.expire, what="an expiry of the tier")
         eventually(self.expire_the_backup, what="an expiry of the backup")
@@ -373,6 +372,7 @@ def work(folder, seed, seconds, owners):
         (folder / "tier").rename(folder / "tier.gone")
         with Demo(folder / "restored", f"--restore-from={folder / 'archive'}", nodes=1) as restored:
             run.check_writes(restored)
+    assert not [words for words in run.refusals if "left this node" in words]
     if seconds >= _FLAT_AFTER_S:
         run.check_flat()
 
