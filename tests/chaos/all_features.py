@@ -352,6 +352,8 @@ def be_copy(folder, base_port):
 def work(folder, seed, seconds, owners):
     """Raises what went wrong."""
     environment = EAGER | IMPORTS | {fronts.VARIABLE: str(fronts.wanted() or 1)}
+    # A request relies on the retention for the packs of its view, and may wait long for a worker.
+    environment["QUOREPO_STORAGE__RETIRED_RETENTION_S"] = "30"
     demo = ChangingSite(folder, *settings(folder))
     demo.clock.set(seconds=-_LEASE_S)  # so that the first evictions need no wait
     with (
