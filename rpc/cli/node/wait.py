@@ -101,7 +101,7 @@ def _has_join_token(settings: Settings, node: str) -> bool:
 def _node_state(settings: Settings, node: str) -> _NodeState:
     """Asks the cluster about the node. Raises Failure when waiting cannot help."""
     from quorepo.rpc.cli.status import ask_status, node_state, status_document
-    from quorepo.rpc.edge.health.judgement import awaited_voters
+    from quorepo.rpc.edge.health.group_problems import awaited_voters
 
     try:
         status = ask_status(settings)

@@ -15,16 +15,9 @@ from typing import get_args
 
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.background import BackgroundJob
+from quorepo.rpc.edge.health.clock_problems import clock_offsets_s, clock_text, is_refused
 from quorepo.rpc.edge.health.cluster_status import ClusterStatus
-from quorepo.rpc.edge.health.judgement import (
-    KINDS,
-    Judgement,
-    Verdict,
-    clock_offsets_s,
-    clock_text,
-    is_refused,
-    judge,
-)
+from quorepo.rpc.edge.health.judgement import KINDS, Judgement, Verdict, judge
 from quorepo.rpc.edge.health.readiness import Readiness
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.request.slots import PushSlots

@@ -22,7 +22,7 @@ from quorepo.rpc.edge.access.users_file import UsersFile
 from quorepo.rpc.edge.background import BackgroundJob, JobRunner
 from quorepo.rpc.edge.config_watch import FsckRules
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
-from quorepo.rpc.edge.health.judgement import OFFERED_HOST_KEYS
+from quorepo.rpc.edge.health.setting_problems import OFFERED_HOST_KEYS
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.webhooks.dispatch import Dispatch

@@ -1,9 +1,11 @@
-"""The result type of the health checks."""
+"""The result type of the health checks, and which nodes they cover."""
 
 from __future__ import annotations
 
 import dataclasses
 from typing import Literal
+
+from quorepo.v1 import cluster_pb2
 
 Severity = Literal["critical", "warning", "info"]
 
@@ -20,3 +22,8 @@ class Problem:
     severity: Severity
     what: str
     next_step: str
+
+
+def is_member(node: cluster_pb2.NodeStatus) -> bool:
+    """Returns whether the node has not been removed from the cluster."""
+    return node.member != "removed"

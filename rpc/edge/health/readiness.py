@@ -19,9 +19,9 @@ from collections.abc import Callable
 from quorepo.cluster.raft.interface import EVERY_SCOPE
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
-from quorepo.rpc.edge.health.judgement import Service, service_of
 from quorepo.rpc.edge.health.node_reports import NodeReports
 from quorepo.rpc.edge.health.own_status import OwnStatus
+from quorepo.rpc.edge.health.services import Service, service_of
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.rpc.edge.request.slots import PushSlots

@@ -9,7 +9,7 @@ import dataclasses
 import re
 
 from quorepo.rpc.edge.health.health_watch import Look
-from quorepo.rpc.edge.health.judgement import Service
+from quorepo.rpc.edge.health.services import Service
 from quorepo.v1 import cluster_pb2
 
 _SPAN_S_MIN = 60.0

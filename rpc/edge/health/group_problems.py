@@ -1,0 +1,241 @@
+"""The health problems of Raft groups: majorities, leaders and lag, and what the next failure costs.
+
+Must not know how they are shown.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator, Sequence
+
+from quorepo.cluster.members.lag import is_lagging
+from quorepo.rpc.edge.health.problem import Problem, is_member
+from quorepo.rpc.edge.health.procedures import add_new_node, go_on_alone
+from quorepo.rpc.edge.health.services import service_of
+from quorepo.rpc.edge.health.slowness import copy_text, misplaced_leader
+from quorepo.rpc.edge.health.tier_status import refusing_pushes
+from quorepo.v1 import cluster_pb2
+
+LAG_ENTRIES_MAX = 1000
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Votes:
+    """Counts the voters of one Raft group against its majority.
+
+    A voter counts as `working` if it is reachable and stores the data that is sent to it.
+    """
+
+    voters: Sequence[str]
+    silent: Sequence[str]
+    idle: Sequence[str]  # answer, and store nothing
+    lagging: Sequence[str]  # work, but acknowledge nothing new until they have caught up
+
+    @property
+    def spare(self) -> int:
+        """How many more voters may fail without stopping commits."""
+        return self.working - len(self.lagging) - self.majority
+
+    @property
+    def majority(self) -> int:
+        return len(self.voters) // 2 + 1
+
+    @property
+    def working(self) -> int:
+        return len(self.voters) - len(self.silent) - len(self.idle)
+
+    def __str__(self) -> str:
+        reachable = f"{len(self.voters)} voters, {len(self.voters) - len(self.silent)} reachable"
+        idle = f", {', '.join(self.idle)} cannot write" if self.idle else ""
+        lagging = f", {', '.join(self.lagging)} behind" if self.lagging else ""
+        return f"{reachable}{idle}{lagging}, majority {self.majority}"
+
+
+def _votes(group: cluster_pb2.GroupStatus, status: cluster_pb2.GetStatusResponse) -> _Votes:
+    nodes = {node.name: node for node in status.nodes}
+    voters = [replica for replica in group.replicas if replica.votes]
+    silent = [replica.node for replica in voters if not _answers(replica, status)]
+    idle = [
+        replica.node
+        for replica in voters
+        if replica.node not in silent
+        and (node := nodes.get(replica.node)) is not None
+        and (node.condition.disk_full or node.condition.write_stalled_ms or node.problem)
+    ]
+    lagging = [
+        replica.node
+        for replica in voters
+        if replica.node in nodes.keys() - {*silent, *idle, group.leader}
+        and is_lagging(
+            nodes[replica.node].condition.lag_ms, replica.match_index, group.commit_index
+        )
+    ]
+    return _Votes([replica.node for replica in voters], silent, idle, lagging)
+
+
+def awaited_voters(status: cluster_pb2.GetStatusResponse) -> list[str]:
+    """Returns the lagging voters that must catch up before another voter may stop."""
+    votes = (_votes(group, status) for group in status.groups)
+    return sorted({name for one in votes if one.spare <= 0 for name in one.lagging})
+
+
+def _answers(replica: cluster_pb2.ReplicaStatus, status: cluster_pb2.GetStatusResponse) -> bool:
+    """Returns whether a replica's core is reachable. A node whose edge is down still votes."""
+    return replica.reachable or replica.node == status.answered_by
+
+
+def group_problems(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
+    """Yields the problems of all Raft groups."""
+    alike: dict[Problem, list[str]] = {}  # one line for what several groups have
+    for group in status.groups:
+        for problem in _of_group(group, status):
+            alike.setdefault(problem, []).append(str(group.group))
+    for problem, groups in alike.items():
+        where = f"group {groups[0]}" if len(groups) == 1 else f"groups {', '.join(groups)}"
+        yield dataclasses.replace(problem, what=f"{where}: {problem.what}")
+
+
+def _of_group(
+    group: cluster_pb2.GroupStatus, status: cluster_pb2.GetStatusResponse
+) -> Iterator[Problem]:
+    votes = _votes(group, status)
+    if votes.voters and votes.working < votes.majority:
+        yield Problem(
+            "no_majority",
+            "critical",
+            f"no majority ({votes}): pushes and up-to-date reads fail",
+            _to_a_majority(votes, status),
+        )
+    elif not group.leader:
+        yield Problem(
+            "no_leader",
+            "critical",
+            f"no leader ({votes}): pushes wait for an election",
+            "an election takes seconds: quorepo status -W; if no leader is elected, the nodes "
+            "cannot reach each other: run quorepo doctor --config FILE on each",
+        )
+    elif votes.lagging and votes.spare <= 0:
+        if votes.spare < 0:
+            yield _majority_behind(group.leader, votes, status)
+        step = f"do not stop another voter until {', '.join(votes.lagging)} has caught up"
+        yield Problem("next_failure", "warning", f"tolerates no further failure ({votes})", step)
+    elif votes.working == votes.majority and len(votes.voters) > 1:
+        away = [*votes.silent, *votes.idle]
+        yield Problem(
+            "next_failure",
+            "warning" if away else "info",
+            f"tolerates no further failure ({votes})",
+            f"bring back {', '.join(away)}"
+            if away
+            else f"three voters tolerate one failure, so add a node: {add_new_node(status)}",
+        )
+    elif len(votes.voters) == 1:
+        yield from _of_a_lone_voter(votes.voters[0], status)
+    yield from misplaced_leader(group, status)
+    for replica in group.replicas:
+        if _answers(replica, status):
+            yield from _of_replica(replica, group, status)
+
+
+def _majority_behind(leader: str, votes: _Votes, status: cluster_pb2.GetStatusResponse) -> Problem:
+    """Returns the problem that commits wait for a lagging voter. A new leader's reads do too."""
+    awaited = " or ".join(
+        f"{node.name}, which is behind and {copy_text(node)}"
+        for node in status.nodes
+        if node.name in votes.lagging
+    )
+    reads = any(node.name == leader and service_of(node).clones for node in status.nodes)
+    steps = [
+        *(f"start {name}" for name in votes.silent),
+        *(f"fix the disk of {name}" for name in votes.idle),
+        f"wait until {', '.join(votes.lagging)} has caught up",
+    ]
+    return Problem(
+        "majority_behind",
+        "warning" if reads else "critical",
+        f"the leader {leader} is waiting for {awaited}: "
+        + ("pushes wait too" if reads else "pushes and up-to-date reads fail"),
+        f"{', or '.join(steps)}; waiting loses no acknowledged push",
+    )
+
+
+def _of_a_lone_voter(name: str, status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
+    """Yields the problem of a single voter, but only after a removal or a restore."""
+    removed = [node.name for node in status.nodes if not is_member(node)]
+    if not removed and not status.restored_voters:
+        return
+    what = f"{name} is the only voter: nothing is served without it"
+    step = f"add nodes until there are three voters: {add_new_node(status)}"
+    if removed:
+        step = f"add {', '.join(removed)} again, as described here for each. Or {step}"
+    else:
+        what += f" (it was restored from a cluster of {status.restored_voters})"
+    is_fewer = removed or status.restored_voters > 1
+    yield Problem("next_failure", "warning" if is_fewer else "info", what, step)
+
+
+def _to_a_majority(votes: _Votes, status: cluster_pb2.GetStatusResponse) -> str:
+    missing = votes.majority - votes.working
+    steps = []
+    if votes.idle:
+        steps.append(f"fix the disk of {', '.join(votes.idle)}")
+    if votes.silent:
+        steps.append(f"start {min(missing, len(votes.silent))} of {', '.join(votes.silent)}")
+    return (
+        f"{', or '.join(steps)}; waiting loses no acknowledged push. Only if their disks are "
+        f"permanently lost: {go_on_alone(status)}"
+    )
+
+
+def _of_replica(
+    replica: cluster_pb2.ReplicaStatus,
+    group: cluster_pb2.GroupStatus,
+    status: cluster_pb2.GetStatusResponse,
+) -> Iterator[Problem]:
+    name, asked = replica.node, status.answered_by
+    if not replica.connected and name != asked:
+        yield Problem(
+            "disconnected",
+            "warning",
+            f"{asked} has no connection to {name}, although {name} is running",
+            "check that the peer port is open both ways and that the certificates are from the "
+            "same CA: run quorepo doctor --config FILE on both nodes",
+        )
+    lag = group.commit_index - replica.applied_index
+    if lag > LAG_ENTRIES_MAX:
+        yield Problem(
+            "replica_behind",
+            "warning",
+            f"{name} is {lag} entries behind",
+            f"it should catch up (quorepo status -W); if it does not, check {name}'s disk and log",
+        )
+
+
+def next_failure_text(status: cluster_pb2.GetStatusResponse) -> str:
+    """Says what would happen if one more node failed."""
+    votes = [_votes(group, status) for group in status.groups]
+    if not votes:
+        return "this node is already not serving"
+    worst = min(votes, key=lambda one: one.spare)
+    spare = worst.spare
+    if (
+        any(one.working < one.majority for one in votes)
+        or any(not group.leader for group in status.groups)
+        or not any(service_of(node).clones for node in status.nodes)
+    ):
+        return "pushes and up-to-date clones have already stopped"
+    if any(node.condition.superseded_by for node in status.nodes):
+        return "pushes have already stopped"
+    if len(worst.voters) == 1:
+        if any(node.member == "learner" for node in status.nodes):
+            return f"if {worst.voters[0]} fails, pushes stop until a learner takes over"
+        return f"if {worst.voters[0]} fails, nothing is served, and its disk has the only copy"
+    if spare < 0:
+        return f"pushes are already waiting for {', '.join(worst.lagging)}"
+    if spare == 0:
+        working = [v for v in worst.voters if v not in (*worst.silent, *worst.idle, *worst.lagging)]
+        return f"if {' or '.join(working)} fails, pushes and up-to-date clones stop"
+    outlook = "pushes and clones continue"
+    if refusing := refusing_pushes(status.tier):
+        outlook = f"clones continue, but pushes are already refused at {', '.join(refusing)}"
+    return f"any {'one node' if spare == 1 else f'{spare} nodes'} may fail: {outlook}"

@@ -1,0 +1,266 @@
+"""The health problems of members: their roles, disks, versions and leases. Must not count votes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+from quorepo.cluster.backup.site.fence_record import superseded_text
+from quorepo.cluster.members.cluster_record import FIND_THE_CLUSTER, MEND_THE_RECORD
+from quorepo.cluster.node_phase import NodePhase
+from quorepo.rpc.common.loopback import stays_here
+from quorepo.rpc.edge.health.problem import Problem, is_member
+from quorepo.rpc.edge.health.procedures import come_back, leave_old_cluster
+from quorepo.rpc.edge.health.services import service_of, why_not_ready
+from quorepo.rpc.edge.health.slowness import round_trips
+from quorepo.storage.empty_disk_advice import advice_to_empty
+from quorepo.v1 import cluster_pb2
+
+_BEHIND_S_MAX = 60.0
+_WHAT_A_CACHE_KEEPS = (
+    ". It cannot evict the backlog or a repository that is in use: quorepo tier status"
+)
+
+
+def membership_problems(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
+    """Yields the problems that the answering node is in no group, or that versions differ."""
+    asked = status.answered_by
+    refused = any(node.name == asked and node.problem for node in status.nodes)
+    if not status.groups and not refused:
+        own = next((node for node in status.nodes if node.name == asked), cluster_pb2.NodeStatus())
+        phase = own.phase
+        yield Problem(
+            "no_group",
+            "critical",
+            f"{asked} is not in any Raft group ({phase or 'phase unknown'}): it serves nothing",
+            _into_a_group(asked, own.peer_address, phase),
+        )
+    versions: dict[str, list[str]] = {}
+    for node in status.nodes:
+        if node.version and is_member(node):
+            versions.setdefault(node.version, []).append(node.name)
+    if len(versions) > 1:
+        listed = "; ".join(f"{', '.join(names)}: {v}" for v, names in sorted(versions.items()))
+        yield Problem(
+            "versions",
+            "warning",
+            f"nodes run different versions ({listed})",
+            "install the same version on every node, one node at a time",
+        )
+
+
+def _into_a_group(name: str, peer_address: str, phase: str) -> str:
+    if phase == NodePhase.WAITS_FOR_RECORD:
+        return MEND_THE_RECORD
+    if phase == NodePhase.WAITS_FOR_CLUSTER:
+        return FIND_THE_CLUSTER
+    if phase == NodePhase.WAITS_FOR_REPLACE:
+        return f"on another node: quorepo node replace {name}"
+    if phase == NodePhase.WAITS_FOR_ADD:
+        return (
+            f"on another node: quorepo node add {name} --peer-address {peer_address}; at a second "
+            "site, with --learner"
+        )
+    return f"check {name}'s log, and run quorepo doctor --config FILE on it"
+
+
+def fence_problems(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
+    """Yields the problem that the cluster was superseded, or that nodes lack a lease."""
+    nodes = [node for node in status.nodes if is_member(node)]
+    if later := max((node.condition.superseded_by for node in nodes), default=0):
+        yield Problem("superseded", "critical", superseded_text(later), leave_old_cluster(status))
+    elif without := [node for node in nodes if node.condition.lease_problem]:
+        yield Problem(
+            "no_lease",
+            "warning" if any(service_of(node).pushes for node in nodes) else "critical",
+            f"no lease on {', '.join(node.name for node in without)}, so writes are refused: "
+            f"{without[0].condition.lease_problem}",
+            "make backup.url reachable from the node; writes then resume automatically",
+        )
+
+
+def node_problems(
+    node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse
+) -> Iterator[Problem]:
+    """Yields one node's problems: its jobs, its membership, its disk and its role."""
+    if node.behind_s > _BEHIND_S_MAX:
+        yield Problem(
+            "learner_behind",
+            "warning",
+            f"the learner {node.name} may be missing the last {node.behind_s:.0f} s of writes",
+            f"check the link between {node.name} and the voters, and its disk",
+        )
+    if node.failing_jobs and is_member(node):
+        yield Problem(
+            "job_failing",
+            "warning",
+            f"background jobs keep failing on {node.name}, so their work is not done there: "
+            f"{', '.join(node.failing_jobs)}",
+            f'search the log of {node.name} for "background job failed"; the node keeps retrying',
+        )
+    if node.overdue_jobs and is_member(node):
+        yield Problem(
+            "job_overdue",
+            "info",
+            f"periodic jobs are overdue on {node.name}: {', '.join(node.overdue_jobs)}",
+            "check its log for errors and restarts; for the scrub, raise storage.scrub_bytes_per_s",
+        )
+    if node.other_cluster_id:
+        yield _second_cluster(node, status)
+    elif not is_member(node):
+        yield Problem(
+            "removed_member",
+            "info",
+            f"{node.name} was removed from this cluster",
+            _for_a_removed_node(node, status),
+        )
+    elif not node.reachable:
+        yield Problem(
+            "node_silent",
+            "warning",
+            f"{node.name} does not answer at {node.grpc_address or 'its gRPC address'}",
+            _for_a_silent_node(node, status),
+        )
+    elif not node.condition.superseded_by:
+        yield from _of_disk(node, is_cache=status.tier.enabled)
+        yield from _of_part(node, status)
+
+
+def _for_a_silent_node(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> str:
+    if any(one.peer == node.name for other in status.nodes for one in other.failed_handshakes):
+        return "fix the TLS handshake with it"
+    step = _how_to_start(node)
+    if heard_by := sorted(one for one, peer in round_trips(status) if peer == node.name):
+        step += (
+            f". It answered {', '.join(heard_by)} seconds ago: if it is running, check the link "
+            f"between {status.answered_by} and {node.name}"
+        )
+    return step
+
+
+def _how_to_start(node: cluster_pb2.NodeStatus) -> str:
+    if stays_here(node.grpc_address):
+        return f"check {node.name}'s log, and start it if it has stopped"
+    if pod := re.match(r"([^.]+)\.[^.]+\.([^.]+)\.svc\.", node.grpc_address):
+        return f"kubectl -n {pod[2]} describe pod {pod[1]}; check the pod's log too"
+    return f"on {node.name}: systemctl status quorepo; check its log, then systemctl start quorepo"
+
+
+def _for_a_removed_node(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> str:
+    if node.name == status.answered_by:
+        return f"stop {node.name}: its data no longer belongs to this cluster"
+    if node.phase == NodePhase.WAITS_FOR_ADD:
+        return come_back(node, status)
+    return (
+        f"to add it again: {come_back(node, status)}. To retire it, leave it stopped and run: "
+        f"quorepo node remove {node.name}"
+    )
+
+
+def _second_cluster(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> Problem:
+    """Returns the problem that a node serves another cluster, so that a push reaches only one."""
+    asked, other = status.answered_by, node.other_cluster_id
+    if node.other_cluster_removed_us:
+        what = (
+            f"{node.name} belongs to cluster {other}, which was recovered without {asked}: pushes "
+            f"to {asked} do not reach that cluster"
+        )
+        step = leave_old_cluster(status)
+    elif not is_member(node):
+        what = (
+            f"{node.name} was removed from this cluster, and serves another one ({other}): pushes "
+            "to it never arrive here"
+        )
+        step = come_back(node, status)
+    else:
+        what = f"{node.name} belongs to another cluster ({other}): pushes to it never arrive here"
+        step = f"stop {node.name} or {asked}, whichever your users should not push to"
+    return Problem("second_cluster", "critical", what, step)
+
+
+def _of_disk(node: cluster_pb2.NodeStatus, *, is_cache: bool) -> Iterator[Problem]:
+    name, condition = node.name, node.condition
+    if condition.write_stalled_ms:
+        yield Problem(
+            "disk_stalled",
+            "warning",
+            f"the disk of {name} has not finished a write for "
+            f"{condition.write_stalled_ms / 1000:.0f} s: {name} does not count toward the majority",
+            f"on {name}: dmesg, iostat -x 1; if the disk is broken: "
+            f"{advice_to_empty(name, is_damaged=True)}; start {name} on a healthy disk; quorepo "
+            f"node replace {name}",
+        )
+    elif condition.disk_lacks:
+        inodes = condition.disk_lacks == "inodes"
+        left = (
+            f"{condition.disk_free_inodes} inodes" if inodes else _size(condition.disk_free_bytes)
+        )
+        yield Problem(
+            "disk_full",
+            "warning",
+            f"the disk of {name} is full ({left} free, less than "
+            f"storage.reserve_{condition.disk_lacks}): {name} refuses pushes"
+            + (", and does not count toward the majority" if condition.disk_full else ""),
+            f"on {name}: {'df -i' if inodes else 'df'}; free up space on its data disk, or enlarge "
+            "the disk; the node resumes automatically" + (_WHAT_A_CACHE_KEEPS if is_cache else ""),
+        )
+
+
+def _of_part(
+    node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse
+) -> Iterator[Problem]:
+    """Yields the first problem that keeps a reachable node from its full role, if any."""
+    name = node.name
+    if node.draining:
+        yield Problem(
+            "drained",
+            "info",
+            f"{name} is drained: it leads no group and refuses pushes",
+            f"quorepo node undrain {name}, once its maintenance is over",
+        )
+    elif node.member == "learner":
+        yield _learner(node, status)
+    elif node.problem:
+        what, _, next_step = node.problem.partition("; ")
+        yield Problem(
+            "out_of_service",
+            "critical" if name == status.answered_by else "warning",
+            f"{name} is out of service: {what}",
+            next_step,
+        )
+    elif node.packs_missing:
+        yield Problem(
+            "packs_missing",
+            "warning",
+            f"{name} is missing {node.packs_missing} of {node.packs_total} packs "
+            f"({node.missing_bytes / 2**20:.1f} MiB): its disk lost them, and it is fetching them "
+            "from the other nodes",
+            "quorepo status -W shows the progress; if they stay missing, quorepo cluster verify "
+            "names them",
+        )
+    elif not node.ready and status.groups and not node.serves_without_majority:
+        yield Problem(
+            "node_not_ready",
+            "warning",
+            f"{name} is reachable but not serving ({why_not_ready(node)})",
+            f"it has no data; to make it a member again: quorepo node replace {name}"
+            if node.phase == NodePhase.WAITS_FOR_REPLACE
+            else f"quorepo --endpoint {node.grpc_address} status; it serves once every group has a "
+            "leader it can reach and it has caught up; if this persists, check its log",
+        )
+
+
+def _learner(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> Problem:
+    name, how_far = node.name, f"{node.catch_up.doing or 'waiting'}, {node.catch_up.percent} %"
+    promote = f"quorepo node promote {name}"
+    step = f"it votes once it has caught up; if it was added as a permanent learner: {promote}"
+    if not all(group.leader for group in status.groups):
+        how_far, step = "lag unknown", "no action until there is a majority"
+    elif node.phase == NodePhase.SERVING:  # only a learner that is kept one serves
+        step = f"no action if it should remain a learner. To make it a voter: {promote}"
+    what = f"{name} is a learner ({how_far}): it does not count toward the majority"
+    return Problem("learner", "info", what, step)
+
+
+def _size(size_bytes: int) -> str:
+    return f"{size_bytes / 2**20:.0f} MiB"

@@ -1,0 +1,101 @@
+"""The health problems of settings, users and integrations. Must not know how they are shown."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from quorepo.rpc.edge.health.problem import Problem
+from quorepo.v1 import cluster_pb2
+
+OFFERED_HOST_KEYS = "the set of SSH host keys"  # nodes compare it like a key that must agree
+
+
+def setting_problems(nodes: Iterable[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
+    """Yields a problem for each setting that must agree and does not."""
+    keys: dict[str, dict[int, list[str]]] = {}
+    for node in nodes:
+        for one in node.differing_settings:
+            keys.setdefault(one.key, {}).setdefault(one.variant, []).append(node.name)
+    for key, variants in keys.items():
+        if len(variants) > 1:
+            listed = "; another on ".join(", ".join(names) for names in variants.values())
+            step = (
+                "compare the log lines `ssh serving`, and the files of cluster.tls.ca_key_file. "
+                "To choose the types of derived keys, set ssh.derived_host_keys on all nodes"
+                if key == OFFERED_HOST_KEYS
+                else "during a rolling change, continue with the next node. Otherwise compare the "
+                "files with quorepo config show, and correct them. Every key except git.fsck then "
+                "needs a restart, one node at a time, even where the file is already correct"
+            )
+            what = f"{key} differs between nodes (one value on {listed})"
+            yield Problem("settings_differ", "warning", what, step)
+
+
+def ssh_algorithm_problems(nodes: Iterable[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
+    """Yields a problem if the nodes offer different SSH algorithms."""
+    variants: dict[int, list[str]] = {}
+    for node in nodes:
+        if node.ssh_algorithms_variant:
+            variants.setdefault(node.ssh_algorithms_variant, []).append(node.name)
+    if len(variants) > 1:
+        listed = "; another on ".join(", ".join(names) for names in variants.values())
+        what = f"nodes offer different SSH algorithms (one set on {listed})"
+        step = "to make them equal, set ssh.ciphers, ssh.macs and ssh.key_exchanges on all nodes"
+        yield Problem("ssh_algorithms_differ", "info", what, step)
+
+
+def access_problems(nodes: Iterable[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
+    """Yields the problems of users files, token issuers, webhooks and callbacks."""
+    variants: dict[int, list[str]] = {}
+    for node in nodes:
+        if node.users_file_variant:
+            variants.setdefault(node.users_file_variant, []).append(node.name)
+        if node.users_file_unusable:
+            yield Problem(
+                "users_file_unusable",
+                "warning",
+                f"auth.tokens_file of {node.name} is not usable: the previous users remain in "
+                "effect, and a restart would fail",
+                f"on {node.name}: quorepo config validate --files; it says what to fix",
+            )
+        if node.stuck_webhooks:
+            yield Problem(
+                "webhook_stuck",
+                "warning",
+                f"webhooks need an admin: {'; '.join(node.stuck_webhooks)}",
+                "quorepo webhook deliveries PATH --id ID; then fix the receiver. If its owner has "
+                "lost access, remove the webhook unless you trust its URL",
+            )
+        if node.stopped_callbacks:
+            yield Problem(
+                "callback_stopped",
+                "warning",
+                f"stopped callbacks: {node.stopped_callbacks}; pushes to their paths are refused, "
+                "or go unchecked with --fail-open",
+                "quorepo access callback list shows which and why; set them again or remove them",
+            )
+        if node.failing_issuers:
+            yield Problem(
+                "issuer_keys_old",
+                "warning",
+                f"{node.name} has failed to fetch the keys of issuer "
+                f"{', '.join(node.failing_issuers)} for an hour: it may refuse tokens signed with "
+                "a new key, and still trust a withdrawn key",
+                f'search the log of {node.name} for "issuer\'s keys not refreshed"',
+            )
+        if node.file_users_only:
+            yield Problem(
+                "file_users_only",
+                "warning",
+                f"{node.name} has not reached a majority for longer than auth.stale_max_s: only "
+                "the users in auth.tokens_file can log in",
+                f"bring a majority back, or fix {node.name}'s network connection",
+            )
+    if len(variants) > 1:
+        listed = "; another on ".join(", ".join(names) for names in variants.values())
+        yield Problem(
+            "users_files_differ",
+            "warning",
+            f"auth.tokens_file differs between nodes (one set of users on {listed})",
+            "copy the right file to every node; no restart is needed",
+        )
