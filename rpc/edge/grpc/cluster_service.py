@@ -88,9 +88,12 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         status = await self._cluster_status.take(timeout_s, this_node_only=this_node_only)
         guard, identity = self._guard, caller()
         for node in status.nodes:
-            if node.serving.upkeep and not identity.reads_all:  # only this node has `serving`
+            if node.name == status.answered_by:
                 node.serving.upkeep[:] = self._own_status.maintenance_runs(
-                    lambda path: guard.may(identity, "read", self._directory.resource(path))
+                    lambda path: (
+                        identity.reads_all
+                        or guard.may(identity, "read", self._directory.resource(path))
+                    )
                 )
             if node.stuck_webhooks and guard.may(identity, "admin"):
                 node.stuck_webhooks[:] = self._cluster_status.stuck_webhooks()

@@ -132,11 +132,12 @@ class Judgement:
 def judge(status: cluster_pb2.GetStatusResponse) -> Judgement:
     """Judges the cluster's health: lists its problems by severity, and what each node serves."""
     offsets_s = clock_offsets_s(status.nodes)
+    members = list(filter(is_member, status.nodes))
     found = [
         *membership_problems(status),
         *fence_problems(status),
         *clock_problems(offsets_s),
-        *certificate_problems(list(filter(is_member, status.nodes))),
+        *certificate_problems(members),
         *log_time_problems(status),
         *(problem for node in status.nodes for problem in node_problems(node, status)),
         *dead_links(status),
@@ -146,16 +147,14 @@ def judge(status: cluster_pb2.GetStatusResponse) -> Judgement:
         *_of_backup(status),
         *_of_tier(status),
         *_of_mirrors(status),
-        *setting_problems(filter(is_member, status.nodes)),
-        *ssh_algorithm_problems(filter(is_member, status.nodes)),
-        *access_problems([node for node in status.nodes if node.reachable and is_member(node)]),
+        *setting_problems(members),
+        *ssh_algorithm_problems(members),
+        *access_problems([node for node in members if node.reachable]),
     ]
     problems = sorted(found, key=lambda problem: _ORDER.index(problem.severity))
     has_leaders = all(group.leader for group in status.groups)
     services = [
-        service_of(node, offsets_s.get(node.name, 0.0), has_leaders=has_leaders)
-        for node in status.nodes
-        if is_member(node)
+        service_of(node, offsets_s.get(node.name, 0.0), has_leaders=has_leaders) for node in members
     ]
     if services and not any(one.clones for one in services) and _verdict(problems) != "unavailable":
         step = "after a start or an election, wait a few seconds; otherwise see the other problems"

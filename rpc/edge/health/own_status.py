@@ -61,7 +61,7 @@ class OwnStatus:
             return core_pb2.CoreStatus(phase=NodePhase.NO_CORE)
 
     def message(self, status: core_pb2.CoreStatus, *, caught_up: bool) -> cluster_pb2.NodeStatus:
-        """Returns this node's status as a message of the API."""
+        """Returns this node's status for the API, without the caller's `maintenance_runs`."""
         config, behind_ms = self._config, self._stale_reads.behind_ms
         return cluster_pb2.NodeStatus(
             name=config.node.name,
@@ -99,7 +99,6 @@ class OwnStatus:
             pushes_running=self._push_slots.running,
             pushes_waiting=self._push_slots.waiting,
             packs_to_derive=self._derivation.waiting,
-            upkeep=self.maintenance_runs(lambda _: True),
             imports_running=self._imports.running,
             imports_running_max=self._config.imports.concurrent_max,
             state_age_ms=self._stale_reads.age_ms,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Mapping, Sequence
 
 from quorepo.rpc.edge.health.problem import Problem
 from quorepo.v1 import cluster_pb2
@@ -10,15 +10,14 @@ from quorepo.v1 import cluster_pb2
 OFFERED_HOST_KEYS = "the set of SSH host keys"  # nodes compare it like a key that must agree
 
 
-def setting_problems(nodes: Iterable[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
+def setting_problems(nodes: Sequence[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
     """Yields a problem for each setting that must agree and does not."""
-    keys: dict[str, dict[int, list[str]]] = {}
+    keys: dict[str, dict[str, int]] = {}
     for node in nodes:
         for one in node.differing_settings:
-            keys.setdefault(one.key, {}).setdefault(one.variant, []).append(node.name)
+            keys.setdefault(one.key, {})[node.name] = one.variant
     for key, variants in keys.items():
-        if len(variants) > 1:
-            listed = "; another on ".join(", ".join(names) for names in variants.values())
+        if listed := _disagreement(variants):
             step = (
                 "compare the log lines `ssh serving`, and the files of cluster.tls.ca_key_file. "
                 "To choose the types of derived keys, set ssh.derived_host_keys on all nodes"
@@ -31,25 +30,17 @@ def setting_problems(nodes: Iterable[cluster_pb2.NodeStatus]) -> Iterator[Proble
             yield Problem("settings_differ", "warning", what, step)
 
 
-def ssh_algorithm_problems(nodes: Iterable[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
+def ssh_algorithm_problems(nodes: Sequence[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
     """Yields a problem if the nodes offer different SSH algorithms."""
-    variants: dict[int, list[str]] = {}
-    for node in nodes:
-        if node.ssh_algorithms_variant:
-            variants.setdefault(node.ssh_algorithms_variant, []).append(node.name)
-    if len(variants) > 1:
-        listed = "; another on ".join(", ".join(names) for names in variants.values())
+    if listed := _disagreement({node.name: node.ssh_algorithms_variant for node in nodes}):
         what = f"nodes offer different SSH algorithms (one set on {listed})"
         step = "to make them equal, set ssh.ciphers, ssh.macs and ssh.key_exchanges on all nodes"
         yield Problem("ssh_algorithms_differ", "info", what, step)
 
 
-def access_problems(nodes: Iterable[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
+def access_problems(nodes: Sequence[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
     """Yields the problems of users files, token issuers, webhooks and callbacks."""
-    variants: dict[int, list[str]] = {}
     for node in nodes:
-        if node.users_file_variant:
-            variants.setdefault(node.users_file_variant, []).append(node.name)
         if node.users_file_unusable:
             yield Problem(
                 "users_file_unusable",
@@ -91,11 +82,19 @@ def access_problems(nodes: Iterable[cluster_pb2.NodeStatus]) -> Iterator[Problem
                 "the users in auth.tokens_file can log in",
                 f"bring a majority back, or fix {node.name}'s network connection",
             )
-    if len(variants) > 1:
-        listed = "; another on ".join(", ".join(names) for names in variants.values())
+    if listed := _disagreement({node.name: node.users_file_variant for node in nodes}):
         yield Problem(
             "users_files_differ",
             "warning",
             f"auth.tokens_file differs between nodes (one set of users on {listed})",
             "copy the right file to every node; no restart is needed",
         )
+
+
+def _disagreement(variants: Mapping[str, int]) -> str:
+    """Lists the nodes grouped by variant; empty if they agree. Variant 0 means not reported."""
+    groups: dict[int, list[str]] = {}
+    for name, variant in variants.items():
+        if variant:
+            groups.setdefault(variant, []).append(name)
+    return "; another on ".join(map(", ".join, groups.values())) if len(groups) > 1 else ""

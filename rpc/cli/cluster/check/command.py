@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import os
+import secrets
 import shlex
 import signal
 from collections.abc import Callable, Iterator
@@ -94,7 +95,7 @@ def check(
     from quorepo.rpc.cli.cluster.check.scratch_repository import ScratchRepository
     from quorepo.rpc.cli.cluster.check.workload import Workload
 
-    _check_folder(folder)
+    path = _scratch_path(folder)
     large = _large_pushes(urls, large_bytes)
     ssh_command = _ssh_command() if ssh else []
     listeners, skipped = _plan(settings, list(large), skip, ssh=ssh)
@@ -105,7 +106,7 @@ def check(
         options, endpoints=tuple(dict.fromkeys(endpoints)), attempt_timeout_s=options.timeout_s / 3
     )
     with Client.with_options(any_node) as client, _deferred_signals() as is_interrupted:
-        scratch = ScratchRepository(client, folder)
+        scratch = ScratchRepository(client, path)
         try:
             root = scratch.create(duration_s or 0)
             connector = Connector(options, scratch.path, ssh_command)
@@ -134,12 +135,13 @@ def check(
     click.get_current_context().exit(code if code or is_removed else failures.EXIT_PARTLY)
 
 
-def _check_folder(folder: str) -> None:
+def _scratch_path(folder: str) -> str:
+    """Returns a random repository path in the folder. Raises BadParameter."""
     from quorepo.storage.errors import InvalidArgument
     from quorepo.storage.names import normalize_path
 
     try:
-        normalize_path(f"{folder.rstrip('/')}/check".lstrip("/"))
+        return normalize_path(f"{folder.rstrip('/')}/check-{secrets.token_hex(8)}".lstrip("/"))
     except InvalidArgument as error:
         raise click.BadParameter(str(error), param_hint="--folder") from error
 

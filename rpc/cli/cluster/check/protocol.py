@@ -1,4 +1,8 @@
-"""Builds and parses the messages of git's protocol (version 0) that the check uses. Does no I/O."""
+"""Builds and parses the messages of git's protocol (version 0) that the check uses. Does no I/O.
+
+dulwich's parsers of refs and reports accept an empty answer. The check would take that for a stale
+read, so it parses these two itself.
+"""
 
 from __future__ import annotations
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 import shlex
 from collections.abc import Iterable
 
@@ -13,10 +12,10 @@ from quorepo.types import RefUpdate, Signature
 
 
 class ScratchRepository:
-    """A repository with a random name. It expires by itself in case this process is killed."""
+    """A temporary repository. It expires by itself in case this process is killed."""
 
-    def __init__(self, client: Client, folder: str) -> None:
-        self.path = f"{folder.rstrip('/')}/check-{secrets.token_hex(8)}".lstrip("/")
+    def __init__(self, client: Client, path: str) -> None:
+        self.path = path
         self._client = client
         self._id = ""
 
