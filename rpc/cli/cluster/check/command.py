@@ -38,6 +38,14 @@ _CODES = {"passed": 0, "failed": failures.EXIT_FOUND, "unverified": failures.EXI
     help="Keep pushing for this long, for example while you reboot a machine.",
 )
 @click.option(
+    "--max-outage",
+    "outage_s_max",
+    type=Duration(min_s=1, or_never=True),
+    default="30s",
+    show_default=True,
+    help="Fail if the cluster or a balancer accepts no push for longer; 'never' sets no limit.",
+)
+@click.option(
     "--url",
     "urls",
     metavar="URL",
@@ -66,6 +74,7 @@ def check(
     *,
     settings: Settings,
     duration_s: float | None,
+    outage_s_max: float,
     urls: tuple[str, ...],
     large_bytes: int | None,
     ssh: bool,
@@ -124,7 +133,9 @@ def check(
             was_interrupted = is_interrupted()
             if was_interrupted:
                 note("interrupted; cleaning up (interrupt again to leave the repository to expire)")
-            report = make_report(run, scratch.read_refs(), is_interrupted=was_interrupted)
+            report = make_report(
+                run, scratch.read_refs(), outage_s_max, is_interrupted=was_interrupted
+            )
         except errors.ApiError as error:
             raise _setup_failure(error, settings, scratch.path) from error
         finally:

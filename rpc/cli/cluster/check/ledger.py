@@ -132,6 +132,10 @@ class Outage:
         """Returns whether the last push of every listener failed."""
         return all(one.is_failing for one in self._pushes)
 
+    def has_failures(self) -> bool:
+        """Returns whether any push failed, or had an unknown outcome."""
+        return any(one.failed or one.unknown for one in self._pushes)
+
     def update(self, now_s: float) -> None:
         """Extends the outage until now. Call it before a success is counted, and at the end."""
         length_s = now_s - max(one.waiting_since_s for one in self._pushes)

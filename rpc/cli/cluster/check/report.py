@@ -12,7 +12,11 @@ from quorepo.rpc.cli.common.output import print_table, say
 
 
 def make_report(
-    run: Workload, final_refs: Mapping[bytes, bytes] | None, *, is_interrupted: bool
+    run: Workload,
+    final_refs: Mapping[bytes, bytes] | None,
+    outage_s_max: float,
+    *,
+    is_interrupted: bool,
 ) -> dict[str, Any]:
     """Returns the results. `final_refs` is a linearizable read after the run, if one succeeded."""
     probes = [*run.probes, *run.large]
@@ -33,6 +37,7 @@ def make_report(
         problems += [f"{one.listener}: {what}: {count}" for what, count in counts.items() if count]
     is_unverified = final_refs is None and not problems
     problems += _failures(run)
+    problems += _long_outages(run, outage_s_max)
     if is_unverified:
         verdict = "unverified"
     elif problems:
@@ -79,8 +84,31 @@ def _failures(run: Workload) -> Iterator[str]:
             yield f"{one.listener}: the large push could not be fetched everywhere"
 
 
+def _long_outages(run: Workload, limit_s: float) -> Iterator[str]:
+    """Yields the long outages of the cluster and of balancers. One node may be down for longer."""
+    balancers = [one.listener.address for one in run.probes if one.listener.node is None]
+    for place, outage in [("cluster", run.outage), *((one, run.outages[one]) for one in balancers)]:
+        if outage.longest_s > limit_s:
+            yield (
+                f"{place}: no push succeeded for {outage.longest_s:.1f} s, "
+                f"which exceeds --max-outage ({limit_s:g} s)"
+            )
+
+
 def _outage(outage: Outage) -> dict[str, Any]:
-    return {"longest_s": round(outage.longest_s, 1), "ongoing": outage.is_ongoing()}
+    return {
+        "longest_s": round(outage.longest_s, 1),
+        "ongoing": outage.is_ongoing(),
+        "has_failures": outage.has_failures(),
+    }
+
+
+def _outage_text(outage: Mapping[str, Any]) -> str:
+    length = f"{outage['longest_s']:g} s"
+    if outage["ongoing"]:
+        return f"{length} (ongoing)"
+    is_wait = outage["longest_s"] and not outage["has_failures"]
+    return f"{length} (longest wait; no push failed)" if is_wait else length
 
 
 def _row(probe: Probe, lost: int | None) -> dict[str, Any]:
@@ -122,7 +150,7 @@ def print_report(report: dict[str, Any]) -> None:
         "losses NOT verified" if report["lost_pushes"] is None else f"{report['lost_pushes']} lost"
     )
     outages = [
-        f"{place} {one['longest_s']:g} s" + (" (ongoing)" if one["ongoing"] else "")
+        f"{place} {_outage_text(one)}"
         for place, one in (("cluster", report["outage"]), *report["outages"].items())
     ]
     lines += [

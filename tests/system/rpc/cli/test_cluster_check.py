@@ -172,6 +172,18 @@ def test_a_push_without_an_answer_is_unknown_and_not_lost(demo, arrives):
     assert code == 0
 
 
+def test_a_balancers_outage_above_the_limit_fails_the_check(demo):
+    refusals = [(503, b"")] * 3  # a second apart
+
+    def answer(path, body, forward):
+        return refusals.pop() if refusals and b" refs/heads/check-" in body[:200] else forward()
+
+    with proxy(demo, answer) as url:
+        code, report = check(demo, "--duration=5s", "--max-outage=1s", *ONLY_URL, *url)
+    assert code == 6
+    assert "exceeds --max-outage (1 s)" in report["problems"][-1]
+
+
 def test_the_table_names_a_size_limit_and_what_was_skipped(demo):
     with proxy(demo, lambda _, body, send: (413, b"") if len(body) > 2**20 else send()) as url:
         done = demo.cli("cluster", "check", *ONLY_URL, *url, check=False)

@@ -7,6 +7,8 @@ import pytest
 from quorepo.rpc.cli.cluster.check import protocol
 from quorepo.rpc.cli.cluster.check.ledger import Branch, Outage, StaleReads, Tally
 from quorepo.rpc.cli.cluster.check.listeners import Listener, choose_listeners
+from quorepo.rpc.cli.cluster.check.report import make_report, print_report
+from quorepo.rpc.cli.cluster.check.workload import Workload
 from quorepo.storage.git.pktline import FLUSH, encode
 
 
@@ -57,3 +59,42 @@ def test_a_valid_pack_must_contain_the_wanted_commit():
 def test_an_answer_without_refs_is_a_failure_and_no_stale_read(answer):
     with pytest.raises(protocol.RequestFailed):
         protocol.parse_refs(answer)
+
+
+def report_of_outage(places, limit_s, *, fails=True):
+    """Returns the report of a run in which these places took no push for 40 s, and recovered."""
+    listeners = [Listener(node, "http", node or "lb") for node in ("n1", "n2", None)]
+    run = Workload(None, listeners, {}, b"0" * 40, duration_s=60, timeout_s=15)
+    stalled = [one.pushes for one in run.probes if one.listener.address in places]
+    for pushes in stalled:
+        pushes.waiting_since_s = 0
+        if fails:
+            pushes.fail("refused")
+    for outage in (run.outage, *run.outages.values()):
+        outage.update(40)
+    for pushes in stalled:
+        pushes.succeed(1)
+    return make_report(run, {}, limit_s, is_interrupted=False)
+
+
+@pytest.mark.parametrize(
+    ("places", "limit_s", "blamed"),
+    [
+        (["n1"], 30, []),
+        (["lb"], 30, ["lb"]),
+        (["lb"], 40, []),
+        (["n1", "n2", "lb"], 30, ["cluster", "lb"]),
+    ],
+)
+def test_a_long_outage_fails_the_check_unless_it_is_one_nodes(places, limit_s, blamed):
+    report = report_of_outage(places, limit_s)
+    assert [one.partition(":")[0] for one in report["problems"]] == blamed
+    assert report["verdict"] == ("failed" if blamed else "passed")
+
+
+@pytest.mark.parametrize(
+    ("fails", "remark"), [(True, ""), (False, " (longest wait; no push failed)")]
+)
+def test_an_outage_without_a_failure_is_called_a_wait(capsys, fails, remark):
+    print_report(report_of_outage(["n1"], 30, fails=fails) | {"skipped": []})
+    assert f"longest outage: cluster 0 s, n1 40 s{remark}, n2 0 s" in capsys.readouterr().out
