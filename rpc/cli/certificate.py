@@ -60,22 +60,22 @@ def show(context: click.Context, /, config: str, output: str) -> None:
         }
         for one in found
     ]
-    columns = ("use", "names", "expires", "days_left", "file")
-    emit(
-        documents,
-        output,
-        lambda: print_table(
-            "",
-            ("use", "names", "expires", "days", "file"),
-            [[_cell(document[key]) for key in columns] for document in documents],
-        ),
-    )
+    emit(documents, output, lambda: _print_certificates(documents))
     ends = [one for one in found if one.ends_soon]
     if ends:
         click.echo(f"ends within 30 days: {', '.join(one.use for one in ends)}", err=True)
     if not _warn_of_ca(found, config) and any(one.use == "node" for one in ends):
         click.echo(f"next: quorepo certificate renew --config {config}", err=True)
     context.exit(EXIT_FOUND if ends else 0)
+
+
+def _print_certificates(documents: list[dict[str, Any]]) -> None:
+    keys = ("use", "names", "expires", "days_left", "file")
+    rows = [[_cell(document[key]) for key in keys] for document in documents]
+    print_table("", ("use", "names", "expires", "days", "file"), rows)
+    for document in documents:
+        if document["use"] == "CA":  # a column would wrap the fingerprint, which users must copy
+            click.echo(f"CA fingerprint: {document['fingerprint']}")
 
 
 def _warn_of_ca(found: list[DescribedCertificate], config: str) -> bool:

@@ -101,6 +101,8 @@ def test_certificates_are_shown_renewed_and_issued(tmp_path: Path) -> None:
     uses = {one["use"]: one for one in json.loads(shown.stdout)}
     assert set(uses) == {"node", "CA", "http", "grpc", "metrics"}
     assert "n1.node.quorepo" in uses["node"]["names"]
+    table = command("certificate", "show", "--config", config).stdout
+    assert table.endswith(f"\nCA fingerprint: {uses['CA']['fingerprint']}\n")
     before = (config.parent / "tls" / "node.pem").read_bytes()
     key = (config.parent / "tls" / "node.key").read_bytes()
     assert command("certificate", "renew", "--config", config).exit_code == 0
