@@ -205,6 +205,8 @@ class NodeStatus:
     certificates: tuple[CertificateStatus, ...] = added(())  # those in use
     failed_handshakes: tuple[FailedHandshake, ...] = added(())  # of its calls to other nodes
     ssh_algorithms_variant: int = added(0)  # equal on nodes that offer the same; 0: not known
+    url_state: str = added("")  # up, down or unconfirmed; empty: `http_url` was not probed
+    url_failure: str = added("")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -220,6 +220,12 @@ def test_a_stuck_mirror_is_told(tmp_path):
     check_alerts(tmp_path, series, {"QuorepoMirrorStuck": (15 * MINUTE, None)})
 
 
+def test_only_a_url_that_has_stopped_working_alerts(tmp_path):
+    series = node("n1") | problem("n1", "url_down")
+    check_alerts(tmp_path, series, {"QuorepoUrlDown": (2 * MINUTE, None)})
+    check_alerts(tmp_path, node("n1") | problem("n1", "url_unconfirmed"), {})
+
+
 def test_old_keys_of_an_issuer_are_told(tmp_path):
     series = node("n1") | problem("n1", "issuer_keys_old")
     check_alerts(tmp_path, series, {"QuorepoIssuerKeysOld": (0, None)})

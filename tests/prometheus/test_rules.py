@@ -20,7 +20,7 @@ ALERTS = [r for group in yaml.safe_load(RULES.read_text())["groups"] for r in gr
 # An operator chose it, and nobody has to act. A learner that ought to vote and does not is a change
 # of the members that stands still, which has an alert.
 INTENDED = {"deletion_paused", "learner", "link_long", "removed_member", "tier_one_copy"}
-INTENDED |= {"ssh_algorithms_differ"}
+INTENDED |= {"ssh_algorithms_differ", "url_unconfirmed"}
 
 
 @pytest.fixture(scope="module")

@@ -827,6 +827,8 @@ class CoreAccess(_message.Message):
     STOPPING_FIELD_NUMBER: _builtins.int
     SETTING_DIGESTS_FIELD_NUMBER: _builtins.int
     SSH_ALGORITHMS_DIGEST_FIELD_NUMBER: _builtins.int
+    URL_STATE_FIELD_NUMBER: _builtins.int
+    URL_FAILURE_FIELD_NUMBER: _builtins.int
     users_digest: _builtins.bytes
     """of the meaning of the file in force; never shown to a client"""
     users_file_unusable: _builtins.bool
@@ -841,6 +843,9 @@ class CoreAccess(_message.Message):
     """the node was told to stop, and should get no leadership"""
     ssh_algorithms_digest: _builtins.bytes
     """of those that it offers; empty: no SSH"""
+    url_state: _builtins.str
+    """these two as in quorepo.v1.NodeStatus"""
+    url_failure: _builtins.str
     @_builtins.property
     def failing_issuers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -871,10 +876,12 @@ class CoreAccess(_message.Message):
         stopping: _builtins.bool = ...,
         setting_digests: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
         ssh_algorithms_digest: _builtins.bytes = ...,
+        url_state: _builtins.str = ...,
+        url_failure: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "failing_issuers", b"failing_issuers", "failing_jobs", b"failing_jobs", "file_users_only", b"file_users_only", "fresh_ms", b"fresh_ms", "has_file_user", b"has_file_user", "has_served", b"has_served", "overdue_jobs", b"overdue_jobs", "setting_digests", b"setting_digests", "ssh_algorithms_digest", b"ssh_algorithms_digest", "stopping", b"stopping", "users_digest", b"users_digest", "users_file_unusable", b"users_file_unusable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "failing_issuers", b"failing_issuers", "failing_jobs", b"failing_jobs", "file_users_only", b"file_users_only", "fresh_ms", b"fresh_ms", "has_file_user", b"has_file_user", "has_served", b"has_served", "overdue_jobs", b"overdue_jobs", "setting_digests", b"setting_digests", "ssh_algorithms_digest", b"ssh_algorithms_digest", "stopping", b"stopping", "url_failure", b"url_failure", "url_state", b"url_state", "users_digest", b"users_digest", "users_file_unusable", b"users_file_unusable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

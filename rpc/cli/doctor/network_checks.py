@@ -6,6 +6,7 @@ a state; so everything but "do the others hear me" works on a stopped node.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import email.utils
 import http.client
@@ -25,11 +26,13 @@ from quorepo.cluster.state.levels import Registration
 from quorepo.cluster.state.reader import StateReader
 from quorepo.rpc.cli.doctor.findings import Finding, Machine, Severity
 from quorepo.rpc.client.options import ClientOptions
-from quorepo.rpc.common.client_tls import client_context
+from quorepo.rpc.common.client_tls import client_context, read_ca_file
 from quorepo.rpc.common.loopback import stays_here
 from quorepo.rpc.config.config_types import is_wildcard, split_address
 from quorepo.rpc.edge.access.tls import trusted_by
 from quorepo.rpc.edge.health.judgement import judge
+from quorepo.rpc.edge.health.url_probe import answered_marker, is_behind_proxy, probe_url
+from quorepo.rpc.edge.health.url_problems import url_problem
 from quorepo.rpc.node.healthcheck import own_endpoint
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError, QuorepoError
@@ -105,6 +108,20 @@ def check_addresses(machine: Machine) -> Iterator[Finding]:
     if good:
         state = "answering" if machine.running else "free"
         yield Finding(10, "ok", f"{', '.join(good)}: {state}")
+    if machine.running and is_behind_proxy(machine.config):
+        yield _check_advertised_url(machine)
+
+
+def _check_advertised_url(machine: Machine) -> Finding:
+    url = machine.config.advertise.http_url
+    failure = asyncio.run(probe_url(url, machine.timeout_s))
+    if not failure:
+        return Finding(10, "ok", "advertise.http_url: answering")
+    has_answered = answered_marker(machine.config).exists()
+    problem = url_problem(url, failure, is_down=has_answered)
+    if has_answered:
+        return Finding(10, "error", problem.what, problem.next_step)
+    return Finding(10, "warning", f"{problem.what}, and never has", problem.next_step)
 
 
 def _bind(host: str, port: int) -> None:
@@ -319,9 +336,11 @@ def _skew_s(machine: Machine, url: str) -> float:
     host, port = parts.hostname or "", parts.port
     connection: http.client.HTTPConnection
     if parts.scheme == "https":
-        tls = machine.config.http.tls
-        trusted = None if tls is None else trusted_by(tls, machine.config.cluster.tls)
-        context = client_context(ca_pem=trusted)
+        # Either node may be behind a proxy, so the other's CA need not be that of our listener.
+        context = client_context(ca_file=machine.config.cluster.tls.ca_file)
+        context.load_default_certs()
+        if (tls := machine.config.http.tls) and tls.ca_file:
+            context.load_verify_locations(cadata=read_ca_file(tls.ca_file).decode())
         connection = http.client.HTTPSConnection(
             host, port, timeout=machine.timeout_s, context=context
         )

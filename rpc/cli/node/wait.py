@@ -26,6 +26,7 @@ class _NodeState(NamedTuple):
     is_member: bool = False
     serves: bool = False
     awaits_voter: bool = False
+    url_failure: str = ""
 
 
 @click.command("wait")
@@ -80,6 +81,8 @@ def wait(settings: Settings, node: str, limit_s: float) -> None:
             note(f"{node}: {state.text}")
             last_text = state.text
         time.sleep(_POLL_INTERVAL_S)
+    if state.url_failure:
+        note(f"warning: {node} cannot reach its advertise.http_url: {state.url_failure}")
     waited_s = round(time.monotonic() - started, 1)
     emit_done({"node": node, "waited_s": waited_s}, settings.output, f"{node} serves")
 
@@ -117,4 +120,6 @@ def _node_state(settings: Settings, node: str) -> _NodeState:
         return _NodeState(text, is_member=True, serves=found.reachable, awaits_voter=True)
     document = status_document(status)
     (text,) = [node_state(one, document) for one in document["nodes"] if one["name"] == node]
-    return _NodeState(text, is_member=True, serves=found.reachable and found.ready)
+    return _NodeState(
+        text, is_member=True, serves=found.reachable and found.ready, url_failure=found.url_failure
+    )

@@ -36,6 +36,7 @@ from quorepo.rpc.edge.health.setting_problems import (
 )
 from quorepo.rpc.edge.health.slowness import dead_links, lagging_nodes, slow_links
 from quorepo.rpc.edge.health.tier_status import refusing_pushes
+from quorepo.rpc.edge.health.url_problems import nodes_with_url_down, url_problems
 from quorepo.v1 import cluster_pb2
 
 Verdict = Literal["healthy", "degraded", "unavailable"]
@@ -48,7 +49,7 @@ KINDS = (
     *("next_failure", "node_silent", "node_not_ready", "disk_full", "disk_stalled", "clock_off"),
     *("packs_missing", "replica_behind", "learner_behind", "disconnected", "versions"),
     *("certificate_expires", "ca_expires", "certificate_unusable", "handshake_failed"),
-    *("link_slow", "link_long", "node_slow", "leader_misplaced"),
+    *("link_slow", "link_long", "node_slow", "leader_misplaced", "url_down", "url_unconfirmed"),
     *("users_files_differ", "users_file_unusable", "file_users_only", "issuer_keys_old"),
     *("callback_stopped", "webhook_stuck", "mirror_stuck", "job_failing", "settings_differ"),
     *("backup_behind", "backup_backlog", "backup_gap", "backup_failing", "backup_differs"),
@@ -66,6 +67,7 @@ _MEANINGS = {
 _DEGRADED_MEANINGS = {  # the worst first
     "tier_lost": "stored files are lost, and their repositories cannot be read",
     "majority_behind": "pushes wait for a voter that is behind",
+    "url_down": "an advertised URL does not work, so clients may be unable to connect",
     "tier_full": "some nodes refuse pushes",
     "tier_loads_fail": "reads of cold repositories have failed",
     "tier_failing": "the tier fails, so cold repositories may not be served",
@@ -140,6 +142,7 @@ def judge(status: cluster_pb2.GetStatusResponse) -> Judgement:
         *certificate_problems(members),
         *log_time_problems(status),
         *(problem for node in status.nodes for problem in node_problems(node, status)),
+        *url_problems(members),
         *dead_links(status),
         *slow_links(status),
         *lagging_nodes(status),
@@ -155,6 +158,11 @@ def judge(status: cluster_pb2.GetStatusResponse) -> Judgement:
     has_leaders = all(group.leader for group in status.groups)
     services = [
         service_of(node, offsets_s.get(node.name, 0.0), has_leaders=has_leaders) for node in members
+    ]
+    down = nodes_with_url_down(members)
+    services = [  # only `why` changes, because readiness depends on the other fields
+        dataclasses.replace(one, why=one.why or "but its URL is down") if one.node in down else one
+        for one in services
     ]
     if services and not any(one.clones for one in services) and _verdict(problems) != "unavailable":
         step = "after a start or an election, wait a few seconds; otherwise see the other problems"

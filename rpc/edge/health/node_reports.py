@@ -23,6 +23,7 @@ from quorepo.rpc.edge.background import BackgroundJob, JobRunner
 from quorepo.rpc.edge.config_watch import FsckRules
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
 from quorepo.rpc.edge.health.setting_problems import OFFERED_HOST_KEYS
+from quorepo.rpc.edge.health.url_probe import UrlProbe
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.webhooks.dispatch import Dispatch
@@ -52,6 +53,7 @@ class NodeReports:
         jobs: JobRunner,
         owners: Owners,
         stale_reads: StaleReads,
+        url_probe: UrlProbe,
         users_file: UsersFile,
         config: NodeConfig,
     ) -> None:
@@ -63,6 +65,7 @@ class NodeReports:
         self._jobs = jobs
         self._owners = owners
         self._stale_reads = stale_reads
+        self._url_probe = url_probe
         self._users_file = users_file
         self._node = config.node
         self._has_tier = bool(config.tier.url)
@@ -134,6 +137,8 @@ class NodeReports:
                 node.failing_issuers[:] = report.failing_issuers
                 node.failing_jobs[:] = report.failing_jobs
                 node.overdue_jobs[:] = report.overdue_jobs
+                node.url_state = report.url_state
+                node.url_failure = report.url_failure
                 for key, digests in settings.items():
                     if digest := report.setting_digests.get(key):
                         node.differing_settings.add(key=key, variant=digests.index(digest) + 1)
@@ -170,6 +175,8 @@ class NodeReports:
             failing_issuers=self._issuer_keys.failing(),
             failing_jobs=self._jobs.failing(),
             overdue_jobs=self._overdue,
+            url_state=self._url_probe.state,
+            url_failure=self._url_probe.failure,
             setting_digests={**self._setting_digests, "git.fsck": self._fsck.digest},
             ssh_algorithms_digest=self._ssh_algorithms_digest,
             fresh_ms=self._stale_reads.learner_fresh_ms,

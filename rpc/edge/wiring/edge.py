@@ -78,6 +78,7 @@ class Edge(Upkeep):
             self.quotas.job(),
             self.retentions.job(),
             self.node_reports.job(),
+            *self.url_probe.jobs(),
             self.owners.job(),
             self.cache_space.job(lambda: self.mirror_runner.troubled_paths),
             expiring_credentials_job(self.directory, self.metrics),

@@ -14,6 +14,7 @@ from quorepo.rpc.edge.health.health_watch import HealthWatch
 from quorepo.rpc.edge.health.node_reports import NodeReports
 from quorepo.rpc.edge.health.own_status import OwnStatus
 from quorepo.rpc.edge.health.readiness import Readiness
+from quorepo.rpc.edge.health.url_probe import UrlProbe
 from quorepo.rpc.edge.members.member_changes import Members
 from quorepo.rpc.edge.members.peer_channels import PeerChannels
 from quorepo.rpc.edge.upkeep.consolidation import Maintenance
@@ -106,6 +107,7 @@ class Upkeep(Outbound):
     def _wire_health(self, config: NodeConfig) -> None:
         self.peers = PeerChannels(config)
         self.members = Members(self.core, self.reads)
+        self.url_probe = UrlProbe(config)
         self.node_reports = NodeReports(
             core=self.core,
             directory=self.directory,
@@ -115,6 +117,7 @@ class Upkeep(Outbound):
             jobs=self.job_runner,
             owners=self.owners,
             stale_reads=self.stale_reads,
+            url_probe=self.url_probe,
             users_file=self.users_file,
             config=config,
         )

@@ -99,6 +99,13 @@ def test_wait_holds_a_rolling_restart_while_another_voter_lags(run, monkeypatch)
     assert run("node", "wait", "n2", "--for", "0").exit_code == 0
 
 
+def test_wait_warns_of_a_failing_url_and_succeeds(run, monkeypatch):
+    tell(monkeypatch, answer(node("n1", url_state="down", url_failure="HTTP 502")))
+    result = run("node", "wait", "n1")
+    assert (result.exit_code, result.stdout) == (0, "n1 serves\n")
+    assert "HTTP 502" in result.stderr
+
+
 def test_wait_returns_when_the_node_serves(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     tell(monkeypatch, answer(node("n1")), answer(node("n1"), node("n2", ready=False)),
          answer(node("n1"), node("n2")))  # fmt: skip

@@ -349,6 +349,13 @@ groups:
         annotations:
           summary: "a webhook of {{ $labels.job }} has not delivered an event for five minutes, has lost its owner, or has missed events because the history was truncated"
           action: "quorepo cluster health names the webhook and the cause; quorepo webhook deliveries PATH shows the pending events"
+      - alert: QuorepoUrlDown
+        expr: max by (job) (quorepo_health_problems{kind="url_down"}) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "the advertised URL of a running node of {{ $labels.job }} has stopped working: clients may be unable to connect"
+          action: "quorepo cluster health names the URL and the cause; check the proxy or balancer there"
       - alert: QuorepoIssuerKeysOld
         expr: max by (job) (quorepo_health_problems{kind="issuer_keys_old"}) > 0
         labels: {severity: warning}

@@ -509,3 +509,30 @@ def test_an_expiry_is_named_early_and_degrades_late(days_left, lifetime_days, ve
     found = judge(status)
     assert (found.verdict, [problem.kind for problem in found.problems]) == (verdict, kinds)
     assert all(problem.what.startswith("n2, n3: ") for problem in found.problems)
+
+
+def url(position, state, address="https://user:hush@lb.invalid"):
+    failure = "HTTP 502" if state in ("down", "unconfirmed") else ""
+    return node(position, http_url=address, url_state=state, url_failure=failure)
+
+
+@pytest.mark.parametrize(
+    ("changes", "verdict", "kind"),
+    [
+        ([url(0, "down"), url(1, "up", "https://n2.invalid")], "degraded", "url_down"),
+        ([url(0, "down"), url(1, "down"), url(2, "")], "degraded", "url_down"),
+        ([url(0, "down"), url(1, "up")], "healthy", "url_unconfirmed"),
+        ([url(1, "down"), node(1, draining=True)], "healthy", "url_unconfirmed"),
+        ([url(n, "unconfirmed") for n in range(3)], "healthy", "url_unconfirmed"),
+    ],
+    ids=["own", "shared with an older node", "another node reaches it", "drained", "never"],
+)
+def test_only_a_url_that_has_stopped_working_degrades(changes, verdict, kind):
+    status = picture()
+    all_of(*changes)(status)
+    found = judge(status)
+    (problem,) = [one for one in found.problems if one.kind != "drained"]
+    assert (found.verdict, problem.kind) == (verdict, kind)
+    assert "https://lb.invalid" in problem.what
+    assert ("URL is down" in found.served) == (kind == "url_down")
+    assert found.services[0].pushes  # readiness depends on it

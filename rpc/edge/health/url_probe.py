@@ -1,0 +1,124 @@
+"""Probes this node's advertised URL, when a proxy or a balancer stands in front of its listener.
+
+Owns the request, and the record that the URL has ever answered. Must not affect readiness: a
+balancer that dropped the node because of a failed probe would keep that probe failing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import datetime
+import hashlib
+import os
+import re
+import ssl
+from pathlib import Path
+
+from cryptography import x509
+from yarl import URL
+
+from quorepo.rpc.config.listener_config import AdvertiseSection
+from quorepo.rpc.config.node_config import NodeConfig
+from quorepo.rpc.edge.background import BackgroundJob, NeedsOperator
+from quorepo.rpc.edge.health.url_problems import UrlState
+
+_INTERVAL_S = 5.0
+_TIMEOUT_S = 5.0
+_WINDOW = 6  # probes
+_FAILURES_MIN = 3  # within the window; a proxy's restart causes fewer
+_SUCCESSES_MIN = 3  # in a row; a flapping URL stays reported
+_ANSWERS = (200, 401, 403, 429)  # a working proxy may refuse anonymous requests
+
+
+def is_behind_proxy(config: NodeConfig) -> bool:
+    """Returns whether advertise.http_url differs from the URL of the node's own listener."""
+    unset = AdvertiseSection(host=config.advertise.host)
+    own = unset.completed(config.listen, config.http, config.grpc, config.metrics)
+    return config.advertise.http_url != own.http_url
+
+
+def answered_marker(config: NodeConfig) -> Path:
+    """Returns the path of the empty file that exists once the current URL has answered."""
+    digest = hashlib.sha256(config.advertise.http_url.encode()).hexdigest()
+    return config.node.data_dir / f"url-answered-{digest[:16]}"
+
+
+async def probe_url(url: str, timeout_s: float) -> str:
+    """Requests /healthz below a URL, without credentials. Returns why that failed, or ""."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            return await _request(URL(url) / "healthz")
+    except TimeoutError:
+        return f"no answer within {timeout_s:g} s"
+    except ConnectionRefusedError:
+        return "connection refused"
+    except (OSError, ValueError) as error:
+        return str(error)[:200] or type(error).__name__
+
+
+async def _request(url: URL) -> str:
+    if not url.raw_host:
+        return "the URL has no host"
+    tls = None
+    if url.scheme == "https":
+        # Clients may trust a CA that this node lacks, and the request contains nothing secret.
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        tls.check_hostname = False
+        tls.verify_mode = ssl.CERT_NONE
+    reader, writer = await asyncio.open_connection(url.raw_host, url.port, ssl=tls)
+    try:
+        if session := writer.get_extra_info("ssl_object"):
+            end = x509.load_der_x509_certificate(session.getpeercert(True)).not_valid_after_utc
+            if end < datetime.datetime.now(datetime.UTC):
+                return f"its certificate expired on {end:%Y-%m-%d}"
+        writer.write(
+            f"GET {url.raw_path} HTTP/1.1\r\nHost: {url.host_port_subcomponent}\r\n"
+            "User-Agent: quorepo-url-probe\r\nConnection: close\r\n\r\n".encode()
+        )
+        status_line = re.match(rb"HTTP/1\.[01] (\d{3})", await reader.readline())
+    finally:
+        writer.transport.abort()  # a graceful end of TLS would wait for a hanging proxy
+    if status_line is None:
+        return "no HTTP response"
+    status = int(status_line[1])
+    wants_certificate = status == 400 and tls is not None  # nginx with ssl_verify_client
+    return "" if status in _ANSWERS or wants_certificate else f"HTTP {status}"
+
+
+class UrlProbe:
+    """Tracks whether the advertised URL answers. While it does not, `failure` has the cause."""
+
+    def __init__(self, config: NodeConfig) -> None:
+        self._config = config
+        self._marker = answered_marker(config)
+        self._failed: collections.deque[bool] = collections.deque(maxlen=_WINDOW)
+        self.state = UrlState.UNKNOWN
+        self.failure = ""
+
+    def jobs(self) -> list[BackgroundJob]:
+        """Returns the job that probes; none if clients connect to the node's own listener."""
+        job = BackgroundJob("url probe", self._step, _INTERVAL_S, starts_at_once=True)
+        return [job] if is_behind_proxy(self._config) else []
+
+    async def _step(self) -> None:
+        failure = await probe_url(self._config.advertise.http_url, _TIMEOUT_S)
+        # On disk, because a reboot is when a proxy most often fails to start.
+        has_answered = await asyncio.to_thread(os.path.exists, self._marker)
+        self._failed.append(bool(failure))
+        if failure:
+            if sum(self._failed) >= _FAILURES_MIN:
+                self.state = UrlState.DOWN if has_answered else UrlState.UNCONFIRMED
+                self.failure = failure
+            return
+        if self.state == UrlState.DOWN and any(list(self._failed)[-_SUCCESSES_MIN:]):
+            return
+        if self.state != UrlState.UP:
+            self._failed.clear()
+        self.state = UrlState.UP
+        self.failure = ""
+        if not has_answered:
+            try:
+                await asyncio.to_thread(self._marker.touch, 0o600)
+            except OSError as error:
+                raise NeedsOperator(f"cannot create {self._marker}: {error.strerror}") from error

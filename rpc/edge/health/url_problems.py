@@ -1,0 +1,56 @@
+"""The health problems of the nodes' advertised URLs. Must not know how a URL is probed."""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import re
+from collections.abc import Iterator, Sequence
+
+from quorepo.rpc.edge.health.problem import Problem
+from quorepo.rpc.edge.health.services import service_of
+from quorepo.v1 import cluster_pb2
+
+
+class UrlState(enum.StrEnum):
+    """The values of `NodeStatus.url_state`."""
+
+    UNKNOWN = ""
+    UP = "up"
+    DOWN = "down"
+    UNCONFIRMED = "unconfirmed"  # it has never answered this node
+
+
+def nodes_with_url_down(members: Sequence[cluster_pb2.NodeStatus]) -> set[str]:
+    """Returns the serving nodes whose URL has stopped answering.
+
+    A balancer rightly drops a node that is drained or not ready. And a shared URL works if any of
+    its nodes reaches it.
+    """
+    working = {
+        node.http_url for node in members if node.reachable and node.url_state == UrlState.UP
+    }
+    down = (node for node in members if node.url_state == UrlState.DOWN)
+    return {node.name for node in down if node.http_url not in working and service_of(node).pushes}
+
+
+def url_problems(members: Sequence[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
+    """Yields the problems of failing URLs, merging those that several nodes share."""
+    down = nodes_with_url_down(members)
+    alike: dict[Problem, list[str]] = {}
+    for node in members:
+        if node.reachable and node.url_failure:
+            problem = url_problem(node.http_url, node.url_failure, is_down=node.name in down)
+            alike.setdefault(problem, []).append(node.name)
+    for problem, names in alike.items():
+        yield dataclasses.replace(problem, what=f"{', '.join(names)}: {problem.what}")
+
+
+def url_problem(url: str, failure: str, *, is_down: bool) -> Problem:
+    """Describes a failed probe, for health and `doctor`."""
+    subject = f"advertise.http_url {re.sub('//.*@', '//', url)}"  # without a password
+    step = "check the proxy or balancer there; then, on a client's machine: quorepo cluster check"
+    if is_down:
+        return Problem("url_down", "warning", f"{subject} has stopped working ({failure})", step)
+    what = f"{subject} does not work from the node itself ({failure})"
+    return Problem("url_unconfirmed", "info", what, f"if clients cannot connect either, {step}")
