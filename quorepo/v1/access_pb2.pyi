@@ -444,6 +444,7 @@ class Caller(_message.Message):
     GROUPS_FIELD_NUMBER: _builtins.int
     EXPIRE_TIME_FIELD_NUMBER: _builtins.int
     GIT_URL_FIELD_NUMBER: _builtins.int
+    NODE_URLS_FIELD_NUMBER: _builtins.int
     actor: _builtins.str
     """the name in the ref log and the audit"""
     label: _builtins.str
@@ -458,6 +459,10 @@ class Caller(_message.Message):
     def expire_time(self) -> _timestamp_pb2.Timestamp:
         """of the credential; not set: never"""
 
+    @_builtins.property
+    def node_urls(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the HTTP URL of each node; empty with `advertise.public_url`, and before 0.10.0"""
+
     def __init__(
         self,
         *,
@@ -466,10 +471,11 @@ class Caller(_message.Message):
         groups: _abc.Iterable[_builtins.str] | None = ...,
         expire_time: _timestamp_pb2.Timestamp | None = ...,
         git_url: _builtins.str = ...,
+        node_urls: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["expire_time", b"expire_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "expire_time", b"expire_time", "git_url", b"git_url", "groups", b"groups", "label", b"label"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "expire_time", b"expire_time", "git_url", b"git_url", "groups", b"groups", "label", b"label", "node_urls", b"node_urls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

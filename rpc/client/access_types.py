@@ -252,6 +252,7 @@ class Issuer:
     name_claim: str | None = added(None)
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class Caller:
     """The identity behind a client's credential."""
@@ -261,6 +262,7 @@ class Caller:
     groups: tuple[str, ...]
     expire_time: datetime | None
     git_url: str
+    node_urls: tuple[str, ...] = added(())  # empty behind a public URL
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

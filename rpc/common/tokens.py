@@ -1,12 +1,15 @@
-"""The tokens of the directory's users, as clients and nodes make them."""
+"""What clients and nodes both know about tokens: their form, and where people get one."""
 
 from __future__ import annotations
 
 import hashlib
 import secrets
+from collections.abc import Mapping
 
 LOGIN_PATH = "/quorepo.v1:login.json"  # on the HTTP port; says where people get a token
 TOKEN_PREFIX = "quorepo_"  # noqa: S105 - lets scanners for leaked secrets find a token
+# An `Authorization` header up to this length passes the usual limit of proxies, and nodes of 0.9.0.
+SHORT_HEADER_CHARACTERS = 7168
 
 
 def new_token() -> str:
@@ -17,3 +20,13 @@ def new_token() -> str:
 def token_digest(token: str) -> bytes:
     """The stored form of a token. Tokens are random, so they need no stretching."""
     return hashlib.sha256(token.encode("utf-8", "surrogatepass")).digest()
+
+
+def device_endpoint(metadata: Mapping[str, object]) -> str:
+    """Returns where an OpenID Connect provider starts the device flow; empty if it has none."""
+    if isinstance(named := metadata.get("device_authorization_endpoint"), str):
+        return named
+    grants = metadata.get("grant_types_supported")
+    # GitLab lists the grant under this short name, and has the endpoint only in its manual.
+    is_gitlab = isinstance(grants, list) and "device_code" in grants
+    return f"{metadata['issuer']}/oauth/authorize_device" if is_gitlab else ""

@@ -14,7 +14,13 @@ from typing import Any, NamedTuple
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_schema import BINDING
 from quorepo.rpc.common.labels import safe_label
-from quorepo.rpc.edge.access.owner_claims import is_known, names_an_owner, owner_examples
+from quorepo.rpc.edge.access.owner_claims import (
+    ONLY_PEOPLE,
+    is_known,
+    names_a_gitlab_group,
+    names_an_owner,
+    owner_examples,
+)
 from quorepo.rpc.edge.access.ref_patterns import checked_patterns
 from quorepo.rpc.edge.access.signed_tokens import Reach, checked_operations
 from quorepo.rpc.edge.reads.directory import Directory
@@ -87,10 +93,12 @@ def claimed_label(claims: Mapping[str, Any], name_claim: str) -> str:
     return safe_label(next(_texts(claims, name_claim), "")) if name_claim else ""
 
 
-def checked_binding(given: access_pb2.Binding, issuer_url: str) -> access_pb2.Binding:
+def checked_binding(
+    given: access_pb2.Binding, issuer_url: str, *, has_people: bool = False
+) -> access_pb2.Binding:
     """Validates a binding of a CI job's claims to rights, and returns it with defaults filled in.
 
-    Raises InvalidArgument.
+    `has_people` means that the issuer serves single sign-on. Raises InvalidArgument.
     """
     if given.ByteSize() > _BINDING_BYTES_MAX:
         raise InvalidArgument(
@@ -105,7 +113,12 @@ def checked_binding(given: access_pb2.Binding, issuer_url: str) -> access_pb2.Bi
                 f"the condition on {each.claim[:80]!a} needs a claim, and printable values or "
                 "globs that are not empty"
             )
-    if not any(names_an_owner(each, issuer_url) for each in given.conditions):
+    conditions = list(given.conditions)
+    has_owner = any(names_an_owner(each, issuer_url) for each in conditions)
+    has_group = has_people and any(names_a_gitlab_group(each, issuer_url) for each in conditions)
+    if has_group and not has_owner:
+        conditions.append(ONLY_PEOPLE)  # stored, so that nodes of 0.9.0 enforce it too
+    elif not has_owner:
         claims, glob = owner_examples(issuer_url)
         raise InvalidArgument(
             "this binding could match other people's jobs: anyone can get such claims",
@@ -124,7 +137,7 @@ def checked_binding(given: access_pb2.Binding, issuer_url: str) -> access_pb2.Bi
         name=checked_name(given.name, "a binding"),
         conditions=[
             access_pb2.ClaimCondition(claim=each.claim, values=each.values, globs=each.globs)
-            for each in given.conditions
+            for each in conditions
         ],
         repositories=map(normalize_scope, given.repositories),
         operations=operations,

@@ -16,7 +16,7 @@ from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_schema import OUTSIDE_LEVEL
 from quorepo.internal.v1.access_pb2 import SetIssuer
 from quorepo.rpc.config.sections import NodeSection
-from quorepo.rpc.edge.access.key_sets import discovered_keys
+from quorepo.rpc.edge.access.key_sets import Published, discovered_keys
 from quorepo.rpc.edge.access.outbound_policy import OutboundPolicy
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.callbacks.callback_sender import Sender
@@ -84,17 +84,17 @@ class IssuerKeys:
         self._node = node
         self._attempts: dict[str, _Attempts] = {}  # by URL
 
-    async def published(self, url: str) -> list[str]:
+    async def published(self, url: str) -> Published:
         """The keys of an issuer that is being added. Raises InvalidArgument, Unavailable."""
         if reason := await self._outbound_policy.reason(learner_may=True):
             refusal = InvalidArgument if self._outbound_policy.is_rehearsal else Unavailable
             raise refusal(
                 f"cannot contact the issuer: {reason}", next_step="give its JWKS as a file"
             )
-        keys = await discovered_keys(self._sender, url)
+        published = await discovered_keys(self._sender, url)
         if url in self._attempts:
             self._attempts[url].failing_since = None
-        return keys
+        return published
 
     async def after_unknown_key(self, url: str) -> None:
         """Waits for a refresh, unless tokens have caused too many."""
@@ -166,7 +166,7 @@ class IssuerKeys:
             return "overtaken"
         issuer = access_pb2.Issuer.FromString(record)
         attempts.name = issuer.name
-        keys = await discovered_keys(self._sender, url)
+        keys = (await discovered_keys(self._sender, url)).keys
         if keys == list(issuer.public_keys):
             return "unchanged"
         new, old = set(keys), set(issuer.public_keys)

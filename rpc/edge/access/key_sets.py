@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import contextlib
 import json
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 import jwt
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+from quorepo.rpc.common.tokens import device_endpoint
 from quorepo.rpc.edge.access.signed_tokens import public_key
 from quorepo.rpc.edge.callbacks.callback_sender import Sender
 from quorepo.storage.errors import InvalidArgument, Unavailable
@@ -24,8 +25,15 @@ _PEM_CHARACTERS_MAX = 3000  # RSA of 16,384 bits; OpenSSL verifies with no large
 _PUBLIC_MEMBERS = ("kty", "crv", "n", "e", "x", "y")
 
 
-async def discovered_keys(sender: Sender, url: str) -> list[str]:
-    """The keys that the issuer publishes now, as PEM. Raises InvalidArgument."""
+class Published(NamedTuple):
+    """An issuer's current keys, as PEM, and whether people can log in there."""
+
+    keys: list[str]
+    has_device_flow: bool
+
+
+async def discovered_keys(sender: Sender, url: str) -> Published:
+    """Fetches what the issuer publishes now. Raises InvalidArgument."""
     what = "the issuer's discovery document"
     found = _object(await _get(sender, f"{url.rstrip('/')}/.well-known/openid-configuration", what))
     if found.get("issuer") != url:
@@ -38,7 +46,8 @@ async def discovered_keys(sender: Sender, url: str) -> list[str]:
         isinstance(where, str) and where.startswith(("https://", f"{urlsplit(url).scheme}://"))
     ):
         raise InvalidArgument(f"{what} has no https:// URL as its 'jwks_uri'")
-    return keys_of(await _get(sender, where, "the issuer's JWKS"))
+    keys = keys_of(await _get(sender, where, "the issuer's JWKS"))
+    return Published(keys, bool(device_endpoint(found)))
 
 
 def keys_of(jwks: bytes) -> list[str]:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import binascii
 import contextlib
 import dataclasses
-import functools
 import hashlib
 import re
 from collections.abc import Awaitable, Callable, Iterator
@@ -40,6 +39,7 @@ from quorepo.rpc.edge.access.signed_tokens import (
     Reach,
     RefusedToken,
     UnknownKey,
+    cached_by_token,
     check_issued,
     check_minted,
     issuer_of,
@@ -54,7 +54,8 @@ from quorepo.storage.moments import path_of
 from quorepo.storage.names import normalize_path
 from quorepo.v1 import access_pb2
 
-HEADER_CHARACTERS_MAX = 7168  # GitLab lists a user's groups; aiohttp and gRPC take 8 KiB
+# An ID token may list hundreds of groups. Our listeners and deploy/nginx take 32 KiB.
+HEADER_CHARACTERS_MAX = 28 * 1024
 _NEXT_STEP = "pass a token as the password (HTTP Basic) or as a bearer token"
 _GRACE_MS = 60_000  # for the clock of an issuer
 # The application that got a token, in OpenID Connect, in RFC 9068 and at Microsoft.
@@ -481,7 +482,7 @@ def _unknown(kind: str) -> Unauthenticated:
     return Unauthenticated(f"unknown {kind}", next_step=_NEXT_STEP)
 
 
-@functools.lru_cache(maxsize=4096)
+@cached_by_token(4096)
 def _presented(authorization: str) -> tuple[tuple[Proof, ...], bool]:
     """Returns the credentials that an `Authorization` header may hold, the likeliest last, and
     whether that one looks like a token of this cluster."""

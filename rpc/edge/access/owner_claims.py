@@ -49,6 +49,8 @@ _OF_ANYBODY = (
 # A customer chooses the claims that make up `sub`, so its first part must name the owner.
 _OWNED_SUB = re.compile(rf"(repo|{'|'.join(_OF_AN_OWNER)}):[^/:@]+[/:@]")
 _FORGE_SUBS = ("repo:", "project_path:")
+# At GitLab a person's `sub` is a number, and a job's begins with a claim's name.
+ONLY_PEOPLE = access_pb2.ClaimCondition(claim="sub", globs=[f"{n}*" for n in range(1, 10)])
 
 
 def is_known(issuer_url: str) -> bool:
@@ -84,6 +86,15 @@ def names_an_owner(condition: access_pb2.ClaimCondition, issuer_url: str) -> boo
     if is_public:
         return all(_OWNED_SUB.match(text) for text in (*whole, *map(_start, wild)))
     return all(_is_own_start(_start(glob.removeprefix("*@"))) for glob in wild)
+
+
+def names_a_gitlab_group(condition: access_pb2.ClaimCondition, issuer_url: str) -> bool:
+    """Returns whether a condition names groups of a company's own GitLab.
+
+    That is safe only with ONLY_PEOPLE: a stranger's job has the groups of whoever started it.
+    """
+    is_whole = all(re.match(r"[^*?/]+(/|$)", glob) for glob in condition.globs)
+    return condition.claim == "groups_direct" and is_whole and not is_known(issuer_url)
 
 
 def _start(glob: str) -> str:

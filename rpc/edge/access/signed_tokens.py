@@ -9,8 +9,8 @@ from __future__ import annotations
 import base64
 import functools
 import hmac
-from collections.abc import Sequence
-from typing import Annotated, Any, Literal, TypeVar, get_args
+from collections.abc import Callable, Sequence
+from typing import Annotated, Any, Literal, TypeVar, cast, get_args
 
 import jwt
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -21,6 +21,7 @@ from jwt.algorithms import OKPAlgorithm
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, field_validator
 
 from quorepo.cluster.state.access_schema import ID_BYTES
+from quorepo.rpc.common.tokens import SHORT_HEADER_CHARACTERS
 from quorepo.rpc.edge.request.rights import Action, Limit, RefLimit, normalize_scope
 from quorepo.storage.errors import InvalidArgument, Unauthenticated
 from quorepo.v1 import access_pb2
@@ -38,9 +39,11 @@ _JWS = jwt.PyJWS(["EdDSA", *_FOR_P256, *_FOR_RSA, _OWN_ALGORITHM])
 _JWS.register_algorithm("Ed25519", OKPAlgorithm())
 _RSA_BITS_MIN = 2048
 _VERIFIED_MAX = 10_000  # tokens whose signature need not be checked again
+_LONG_TOKENS_MAX = 256
 _YEAR_9999_S = 253_370_764_800
 
 _Claims = TypeVar("_Claims", bound=BaseModel)
+_Function = TypeVar("_Function", bound=Callable[..., Any])
 _PublicKey = ed25519.Ed25519PublicKey | ec.EllipticCurvePublicKey | rsa.RSAPublicKey
 
 
@@ -186,7 +189,22 @@ class Minted(BaseModel):
     rewinds: int = 0  # how often log time had been set back by then
 
 
-@functools.lru_cache(maxsize=_VERIFIED_MAX)
+def cached_by_token(count: int) -> Callable[[_Function], _Function]:
+    """Caches a function of a token. It keeps few long ones, because anybody can send them."""
+
+    def decorate(function: _Function) -> _Function:
+        of_short = functools.lru_cache(count)(function)
+        of_long = functools.lru_cache(_LONG_TOKENS_MAX)(function)
+
+        def cached(token: str | bytes, *rest: bytes) -> Any:
+            return (of_short if len(token) <= SHORT_HEADER_CHARACTERS else of_long)(token, *rest)
+
+        return cast(_Function, cached)
+
+    return decorate
+
+
+@cached_by_token(_VERIFIED_MAX)
 def issuer_of(token: bytes) -> str:
     """The claim `iss`, not yet verified. Raises Unauthenticated."""
     try:
@@ -200,7 +218,7 @@ def issuer_of(token: bytes) -> str:
     return name
 
 
-@functools.lru_cache(maxsize=_VERIFIED_MAX)
+@cached_by_token(_VERIFIED_MAX)
 def check_issued(token: bytes, record: bytes) -> tuple[Issued | Job, str]:
     """The claims of a token that the issuer of this record signed, and the key that verified it.
 

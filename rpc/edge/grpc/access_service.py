@@ -45,7 +45,7 @@ from quorepo.rpc.edge.grpc.issuer_checks import (
 )
 from quorepo.rpc.edge.grpc.removal_warnings import Loss, RemovalWarnings
 from quorepo.rpc.edge.reads.directory import Directory
-from quorepo.rpc.edge.reads.states import States
+from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, States
 from quorepo.rpc.edge.request.origin import Origins
 from quorepo.rpc.edge.request.rights import (
     ANYONE,
@@ -368,6 +368,10 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
             answer.groups.extend(self._directory.rows(access_lookups.groups_of, identity.account))
         if identity.expires_ms:
             answer.expire_time.FromMilliseconds(identity.expires_ms)
+        if not self._advertise.public_url:
+            with contextlib.suppress(Unavailable):  # the file's users log in without state
+                nodes = await self._states.in_thread(self._states.reader(GROUP_DIRECTORY).nodes)
+                answer.node_urls.extend(node.http_url for node in nodes if node.http_url)
         return answer
 
     async def MintToken(
@@ -394,8 +398,9 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
             raise AlreadyExists(f"the name {issuer.name!r} is taken", next_step="use another name")
         await self._states.confirm_directory()  # also, a joining node has no cluster id
         self._check_url(issuer, request.replace)
-        if issuer.discovers:
-            issuer.public_keys[:] = await self._issuer_keys.published(issuer.url)
+        published = await self._issuer_keys.published(issuer.url) if issuer.discovers else None
+        if published:
+            issuer.public_keys[:] = published.keys
         replaced = self._stored(issuer.name) if request.replace else []
         for old in replaced:
             keep_unnamed(issuer, request.issuer, old)
@@ -419,6 +424,8 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         change = await self._commit(request, context, ChangeAccess(set_issuer=stored), loss)
         for old in replaced:
             change.warnings.extend(unnamed_changes(issuer, request.issuer, old))
+        if issuer.client_id and published and not published.has_device_flow:
+            change.warnings.append("the issuer offers no device flow, which quorepo login needs")
         return access_pb2.AddIssuerResponse(issuer=issuer, change=change)
 
     def _check_url(self, issuer: access_pb2.Issuer, replaces: bool) -> None:
@@ -447,7 +454,8 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         urls = [issuer.url for issuer in self._stored(name)]  # without one, apply refuses
         if not all(urls):
             raise InvalidArgument(f"issuer {name!r} has no URL: its tokens name their own rights")
-        binding = checked_binding(request.binding, "".join(urls))
+        has_people = any(issuer.client_id for issuer in self._stored(name))
+        binding = checked_binding(request.binding, "".join(urls), has_people=has_people)
         check_room(self._directory, name, binding)
         warnings = list(likely_mistakes(self._directory, binding, "".join(urls)))
         policy = entries.SetPolicy(

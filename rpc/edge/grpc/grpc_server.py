@@ -46,6 +46,7 @@ _BIND_POLL_INTERVAL_S = 0.1
 _OPTIONS = [
     ("grpc.so_reuseport", 0),  # or two nodes on one port silently split the traffic
     ("grpc.max_receive_message_length", 4 * 1024 * 1024),
+    ("grpc.max_metadata_size", 32 * 1024),  # or tokens above 8 KiB are refused at random
     ("grpc.max_send_message_length", 8 * 1024 * 1024),
     ("grpc.keepalive_time_ms", 30_000),
     ("grpc.keepalive_timeout_ms", 10_000),

@@ -272,6 +272,7 @@ async def start_server(
         access_log=None,
         auto_decompress=False,  # `Body` does it
         max_field_size=_HEADER_BYTES_MAX,
+        max_line_size=_HEADER_BYTES_MAX,  # a bundle's URL contains its holder's encrypted token
         shutdown_timeout=10.0,
         # Pushes of large repositories arrive for hours on one connection; idle ones end sooner.
         keepalive_timeout=75.0,

@@ -189,6 +189,6 @@ def _error_answer(error: QuorepoError) -> web.Response:
     response = answer({"message": message}, 429 if may_pass else error.http_status)
     if may_pass:
         response.headers["Retry-After"] = str(RETRY_AFTER_S)
-    if response.status == 401:
+    if response.status == 401:  # the helper of `quorepo login` knows git-lfs by the two challenges
         response.headers["WWW-Authenticate"] = response.headers["LFS-Authenticate"] = REALM
     return response

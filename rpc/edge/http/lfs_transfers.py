@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
+from quorepo.rpc.common.tokens import SHORT_HEADER_CHARACTERS
 from quorepo.rpc.config.listener_config import AdvertiseSection
 from quorepo.rpc.edge.http.base_urls import base_url
 from quorepo.rpc.edge.http.byte_ranges import asked_range, content_range
@@ -141,11 +142,14 @@ class LfsTransfers:
     ) -> Ticket | None:
         """Returns the transfer token for a batch's links.
 
-        Returns None if no signing key can be made now; git-lfs then sends its user's credential.
+        Returns None for a long credential, or if no signing key can be made now. git-lfs then sends
+        its user's credential.
         """
         header = request.headers.get("Authorization", "")
         if header.startswith(SCHEME):
             return self.tokens.rest_of(header)
+        if len(header) > SHORT_HEADER_CHARACTERS:  # each of thousands of links would repeat it
+            return None
         try:
             return await self.tokens.header_for(identity, resource, operation)
         except Unavailable:

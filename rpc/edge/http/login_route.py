@@ -12,6 +12,7 @@ from quorepo.cluster.peer.certificates import certificate_pem, read_certificates
 from quorepo.rpc.common.tokens import LOGIN_PATH
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.issuer_keys import issuers_by_url
+from quorepo.rpc.edge.access.logins import HEADER_CHARACTERS_MAX
 from quorepo.rpc.edge.audit.auditor import Auditor
 from quorepo.rpc.edge.http.base_urls import base_url
 from quorepo.rpc.edge.reads.directory import Directory
@@ -40,6 +41,8 @@ def login_route(auditor: Auditor, directory: Directory, config: NodeConfig) -> w
             ctx.is_read = False  # of no repository
             answer = {
                 "git_url": base_url(request, config.advertise.public_url),
+                "has_public_url": bool(config.advertise.public_url),
+                "header_characters_max": HEADER_CHARACTERS_MAX,
                 "api_address": config.advertise.grpc_address,
                 "api_tls": config.grpc.tls is not None,
                 "ca_pem": ca_pem(),

@@ -8,9 +8,10 @@ from urllib.parse import parse_qs
 
 from aiohttp import web
 
+from quorepo.rpc.common.tokens import SHORT_HEADER_CHARACTERS
 from quorepo.rpc.edge.access.cookies import LIFE_S, Cookies
 from quorepo.rpc.edge.access.demo_link import DemoLink
-from quorepo.rpc.edge.access.logins import HEADER_CHARACTERS_MAX, Logins
+from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.access.refused_logins import RefusedLogins
 from quorepo.rpc.edge.http.base_urls import base_url
 from quorepo.rpc.edge.request.http_body import Body
@@ -25,7 +26,7 @@ from quorepo.storage.errors import (
     Unavailable,
 )
 
-_FORM_BYTES_MAX = 3 * HEADER_CHARACTERS_MAX  # every character may be quoted
+_FORM_BYTES_MAX = 3 * SHORT_HEADER_CHARACTERS  # every character may be quoted
 _FORM_WAIT_S = 30.0
 # What `Page.target` gives. Browsers take `//host` and `/\host` for another site.
 _OWN_TARGET = re.compile(r"/(?!/)[\w.~/%?&=+-]*", re.ASCII)

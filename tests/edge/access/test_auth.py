@@ -54,7 +54,7 @@ def test_the_token_decides_who_it_is(log_in, header: str, user: str) -> None:
         "Bearer token",
         "Bearer tok\udc80en",
         "Negotiate abc",
-        "Bearer " + "x" * 7500,
+        "Bearer " + "x" * 29_000,
     ],
 )
 def test_anything_else_is_refused(log_in, header: str | None) -> None:

@@ -228,7 +228,7 @@ def test_a_refusal_names_the_nearest_binding_first(api, client, ci, app):
     text = refusal(api, app, ci.token(repository_id="5", environment="prod"))
     assert re.findall(r"claim '(\w+)'", text) == ["environment", "repository_id"]
     assert "'iss'" in refusal(api, app, ci.token(iss=f"{ci.url}/"))
-    assert "7168 characters" in refusal(api, app, ci.token(more="x" * 5000))
+    assert "28672 characters" in refusal(api, app, ci.token(more="x" * 22_000))
 
 
 def test_the_audit_names_a_refused_job_only_if_its_signature_holds(api, client, ci, app, work):

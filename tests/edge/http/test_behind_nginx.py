@@ -12,6 +12,7 @@ from support.access import add_user, revoke
 from support.edge import TOKEN
 from support.git import WorkTree, git
 from support.git_lfs import LfsTree
+from support.issuers import Platform
 from support.levels import raise_level
 from support.nginx import running_nginx, shipped_server
 from support.raw_http import FETCH_TYPE, PUSH_TYPE, ZERO, commands, packet
@@ -96,6 +97,12 @@ def test_git_takes_the_bundle(nginx, head, work):
     with connect(nginx) as connection:
         (work.path / "bundle").write_bytes(bundle(connection, TOKEN, head).read())
     assert head in work.git("bundle", "unbundle", "bundle").stdout
+
+
+def test_the_bundle_url_of_a_long_token_passes(api, nginx, head):
+    token = Platform(api, "proxied").token(groups="x" * 15_000)
+    with connect(nginx) as connection, bundle(connection, token, head) as answer:
+        assert answer.status == 200
 
 
 def test_lfs_files_go_both_ways_through_nginx(nginx, path, tmp_path):
