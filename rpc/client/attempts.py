@@ -87,6 +87,11 @@ class Attempts:
         self._cause: ApiError | None = None  # why a node was last not reached, if not by a timeout
         self._certainty: Certainty[ApiError] = Certainty()
 
+    @property
+    def is_retry(self) -> bool:
+        """Whether an attempt of this call has failed."""
+        return self._failures > 0
+
     def time_left_s(self) -> float:
         """Seconds until the call's deadline; at least 0."""
         return max(0.0, self._deadline - time.monotonic())

@@ -59,6 +59,7 @@ class ClientOptions:
     # Each call asks the first endpoint that serves, or else that answers, and fails after 5 s if
     # none has ever answered.
     one_node: bool = False
+    sticky: bool = False  # calls stay with one endpoint until it fails, in place of round robin
     always_tls: bool = False  # without `ca_pem`, the system's CAs are trusted
     server_name: str = ""  # the name in the certificate, if it is not the endpoint's host
     on_warning: Callable[[str], None] | None = None  # is told that the token expires soon

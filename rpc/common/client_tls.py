@@ -22,10 +22,17 @@ def read_ca_file(path: Path) -> bytes:
     except OSError as error:
         raise ValueError(f"cannot read {what}: {error.strerror}") from error
     if blocks := _PEM.findall(content):
-        return b"\n".join([*blocks, b""])
+        return b"\n".join([*map(_rewrapped, blocks), b""])
     if content.startswith(_DER_START):
         raise ValueError(f"{what} is DER, not PEM (convert it: openssl x509 -inform der -in FILE)")
     raise ValueError(f"{what} {'holds no certificate in PEM' if content.strip() else 'is empty'}")
+
+
+def _rewrapped(block: bytes) -> bytes:
+    """Repairs a pasted PEM block: it may be indented, on one line, or have no-break spaces."""
+    _, begin, body, end, _ = block.split(b"-----")
+    lines = re.findall(rb".{1,64}", re.sub(rb"[\s\x80-\xff]", b"", body))
+    return b"\n".join([b"-----%s-----" % begin, *lines, b"-----%s-----" % end])
 
 
 @functools.cache

@@ -5,6 +5,7 @@ import json
 import threading
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import parse_qsl
 
 import jwt
 from jwt.algorithms import RSAAlgorithm
@@ -41,7 +42,7 @@ KUBERNETES = {
 
 
 class Provider:
-    """Serves `documents` by path, and signs with `key`."""
+    """Serves `documents` by path, and signs with `key`. A function there gets the posted form."""
 
     def __init__(self, url):
         self.name, self.url = unique("ci"), url
@@ -69,11 +70,17 @@ def serving_provider(tls=None):
             path = self.path.removeprefix(folder)
             provider.asked.append(path)
             document = provider.documents.get(path)
+            if callable(document):
+                body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+                document = document(dict(parse_qsl(body.decode())))
             if path == "/jwks":
                 provider.on_jwks()
             self.send_response(503 if document is None else 200)
             self.end_headers()
             self.wfile.write(json.dumps(document).encode())
+
+        def do_POST(self):
+            self.do_GET()
 
         def log_message(self, *_):
             pass

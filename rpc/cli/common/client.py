@@ -67,6 +67,8 @@ def client_options(settings: Settings, *, one_node: bool = False) -> ClientOptio
     options = dataclasses.replace(options, one_node=one_node, on_warning=_warning_printer())
     if is_login(settings.token_file):  # `mcp` and `top` outlive an ID token
         options = dataclasses.replace(options, token_source=lambda: _token_of_call(settings))
+        # A laptop may not reach every node, and each turn of a silent one would cost a second.
+        options = dataclasses.replace(options, sticky=not one_node)
     return options
 
 

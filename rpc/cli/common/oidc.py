@@ -5,6 +5,9 @@ Must not know where tokens are saved. It checks no signature, because the cluste
 
 from __future__ import annotations
 
+import base64
+import hashlib
+import secrets
 import time
 from typing import Any
 from urllib.parse import urlencode
@@ -12,8 +15,10 @@ from urllib.parse import urlencode
 from quorepo.rpc.cli.common.failures import EXIT_UNAVAILABLE, Failure
 from quorepo.rpc.cli.common.http_json import Unreachable, request_json
 from quorepo.rpc.cli.common.output import note
+from quorepo.rpc.common.tokens import device_endpoint
 
 _INTERVAL_S = 5  # RFC 8628, section 3.5: the default, and what `slow_down` adds
+_BACKDATED_S_MAX = 360  # Entra ID dates `iat` five minutes back
 
 
 class Refused(Failure):
@@ -41,16 +46,18 @@ def discover(issuer: str) -> dict[str, Any]:
     status, metadata = request_json(f"{issuer.rstrip('/')}/.well-known/openid-configuration")
     if metadata.get("issuer") != issuer:
         raise Failure(f"{issuer} publishes no OpenID configuration for itself (HTTP {status})")
-    if not metadata.get("device_authorization_endpoint") or not metadata.get("token_endpoint"):
+    if not device_endpoint(metadata) or not isinstance(metadata.get("token_endpoint"), str):
         raise Failure(f"{issuer} does not offer the device flow", next_step="pass --with-token")
     return metadata
 
 
 def device_flow(metadata: dict[str, Any], client_id: str, scopes: str) -> dict[str, Any]:
     """Shows a code, waits until the user approves it in a browser, and returns the tokens."""
-    offer = post(metadata["device_authorization_endpoint"], client_id, scope=scopes)
+    challenge, proof = _pkce(metadata)
+    offer = post(device_endpoint(metadata), client_id, scope=scopes, **challenge)
     try:
-        page = offer.get("verification_uri_complete") or offer["verification_uri"]
+        page = offer.get("verification_uri_complete") or offer.get("verification_url")  # Google's
+        page = page or offer["verification_uri"]
         deadline_s = time.monotonic() + float(offer["expires_in"])
         interval_s = max(1.0, float(offer.get("interval", _INTERVAL_S)))
         form = {
@@ -63,7 +70,7 @@ def device_flow(metadata: dict[str, Any], client_id: str, scopes: str) -> dict[s
     while time.monotonic() < deadline_s:
         time.sleep(interval_s)
         try:
-            return post(metadata["token_endpoint"], client_id, **form)
+            return post(metadata["token_endpoint"], client_id, **form, **proof)
         except Unreachable as error:
             note(f"{error.message}; retrying")
             interval_s += _INTERVAL_S
@@ -75,12 +82,32 @@ def device_flow(metadata: dict[str, Any], client_id: str, scopes: str) -> dict[s
     raise Failure("the code expired before it was confirmed")
 
 
-def lifetime_s(tokens: dict[str, Any]) -> float:
-    """Returns how long the ID token of an answer is valid, whatever this machine's clock says."""
+def _pkce(metadata: dict[str, Any]) -> tuple[dict[str, str], dict[str, str]]:
+    """Returns the challenge and its proof (RFC 7636), which a Keycloak client may require."""
+    if "S256" not in (metadata.get("code_challenge_methods_supported") or ()):
+        return {}, {}
+    verifier = secrets.token_urlsafe(32)
+    digest = base64.urlsafe_b64encode(hashlib.sha256(verifier.encode()).digest())
+    challenge = {"code_challenge": digest.decode().rstrip("="), "code_challenge_method": "S256"}
+    return challenge, {"code_verifier": verifier}
+
+
+def claims_of(token: str) -> dict[str, Any]:
+    """Returns a token's unverified claims; empty if it is no JWT."""
     import jwt
 
     try:
-        claims = jwt.decode(tokens["id_token"], options={"verify_signature": False})
-        return float(claims["exp"] - claims["iat"]) - 1  # `iat` is rounded down
-    except (KeyError, TypeError, jwt.InvalidTokenError) as error:
+        return jwt.decode(token, options={"verify_signature": False})
+    except jwt.InvalidTokenError:
+        return {}
+
+
+def lifetime_s(tokens: dict[str, Any]) -> float:
+    """Returns how long the ID token of an answer is valid. A wrong clock at most halves that."""
+    try:
+        claims = claims_of(tokens["id_token"])
+        life_s = float(claims["exp"] - claims["iat"]) - 1  # `iat` is rounded down
+    except (KeyError, TypeError) as error:
         raise Failure("the identity provider sent no valid ID token") from error
+    age_s = time.time() - float(claims["iat"])
+    return life_s - min(age_s, life_s / 2) if 0 < age_s <= _BACKDATED_S_MAX else life_s

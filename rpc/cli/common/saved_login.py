@@ -9,7 +9,7 @@ import contextlib
 import dataclasses
 import json
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -49,7 +49,7 @@ class SavedLogin:
         self.refresh_token = tokens.get("refresh_token") or self.refresh_token
         life_s = lifetime_s(tokens)
         self.token, self.issued_s = tokens["id_token"], time.time()
-        # git uses one token for all requests of a push, so it needs some time left.
+        # git before 2.46 uses one token for all requests of a push, so it needs some time left.
         self.refresh_s, self.expires_s = self.issued_s + life_s / 2, self.issued_s + life_s
 
     def save(self, path: Path) -> None:
@@ -99,6 +99,19 @@ def current_token(path: Path) -> str:
     except OSError as error:
         raise LoginError(f"cannot refresh the login to {login.url}: {error}") from error
     return login.token
+
+
+def make_refresh_due(path: Path, is_refused: Callable[[str], bool]) -> None:
+    """Lets the next use refresh a refused token, unless it was already replaced.
+
+    Raises LoginError or OSError.
+    """
+    if load_login(path).refresh_token:
+        with locked(path):
+            login = load_login(path)
+            if is_refused(login.token):
+                login.refresh_s = 0
+                login.save(path)
 
 
 def _refresh(login: SavedLogin) -> None:

@@ -25,7 +25,7 @@ from quorepo.rpc.cli.common.saved_login import (
     locked,
 )
 from quorepo.rpc.cli.login import git_config
-from quorepo.rpc.cli.login.discovery import Cluster, find_cluster, login_folder
+from quorepo.rpc.cli.login.discovery import Cluster, find_cluster, login_folder, other_nodes
 from quorepo.rpc.common.labels import with_label
 from quorepo.rpc.common.text_files import as_utf8
 
@@ -36,7 +36,7 @@ _OVERRIDES = ("QUOREPO_TOKEN", "QUOREPO_ENDPOINT", "QUOREPO_CONTEXT", "QUOREPO_C
 @click.argument("address")
 @click.option("--with-token", is_flag=True, help="Use a token even if there is single sign-on.")
 @click.option("--issuer", metavar="NAME", help="The identity provider, if there are several.")
-@click.option("--git/--no-git", default=None, help="Set up git for this URL.  [default: ask]")
+@click.option("--git/--no-git", default=None, help="Set up git for the cluster.  [default: ask]")
 @click.option("--ca-fingerprint", metavar="SHA256", help="Trust the cluster's CA if it matches.")
 @click.option("--ca-file", type=click.Path(dir_okay=False), help="Trust these CA certificates.")
 @click.option("--context", "name", metavar="NAME", help="The context's name.  [default: the host]")
@@ -45,7 +45,7 @@ _OVERRIDES = ("QUOREPO_TOKEN", "QUOREPO_ENDPOINT", "QUOREPO_CONTEXT", "QUOREPO_C
     "endpoints",
     metavar="HOST:PORT",
     multiple=True,
-    help="A node's gRPC API; may be repeated.  [default: that of the answering node]",
+    help="A node's gRPC API; may be repeated.  [default: ask the cluster]",
 )
 @output_option
 def command(
@@ -69,7 +69,12 @@ def command(
       quorepo login https://git.example.com
       quorepo login git1.example.com --ca-file ca.pem --git --with-token < alice.token
     """
-    from quorepo.rpc.cli.login.api_access import api_options, check_token
+    from quorepo.rpc.cli.login.api_access import (
+        api_options,
+        check_size,
+        check_token,
+        other_endpoints,
+    )
 
     before = click.get_current_context().obj or {}
     ca_file, token_file = ca_file or before.get("ca_file"), before.get("token_file")
@@ -85,7 +90,8 @@ def command(
     try:
         cluster = find_cluster(address, given.ca_pem(), ca_fingerprint)
     except ssl.SSLError as error:
-        raise Failure(f"cannot load the CA certificates: {error}", exit_code=EXIT_USAGE) from error
+        what = f"the CA file {ca_file!r}" if ca_file else "the CA"
+        raise Failure(f"{what} is damaged: {error}", exit_code=EXIT_USAGE) from error
     path = login_folder(cluster.url) / FILE_NAME
     name = _context_name(cluster, path, name or before.get("cluster"))
     endpoints = given.endpoints or _earlier_endpoints(path)
@@ -95,12 +101,16 @@ def command(
     else:
         login = SavedLogin(cluster.url, _read_token(cluster, given))
     login.endpoints = endpoints
-    actor, label = check_token(cluster, options, login.token)
-    if git is None:
-        git = git_config.settings_file(path).exists() or _ask_about_git(cluster)
+    check_size(cluster, login.token, for_git=git is not False)
+    actor, label, node_urls, endpoints = check_token(cluster, options, login)
+    others = other_nodes(cluster, node_urls)
+    if not login.endpoints:
+        endpoints = addresses([*endpoints, *other_endpoints(others, options)])
+    git_urls = _consented([node.url for node in (cluster, *others)], path, git)
+    git = bool(git_urls)
     api_ca_file = str(path.with_name("api-ca.pem")) if options.ca_pem else None
-    context = Context(name, options.endpoints, str(path), api_ca_file)
-    _save(cluster, login, context, options.ca_pem, git=git)
+    context = Context(name, endpoints, str(path), api_ca_file)
+    _save(cluster, login, context, options.ca_pem, git_urls)
     emit_done(
         {"url": cluster.url, "actor": actor, "label": label, "context": name, "git": git},
         output,
@@ -175,13 +185,19 @@ def _sign_on(cluster: Cluster, issuer: str | None) -> SavedLogin:
     return login
 
 
-def _ask_about_git(cluster: Cluster) -> bool:
-    question = f"Set up git to use this login for {cluster.url}?"
-    return sys.stdin.isatty() and click.confirm(question, default=True, err=True)
+def _consented(urls: list[str], path: Path, git: bool | None) -> list[str]:
+    """Returns the URLs to set up git for. An earlier consent covers no new URL."""
+    if git is not None:
+        return urls if git else []
+    new = [url for url in urls if not git_config.is_configured(path, url)]
+    question = f"Set up git to use this login for {', '.join(new)}?"
+    if new and sys.stdin.isatty() and click.confirm(question, default=True, err=True):
+        return urls
+    return [url for url in urls if url not in new]
 
 
 def _save(
-    cluster: Cluster, login: SavedLogin, context: Context, api_ca: bytes | None, *, git: bool
+    cluster: Cluster, login: SavedLogin, context: Context, api_ca: bytes | None, git_urls: list[str]
 ) -> None:
     """Writes the login's folder and its context. The context goes first, so that `logout` can
     remove what a failure leaves."""
@@ -202,8 +218,9 @@ def _save(
                 else:
                     write_durably(folder / name, content)
             login.save(path)
-        if git:
-            git_config.configure(path, cluster.url, folder / "ca.pem" if cluster.ca_pem else None)
+        if git_urls:
+            ca_file = folder / "ca.pem" if cluster.ca_pem else None
+            git_config.configure(path, cluster.url, ca_file, git_urls[1:])
         else:
             git_config.unconfigure(path)
     except (OSError, Failure) as error:

@@ -5,20 +5,30 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import hashlib
+import ipaddress
 import re
 import ssl
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from urllib.parse import quote, urlsplit
 
 from quorepo.rpc.cli.common.confirm import confirm
 from quorepo.rpc.cli.common.context_file import logins_path
 from quorepo.rpc.cli.common.failures import EXIT_REFUSED, EXIT_UNAVAILABLE, EXIT_USAGE, Failure
-from quorepo.rpc.cli.common.http_json import Unreachable, Untrusted, is_local, request_json
+from quorepo.rpc.cli.common.http_json import (
+    TIMEOUT_S,
+    Unreachable,
+    Untrusted,
+    is_local,
+    request_json,
+)
 from quorepo.rpc.cli.common.output import note
 from quorepo.rpc.common.client_tls import client_context
-from quorepo.rpc.common.tokens import LOGIN_PATH
+from quorepo.rpc.common.tokens import LOGIN_PATH, SHORT_HEADER_CHARACTERS
 
 _DEFAULT_PORT = 7420
+_OTHER_NODE_S = 3.0
 _ADDRESS = re.compile(
     r"(?:(?P<scheme>\w+)://)?(?:[^/]*@)?(?P<host>[\w.-]+|\[[0-9a-f:]+\])"
     r"(?::(?P<port>\d{1,5})(?![^/]))?(?P<path>[/:][^?#]*)?(?:[?#].*)?",
@@ -45,6 +55,8 @@ class Description:
     api_tls: bool
     providers: list[Provider]
     ca_pem: str | None = None
+    has_public_url: bool = False  # 0.9.0 sends neither
+    header_characters_max: int = SHORT_HEADER_CHARACTERS
 
 
 @dataclasses.dataclass(frozen=True)
@@ -64,13 +76,14 @@ def login_folder(url: str) -> Path:
 def candidate_urls(address: str) -> list[list[str]]:
     """Returns the git URLs that an address may stand for, grouped by server."""
     match = _ADDRESS.fullmatch(address.strip())
-    if not match or int(match["port"] or 0) > 65535:  # not quoted, because it may hold a token
+    if not match or not _is_host(match["host"]):  # not quoted, because it may hold a token
         raise Failure("expected a URL such as https://git.example.com", exit_code=EXIT_USAGE)
     scheme, host, path = (match["scheme"] or "").lower(), match["host"].lower(), match["path"] or ""
     port = int(match["port"] or 0)
+    is_scp = not scheme and ("@" in address or not re.match(r":\d", path))  # git@HOST:PATH
+    if (match["port"] and not 0 < port < 65536) or (re.match(":[^/]", path) and not is_scp):
+        raise Failure("the address's port is not a number from 1 to 65535", exit_code=EXIT_USAGE)
     if scheme in ("http", "https"):
-        if re.match(":[^/]", path):  # such as a port with a sentence's full stop
-            raise Failure("the URL's port is not a number", exit_code=EXIT_USAGE)
         schemes, ports = [scheme], [port]
     else:
         schemes = ["https", "http"] if is_local(f"//{host}") else ["https"]
@@ -87,6 +100,13 @@ def candidate_urls(address: str) -> list[list[str]]:
     return [[origin + prefix for prefix in prefixes] for origin in origins]
 
 
+def _is_host(host: str) -> bool:
+    try:
+        return not host.startswith("[") or bool(ipaddress.IPv6Address(host[1:-1]))
+    except ValueError:
+        return False
+
+
 def _origin(scheme: str, host: str, port: int) -> str:
     is_default = port in (0, 443 if scheme == "https" else 80)
     return f"{scheme}://{host}" if is_default else f"{scheme}://{host}:{port}"
@@ -94,6 +114,12 @@ def _origin(scheme: str, host: str, port: int) -> str:
 
 def find_cluster(address: str, ca_pem: bytes | None, fingerprint: str | None) -> Cluster:
     """Returns the cluster at its public URL. Raises Failure."""
+    if fingerprint and not re.fullmatch("[0-9a-f]{64}", _digits(fingerprint)):
+        raise Failure(
+            "expected the CA's SHA-256 fingerprint, of 64 hex digits, not SHA-1 or an SSH key's",
+            next_step="ask your admin for: openssl x509 -noout -fingerprint -sha256 -in ca.pem",
+            exit_code=EXIT_USAGE,
+        )
     problems: list[Failure] = []
     servers = candidate_urls(address)
     typed_port = urlsplit(servers[0][0]).port
@@ -109,13 +135,40 @@ def find_cluster(address: str, ca_pem: bytes | None, fingerprint: str | None) ->
     next_step = "pass the URL that git uses; for a cluster older than 0.9, use quorepo context add"
     if untrusted := [one for one in problems if isinstance(one, Untrusted)]:
         problems = [*untrusted]  # the server was found, so the other attempts say nothing
-        next_step = "use the host name in the server's certificate"
-        if not (ca_pem or fingerprint):
-            next_step += ", and pass --ca-file FILE with the CA of the cluster"
+        next_step = untrusted[0].next_step or (
+            f"pass --ca-file with {'another' if ca_pem else 'a'} file: the CA that signed this "
+            "server's certificate; behind a proxy, that may be your company's CA"
+        )
     elif servers[0][0].startswith("http://"):
         next_step = f"try https://, and {next_step}"
     causes = "; ".join(dict.fromkeys(one.cause for one in problems))
     raise Failure(causes, next_step=next_step, exit_code=problems[-1].exit_code)
+
+
+def other_nodes(cluster: Cluster, urls: Sequence[str]) -> list[Cluster]:
+    """Returns the nodes among `urls` that answer for themselves, under the cluster's trust.
+
+    Without that answer, a cluster could set git's CA and token for any server.
+    """
+
+    def verified(named: str) -> Cluster | None:
+        try:
+            url = candidate_urls(named)[0][-1]
+            is_weaker = cluster.url.startswith("https:") and not url.startswith("https:")
+            if url == cluster.url or is_weaker or (is_local(url) and not is_local(cluster.url)):
+                return None
+            if node := _ask(url, cluster.ca_pem, _OTHER_NODE_S):
+                return node
+            cause = f"{url} offers no login"
+        except Failure as error:
+            cause = error.cause
+        note(f"warning: this login will not use one of the nodes: {cause}")
+        return None
+
+    if len(urls) < 2:
+        return []
+    with ThreadPoolExecutor(16) as pool:
+        return list(filter(None, pool.map(verified, dict.fromkeys(urls))))
 
 
 def _has_port(cluster: Cluster, port: int) -> bool:
@@ -124,11 +177,11 @@ def _has_port(cluster: Cluster, port: int) -> bool:
     return urlsplit(cluster.url).port == port or api_address.endswith(f":{port}")
 
 
-def _ask(url: str, ca_pem: bytes | None) -> Cluster | None:
+def _ask(url: str, ca_pem: bytes | None, timeout_s: float = TIMEOUT_S) -> Cluster | None:
     import msgspec
 
     tls = client_context(ca_pem=ca_pem) if ca_pem else None
-    status, answer = request_json(url + LOGIN_PATH, tls=tls)
+    status, answer = request_json(url + LOGIN_PATH, tls=tls, timeout_s=timeout_s)
     if status >= 500:
         raise Unreachable(f"{url} is unavailable (HTTP {status})", exit_code=EXIT_UNAVAILABLE)
     try:
@@ -142,7 +195,7 @@ def _ask_trusted(url: str, ca_pem: bytes | None, fingerprint: str | None) -> Clu
     if ca_pem or url.startswith("http://"):
         return _ask(url, ca_pem)
     if not fingerprint:
-        with contextlib.suppress(FileNotFoundError, Untrusted):
+        with contextlib.suppress(OSError, ValueError, Untrusted):  # none, damaged or outdated
             return _ask(url, (login_folder(url) / "ca.pem").read_bytes())
         with contextlib.suppress(Untrusted):
             return _ask(url, None)
@@ -157,7 +210,8 @@ def _ask_trusted(url: str, ca_pem: bytes | None, fingerprint: str | None) -> Clu
     elif cluster and fingerprint and _digits(fingerprint) != actual:
         raise Failure(
             f"the CA of {url} has the wrong fingerprint: {actual}",
-            next_step="do not trust it unless your admin confirms that one",
+            next_step="do not trust it unless your admin confirms that one; yours may be the "
+            "fingerprint of a node's certificate instead of the CA's",
             exit_code=EXIT_REFUSED,
         )
     return cluster

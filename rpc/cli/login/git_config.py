@@ -1,4 +1,4 @@
-"""git's settings for one cluster's URL.
+"""git's settings for one cluster's URLs.
 
 They are in a file that the global configuration includes, so no setting of the user is overwritten.
 """
@@ -11,9 +11,11 @@ import re
 import shlex
 import subprocess
 import sys
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from quorepo.rpc.cli.common.failures import Failure
+from quorepo.rpc.cli.common.output import note
 from quorepo.rpc.cli.login import git_helper
 
 _NO_SUCH_KEY = 1  # an exit code of git config --get
@@ -25,26 +27,50 @@ def settings_file(login_file: Path) -> Path:
     return login_file.with_name("gitconfig")
 
 
-def configure(login_file: Path, url: str, ca_file: Path | None) -> None:
-    """Makes git and git-lfs use the login and the CA for `url`. Raises Failure or OSError."""
+def is_configured(login_file: Path, url: str) -> bool:
+    """Returns whether a login's git settings cover a URL."""
+    path = settings_file(login_file)
+    return path.exists() and f"[credential {_quoted(url)}]".encode() in path.read_bytes()
+
+
+def configure(login_file: Path, url: str, ca_file: Path | None, others: Sequence[str] = ()) -> None:
+    """Makes git and git-lfs use the login and the CA for `url`, and for those of the `others` that
+    have no helper of their own. Raises Failure or OSError."""
     from quorepo.storage.disk.layout import write_durably
 
     # -E and -P: git runs the helper in a work tree, whose Python files must not be imported.
     helper = [Path(sys.executable).as_posix(), "-EPm", git_helper.__name__, login_file.as_posix()]
-    lines = [
-        f"[credential {_quoted(url)}]",
-        "\thelper =",  # drops the user's other helpers, which would store the token and replay it
-        f"\thelper = {_quoted('!' + shlex.join(helper))}",
-        "\tuseHttpPath = true",  # or git-lfs would not match a URL with a path
-    ]
-    if ca_file:
-        lines += [f"[http {_quoted(url)}]", f"\tsslCAInfo = {_quoted(ca_file.as_posix())}"]
     path = settings_file(login_file)
     _remove_include(path)
+    lines = []
+    for one in (url, *_unclaimed(others)):
+        lines += [
+            f"[credential {_quoted(one)}]",
+            "\thelper =",  # drops the user's other helpers, which would store and replay the token
+            f"\thelper = {_quoted('!' + shlex.join(helper))}",
+            "\tuseHttpPath = true",  # or git-lfs would not match a URL with a path
+        ]
+        if ca_file:
+            lines += [f"[http {_quoted(one)}]", f"\tsslCAInfo = {_quoted(ca_file.as_posix())}"]
+            if sys.platform == "win32":
+                lines.append("\tsslBackend = openssl")  # the default, Schannel, ignores sslCAInfo
     # The include must follow the user's helpers, but --add would put it into an earlier [include].
     _git_config("quorepo-login.path", path.as_posix())
     _git_config("--rename-section", "quorepo-login", "include")
     write_durably(path, "\n".join([*lines, ""]).encode())
+
+
+def _unclaimed(urls: Sequence[str]) -> Iterator[str]:
+    """Yields the URLs for which neither another login nor the user has set a credential helper."""
+    query = "--includes", "--name-only", "--get-regexp", r"^credential\..+\.helper$"
+    keys = _git_config(*query, allowed=_NO_SUCH_KEY).lower().splitlines() if urls else []
+    taken = [key.removeprefix("credential.").removesuffix(".helper").rstrip("/") for key in keys]
+    for url in urls:
+        own = f"{url.lower()}/"
+        if any(own.startswith(f"{one}/") or one.startswith(own) for one in taken):
+            note(f"git keeps its existing settings for {url}")
+        else:
+            yield url
 
 
 def unconfigure(login_file: Path) -> None:

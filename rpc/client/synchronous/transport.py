@@ -320,10 +320,14 @@ class Transport:
         began = time.monotonic()
         while True:
             candidates = self._in_turn()
+            if self._options.sticky and attempts.is_retry:
+                candidates.append(candidates.pop(0))
             for endpoint in candidates:
                 if time.monotonic() >= endpoint.known_until:
                     self._check(endpoint, attempts.time_left_s())
                 if endpoint.serves:
+                    if self._options.sticky:
+                        self._turn = self._options.endpoints.index(endpoint.address)
                     return endpoint
             if unready_will_do:
                 for endpoint in candidates:
@@ -353,7 +357,7 @@ class Transport:
                     for address in self._options.endpoints
                 ]
             turn = self._turn
-            if not self._options.one_node:
+            if not (self._options.one_node or self._options.sticky):
                 self._turn = (turn + 1) % len(self._endpoints)
             return self._endpoints[turn:] + self._endpoints[:turn]
 

@@ -243,3 +243,23 @@ def test_a_removed_person_loses_access_when_the_token_expires(site, person):
         eventually(lambda: "fatal" in person.run(f"{with_kept_token} || true"))
         eventually(lambda: "to quit" in person.run(f"{fetch} || true"))
         assert f"run quorepo login {site.url}" in person.run("quorepo whoami", 1)
+
+
+def test_a_login_survives_the_loss_of_its_node(reused_cluster, person, path):
+    cluster = reused_cluster
+    first, typed, last = (cluster.nodes[name] for name in ("n1", "n2", "n3"))
+    (person.home / "token").write_text(cluster.token)
+
+    def endpoints():
+        saved = json.loads((person.home / ".config/quorepo/contexts.json").read_text())
+        return saved["contexts"][saved["current"]]["endpoints"]
+
+    person.run(f"quorepo login {typed.http} --git < token")
+    assert endpoints() == [typed.grpc, first.grpc, last.grpc]
+    cluster.kill("n2")
+    person.run(f"quorepo repo create {path} --timeout 2m; git ls-remote {last.http}/{path}")
+    person.run(f"quorepo login {last.http} --git --context own --endpoint {last.grpc} < token")
+    assert endpoints() == [last.grpc]
+    person.run(f"quorepo logout; git ls-remote {last.http}/{path}; quorepo logout")
+    assert (person.home / ".gitconfig").read_text() == ""
+    assert person.login_files() == []

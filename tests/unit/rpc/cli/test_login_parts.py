@@ -1,6 +1,8 @@
 """Addresses, trust and refresh of `quorepo login`, against servers that answer as scripted."""
 
+import contextlib
 import json
+import socket
 import ssl
 import subprocess
 import sys
@@ -11,15 +13,27 @@ from types import SimpleNamespace
 
 import jwt
 import pytest
+from support import cli
+from support.git import git
 from support.peer_certificates import authority, now
 
+from quorepo import errors
 from quorepo.cluster.peer.authority import fingerprint, issue_listener_certificate
 from quorepo.rpc.cli.common import http_json, oidc
+from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.failures import Failure
-from quorepo.rpc.cli.common.saved_login import LoginError, SavedLogin, current_token, load_login
-from quorepo.rpc.cli.login import discovery, git_config, git_helper
+from quorepo.rpc.cli.common.options import Settings
+from quorepo.rpc.cli.common.saved_login import (
+    FILE_NAME,
+    LoginError,
+    SavedLogin,
+    current_token,
+    load_login,
+)
+from quorepo.rpc.cli.login import api_access, command, discovery, git_config, git_helper
 from quorepo.rpc.cli.login.api_access import api_options
 from quorepo.rpc.common.tokens import LOGIN_PATH
+from quorepo.storage.errors import StorageFull
 
 
 @pytest.fixture
@@ -85,9 +99,19 @@ def test_addresses_are_taken_as_people_bring_them(address, servers):
     assert [urls[0] for urls in discovery.candidate_urls(address)] == servers.split()
 
 
-def test_a_port_with_a_full_stop_is_not_dropped():
+@pytest.mark.parametrize(
+    "address",
+    [
+        "https://g.test:7420.",
+        "g.test:742O",
+        "g.test:74200",
+        "https://g.test:0",
+        "ssh://g.test:2x/a",
+    ],
+)
+def test_a_malformed_port_is_not_dropped(address):
     with pytest.raises(Failure, match="port"):
-        discovery.candidate_urls("https://git.example.com:7420.")
+        discovery.candidate_urls(address)
 
 
 def test_a_clone_url_behind_a_prefix_leads_to_the_public_urls_own_answer(serve):
@@ -187,3 +211,129 @@ def test_logins_and_a_logout_leave_gits_configuration_as_it_was(tmp_path, monkey
     assert real.read_text().count("gitconfig") == 1
     git_config.unconfigure(tmp_path / "login")
     assert (real.read_text(), real.stat().st_mode & 0o777, link.is_symlink()) == (own, 0o600, True)
+
+
+def test_login_names_the_cause_of_a_wrong_ca_or_address(serve, tmp_path):
+    server, ca, file = serve(authority()), authority().certificate_pem, tmp_path / "given.pem"
+    describe(server)
+
+    def said(pem, url=server.url):
+        file.write_bytes(pem)
+        return cli.runner(tmp_path, "")("login", url, "--ca-file", str(file)).stderr
+
+    for line_end in (b"\xc2\xa0\n", b"\n    ", b" "):
+        assert "expected one token" in said(ca.replace(b"\n", line_end))  # so it was trusted
+    assert "given.pem' is damaged" in said(ca[:100] + ca[200:])
+    assert "no trusted CA" in said(authority("other").certificate_pem)
+    assert "use the host name" in said(ca, server.url.replace("127.0.0.1", "localhost"))
+    assert "expected a URL" in said(ca, "https://[:::]")
+    with pytest.raises(Failure, match="SHA-256"):
+        discovery.find_cluster(server.url, None, "SHA1 Fingerprint=" + "AB:" * 20)
+
+
+def test_only_nodes_that_answer_under_the_same_trust_are_saved(serve, monkeypatch):
+    monkeypatch.setattr(discovery, "_OTHER_NODE_S", 60)
+    typed, good, plain_api, no_node = (serve(authority()) for _ in range(4))
+    foreign, plain = serve(authority("other")), serve()
+    for server in (typed, good, plain_api, foreign, plain):
+        describe(server, api_address=f"n:{server.server_port}", api_tls=server is not plain_api)
+    cluster = discovery.find_cluster(typed.url, authority().certificate_pem, None)
+    urls = [server.url for server in (typed, good, plain_api, no_node, foreign, plain)]
+    others = discovery.other_nodes(cluster, [*urls, "https://*.test"])
+    assert [node.url for node in others] == [good.url, plain_api.url]
+    saved = api_access.other_endpoints(others, api_options(cluster, ()))
+    assert list(saved) == [f"n:{good.server_port}"]
+    remote = discovery.Cluster("https://git.test", cluster.ca_pem, cluster.description)
+    assert discovery.other_nodes(remote, urls) == []  # its loopback is not ours
+
+
+@pytest.mark.parametrize("reachable", [["git.test:7421", "n1:7421"], ["n1:7421"]])
+def test_behind_a_public_url_its_host_is_saved_if_it_has_the_api(monkeypatch, reachable):
+    def connect(options):
+        if options.endpoints[0] not in reachable:
+            raise errors.Unavailable("closed", reason="UNAVAILABLE", code="UNAVAILABLE")
+        caller = SimpleNamespace(actor="ann", label="", node_urls=())
+        return contextlib.nullcontext(
+            SimpleNamespace(access=SimpleNamespace(caller=lambda: caller))
+        )
+
+    monkeypatch.setattr(api_access.Client, "with_options", connect)
+    described = discovery.Description("", "n1:7421", True, [], has_public_url=True)
+    cluster = discovery.Cluster("https://git.test", b"CA", described)
+    accepted = api_access.check_token(cluster, api_options(cluster, ()), SavedLogin("", "token"))
+    assert accepted.endpoints == (reachable[0],)
+
+
+def test_a_names_refused_and_silent_addresses_are_passed_over(serve, monkeypatch):
+    server, resolve = serve(authority()), socket.getaddrinfo
+    describe(server)
+    with socket.socket() as refused, socket.create_server(("127.0.0.1", 0)) as silent:
+        refused.bind(("127.0.0.1", 0))
+        ports = [refused.getsockname()[1], silent.getsockname()[1], server.server_port]
+
+        def three(host, port, *rest):
+            return [resolve(host, one, *rest)[0] for one in (ports if port == 443 else [port])]
+
+        monkeypatch.setattr(socket, "getaddrinfo", three)
+        for _ in range(2):
+            assert discovery.find_cluster("https://127.0.0.1", authority().certificate_pem, None)
+        silent.setblocking(False)
+        silent.accept()[0].close()
+        with pytest.raises(BlockingIOError):  # it was tried only once
+            silent.accept()
+
+
+def test_a_logins_calls_stay_with_one_node_until_it_fails(tmp_path):
+    SavedLogin("url", cli.TOKEN).save(tmp_path / FILE_NAME)
+    with cli.serving() as first, cli.serving() as second:
+        first.serves(True)
+        second.serves(True)
+        settings = Settings(
+            (first.address, second.address), str(tmp_path / FILE_NAME), None, "", 60
+        )
+        with api_client(settings) as client:
+            for number in range(6):
+                first.error = StorageFull("full") if number == 3 else None
+                client.repositories.create("app")
+    assert (len(first.requests), len(second.requests)) == (4, 3)
+
+
+def test_git_is_set_up_for_other_nodes_but_keeps_other_logins(tmp_path, monkeypatch):
+    environment = {"GIT_CONFIG_GLOBAL": str(tmp_path / "global")}
+    monkeypatch.setenv("GIT_CONFIG_GLOBAL", environment["GIT_CONFIG_GLOBAL"])
+    monkeypatch.setattr(git_config, "sys", SimpleNamespace(executable="python", platform="win32"))
+    urls = [f"https://n{number}.test" for number in range(3)]
+
+    def log_in(name, url):
+        (tmp_path / name).mkdir(exist_ok=True)
+        others = [one for one in urls if one != url]
+        git_config.configure(tmp_path / name / "login", url, tmp_path / name / "ca", others)
+
+    def values(key):
+        asked = (git("config", "--get-urlmatch", key, url, environment=environment) for url in urls)
+        return [done.stdout.strip() for done in asked]
+
+    def owners(key):
+        return "".join(value.split("/")[-2] for value in values(key))
+
+    log_in("a", urls[0])
+    assert values("http.sslBackend") == ["openssl"] * 3
+    for name, url in (("b", urls[1]), ("a", urls[0])):
+        log_in(name, url)
+        assert owners("credential.helper") == owners("http.sslCAInfo") == "aba"
+
+
+def test_a_login_of_0_9_covers_no_other_node_and_can_be_undone(tmp_path, monkeypatch):
+    login, own = tmp_path / "login", tmp_path / "global"
+    monkeypatch.setenv("GIT_CONFIG_GLOBAL", str(own))
+    own.write_text(f"[include]\n\tpath = {tmp_path}/gitconfig\n")
+    (tmp_path / "gitconfig").write_text('[credential "https://n1"]\n\thelper =\n')
+    assert command._consented(["https://n1", "https://n2"], login, None) == ["https://n1"]
+    git_config.unconfigure(login)
+    assert own.read_text() == ""
+
+
+def test_a_backdated_token_is_not_used_past_its_expiry():
+    now_s = int(now().timestamp())
+    token = jwt.encode({"iat": now_s - 300, "exp": now_s + 3600}, "k" * 32)
+    assert 3500 < oidc.lifetime_s({"id_token": token}) < 3600
