@@ -35,6 +35,11 @@ from quorepo.rpc.node.default_paths import DEFAULT_FOLDER
     help="Address at which others reach the node.  [default: host name of the machine]",
 )
 @click.option(
+    "--public-url",
+    metavar="URL",
+    help="URL that leads clients to any node. The node's certificates include its host.",
+)
+@click.option(
     "--base-port",
     type=click.IntRange(1, 65532),
     default=7420,
@@ -49,6 +54,7 @@ def command(
     join: tuple[str, ...],
     name: str | None,
     advertise: str | None,
+    public_url: str | None,
     base_port: int,
     output: str,
 ) -> None:
@@ -76,6 +82,7 @@ def command(
         join=join,
         name=name,
         advertise=advertise,
+        public_url=public_url,
         base_port=base_port,
     )
     try:

@@ -6,14 +6,17 @@ so that an emptied data directory loses no certificate. Must not start anything.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import hashlib
 import json
 import os
+import re
 import secrets
 import shlex
 import sys
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from quorepo.cluster.peer.authority import make_bootstrap_secret
 from quorepo.rpc.config.node_config import load_config
@@ -32,6 +35,7 @@ class InitPlan:
     join: tuple[str, ...]
     name: str | None
     advertise: str | None
+    public_url: str | None
     base_port: int
 
 
@@ -54,6 +58,7 @@ def initialize(folder: Path, plan: InitPlan) -> Initialized:
             changed.
     """
     _check(plan)
+    text = _toml(plan)
     folder = folder.absolute()
     config = folder / "quorepo.toml"
     files = _secret_files(folder / "secrets", plan)
@@ -75,7 +80,7 @@ def initialize(folder: Path, plan: InitPlan) -> Initialized:
     secrets_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     for path, content in files.items():
         write_durably(path, content, 0o600)
-    write_durably(config, _toml(plan).encode(), 0o644)
+    write_durably(config, text.encode(), 0o644)
     try:
         load_config(config)
     except ConfigError as error:
@@ -136,13 +141,40 @@ join_token_file = "secrets/join-token"
 """
 
 
-def _toml(plan: InitPlan) -> str:
-    name = f'name = "{plan.name}"' if plan.name else '# name = "n1"  # default: the host name'
-    host = (
+def _public_host(url: str) -> str:
+    """Returns the host of `--public-url`. Raises ConfigError unless it fits a certificate."""
+    with contextlib.suppress(ValueError):  # a malformed port or IPv6 address
+        parts = urlsplit(url)
+        host = parts.hostname or ""
+        if parts.scheme == "https" and parts.port != 0 and re.fullmatch(r"[a-z0-9_.:-]+", host):
+            return host
+    # The message leaves the value out, which may hold a password.
+    raise ConfigError(
+        "--public-url must look like https://git.example.com:7420; nothing was changed"
+    )
+
+
+def _advertise_toml(plan: InitPlan) -> str:
+    own = (
         f'host = "{plan.advertise}"'
         if plan.advertise
         else '# host = "git1.example.com"  # default: the host name'
     )
+    if not plan.public_url:
+        return own
+    host = _public_host(plan.public_url)
+    bracketed = f"[{host}]" if ":" in host else host
+    return f"""\
+{own}
+# These lead to any node. Their host is also in `names` below; ssh_address needs listen.ssh.
+public_url = {json.dumps(plan.public_url)}
+# ssh_address = "{bracketed}:{plan.base_port + 5}"
+"""
+
+
+def _toml(plan: InitPlan) -> str:
+    name = f'name = "{plan.name}"' if plan.name else '# name = "n1"  # default: the host name'
+    names = f'names = ["{_public_host(plan.public_url)}"]\n' if plan.public_url else ""
     port = plan.base_port
     return f"""\
 # quorepo node configuration; see docs/configuration.md. Paths are relative to this file.
@@ -177,7 +209,7 @@ raft = "0.0.0.0:{port + 4}"
 
 [advertise]
 # The host that clients and peers connect to. Prefer a DNS name, so that the IP address can change.
-{host}
+{_advertise_toml(plan).rstrip()}
 
 [auth]
 # Add ordinary users with `quorepo user add`. Users in this file can log in without a majority:
@@ -194,13 +226,13 @@ land_prefix = "refs/land"
 fronts = "auto"
 
 [http.tls]
-# Empty: the cluster's CA signs the certificate and clients must trust tls/ca.pem. To use one from
-# another CA, reloaded when it changes:
+# By default the cluster's CA signs the certificate and clients must trust tls/ca.pem. To use one
+# from another CA, reloaded when it changes, remove any `names` and set:
 # certificate_file = "/etc/letsencrypt/live/git1.example.com/fullchain.pem"
 # key_file = "/etc/letsencrypt/live/git1.example.com/privkey.pem"
-
+{names}
 [grpc.tls]
-
+{names}
 [metrics.tls]
 """
 

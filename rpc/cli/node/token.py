@@ -117,6 +117,7 @@ def _make(node: str, ttl_s: float, path: Path | None, settings: Settings, *, lea
         note(f"for {node or 'any free name'} as a {role}, once, until {document['expires']}")
         joins = " ".join(f"--join {address}" for address in made.peer_addresses)
         note(f"next: on the new machine, quorepo init /var/lib/quorepo {joins}")
+        note("      add --public-url URL if the members have advertise.public_url")
         note("      save the token as /var/lib/quorepo/secrets/join-token, mode 0600")
 
     emit(document, settings.output, text)

@@ -50,7 +50,7 @@ def wait(settings: Settings, node: str, limit_s: float) -> None:
 
     \b
     Example:
-      systemctl restart quorepo && quorepo node wait n2
+      ssh root@n2 systemctl restart quorepo && quorepo node wait n2
     """
     started = time.monotonic()
     first_answer: float | None = None
