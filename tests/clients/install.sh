@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Gets the clients that the tests drive beside the machine's own git: go-git, connect-go, grpcurl and the checker
 # Porcupine through the Go module proxy, the TypeScript package's dependencies and oidc-provider from npm, JGit from Maven
-# Central, an old and a new git from conda-forge, git-lfs from there and from Debian, and nginx and libfaketime from Debian.
+# Central, an old and a new git from conda-forge, git-lfs from there and from Debian, and nginx, HAProxy and libfaketime from Debian.
 # `make clients` calls it. A registry has bad moments and is asked three times. What can't be had is named, and its tests
 # are skipped for that reason; what is here and can't be built is an error.
 set -euo pipefail
@@ -93,18 +93,19 @@ from_conda_forge() { # NAME
 # The package is unpacked, not installed: it would change the machine's git configuration. The revision stays open,
 # because Debian removes a package when it publishes a fix. The lists of packages are this script's own: a new machine
 # has none, and `make promtool` may hold the lock of the machine's lists.
-unpack_from_debian() ( # PACKAGE VERSION FOLDER
+unpack_from_debian() ( # PACKAGE VERSION FOLDER LIBRARY…
     mkdir -p "$3/lists/partial" && cd "$3" &&
         own=(--quiet=2 -o "Dir::State::Lists=$PWD/lists" -o Dir::Cache::pkgcache= -o Dir::Cache::srcpkgcache=) &&
-        apt-get "${own[@]}" update && apt-get "${own[@]}" download "$1=$2-*" &&
-        dpkg-deb --extract "$1"_*.deb . && rm -r "$1"_*.deb lists && ln -sfn usr/bin bin
+        apt-get "${own[@]}" update && apt-get "${own[@]}" download "$1=$2-*" "${@:4}" &&
+        for file in *.deb; do dpkg-deb --extract "$file" . || exit; done &&
+        rm -r ./*.deb lists && ln -sfn usr/bin bin
 )
 
-from_debian() { # PACKAGE VERSION
+from_debian() { # PACKAGE VERSION LIBRARY…
     local name=$1-$2
     if [ ! -f "$target/$name/.complete" ]; then
         needs "$name" apt-get || return 0
-        download "$name" unpack_from_debian "$1" "$2" "$target/$name" || return 0
+        download "$name" unpack_from_debian "$1" "$2" "$target/$name" "${@:3}" || return 0
         touch "$target/$name/.complete"
     fi
     ready "$name"
@@ -112,6 +113,7 @@ from_debian() { # PACKAGE VERSION
 
 from_debian git-lfs 3.3.0
 from_debian nginx 1.22.1
+from_debian haproxy 2.6.12 liblua5.3-0 libopentracing-c-wrapper0 libopentracing1
 from_debian libfaketime 0.9.10
 from_conda_forge git-lfs-3.7.1
 program_in_go gogit .

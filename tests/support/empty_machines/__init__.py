@@ -2,11 +2,11 @@
 
 The machines differ from real ones in three ways. The scripts beside this file take the place of
 sshd and systemd. pip reaches no registry and finds the dependencies of the tests' environment
-installed. All machines share /opt/quorepo, so one installation serves them all.
+installed. All machines share /opt/quorepo, so one installation serves them all, until
+`separate_installation`.
 """
 
 import contextlib
-import os
 import shutil
 import stat
 import subprocess
@@ -20,6 +20,7 @@ from support.waiting import PATIENCE_S, eventually
 
 CHECKOUT = "/run/shared/checkout"
 HOME = "/var/root"
+NODES = ["git1", "git2", "git3"]
 _HERE = Path(__file__).parent
 _ROOT = _HERE.parents[2]
 _PYTHON = Path(sys.executable).resolve()
@@ -28,7 +29,7 @@ _ENVIRONMENT = {
     **{k: v for k, v in ENVIRONMENT.items() if k != "GIT_CONFIG_GLOBAL"},
     "PATH": "/run/shared/bin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
     "HOME": HOME,
-    "PIP_CONFIG_FILE": os.devnull,
+    "PIP_CONFIG_FILE": "/run/shared/pip.conf",
     "PIP_NO_INDEX": "1",
     "PIP_NO_BUILD_ISOLATION": "0",  # pip reads this as the value of "build isolation"
 }
@@ -41,7 +42,10 @@ def can_make_empty_machines():
 
 @contextlib.contextmanager
 def empty_machines(root, names):
-    """`Machines` with the host names NAME.example.com, for `run_shell`."""
+    """`Machines` with the host names NAME.example.com, for `run_shell`.
+
+    git.example.com leads to those that are in `NODES`.
+    """
     shared = root / "shared"
     with Machines(root, names) as machines, contextlib.ExitStack() as stack:
         stack.enter_context(machines.told_on_failure())
@@ -57,7 +61,34 @@ def empty_machines(root, names):
             log.unlink()
             log.symlink_to(machines.folder(name) / "log" / "quorepo")
             stack.callback(run_shell, machines, name, "systemctl kill --signal KILL quorepo")
+            run_shell(
+                machines, name, f"ip address add {public_address(machines, name)}/24 dev eth0"
+            )
+        point_name_at(machines, [name for name in NODES if name in names])
         yield machines
+
+
+def public_address(machines, name):
+    """Returns a machine's second address, which git.example.com uses.
+
+    gRPC's resolver may merge the names in /etc/hosts that share an address; DNS does not.
+    """
+    return f"10.99.0.{65 + machines.names.index(name)}"
+
+
+def point_name_at(machines, targets):
+    """Gives git.example.com the addresses of these machines, in this order."""
+    lines = "".join(f"{public_address(machines, name)} git.example.com\n" for name in targets)
+    write = f"printf '{lines}' | cat /run/shared/hosts - > /etc/hosts.new; mv /etc/hosts{{.new,}}"
+    for name in machines.names:
+        run_shell(machines, name, write)
+
+
+def separate_installation(machines, name):
+    """Gives a machine its own /opt/quorepo. Hard links suffice, because pip replaces files."""
+    own = f"/run/shared/installation-{name}"
+    run_shell(machines, name, f"cp -al /run/shared/installation {own}")
+    run_shell(machines, name, f"mount --bind {own} /opt/quorepo")
 
 
 def _fill(shared, addresses):
@@ -66,6 +97,7 @@ def _fill(shared, addresses):
     for name in ("ssh", "systemctl"):
         shutil.copy(_HERE / name, shared / "bin")
     (shared / "bin" / "python3").symlink_to(_PYTHON)
+    (shared / "pip.conf").write_text("[wheel]\nno-deps = true\n")
     hosts = "".join(f"{address} {name}.example.com\n" for name, address in addresses.items())
     (shared / "hosts").write_text(f"127.0.0.1 localhost\n{hosts}")
 

@@ -2,11 +2,39 @@
 
 import functools
 import re
+import textwrap
 from pathlib import Path
+from typing import NamedTuple
 
 from support.empty_machines import CHECKOUT, HOME, run_shell
 from support.waiting import eventually
 
+# The page and the heading of each task whose blocks a test runs.
+SECTIONS = {
+    "name": ("deployment.md", "Name an existing cluster"),
+    "nginx": ("deployment.md", "Let nginx end TLS"),
+    "health": ("operations.md", "Cluster health"),
+    "restart": ("operations.md", "Restarting all nodes"),
+    "upgrade": ("operations.md", "Upgrading"),
+    "drain": ("operations.md", "Maintenance"),
+    "prune": ("operations.md", "Dead objects"),
+    "add": ("members.md", "Add a node"),
+    "remove": ("members.md", "Remove a node"),
+    "export": ("recovery.md", "Export a node's repositories"),
+    "clear disk error": ("recovery.md", "A disk error"),
+    "replace": ("recovery.md", "A dead disk"),
+    "recover": ("recovery.md", "The majority is permanently lost"),
+    "verify": ("recovery.md", "Damaged packs"),
+    "back up": ("backup.md", "Set it up"),
+    "rehearse": ("backup.md", "Rehearse in ten minutes"),
+    "expire backup": ("backup.md", "Verify, expire, purge"),
+    "enable tier": ("tier.md", "Turn it on"),
+    "expire tier": ("tier.md", "Delete what nothing needs"),
+    "recreate": ("tier.md", "When files are lost"),
+    "forget copy": ("tier.md", "Copies of the cluster"),
+}
+
+_BLOCK = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.DOTALL | re.MULTILINE)
 _COMMAND = re.compile(r"^(\w+)([#$]) ((?:.*\\\n)*.*)\n", re.MULTILINE)
 # These commands look at a state that takes a moment to come. A reader would repeat them too.
 _REPEATED = re.compile(
@@ -14,31 +42,56 @@ _REPEATED = re.compile(
 )
 
 
+class Step(NamedTuple):
+    where: str  # a machine or a group
+    sign: str  # of the prompt
+    command: str
+    shown: str
+
+
 def page(name):
     return (Path(__file__).parents[3] / "docs" / name).read_text(encoding="utf-8")
 
 
+def section(task):
+    """Returns the text of a task in `SECTIONS`, up to the next heading."""
+    name, heading = SECTIONS[task]
+    _, *parts = re.split(r"(?m)^##+ (.*)\n", page(name))
+    return parts[parts.index(heading) + 1]
+
+
+def blocks(text):
+    """Returns the language and the content of each block."""
+    return [(language, textwrap.dedent(block)) for language, block in _BLOCK.findall(text)]
+
+
+def steps(text):
+    """Yields each command. It must have a prompt that names its machine."""
+    for language, block in blocks(text):
+        if language not in ("yaml", "toml", "json", "text"):
+            before, *parts = _COMMAND.split(block)
+            assert not before, f"a command without a prompt: {before}"
+            yield from (Step(*parts[start : start + 4]) for start in range(0, len(parts), 4))
+
+
 def run_page(machines, text, groups):
     """`groups` has the machines of each prompt that stands for several."""
-    for where, sign, command, shown in _steps(text):
+    cheaper = text.replace("cluster check --url", "cluster check --large-push 2MiB --url")
+    run_steps(machines, steps(cheaper), groups)
+
+
+def run_steps(machines, chosen, groups, checkout=CHECKOUT):
+    for where, sign, command, shown in chosen:
         names = groups.get(where, [where])
+        folder = checkout if sign == "#" else HOME
         for name in names[:1] if "pip install" in command else names:  # they share the result
-            step = functools.partial(_run_step, machines, name, sign, command, shown)
+            step = functools.partial(_run_step, machines, name, sign, command, shown, folder)
             told = eventually(step, what=command) if _REPEATED.search(command) else step()
             print(told, end="", flush=True)
 
 
-def _steps(text):
-    """Yields (machine or group, prompt sign, command, output shown) for each command."""
-    for language, block in re.findall(r"^```(\w*)\n(.*?)^```$", text, re.DOTALL | re.MULTILINE):
-        if language != "yaml":
-            before, *parts = _COMMAND.split(block)
-            assert not before, f"a command without a prompt: {before}"
-            yield from (parts[start : start + 4] for start in range(0, len(parts), 4))
-
-
-def _run_step(machines, name, sign, command, shown):
-    printed = run_shell(machines, name, command, CHECKOUT if sign == "#" else HOME)
+def _run_step(machines, name, sign, command, shown, folder):
+    printed = run_shell(machines, name, command, folder)
     assert is_as_shown(printed, shown), f"{name}: {command}\n{printed}"
     return f"{name}{sign} {command}\n{printed}"
 

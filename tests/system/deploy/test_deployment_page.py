@@ -1,35 +1,377 @@
-"""Every command of docs/deployment.md runs, in the page's order, and prints what the page shows.
+"""The deployment guide builds a cluster that survives a lost node, and the other guides operate it.
 
-`pytest -s` prints the transcript.
+Each command runs on the machine that its prompt names, and prints what the page shows. The tests
+share the cluster, in this file's order. `pytest -s` prints the transcript and the failover times.
 """
 
+import contextlib
+import json
+import re
+import shutil
 import tarfile
+import time
+import uuid
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from support.empty_machines import can_make_empty_machines, empty_machines, run_shell
-from support.nodes.manual_pages import page, run_page
+from released.program import RELEASES, provide
+from support.empty_machines import (
+    CHECKOUT,
+    NODES,
+    can_make_empty_machines,
+    empty_machines,
+    point_name_at,
+    public_address,
+    run_shell,
+    separate_installation,
+)
+from support.nodes.manual_pages import page, run_page, run_steps, section, steps
+from support.other_clients import installed
+from support.waiting import eventually
+
+from quorepo import __version__
 
 pytestmark = pytest.mark.skipif(
     not can_make_empty_machines(),
     reason="needs root, namespaces and a Python that all can run",
 )
 
-NODES = ["git1", "git2", "git3"]
-GROUPS = {"nodes": NODES, "all": [*NODES, "git4", "laptop"]}
+GROUPS = {"nodes": NODES, "all": [*NODES, "git4", "laptop", "ops"]}
+URL = "https://git.example.com:7420"
+BY_NAME = "quorepo --endpoint git.example.com --ca-file prod/ca.pem --token-file prod/admin-token"
+STATE = "/var/lib/quorepo"
+ARCHIVE, KEY = "file:///run/shared/archive", "/run/shared/key"
+# On a terminal, the reader would answer their question.
+ASKS = re.compile(r"quorepo (node (add|remove|replace|clear-disk-error)|repo delete|tier forget)")
 
 
-def test_the_page_leads_from_empty_machines_to_a_cluster_in_use(tmp_path):
-    with empty_machines(tmp_path / "m", GROUPS["all"]) as machines:
-        run_shell(machines, "laptop", "mkdir .ssh; ssh-keygen -t ed25519 -N '' -f .ssh/id_ed25519")
-        run_page(machines, page("deployment.md"), GROUPS)
+class Site:
+    """The machines of the deployment guide, and `ops` for a balancer and timers."""
 
-        # git's settings also cover the machine that came later, which has the push.
-        listed = run_shell(
-            machines, "laptop", "git ls-remote https://git4.example.com:7420/team/hello"
-        )
-        assert run_shell(machines, "laptop", "git -C over-ssh rev-parse HEAD").strip() in listed
-        with tarfile.open(machines.folder("laptop") / "root/prod/backup.tar.gz") as backup:
-            saved = {name.partition("/")[0] for name in backup.getnames()}
-        folder = machines.folder("git3") / "lib/quorepo"
-        assert saved == {path.name for path in folder.iterdir()} - {"data"}
-        assert not list(machines.root.glob("git*/lib/quorepo/secrets/admin-token"))
+    def __init__(self, machines):
+        self.machines = machines
+
+    def on(self, name, command):
+        return run_shell(self.machines, name, command)
+
+    def laptop(self, command):
+        return self.on("laptop", command)
+
+    def follow(self, task, typed=None):
+        """Runs a task's commands. `typed` has what the reader types in place of some words."""
+        text = ASKS.sub(r"\g<0> --yes", section(task))
+        for old, new in (typed or {}).items():
+            assert old in text
+            text = text.replace(old, new)
+        assert list(steps(text))
+        run_page(self.machines, text, GROUPS)
+
+    def status(self):
+        return json.loads(self.laptop("quorepo status -o json 2> /dev/null"))
+
+    def start(self, name):
+        self.on(name, "systemctl start quorepo")
+        self.laptop(f"quorepo node wait {name}")
+
+    def push(self, url=URL, git="git"):
+        return self.laptop(f"{git} -C hello push {url}/team/hello main:{uuid.uuid4()}")
+
+    def program(self, name):
+        """Returns the folder in which the machines find a program of `make clients`."""
+        copy = self.machines.root / "shared" / name
+        if not copy.exists():
+            shutil.copytree(installed(f"{name}/.complete").parent, copy, symlinks=True)
+        return f"/run/shared/{name}"
+
+    @contextlib.contextmanager
+    def serving(self, name, command):
+        """Runs a proxy for port 7420 on a machine, with the log /var/log/proxy."""
+        pid = self.on(name, f"{command} > /var/log/proxy 2>&1 & echo $!")
+        listeners = "ss -Hltn sport = 7420"
+        try:
+            eventually(lambda: self.on(name, listeners), timeout_s=10, what=command)
+            yield
+        finally:
+            self.on(name, f"cat /var/log/proxy; kill {pid}")
+            eventually(lambda: not self.on(name, listeners), what="the proxy stops")
+
+
+@pytest.fixture(scope="module")
+def deployed(tmp_path_factory):
+    """Four nodes, after the whole deployment guide except for nginx."""
+    with empty_machines(tmp_path_factory.mktemp("guides") / "m", GROUPS["all"]) as machines:
+        site = Site(machines)
+        site.laptop("mkdir .ssh; ssh-keygen -t ed25519 -N '' -f .ssh/id_ed25519")
+        run_page(machines, page("deployment.md").replace(section("nginx"), ""), GROUPS)
+        site.laptop("rm .ssh/known_hosts")  # the guide has replaced the CA, and so the host keys
+        yield site
+
+
+@pytest.fixture(scope="module")
+def three_nodes(deployed):
+    deployed.follow("remove")
+    deployed.on("git4", "systemctl stop quorepo")
+    deployed.laptop("quorepo repo create team/app")
+    deployed.laptop(f"git -C hello push {URL}/team/app main")
+    return deployed
+
+
+@pytest.fixture
+def site(three_nodes):
+    point_name_at(three_nodes.machines, NODES)
+    return three_nodes
+
+
+def test_the_page_leads_from_empty_machines_to_a_cluster_in_use(deployed):
+    machines = deployed.machines
+    commit = deployed.laptop("git -C over-ssh rev-parse HEAD").strip()
+    # git4 joined later, and the guide has renewed every certificate since.
+    for name in ["git4", *NODES]:
+        point_name_at(machines, [name])
+        assert commit in deployed.laptop(f"git ls-remote {URL}/team/hello")
+        assert "team/hello" in deployed.laptop(f"{BY_NAME} repo list")
+    assert commit in deployed.laptop("git ls-remote https://git4.example.com:7420/team/hello")
+
+    with tarfile.open(machines.folder("laptop") / "root/prod/backup.tar.gz") as backup:
+        saved = {name.partition("/")[0] for name in backup.getnames()}
+    folder = machines.folder("git3") / "lib/quorepo"
+    assert saved == {path.name for path in folder.iterdir()} - {"data"}
+    assert not list(machines.root.glob("git*/lib/quorepo/secrets/admin-token"))
+
+
+# ---- a lost node
+
+
+@contextlib.contextmanager
+def dns(site, lost):
+    point_name_at(site.machines, [lost, *(name for name in NODES if name != lost)])
+    first = site.laptop("getent ahosts git.example.com").split()[0]
+    assert first == public_address(site.machines, lost)
+    yield
+
+
+def balancer(site, _lost):
+    folder = site.program("haproxy-2.6.12")
+    site.on("ops", "id haproxy || useradd haproxy")
+    point_name_at(site.machines, ["ops"])
+    haproxy = f"LD_LIBRARY_PATH=$(echo {folder}/usr/lib/*-linux-*) {folder}/usr/sbin/haproxy"
+    return site.serving("ops", f"{haproxy} -n 100 -f {CHECKOUT}/deploy/haproxy/haproxy.cfg")
+
+
+@contextlib.contextmanager
+def refused(site, lost):
+    site.on(lost, "systemctl kill --signal KILL quorepo")
+    try:
+        yield
+    finally:
+        site.start(lost)
+
+
+@contextlib.contextmanager
+def silent(site, lost):
+    machines = site.machines
+    # As behind a router, no failed ARP request tells the clients that the machine is gone.
+    [link] = json.loads(site.on(lost, "ip -json link show eth0"))
+    for name in ("laptop", "ops"):
+        for address in (machines.addresses[lost], public_address(machines, lost)):
+            site.on(name, f"ip neighbour replace {address} lladdr {link['address']} dev eth0")
+    machines.cut(lost)
+    try:
+        yield
+    finally:
+        machines.join(lost)
+        site.laptop(f"quorepo node wait {lost}")
+
+
+def seconds(action):
+    began = time.monotonic()
+    action()
+    return round(time.monotonic() - began, 1)
+
+
+@pytest.mark.parametrize(
+    ("way", "fault", "lost", "syn_retries"),
+    [
+        (dns, refused, "git1", 6),
+        (dns, silent, "git2", 1),
+        pytest.param(dns, silent, "git3", 6, marks=pytest.mark.slow),
+        (balancer, refused, "git3", 6),
+        (balancer, silent, "git1", 6),
+    ],
+)
+def test_the_first_push_after_the_leader_is_lost_succeeds(site, way, fault, lost, syn_retries):
+    new = site.program("git-2.56.0")
+    clients = {
+        "git": site.push,
+        "new git": lambda: site.push(git=f"{new}/bin/git --exec-path={new}/libexec/git-core"),
+        "ssh": lambda: site.push("ssh://git@git.example.com:7425"),
+        "quorepo": lambda: site.laptop(f"{BY_NAME} repo create team/{uuid.uuid4()}"),
+    }
+    # ssh and an old curl wait until the kernel gives up: two minutes with its default of 6.
+    site.laptop(f"sysctl net.ipv4.tcp_syn_retries={syn_retries}")
+    site.laptop(f"quorepo cluster transfer-leader --to {lost}")
+    with way(site, lost), ThreadPoolExecutor(len(clients)) as pool:
+
+        def times():
+            return dict(zip(clients, pool.map(seconds, clients.values()), strict=True))
+
+        print("seconds before:", times())
+        with fault(site, lost):
+            print("seconds after:", times())
+
+
+def test_a_push_connects_once_and_so_waits_once_for_a_silent_address(site):
+    assert site.push(git="GIT_TRACE_CURL=1 git").count(" Trying ") == 1
+
+
+def test_the_balancer_skips_a_drained_node(site):
+    site.laptop("quorepo node drain git1")
+    try:
+        with balancer(site, "git1"):
+            eventually(lambda: site.on("ops", "grep 'ready/git1 is DOWN' /var/log/proxy"))
+            for _ in NODES:
+                site.push()
+    finally:
+        site.laptop("quorepo node undrain git1")
+
+
+# ---- the operating guides
+
+
+@pytest.mark.parametrize("task", ["health", "drain", "prune", "verify"])
+def test_routine_work(site, task):
+    site.follow(task)
+
+
+def test_a_node_with_a_certificate_is_added(site):
+    site.on("git4", f"cd {STATE}; rm -r data; sed -i /^join_token_file/d quorepo.toml")
+    site.on("git4", "systemctl start quorepo")
+    eventually(lambda: site.on("git4", "ss -Hltn sport = 7423"), what="git4 listens")
+    site.follow("add")
+    site.follow("remove")
+    site.on("git4", "systemctl stop quorepo")
+
+
+def test_a_failing_disk_is_exported_and_replaced(site):
+    site.on("git3", "systemctl stop quorepo; mount -t tmpfs none /mnt; mkdir /mnt/spare")
+    site.on("git3", f"echo a test | runuser -u quorepo -- tee {STATE}/data/disk-error")
+    site.follow("export")
+    assert "first commit" in site.on("git3", "git -C /mnt/spare/export/team/hello.git log")
+    site.follow("clear disk error")
+    site.on("git3", f"rm -r {STATE}/data; systemctl start quorepo")
+    eventually(lambda: site.on("git3", "ss -Hltn sport = 7423"), what="git3 listens")
+    site.follow("replace")
+    site.laptop("quorepo node wait git3")
+    site.push("https://git3.example.com:7420")
+
+
+def test_a_node_rolls_back_from_a_checkout_and_upgrades_from_release_files(site, dist, cache):
+    machines, previous = site.machines, RELEASES[-1]
+    *hold, from_checkout, from_files, install, wait = steps(section("upgrade"))
+    node = install.where
+    separate_installation(machines, node)
+    run_steps(machines, hold, GROUPS)
+    point_name_at(machines, [node])
+
+    with pytest.raises(AssertionError, match="exit code"):  # no packages were collected
+        run_steps(machines, [install], GROUPS)
+    site.push()
+
+    for version, source, collect in (
+        (previous.version, provide(previous, cache.mkdir("released")).tree, from_checkout),
+        (__version__, dist, from_files),
+    ):
+        shutil.copytree(source, machines.folder(node) / version, symlinks=True)
+        run_steps(machines, [collect, install, wait], GROUPS, f"/var/{version}")
+        running = {one["name"]: one["version"] for one in site.status()["nodes"]}
+        assert running == dict.fromkeys(NODES, __version__) | {node: version}
+        site.push()
+    site.on(node, "grep -q QUOREPO_HOLD_LEVEL=1 /proc/$(cat /run/quorepo.pid)/environ")
+    site.laptop("quorepo cluster finish-upgrade --yes")
+
+
+def test_a_wrong_configuration_ends_the_restart_before_a_node_stops(site):
+    before = [site.on(name, "cat /run/quorepo.pid") for name in NODES]
+    site.on("git1", f"echo 'mistyped = 1' >> {STATE}/quorepo.toml")
+    with pytest.raises(AssertionError, match="mistyped"):
+        site.follow("restart")
+    site.on("git1", f"sed -i /^mistyped/d {STATE}/quorepo.toml")
+    assert [site.on(name, "cat /run/quorepo.pid") for name in NODES] == before
+
+
+@pytest.fixture(scope="module")
+def stores(three_nodes):
+    """Restarts the nodes with a backup and a tier, in folders that all machines share."""
+    site = three_nodes
+    site.on("git1", "install -d -o quorepo /run/shared/archive /run/shared/tier")
+    site.on("git1", f"openssl rand -hex 32 | install -o quorepo -m 0600 /dev/stdin {KEY}")
+    for name in ("laptop", "ops"):
+        site.on(name, f"useradd --system --uid $(stat -c %u {KEY}) quorepo")
+    backup = f'[backup]\nurl = "{ARCHIVE}"\nkey_file = "{KEY}"'
+    tier = '[tier]\nurl = "file:///run/shared/tier"'
+    for name in NODES:
+        site.on(name, f"echo '{backup}\n{tier}' >> {STATE}/quorepo.toml")
+    site.follow("restart")
+
+
+def test_the_backup_is_written_listed_and_expired(site, stores):
+    site.follow("back up")
+    # The demo runs until it is interrupted, and uses no cluster: system/cluster/backup has it.
+    listing, _demo = steps(section("rehearse").replace("URL", ARCHIVE).replace("KEY", KEY))
+    run_steps(site.machines, [listing], GROUPS)
+    settings = f"ARCHIVE_URL={ARCHIVE} OPTIONS=--key-file={KEY}"
+    site.follow("expire backup", {"editor": f"printf '%s\\n' {settings} >"})
+
+
+def test_the_tier_is_enabled_and_expired(site, stores):
+    site.follow("enable tier")
+    # Only the nodes' user may write to a folder.
+    site.laptop("cp -r prod /tmp; chown -R quorepo /tmp/prod")
+    as_owner = {"$ quorepo": f"$ cd /tmp; runuser -u quorepo -- env HOME=/tmp {BY_NAME}"}
+    site.follow("expire tier", as_owner | {"expire --": "expire --wait 1s --"})
+
+    cluster = site.status()["cluster_id"]
+    record = f"/run/shared/tier/clusters/{cluster}"
+    site.laptop(f"cp -a {record} {record}-copy")
+    site.follow("forget copy", as_owner | {"ID-copy": f"{cluster}-copy --wait 1s"})
+
+
+def test_a_repository_is_recreated_from_a_clone(site):
+    lfs = site.program("git-lfs-3.7.1")
+    prepared = f"cd hello; PATH=$PATH:{lfs}/bin; NEW_URL={URL}/team/app-new;"
+    site.follow("recreate", {"laptop$": f"laptop$ {prepared}"})
+    assert "refs/heads/main" in site.laptop(f"git ls-remote {URL}/team/app")
+
+
+BEHIND_NGINX = rf"""
+cd {STATE}
+quorepo certificate issue --host git1.example.com --host git.example.com --out /tmp/issued
+install -D /tmp/issued/listener.pem /etc/nginx/quorepo.pem
+install -m 0600 /tmp/issued/listener.key /etc/nginx/quorepo.key
+mkdir -p /var/lib/nginx /var/log/nginx
+echo 'daemon off; events {{}} http {{ include {CHECKOUT}/deploy/nginx/quorepo.conf; }}' \
+    > /etc/nginx/nginx.conf
+sed -i.direct -e '/^\[http.tls\]/,/^$/d' -e 's/0.0.0.0:7420/127.0.0.1:7426/' \
+    -e '/^\[advertise\]/a http_url = "https://git1.example.com:7420"' quorepo.toml
+systemctl restart quorepo
+"""
+
+
+def test_the_check_of_a_converted_node_passes_only_with_its_nginx(site):
+    nginx = site.program("nginx-1.22.1")
+    site.on("git1", BEHIND_NGINX)
+    with pytest.raises(AssertionError, match="result: failed"):
+        site.follow("nginx")
+    with site.serving("git1", f"{nginx}/usr/sbin/nginx"):
+        site.follow("nginx")
+    site.on("git1", f"mv {STATE}/quorepo.toml{{.direct,}}")  # the next test restarts the node
+
+
+def test_the_last_node_is_recovered(site):
+    """This ends the shared cluster, so it comes last."""
+    cluster = site.status()["cluster_id"]
+    for name in NODES:
+        site.on(name, "systemctl kill --signal KILL quorepo")
+    site.follow("recover", {"--force": f"--force --cluster-name {cluster}"})
+    site.start("git1")
+    site.push()

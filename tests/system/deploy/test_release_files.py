@@ -1,10 +1,7 @@
 """`make dist` builds files that work without the checkout. These tests need the package index."""
 
 import json
-import os
 import re
-import shutil
-import subprocess
 import sys
 import tarfile
 import tomllib
@@ -15,56 +12,16 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from support.demo import Demo
 from support.git import clone, git
+from support.release_files import IMAGE, run
 from support.suites import ROOT
 
 from quorepo import __version__
 
-PATH = f"{ROOT}/build/kubernetes/bin:{os.environ['PATH']}"
 NAME = f"quorepo-{__version__}"
 WHEEL, SDIST = f"{NAME}-py3-none-any.whl", f"{NAME}.tar.gz"
 CHART, SBOM = f"{NAME}.tgz", f"{NAME}.cdx.json"
-IMAGE = "registry.example.com:5000/team/quorepo"
-UNTRACKED = (
-    "demo-data/secrets/left-over",
-    "deploy/shared/secrets/left-over",
-    "deploy/helm/quorepo/left-over.yaml",
-    "rpc/left-over.py",
-    "build/lib/quorepo/left-over.py",
-    "dist/left-over.whl",
-)
 
-pytestmark = [
-    pytest.mark.system,
-    pytest.mark.skipif(not shutil.which("helm", path=PATH), reason="run `make kubernetes`"),
-]
-
-
-def run(*command, cwd):
-    variables = os.environ | {"PATH": PATH, "PYTHONPATH": "", "MAKEFLAGS": ""}
-    done = subprocess.run(command, cwd=cwd, env=variables, capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
-
-
-@pytest.fixture(scope="module")
-def dist(tmp_path_factory):
-    """Builds in a new repository with our tracked files as they are now, and then deletes it."""
-    folder = tmp_path_factory.mktemp("release")
-    checkout = folder / "checkout"
-    for name in run("git", "ls-files", "-z", cwd=ROOT).split("\0")[:-1]:
-        if (ROOT / name).exists():
-            (checkout / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(ROOT / name, checkout / name, follow_symlinks=False)
-    git("init", cwd=checkout)
-    git("add", "--force", ".", cwd=checkout)
-    git("commit", "--quiet", "--message=release", cwd=checkout)
-    for name in UNTRACKED:
-        (checkout / name).parent.mkdir(parents=True, exist_ok=True)
-        (checkout / name).write_text("secret")
-    run("make", "dist", f"PYTHON={sys.executable}", f"CHART_IMAGE={IMAGE}", cwd=checkout)
-    (checkout / "dist").rename(folder / "dist")
-    shutil.rmtree(checkout)
-    return folder / "dist"
+pytestmark = pytest.mark.system
 
 
 def test_every_file_has_a_checksum(dist):

@@ -11,19 +11,18 @@ from pathlib import Path
 import pytest
 from support.demo import Demo
 from support.git import clone
+from support.nodes.manual_pages import section, steps
 from support.waiting import eventually
 
 import quorepo
 from quorepo import errors
 
 pytestmark = pytest.mark.system
-PAGE = Path(__file__).parents[4] / "docs" / "tier.md"
 
 
-def commands_of(section):
-    text = PAGE.read_text().partition(f"## {section}\n")[2].partition("\n## ")[0]
-    lines = "".join(re.findall(r"(?s)```sh\n(.*?)```", text)).splitlines()
-    return [shlex.split(line.removesuffix("&&"))[1:] for line in lines]
+def commands_of(task):
+    commands = "&&".join(step.command for step in steps(section(task))).replace("\\\n", "")
+    return [shlex.split(command)[1:] for command in commands.split("&&")]
 
 
 def held_packs(demo):
@@ -97,7 +96,7 @@ def test_the_commands_of_the_page_work_and_name_each_failure(tmp_path, work):
         check_a_used_place(client, tmp_path / "tier")
         work.commit("large", {"large": os.urandom(9 * 2**20)})
         work.git("push", demo.url("n1", "team/app"), "main")
-        for command in commands_of("Turn it on"):
+        for command in commands_of("enable tier"):
             demo.cli(*command)
         assert held_packs(demo) == []
         clone(demo.url("n2", "team/app"), tmp_path / "copy")
@@ -105,7 +104,7 @@ def test_the_commands_of_the_page_work_and_name_each_failure(tmp_path, work):
         client.tier.evict("team/app")
         assert held_packs(demo) == []
         check_figures(demo, client)
-        for command in commands_of("Delete what nothing needs"):
+        for command in commands_of("expire tier"):
             demo.cli(*command)
         client.tier.release(client.tier.files().place, [])
         changes = {("EnableTier", '""'), ("ReleaseTierFiles", '""')}

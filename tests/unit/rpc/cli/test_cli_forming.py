@@ -5,12 +5,14 @@ from __future__ import annotations
 import datetime
 import json
 import shutil
+import tomllib
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
 from cryptography import x509
 from support.cli import Run, Stub
+from support.nodes.manual_pages import blocks, section
 
 from quorepo.cluster.members.enrolment import (
     enrol_founder,
@@ -68,6 +70,16 @@ def test_what_init_writes_is_a_node(tmp_path: Path, options: list[str], files: s
     assert "exists; nothing was changed" in again.output
 
 
+@pytest.mark.parametrize("host", ["git.example.com", "[fd00::1]"])
+def test_a_public_url_sets_what_the_manual_gives_an_existing_cluster(tmp_path, host):
+    command("init", tmp_path, "--join", "n1:7423", "--public-url", f"https://{host}:7420")
+    written = tomllib.loads((tmp_path / "quorepo.toml").read_text().replace("# ssh", "ssh"))
+    [(_, block)] = blocks(section("name"))
+    block = block.replace("git.example.com:", f"{host}:")
+    documented = tomllib.loads(block.replace("git.example.com", host.strip("[]")))
+    assert {name: written[name] for name in ("advertise", "http", "grpc")} == documented
+
+
 @pytest.mark.parametrize(
     ("options", "words"),
     [
@@ -76,6 +88,11 @@ def test_what_init_writes_is_a_node(tmp_path: Path, options: list[str], files: s
         (["--bootstrap-expect", "3", "--join", "n1:7423"], "join lists 1"),
         (["--join", "0.0.0.0:7423"], "name the one to connect to"),
         (["--bootstrap", "--name", "N 1"], "node name 'N 1' must be"),
+        *(
+            (["--bootstrap", "--public-url", url], "--public-url must")
+            for url in ("git", "http://git", "https://git:x", "https://[::1", 'https://g"t')
+        ),
+        (["--bootstrap", "--public-url", "https://ada:secret@git"], "takes no user"),
     ],
 )
 def test_init_leaves_nothing_behind_when_it_makes_no_node(

@@ -1,0 +1,31 @@
+"""The manual says on which machine a command runs, and the tests of its guides miss no block."""
+
+import re
+
+import pytest
+from support.nodes.manual_pages import SECTIONS, page, section, steps
+from support.pasting import ROOT, shell_blocks
+
+ON_A_NODE = re.compile(r"systemctl|runuser")
+NEEDS_A_TOKEN = re.compile(
+    r"quorepo (status|user|repo|cluster (?!recover|take-over)|node (?!export|clear-disk-error))"
+)
+
+
+def test_no_block_needs_a_token_on_a_node():
+    mixed = [
+        f"{path.name}: {heading}"
+        for path in [*ROOT.glob("docs/*.md"), *ROOT.glob("deploy/**/*.md")]
+        for heading, block in shell_blocks(path)
+        if ON_A_NODE.search(block) and NEEDS_A_TOKEN.search(block) and "ssh root@" not in block
+    ]
+    assert mixed == []
+
+
+# The deployment guide runs as a whole.
+@pytest.mark.parametrize(
+    "name", sorted({name for name, _ in SECTIONS.values()} - {"deployment.md"})
+)
+def test_each_command_of_an_operating_guide_belongs_to_a_task(name):
+    listed = "".join(section(task) for task, (home, _) in SECTIONS.items() if home == name)
+    assert sorted(steps(page(name))) == sorted(steps(listed))
