@@ -92,8 +92,9 @@ demo: $(VENV)/.runtime
 # Installs what the tests need, and tests each promise of the README. SUITES="unit edge" runs suites of tests/suites.toml instead.
 # In this and the next targets, TEST_ARGS goes to pytest: a folder or file runs all its tests, and --slow adds the long ones.
 # Without the `=`, pytest takes the suite `deploy` for the folder of that name.
-test: SUITES := first
+test: SUITES ?= first
 test: $(VENV)/.dev
+	$(foreach name,$(filter lowest evicting fronts,$(SUITES)),$(error $(name) is not a suite; run make test-$(name)))
 	$(PYTEST) --suites="$(SUITES)" $(TEST_ARGS)
 
 # Everything, with the slow tests, in parts. PARTS="tier chaos" runs some of them.
@@ -118,7 +119,7 @@ test-fronts: $(VENV)/.dev
 # The branches that the tests of `.ci/run` reach, in all processes. SUITES="tier backup" measures others.
 # Failed tests do not stop the report: the recorder's time, memory and thread disturb those that measure such things.
 coverage: BIN := $(COVERAGE)/venv/bin
-coverage: SUITES := first unit edge sample
+coverage: SUITES ?= first unit edge sample
 coverage: $(COVERAGE)/venv/.installed
 	rm -rf $(COVERAGE)/data && mkdir $(COVERAGE)/data
 	-$(PYTEST) --suites="$(SUITES)" $(TEST_ARGS)

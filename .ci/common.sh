@@ -14,7 +14,7 @@ shift
 if [ -n "${CI:-}" ]; then
     export QUOREPO_REQUIRED=1
 fi
-unset PYTHONDONTWRITEBYTECODE
+unset PYTHONDONTWRITEBYTECODE SUITES TEST_ARGS # the last two would change what a stage runs
 
 logs=$(mktemp -d)
 mkdir -p build
@@ -36,7 +36,7 @@ require_known() { # KNOWN NAME...
 stage() { # NAME COMMAND...: a failure does not stop the run, but fails it at the end
     local began=$SECONDS verdict=passed
     echo "== $1"
-    "${@:2}" || verdict=FAILED
+    STAGE=$1 "${@:2}" || verdict=FAILED
     printf '%-12s%s in %d min\n' "$1" "$verdict" $(((SECONDS - began + 59) / 60)) >>"$logs/stages"
 }
 
@@ -56,9 +56,11 @@ at_the_end() {
         echo "== summary of $((SECONDS / 60)) min $((SECONDS % 60)) s"
         cat "$logs/stages"
         sort -u "$logs/failures"
+        if [ -z "${is_complete:-}" ]; then echo "INCOMPLETE: the run ended before its last stage"; fi
     fi
     if grep -q FAILED "$logs/stages"; then code=1; fi
     rm -rf "$logs"
     exit "$code"
 }
 trap at_the_end EXIT
+trap 'exit 130' INT # or Ctrl-C could count as one failed stage, and the next would begin

@@ -65,10 +65,16 @@ def pytest_addoption(parser):
 def pytest_configure(config):
     if config.option.fronts:
         os.environ[fronts.VARIABLE] = str(config.option.fronts)
+    wanted = config.option.suites
+    if wanted is not None and not (wanted and set(wanted) <= suites.PATTERNS.keys()):
+        raise pytest.UsageError(f"no suites {wanted}; there are: {' '.join(suites.SUITES)}")
     if config.args_source is pytest.Config.ArgsSource.ARGS:
         config.option.suites = None  # whoever names files or folders wants all that is in them
-    if unknown := set(config.option.suites or ()) - suites.PATTERNS.keys():
-        raise pytest.UsageError(f"no suite {min(unknown)!r}; there are {', '.join(suites.SUITES)}")
+    try:  # before any worker starts, whose error would be lost
+        for file in TESTS.rglob("test_*.py"):
+            suites.suites_in(name_of(file))
+    except LookupError as error:
+        raise pytest.UsageError(str(error)) from error
     if config.option.times and not hasattr(config, "workerinput"):  # a worker reports to its parent
         config.pluginmanager.register(Times(config.option.times))
 
@@ -85,7 +91,7 @@ def name_of(file):
     return str(file.relative_to(TESTS))
 
 
-def pytest_collection_modifyitems(config, items):
+def pytest_collection_modifyitems(session, config, items):
     wanted, slow = config.option.suites, config.option.slow
     chosen, left, used = [], [], set()
     for item in items:
@@ -97,7 +103,8 @@ def pytest_collection_modifyitems(config, items):
         (chosen if is_wanted and is_run and not has_run else left).append(item)
     # Else a test that is renamed or marked as slow would leave `make test` or CI unnoticed.
     unused = [p for name in wanted or () for p in suites.PATTERNS[name] if (name, p) not in used]
-    if unused and not config.getoption("lf", False):  # --last-failed collects fewer files
+    # Files are missing after a syntax error, and with --last-failed.
+    if unused and not (session.testsfailed or config.getoption("lf", False)):
         raise pytest.UsageError(f"tests/suites.toml: no test matches {unused}")
     config.hook.pytest_deselected(items=left)
     items[:] = sorted(chosen, key=turn_of)
@@ -135,7 +142,9 @@ def is_without_nodes(item):
 def pytest_sessionfinish(session, exitstatus):
     """A suite may have only slow tests. A pattern that matches nothing has failed before."""
     option = session.config.option
-    if exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and option.suites and not option.keyword:
+    is_filtered = option.keyword or option.markexpr
+    if exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and option.suites and not is_filtered:
+        print("\nThese suites have only slow tests, which need --slow.")
         session.exitstatus = pytest.ExitCode.OK
 
 
@@ -155,7 +164,7 @@ def pytest_terminal_summary(terminalreporter, config):
         with open(config.option.failures, "a", encoding="utf-8") as failures:
             for outcome in ("failed", "error"):
                 for report in terminalreporter.getreports(outcome):
-                    print(f"{outcome}: {report.nodeid}", file=failures)
+                    print(f"{os.environ.get('STAGE')}: {outcome}: {report.nodeid}", file=failures)
 
 
 def pytest_collection_finish():
@@ -167,11 +176,20 @@ def pytest_collection_finish():
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item, call):
-    """A test is skipped where the machine lacks what it needs. Where all is there, as in CI, that
-    would be a test that nobody misses."""
     report = yield
     if call.when == "call" and name_of(item.path).startswith("system/"):
         node_logs.search("stderr", report.capstderr)  # of nodes that have no file for their log
+    return forbid_skip(report)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report():
+    return forbid_skip((yield))
+
+
+def forbid_skip(report):
+    """A test or file is skipped where the machine lacks what it needs. Where all is there, as in
+    CI, that would be a test that nobody misses."""
     if report.skipped and not hasattr(report, "wasxfail") and os.environ.get("QUOREPO_REQUIRED"):
         report.outcome = "failed"
         report.longrepr = f"skipped, though QUOREPO_REQUIRED is set: {report.longrepr[2]}"

@@ -1,6 +1,6 @@
 """Work trees of a user who has the real git-lfs, and no setting but those of `git lfs install`.
 
-`make clients` gets the programs, and `make test` does not wait for it. So no test of the suite
+`make clients` gets the programs, and `make test` does not wait for it. So no test of the selection
 `first` uses them.
 """
 

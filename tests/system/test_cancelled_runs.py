@@ -160,6 +160,14 @@ def test_ci_reports_lint_first_and_sums_up_all_failures(start, tmp_path):
     assert summary.endswith("failed: test_it\n")
 
 
+def test_the_summary_of_an_interrupted_run_says_so(start, tmp_path):
+    run = start(ci_with(tmp_path, "test:\n\tsleep 3600"))
+    run.wait_for(1, "sleep")
+    run.press_ctrl_c()
+    check_end(run)
+    assert "INCOMPLETE" in run.log.read_text()
+
+
 def test_ci_ends_with_the_seconds_of_each_folder_and_file(start, tmp_path):
     lines = "for n in 2 3 9; do echo $$n a/file$$n test; done; echo 30 b/c/file test"
     rule = f"test:\n\t@({lines}) >> build/times.txt"

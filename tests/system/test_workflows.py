@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 
@@ -61,6 +62,24 @@ def test_make_finds_a_suite_that_has_the_name_of_a_folder():
 def test_a_suite_has_the_tests_of_make_test_unless_they_have_run():
     (omitted,) = collected("simulation") - collected("simulation", "--after-first")
     assert "test_fresh_schedules" in omitted
+
+
+def test_a_broken_or_skipped_file_fails_and_hides_no_other_failure(tmp_path):
+    (tmp_path / "tests/simulation").mkdir(parents=True)
+    shutil.copy(ROOT / "tests/conftest.py", tmp_path / "tests")
+    files = {
+        "simulation": "syntax error",  # `first` names this file
+        "skipped": "import pytest; pytest.importorskip('absent')",
+        "failing": "def test_it(): assert False",
+    }
+    for name, source in files.items():
+        (tmp_path / f"tests/simulation/test_{name}.py").write_text(source)
+    options = "--suites=first simulation", "--failures=failures", "--continue-on-collection-errors"
+    (tmp_path / "pytest.ini").write_text(f"[pytest]\ntestpaths=tests\npythonpath={ROOT}/tests")
+    variables = {"PATH": os.environ["PATH"], "QUOREPO_REQUIRED": "1", "STAGE": "suites"}
+    subprocess.run([sys.executable, "-m", "pytest", *options], cwd=tmp_path, env=variables)
+    named = re.findall(r"suites: \w+: \S*/test_(\w+)", (tmp_path / "failures").read_text())
+    assert sorted(named) == sorted(files)
 
 
 @pytest.mark.parametrize("tag", [f"v{__version__}", f"v{__version__}-rc1", "v0.1.0"])
