@@ -396,13 +396,20 @@ class Sweeper:
             kept.update(named)
             page = await let_go(_without(found[start : start + _PAGE_ITEMS], kept), scanned)
             removed += await asyncio.to_thread(self._remove, layout, page)
-        return removed + await asyncio.to_thread(sweep_copies, layout.copies)
+        clock = functools.partial(self._earliest, self._times(group)[1])
+        return removed + await asyncio.to_thread(sweep_copies, layout.copies, clock)
 
     # ---- what there is; on a thread
 
+    def _earliest(self, began_s: float) -> float:
+        """Returns the time by which files age. If the clock is set back during a search, files
+        that are still being written would look old by the time of its start."""
+        return min(began_s, self._clock())
+
     def _sweep_uploads(self, layout: GroupLayout, group: int, now_s: float) -> int:
-        uploads = sweep_uploads(layout, group, _UPLOAD_AGE_S_MIN, now_s)
-        return uploads + sweep_copies(layout.copies)
+        clock = functools.partial(self._earliest, now_s)
+        uploads = sweep_uploads(layout, group, _UPLOAD_AGE_S_MIN, clock)
+        return uploads + sweep_copies(layout.copies, clock)
 
     def _find(
         self, group: int, first_index: int, replaced_ms: int, log_ms: int, now_s: float
@@ -411,7 +418,10 @@ class Sweeper:
         self._sweep_uploads(layout, group, now_s)
         for folder in (layout.retired_pack_folder, *lfs_folders(layout)):
             _finish_removals(folder)
-        staged_s = now_s - self._retention.quarantine_s
+
+        def staged_s() -> float:
+            return self._earliest(now_s) - self._retention.quarantine_s
+
         staged = _staged(layout.quarantine, staged_s)
         retired = retired_packs(layout)  # before the state is read, which then knows why
         retention_ms = int(1000 * self._retention.retired_s)
@@ -561,7 +571,7 @@ def _of_lfs(
     layout: GroupLayout,
     horizon_ms: int,
     first_index: int,
-    staged_s: float,
+    staged_s: Callable[[], float],
 ) -> Iterator[_Found]:
     """The LFS files that no repository needs. A file that was written after Unix time `staged_s`
     may wait for its entry, unless a purge or an erasure has removed it since."""
@@ -573,7 +583,7 @@ def _of_lfs(
             path = layout.lfs_path(oid)
             with contextlib.suppress(FileNotFoundError):
                 status = path.stat()
-                if _changed_s(path, status) <= max(staged_s, purged_ms / 1000):
+                if _changed_s(path, status) <= max(staged_s(), purged_ms / 1000):
                     yield _Found("LFS file", frozenset({lfs_name(oid)}), ((path, status.st_ino),))
 
 
@@ -635,7 +645,7 @@ def _named_in(records: Sequence[LogEntry]) -> dict[bytes, int]:
     return named
 
 
-def _staged(folder: Path, horizon: float) -> dict[bytes, list[tuple[Path, int]]]:
+def _staged(folder: Path, horizon: Callable[[], float]) -> dict[bytes, list[tuple[Path, int]]]:
     """Returns path and inode of the files of each staged pack that is unchanged since `horizon`.
 
     A pack without its index counts too, and so does an index without its pack.
@@ -648,7 +658,7 @@ def _staged(folder: Path, horizon: float) -> dict[bytes, list[tuple[Path, int]]]
             continue
         with contextlib.suppress(FileNotFoundError):  # promoted meanwhile
             status = path.stat()
-            if _changed_s(path, status) > horizon:
+            if _changed_s(path, status) > horizon():
                 young.add(digest)
             found.setdefault(digest, []).append((path, status.st_ino))
     return {digest: files for digest, files in found.items() if digest not in young}
@@ -712,17 +722,15 @@ def _remove_folder(folder: Path) -> int:
 
 
 def sweep_uploads(
-    layout: GroupLayout, group: int, age_s_min: float, now: float | None = None
+    layout: GroupLayout, group: int, age_s_min: float, clock: Callable[[], float] = time.time
 ) -> int:
-    """Removes temporary files of quarantine older than `age_s_min` seconds; returns how many.
-    `now`: Unix time, else the clock's."""
+    """Removes temporary files of quarantine older than `age_s_min` seconds; returns how many."""
     removed = 0
-    horizon = (time.time() if now is None else now) - age_s_min
     for path in sorted(layout.quarantine.glob("*.tmp")):
         try:
             status = path.stat()
             # A link that apply is just making of an old pack is as old as that by its bytes only.
-            if _changed_s(path, status) <= horizon:
+            if _changed_s(path, status) <= clock() - age_s_min:
                 path.unlink()
                 removed += 1
         except FileNotFoundError:

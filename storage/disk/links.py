@@ -16,6 +16,7 @@ import os
 import shutil
 import time
 import uuid
+from collections.abc import Callable
 from pathlib import Path
 
 from quorepo.storage.errors import NO_ROOM
@@ -74,13 +75,13 @@ def needs_copy(source: Path, copies: Path) -> bool:
         probe.unlink(missing_ok=True)
 
 
-def sweep_copies(copies: Path) -> int:
+def sweep_copies(copies: Path, clock: Callable[[], float] = time.time) -> int:
     """Removes the copies that no repository uses, and those whose writer died. Returns how many."""
     removed = 0
     for path in sorted(copies.glob("*")):
         with contextlib.suppress(FileNotFoundError):
             status = path.stat()
-            is_abandoned = status.st_ctime < time.time() - _ABANDONED_S
+            is_abandoned = status.st_ctime < clock() - _ABANDONED_S
             if is_abandoned if path.suffix == ".tmp" else status.st_nlink == 1:
                 path.unlink()
                 removed += 1

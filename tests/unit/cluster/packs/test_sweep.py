@@ -26,7 +26,7 @@ import quorepo.storage.disk.inventory
 import quorepo.storage.disk.layout
 from quorepo.cluster.apply import DiskActions
 from quorepo.cluster.deletion_pause import DeletionPause
-from quorepo.cluster.packs.sweep import sweep_uploads
+from quorepo.cluster.packs.sweep import Sweeper, sweep_uploads
 from quorepo.cluster.raft.entries import COMMAND, NO_OP
 from quorepo.cluster.raft.interface import Entry
 from quorepo.internal.v1 import log_pb2
@@ -101,6 +101,40 @@ def test_a_staged_pack_whose_transaction_never_came_goes_after_its_retention(
     assert not replica.staged(digest)
     assert not replica.held.has(GROUP, digest)
     assert list(replica.layout.quarantine.iterdir()) == []
+
+
+@pytest.mark.parametrize("kind", ["upload", "staged pack", "LFS file"])
+def test_a_new_file_stays_if_the_clock_is_set_back_during_a_sweep(replica, monkeypatch, kind):
+    path = {
+        "upload": replica.layout.quarantine / "upload.tmp",
+        "staged pack": replica.layout.quarantine_paths(bytes(32))[0],
+        "LFS file": replica.layout.lfs_path(bytes(32)),
+    }[kind]
+    find = Sweeper._find
+
+    def after_the_correction(*arguments):
+        replica.later_s = 0
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(b"new")
+        return find(*arguments)
+
+    replica.later_s = 86_400
+    monkeypatch.setattr(Sweeper, "_find", after_the_correction)
+    replica.sweep()
+    assert path.exists()
+
+
+def test_a_jump_does_not_make_a_running_copy_look_abandoned(replica, tmp_path, monkeypatch):
+    replica.layout.copies.mkdir(exist_ok=True)
+    (copy := replica.layout.copies / "new.tmp").touch()
+    replica.pause = DeletionPause(tmp_path, lambda: 0, lambda: time.time())
+    tomorrow = time.time() + 2 * 86_400
+    monkeypatch.setattr(time, "time", lambda: tomorrow)
+    replica.sweep()
+    assert copy.exists()
+    replica.pause = None
+    replica.sweep()
+    assert not copy.exists()
 
 
 def test_a_pause_keeps_all_but_what_was_purged(replica: Replica, tmp_path: Path) -> None:
