@@ -16,6 +16,8 @@ from support.ssh import make_key, needs_openssh, with_key
 from quorepo import errors
 from quorepo.rpc.common.tokens import new_token
 from quorepo.rpc.edge.access import guests
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.storage.errors import Unavailable
 from quorepo.types import FileAction, Signature
 
 EXAMPLE = Path(__file__).parents[3] / "deploy/examples/forge.py"
@@ -100,6 +102,26 @@ def test_answers_are_remembered_within_bounds(forge, status, monkeypatch):
     forge.answer, clock = lambda asked: NO, guests.monotonic
     monkeypatch.setattr(guests, "monotonic", lambda: clock() + 61)
     assert status("good") == 401
+
+
+@pytest.mark.parametrize("cause", ["no majority", "no answer"])
+def test_a_running_guest_stops_when_nobody_can_confirm_it(api, forge, app, monkeypatch, cause):
+    logins = api.under_test.edge.logins
+
+    async def check_again():
+        identity = await logins.by_header("Bearer w", app)
+        assert logins.again(identity).user == identity.user
+        with monkeypatch.context() as patch:
+            if cause == "no majority":
+                patch.setattr(Directory, "is_stale", True)
+            else:
+                later = guests.monotonic() + 3600
+                patch.setattr(guests, "monotonic", lambda: later)
+            with pytest.raises(Unavailable):
+                logins.again(identity)
+        await logins.by_header("Bearer w", app)  # waits for the question that has begun
+
+    api.under_test.do(check_again())
 
 
 def test_a_lie_or_a_failure_lets_nobody_in(api, forge, status, team, app):

@@ -3,6 +3,7 @@
 import json
 import math
 from datetime import UTC, datetime, timedelta
+from unittest import mock
 
 import pytest
 from support.access import add_user, mint
@@ -55,6 +56,15 @@ def repositories(cluster, client):
 
 def paths(repositories, team):
     return [one.path.removeprefix(f"{team}/") for one in repositories.list(f"{team}/")]
+
+
+def test_only_the_leaders_job_deletes(cluster, repositories, team):
+    repositories.create(f"{team}/app", expires_in_s=20)
+    with mock.patch("quorepo.rpc.edge.upkeep.expiry.leads", return_value=False):
+        cluster.round(after_s=30)
+    assert paths(repositories, team) == ["app"]
+    cluster.under_test.do(cluster.edge.expiry.job().step())
+    assert paths(repositories, team) == []
 
 
 def test_it_is_deleted_at_its_end_and_an_undeletion_clears_the_end(cluster, repositories, team):

@@ -27,7 +27,7 @@ from quorepo.cluster.state.eviction_lookups import least_recently_read
 from quorepo.internal.v1.core_pb2 import CoreCondition
 from quorepo.rpc.edge.mirrors import cache_space, eviction, forge_sessions
 from quorepo.rpc.edge.webhooks.records import waiting_since
-from quorepo.storage.errors import Unavailable
+from quorepo.storage.errors import PermissionDenied, Unavailable
 from quorepo.types import MirrorFolder
 
 JOB = "Bearer the-token-of-a-job"
@@ -229,6 +229,37 @@ def test_own_refs_and_a_requested_run_keep_a_repository(cache):
     assert cache.node.do(may_evict())
     for changes in {"kept": (b"refs/heads/own",)}, {"kept": None}, {"answered": -1}:
         assert not cache.node.do(may_evict(**changes)), changes
+
+
+def test_a_job_cannot_read_a_repository_that_took_the_place_of_its_copy(cache, monkeypatch):
+    create = cache_space.CacheSpace.create
+
+    async def then_replaced(*arguments):
+        await create(*arguments)
+        await asyncio.to_thread(cache.client.mirrors.remove, cache.folder)
+        await asyncio.to_thread(cache.client.repositories.delete, f"{cache.folder}a")
+        await asyncio.to_thread(
+            cache.old.work.git, "push", cache.node.url(f"{cache.folder}a"), "main"
+        )
+
+    cache.add(max_repositories=1)
+    monkeypatch.setattr(cache_space.CacheSpace, "create", then_replaced)
+    kind = "application/x-git-upload-pack-request"
+    assert b"was changed meanwhile" in cache.post("a", "git-upload-pack", b"0000", kind)
+
+
+def test_a_waiting_mirror_gets_no_right_of_its_owner(cache, monkeypatch):
+    cache.add(max_repositories=1)
+    assert cache.fetch("a")
+    edge = cache.node.edge
+
+    async def owner():
+        return await edge.permits.identity(edge.folders.mirror_at(f"{cache.folder}a"))
+
+    assert cache.node.do(owner()).user == "admin"
+    monkeypatch.setattr(edge.permits, "waits", lambda _: "the cluster was restored")
+    with pytest.raises(PermissionDenied):
+        cache.node.do(owner())
 
 
 def test_nothing_is_passed_around_a_callback(cache, old):

@@ -10,6 +10,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
+from support.access import delete, undelete
 from support.edge import EdgeUnderTest
 from support.git import WorkTree, clone, git
 from support.grpc_api import Api, serving_api
@@ -17,8 +18,10 @@ from support.repositories.packing import git_bytes
 from support.upkeep import looked_after, optimize_elsewhere, packs_of, push_many, run_upkeep
 from support.waiting import eventually
 
+from quorepo.internal.v1.core_pb2 import CoreCondition
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.storage.errors import Unavailable
+from quorepo.rpc.edge.request.origin import Origin
+from quorepo.storage.errors import NotFound, Unavailable
 from quorepo.v1.repository_pb2 import ForkRepositoryRequest
 
 
@@ -141,6 +144,34 @@ def test_prune_overtaken_by_a_consolidation_is_not_refused_for_ever(
     outcome = run_upkeep(api, path, "prune", grace_s=0.0)
     assert outcome.objects_dropped > 0
     assert bytes.fromhex(gone) not in view_of(api, path).packs
+
+
+def test_an_automatic_prune_stops_if_the_pause_has_begun(work: WorkTree, tmp_path: Path) -> None:
+    with serving_api(tmp_path / "data", storage={"prune_grace_s": 0}) as api:
+        gone = force_away(api, work, "r", 50_000)
+        node = api.under_test
+        use = mock.Mock(repository_id=view_of(api, "r").repository_id)
+        for pause_s in 60, 0:
+            node.core.condition = CoreCondition(deletion_pause_s=pause_s)
+            node.do(node.edge.pruning.prune_if_worthwhile(use, "r", Origin.new("test")))
+            assert (bytes.fromhex(gone) in view_of(api, "r").packs) == bool(pause_s)
+
+
+@pytest.mark.parametrize("step", ["_build", "_order"])
+def test_a_repository_that_is_deleted_meanwhile_is_not_pruned(api, work, path, monkeypatch, step):
+    gone = force_away(api, work, path)
+    key = view_of(api, path).repository_id
+    real = getattr(api.under_test.edge.pruning, step)
+
+    async def after_a_deletion(*arguments):
+        await asyncio.to_thread(delete, api, path)
+        return await real(*arguments)
+
+    monkeypatch.setattr(api.under_test.edge.pruning, step, after_a_deletion)
+    with pytest.raises(NotFound):
+        run_upkeep(api, path, "prune", grace_s=0.0)
+    undelete(api, key)
+    assert bytes.fromhex(gone) in view_of(api, path).packs
 
 
 def test_prune_gives_way_to_pushes_only_so_often(work: WorkTree, tmp_path: Path) -> None:

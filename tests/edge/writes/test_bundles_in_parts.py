@@ -10,10 +10,13 @@ from contextlib import closing
 from typing import Any
 
 import pytest
+from support.access import add_user
 from support.git import WorkTree, git, refs_of
 from support.grpc_api import Api, Refused, serving_api
+from support.levels import raise_level
 from support.raw_http import blob_entry, blob_id, pack
 
+from quorepo import Client, errors
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.reads.stored_results import STAGING_PREFIX
@@ -164,6 +167,14 @@ def test_what_a_dead_node_left_is_cleared_by_the_repeat(
         core.has_leader = True
     (left,) = unfinished(api)
     assert left.startswith(STAGING_PREFIX + request_id)
+    raise_level(api.under_test)
+    endpoint = api.under_test.edge.config.listen.grpc
+    with (
+        Client(endpoint, token=add_user(api, "write", "other/").token) as other,
+        pytest.raises(errors.ApiError, match="another caller's request"),
+    ):
+        other.imports.from_bundle("other/app", BUNDLE, request_id=request_id)
+    assert left in unfinished(api)
     assert create(api, path, request_id).path == path
     assert not unfinished(api)
 

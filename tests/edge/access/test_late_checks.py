@@ -1,0 +1,87 @@
+"""Checks after the guard, for a right that ends in between or a node that is cut off."""
+
+from unittest import mock
+
+import pytest
+from support.access import add_user, create, grant, reading, revoke_token
+from support.issuers import Platform
+from support.levels import raise_level
+
+import quorepo
+from quorepo import errors
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.request.rights import ANONYMOUS, Resource
+from quorepo.rpc.request_ids import new_request_uuid
+from quorepo.storage.errors import PermissionDenied, Unauthenticated, Unavailable
+
+
+@pytest.fixture(scope="module", autouse=True)
+def node(api):
+    raise_level(api.under_test)
+    return api.under_test
+
+
+def identity_of(node, token):
+    return node.do(node.edge.logins.by_header(f"Bearer {token}"))
+
+
+def in_loop(node, function, *arguments):
+    async def call():
+        return function(*arguments)
+
+    return node.do(call())
+
+
+def test_no_cookie_or_transfer_token_is_made_without_a_credential(api, node, team):
+    resource = Resource(f"{team}/app", create(api, f"{team}/app"))
+    with pytest.raises(PermissionDenied):
+        node.do(node.edge.cookies.sealed(ANONYMOUS))
+    with pytest.raises(PermissionDenied):
+        node.do(node.edge.lfs_tokens.header_for(ANONYMOUS, resource, "download"))
+
+
+def test_a_token_that_a_browser_would_drop_gets_no_cookie(api, node, team):
+    identity = identity_of(node, Platform(api, team).token(padding="x" * 3000))
+    with pytest.raises(PermissionDenied, match="too long for a cookie"):
+        node.do(node.edge.cookies.sealed(identity))
+
+
+def test_an_owner_needs_a_valid_credential_and_a_current_node(api, node):
+    owners = node.edge.owners
+    identity = identity_of(node, (user := add_user(api, "admin")).token)
+    record = in_loop(node, owners.record, identity, "webhook", Resource("/"))
+    assert in_loop(node, owners.admin_of, record, "webhook", Resource("/")).user == user.user
+    with mock.patch.object(Directory, "is_stale", True), pytest.raises(Unavailable):
+        in_loop(node, owners.admin_of, record, "webhook", Resource("/"))
+    revoke_token(api, user)
+    with pytest.raises(Unauthenticated):
+        in_loop(node, owners.record, identity, "webhook", Resource("/"))
+
+
+def test_a_cut_off_node_answers_alike_for_hidden_and_absent_repositories(api, team):
+    create(api, f"{team}/hidden")
+    token = add_user(api).token
+    always = mock.PropertyMock(return_value=True)
+    with mock.patch.object(Directory, "is_cut_off", always, create=True):
+        answers = {reading(api, f"{team}/{one}", token, local=True) for one in ("hidden", "absent")}
+    assert answers == {"UNAVAILABLE"}
+
+
+def test_a_reader_does_not_get_the_answer_to_anothers_undeletion(api, client, endpoint, team):
+    key = create(api, f"{team}/secret-name")
+    client.repositories.delete(f"{team}/secret-name")
+    request_id = str(new_request_uuid())
+    client.repositories.undelete(key, request_id=request_id)
+    client.repositories.rename(f"{team}/secret-name", f"{team}/app")
+    with (
+        quorepo.Client(endpoint, token=add_user(api, "read", f"{team}/app").token) as reader,
+        pytest.raises(errors.ApiError, match="another caller's request"),
+    ):
+        reader.repositories.undelete(key, request_id=request_id)
+
+
+def test_an_admin_who_can_undo_a_narrower_grant_is_listed(api, client, team):
+    create(api, app := f"{team}/app")
+    user = add_user(api, "admin", f"{team}/").user
+    grant(api, user, "none", app)
+    assert ("grant",) in [one.operations for one in client.access.who(app) if one.name == user]
