@@ -128,7 +128,7 @@ def test_a_preview_in_a_scratch_folder_says_the_same(lost, tmp_path_factory):
     lost.push("c")
     assert asyncio.run(look(disk, (0, 1), scratch)) == asyncio.run(look(disk, (0, 1)))
     assert lost.takeover(disk).preview({}, scratch) == lost.takeover(disk).preview({})
-    assert not list(scratch.iterdir())
+    assert [path.name for path in scratch.iterdir()] == ["disk"], "both have used one copy"
 
 
 def test_a_tail_beyond_the_archive_stays(lost):
