@@ -119,3 +119,15 @@ def test_a_base_keeps_a_file_whose_rows_are_gone(replica: Replica) -> None:
     replica.wait(2 * QUARANTINE_S)
     replica.writes_base = lambda group: True
     assert replica.keeps()
+
+
+@pytest.mark.parametrize("need", [None, "a fork", "a deleted fork", "a new upload"])
+def test_an_eviction_frees_a_file_at_once_unless_it_is_needed(replica: Replica, need) -> None:
+    replica.log.now_ms = int(1000 * time.time()) + (-600_000 if need == "a new upload" else 5000)
+    replica.commit(adding(FILE))
+    if need in ("a fork", "a deleted fork"):
+        replica.commit(log_pb2.ForkRepository(repository_id=FORK, source_id=REPOSITORY))
+    if need == "a deleted fork":
+        replica.commit(log_pb2.DeleteRepository(repository_id=FORK, retention_ms=10**9))
+    replica.commit(log_pb2.DeleteRepository(repository_id=REPOSITORY, evict=True))
+    assert replica.keeps() == bool(need)

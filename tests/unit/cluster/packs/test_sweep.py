@@ -651,3 +651,45 @@ def test_a_long_wait_is_logged_until_it_ends(replica: Replica, monkeypatch, capl
         assert replica.sweeper.held_by_base_s() == now_s * (hold == "base")
     replica.writes_base, replica.member_needs, now_s = lambda group: False, None, 9000
     assert (replica.sweep(), replica.sweeper.held_by_base_s()) == (1, 0)
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_an_eviction_frees_merged_packs_unless_a_fork_had_them(replica, is_shared):
+    digest = push(replica, 1)
+    if is_shared:
+        replica.commit(log_pb2.ForkRepository(repository_id="f" * 32, source_id=REPOSITORY))
+    merge(replica, [1], 2)
+    assert replica.kept_aside(digest)
+    replica.commit(log_pb2.DeleteRepository(repository_id=REPOSITORY, evict=True))
+    replica.sweep()
+    assert replica.kept_aside(digest) == is_shared
+
+
+def test_nothing_goes_if_the_last_look_cannot_read_all_new_entries(replica, monkeypatch):
+    digest = replica.stage(1)
+    replica.wait(2 * QUARANTINE_S)
+    let_go = Sweeper._let_go
+
+    def after_new_entries(*arguments):
+        for packs in [], [], [pack(1)]:
+            replica.append(transaction(update("refs/heads/main", 1), packs=packs))
+        return let_go(*arguments)
+
+    monkeypatch.setattr(quorepo.cluster.packs.sweep, "_READ_BYTES", 1)
+    monkeypatch.setattr(Sweeper, "_let_go", after_new_entries)
+    assert replica.sweep() == 0
+    assert replica.staged(digest)
+
+
+def test_a_file_that_is_staged_again_just_before_its_removal_is_put_back(tmp_path, monkeypatch):
+    (path := tmp_path / "pack").write_text("old")
+    (new := tmp_path / "new").write_text("new")
+
+    def staged_first(source, target):
+        if new.exists():
+            os.replace(new, path)
+        os.replace(source, target)
+
+    monkeypatch.setattr(os, "rename", staged_first)
+    assert quorepo.cluster.packs.sweep.remove_files([(path, path.stat().st_ino)]) == 0
+    assert path.read_text() == "new"

@@ -315,3 +315,12 @@ async def test_no_lease_waits_while_an_eviction_reads_the_journal(replica, monke
     monkeypatch.setattr(sweeper, "named_by_log", named_by_log)
     assert (await replica.evictor.evict_now("a")).evicted_bytes
     assert min(leases) > 0
+
+
+async def test_a_repository_that_was_used_since_the_listing_is_not_chosen(replica):
+    for key in ("idle", "used"):
+        await replica.stored(key)
+    replica.disk.note_use(["idle", "used"], time.time() - 600)
+    replica.evictor._queue = replica.evictor._list()
+    replica.disk.note_use(["used"], time.time())
+    assert list(replica.evictor._choose(2**40)) == ["idle"]

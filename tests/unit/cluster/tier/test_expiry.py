@@ -18,7 +18,7 @@ from quorepo.cluster.backup.archive.tier_store import Position, TierStore
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.state import tier_lookups as lookups
 from quorepo.cluster.tier import roll_call
-from quorepo.cluster.tier.expiry import Expiry, OwnCluster
+from quorepo.cluster.tier.expiry import Expiry, OwnCluster, refuse_outdated
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import NotFound, Rejected
 
@@ -340,3 +340,19 @@ def test_the_object_that_a_console_makes_for_a_folder_is_no_content(tmp_path, mo
     monkeypatch.setattr(obstore, "list", listed)
     store.claim("own")
     assert store.clusters() == {"own"}
+
+
+def test_an_unregistered_cluster_expires_nothing(cluster):
+    cluster.delete()
+    cluster.expiry = cluster.expiry_of("unregistered")
+    with pytest.raises(Rejected, match="has not registered"):
+        cluster.expire()
+    assert len(cluster.pieces()) == 2
+
+
+@pytest.mark.parametrize(("epoch", "cause"), [(0, "older quorepo"), (1, "another cluster")])
+def test_a_cluster_that_may_be_behind_the_tier_is_refused(cluster, epoch, cause):
+    cluster.store.note_position("own", Position(2, 0))
+    refuse_outdated(cluster.store, OwnCluster("own", lambda: Position(2, 0), set))
+    with pytest.raises(Rejected, match=cause):
+        refuse_outdated(cluster.store, OwnCluster("own", lambda: Position(epoch, 0), set))

@@ -10,6 +10,7 @@ from support.backup.archives import flip_byte
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveUnavailable
 from quorepo.cluster.backup.archive.replay import EMPTY, starts
 from quorepo.cluster.backup.archive.upkeep.archive_expiry import expire, plan_expiry
+from quorepo.cluster.backup.archive.upkeep.archive_purge import known_repositories
 from quorepo.storage.errors import NotFound
 
 
@@ -160,3 +161,29 @@ def test_an_interrupted_run_leaves_every_offered_moment_whole(site, monkeypatch)
     assert EMPTY not in starts(site.storage.archived)
     assert not site.archive.marks()
     assert not site.holds(b"old and large")
+
+
+def test_nothing_expires_while_a_needed_pack_is_marked_as_damaged(site, root):
+    site.work()
+    for piece in root.glob("packs/*/*"):
+        site.archive.mark(str(piece.relative_to(root).with_suffix("")), "damaged")
+    with pytest.raises(ArchiveDamaged, match="lacks the"):
+        plan(site)
+
+
+def test_nothing_expires_if_no_timeline_has_a_start(site):
+    site.work()
+    run_twice(site)
+    for base in site.files("1/bases/*"):
+        base.unlink()
+    with pytest.raises(ArchiveDamaged, match="no timeline has a base"):
+        plan(site)
+
+
+def test_a_purge_does_not_guess_from_a_damaged_newest_timeline(site):
+    site.work()
+    run_twice(site)
+    for base in site.files("1/bases/*"):
+        flip_byte(base)
+    with pytest.raises(ArchiveDamaged):
+        known_repositories(site.archive, site.folder)
