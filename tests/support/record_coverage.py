@@ -1,16 +1,17 @@
 """Records the coverage of each process that uses the Python of `make coverage`.
 
-A .pth file imports it. coverage.py's own hook needs a variable, which workers do not inherit. It
+A .pth file imports it. The library's own hook needs a variable, which workers do not inherit. It
 also saves only at a normal exit, but workers always end by SIGKILL, and so do many nodes. Here a
 killed process loses at most its last half second.
 
 Calling `Coverage.save` that often makes a node four times slower. So each process appends only its
-new branches to a file, which needs an internal of the pinned coverage.py.
+new branches to a file, which needs an internal of the pinned library.
 """
 
 import atexit
 import json
 import os
+import signal
 import threading
 from pathlib import Path
 
@@ -43,13 +44,14 @@ def _save():
 
 
 def _keep_saving():
+    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # they are for the program
     never = threading.Event()
     while not never.wait(0.5):
         _save()
 
 
 def combine():
-    """Writes the branches of all processes into coverage.py's data file."""
+    """Writes the branches of all processes into the library's data file."""
     found = {}
     for path in (FOLDER / "data").iterdir():
         for line in path.read_text().splitlines():

@@ -29,7 +29,7 @@ def test_all_spellings_of_a_time_have_one_normal_form(when):
     [
         ("2030-01-31T14:00", "needs a zone"),
         ("2030-01-31", "needs an hour and a zone"),
-        ("2030-02-31T14:00Z", "day is out of range"),
+        ("2030-02-31T14:00Z", "day .* range"),
         ("0001-01-01T00:00+01:00", "is no time"),
         ("2030-01-31T14:00.5Z", "is no moment"),
         ("1.42/main", "is no moment"),

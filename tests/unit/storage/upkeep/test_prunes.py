@@ -30,7 +30,7 @@ from support.repositories.packing import (
     tree,
 )
 
-from quorepo.storage.errors import CorruptPack
+from quorepo.storage.errors import CorruptPack, DamagedPack
 from quorepo.storage.packs.pack_set import PackCache, PackSet
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TAG, TREE
 from quorepo.storage.upkeep import upkeep_jobs
@@ -277,6 +277,18 @@ def test_a_prune_names_every_file_that_it_has_under_way(
     monkeypatch.setattr(os, "fsync", look)
     run_job(job, store.description())
     assert seen == set(job.abandoned_files())
+
+
+def test_a_prune_refuses_a_repository_that_lacks_a_needed_file(tmp_path: Path) -> None:
+    store = PackStore(tmp_path)
+    root = tree(("100644", b"file", object_id(BLOB, b"content")))
+    for kind, content in (BLOB, b"content"), (TREE, root):
+        writer = PackWriter()
+        writer.whole(kind, content)
+        store.add(writer.finish())
+    del store.digests[0]
+    with pytest.raises(DamagedPack):
+        retained_objects(store.packs, [object_id(TREE, root)], [], store.packs)
 
 
 def test_a_prune_holds_no_retained_ids_while_it_merges(tmp_path: Path, monkeypatch) -> None:
