@@ -35,8 +35,8 @@ class InitPlan:
     join: tuple[str, ...]
     name: str | None
     advertise: str | None
-    public_url: str | None
     base_port: int
+    public_url: str | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
