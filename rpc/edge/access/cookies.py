@@ -30,7 +30,8 @@ _PURPOSE = b"sign-in cookies"
 _TICKETS = b"tickets of pages"
 _TICKET_LIFE_S = 300  # the clocks of nodes may differ
 _NEW_KEY_S = 3.0  # how long a visitor waits for the cluster's first key
-_VALUE_CHARACTERS_MAX = 4000  # browsers drop a cookie of more than 4096 bytes
+_PART_CHARACTERS = 4000  # browsers drop a cookie of more than 4096 bytes
+_PARTS_MAX = 7  # they come back in one header, and our listeners take 32 KiB
 
 
 class Cookies:
@@ -48,15 +49,20 @@ class Cookies:
         self._logins = logins
         self._users_file = users_file
 
-    async def sealed(self, identity: Identity) -> tuple[str, str]:
-        """The name and value of a caller's cookie. Raises PermissionDenied, Unavailable."""
+    async def sealed(self, identity: Identity) -> dict[str, str]:
+        """Returns a caller's cookies by name; a long token needs several.
+
+        Raises PermissionDenied, Unavailable.
+        """
         secret = await self._secret_for(identity)
         value = self._seal(identity, secret, _PURPOSE, LIFE_S)
-        if len(value) > _VALUE_CHARACTERS_MAX:
+        if len(value) > _PARTS_MAX * _PART_CHARACTERS:
             raise PermissionDenied(
                 "this token is too long for a cookie", next_step="use a token with fewer claims"
             )
-        return _name(secret), value
+        starts = range(0, len(value), _PART_CHARACTERS)
+        parts = (value[start : start + _PART_CHARACTERS] for start in starts)
+        return dict(zip(_names(secret), parts, strict=False))
 
     async def holder(self, cookies: Mapping[str, str]) -> Identity:
         """The visitor that sent these cookies; a stranger if the sign-in has ended.
@@ -65,7 +71,8 @@ class Cookies:
         """
         if any(name.startswith(_NAME_START) for name in cookies):
             with contextlib.suppress(Unauthenticated):
-                return await self._open(cookies.get(await self.name(), ""), _PURPOSE)
+                value = "".join(cookies.get(name, "") for name in await self.names())
+                return await self._open(value, _PURPOSE)
         return ANONYMOUS
 
     async def ticket(self, identity: Identity) -> str:
@@ -77,10 +84,10 @@ class Cookies:
         """The visitor behind a ticket. Raises what `Logins` raises."""
         return await self._open(ticket, _TICKETS)
 
-    async def name(self) -> str:
-        """The name of this cluster's cookie; empty if nobody can be signed in."""
+    async def names(self) -> list[str]:
+        """Returns the possible names of this cluster's cookies; none if nobody can be signed in."""
         secret = await self._secret()
-        return "" if secret is None else _name(secret)
+        return [] if secret is None else _names(secret)
 
     def _seal(self, identity: Identity, secret: bytes, purpose: bytes, life_s: int) -> str:
         claims = msgspec.msgpack.encode((identity.proof, self._directory.now_ms() + life_s * 1000))
@@ -126,5 +133,6 @@ class Cookies:
         return None
 
 
-def _name(secret: bytes) -> str:
-    return _NAME_START + derived_key(secret, b"name of the cookie")[:4].hex()
+def _names(secret: bytes) -> list[str]:
+    first = _NAME_START + derived_key(secret, b"name of the cookie")[:4].hex()
+    return [first, *(f"{first}-{number}" for number in range(1, _PARTS_MAX))]

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections.abc import Container
 from urllib.parse import parse_qs
 
 from aiohttp import web
 
-from quorepo.rpc.common.tokens import SHORT_HEADER_CHARACTERS
 from quorepo.rpc.edge.access.cookies import LIFE_S, Cookies
 from quorepo.rpc.edge.access.demo_link import DemoLink
-from quorepo.rpc.edge.access.logins import Logins
+from quorepo.rpc.edge.access.logins import HEADER_CHARACTERS_MAX, Logins
 from quorepo.rpc.edge.access.refused_logins import RefusedLogins
 from quorepo.rpc.edge.http.base_urls import base_url
 from quorepo.rpc.edge.request.http_body import Body
@@ -26,7 +26,7 @@ from quorepo.storage.errors import (
     Unavailable,
 )
 
-_FORM_BYTES_MAX = 3 * SHORT_HEADER_CHARACTERS  # every character may be quoted
+_FORM_BYTES_MAX = HEADER_CHARACTERS_MAX  # a long token is a JWT, which needs no quoting
 _FORM_WAIT_S = 30.0
 # What `Page.target` gives. Browsers take `//host` and `/\host` for another site.
 _OWN_TARGET = re.compile(r"/(?!/)[\w.~/%?&=+-]*", re.ASCII)
@@ -65,25 +65,34 @@ class SignIn:
         response = page.redirect(page.urls.home())
         if page.request.method == "POST":
             _refuse_other_sites(page)
-            if name := await self._cookies.name():
-                response.del_cookie(name, path=page.urls.home())
+            await self._remove_cookies(page, response)
         return response
 
+    async def _remove_cookies(
+        self, page: Page, response: web.Response, kept: Container[str] = ()
+    ) -> None:
+        for name in await self._cookies.names():
+            if name in page.request.cookies and name not in kept:
+                response.del_cookie(name, path=page.urls.home())
+
     async def _signed_in(self, page: Page, identity: Identity) -> web.Response:
-        name, value = await self._cookies.sealed(identity)
+        cookies = await self._cookies.sealed(identity)
         response = page.redirect(page.urls.prefix + _next(page))
         response.headers["Cache-Control"] = "no-store"
         # The browser knows best: a proxy may hide TLS, and a node may be opened beside its proxy.
         origin = page.request.headers.get("Origin", page.urls.base)
-        response.set_cookie(
-            name,
-            value,
-            max_age=LIFE_S,
-            path=page.urls.home(),
-            secure=page.request.secure or origin.startswith("https:"),
-            httponly=True,
-            samesite="Lax",  # a link from a chat opens the page
-        )
+        await self._remove_cookies(page, response, kept=cookies)
+        for name, value in cookies.items():
+            response.set_cookie(
+                name,
+                value,
+                # Other servers on this host may refuse a long header; closing the browser ends it.
+                max_age=LIFE_S if len(cookies) == 1 else None,
+                path=page.urls.home(),
+                secure=page.request.secure or origin.startswith("https:"),
+                httponly=True,
+                samesite="Lax",  # a link from a chat opens the page
+            )
         return response
 
 

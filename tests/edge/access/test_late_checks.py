@@ -40,8 +40,8 @@ def test_no_cookie_or_transfer_token_is_made_without_a_credential(api, node, tea
         node.do(node.edge.lfs_tokens.header_for(ANONYMOUS, resource, "download"))
 
 
-def test_a_token_that_a_browser_would_drop_gets_no_cookie(api, node, team):
-    identity = identity_of(node, Platform(api, team).token(padding="x" * 3000))
+def test_a_token_whose_cookies_would_not_fit_into_a_header_gets_none(api, node, team):
+    identity = identity_of(node, Platform(api, team).token(padding="x" * 16_000))
     with pytest.raises(PermissionDenied, match="too long for a cookie"):
         node.do(node.edge.cookies.sealed(identity))
 

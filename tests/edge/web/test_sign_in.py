@@ -1,11 +1,13 @@
 """The sign-in: what its cookie opens, when it ends, and who cannot make one."""
 
 import logging
+import uuid
 
 import pytest
 from support.access import add_user, create, mint, reading, revoke_token
 from support.edge import TOKEN, edge_config, running_edge
 from support.grpc_api import serving_api
+from support.issuers import Platform
 from support.levels import raise_level
 from support.pages import Browser
 from support.waiting import eventually
@@ -28,6 +30,16 @@ def browser(api):
 
 def is_signed_in(browser):
     return "Sign out" in browser.get("/").text
+
+
+def test_a_token_with_200_groups_signs_in_and_leaves_no_cookie_behind(api, browser):
+    token = Platform(api, "groups").token(groups=[str(uuid.uuid4()) for _ in range(200)])
+    assert is_signed_in(browser.sign_in(token))
+    assert all(len(name + value) < 4096 for name, value in browser.cookies.items())
+    assert is_signed_in(browser.sign_in(TOKEN))
+    assert len(browser.cookies) == 1
+    browser.sign_in(token).post("/-/sign-out")
+    assert browser.cookies == {}
 
 
 def test_the_cookie_holds_no_token_and_opens_only_pages(api, browser, path):
