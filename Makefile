@@ -177,7 +177,7 @@ check: $(VENV)/.dev
 # $(call page,MODULE,FILE). A generator that fails leaves the page as it was.
 page = $(BIN)/python -m quorepo.rpc.$(1) > build/page.md && mv build/page.md docs/$(2)
 
-# Makes all generated files: the stubs, the synchronous client and four pages. Tests compare them.
+# Makes all generated files: the stubs, the synchronous client and five pages. Tests compare them.
 generate: $(VENV)/.dev
 	PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m grpc_tools.protoc -I protos \
 	    --python_out=. --mypy_out=. --grpc_python_out=. --mypy_grpc_out=. $(PROTOS)
@@ -187,6 +187,7 @@ generate: $(VENV)/.dev
 	$(call page,cli.reference,cli.md)
 	$(call page,config_reference,configuration.md)
 	$(call page,metrics_reference,metrics.md)
+	$(BIN)/python docs/site/limits.py > build/page.md && mv build/page.md docs/limits.md
 
 # The manual as a site with search. A dead link or anchor fails the build.
 # Zensical needs other indentation in lists than GitHub does, so mdformat rewrites the copies of the pages.

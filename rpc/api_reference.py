@@ -24,7 +24,7 @@ _INTRODUCTION = """\
 # The gRPC API
 
 Generated from `protos/quorepo/v1` by `make generate`; do not edit. What the calls have in common:
-[api-writes.md](api-writes.md), [api-errors.md](api-errors.md). The client for Python:
+[api.md](api.md), [api-errors.md](api-errors.md). The client for Python:
 [client.md](client.md). [options.proto](#optionsproto) explains the facts below each call, and the
 `bytes` that `quorepo api` shows as text.
 """
@@ -163,7 +163,7 @@ def _field_type(field: _Field, message: descriptor_pb2.DescriptorProto) -> str:
     if field.options.Extensions[options_pb2.is_text]:
         name += " (text)"
     if level := field.options.Extensions[options_pb2.level]:
-        name += f" ([level {level}](api-details.md#options-and-older-nodes))"
+        name += f" ([level {level}](api.md#options-and-older-nodes))"
     if field.label == _Field.LABEL_REPEATED:
         return f"repeated {name}"
     if field.proto3_optional:

@@ -42,7 +42,7 @@ the problem and raises the alert `QuorepoConfigurationWrong`.
 An environment variable overrides the file: `QUOREPO_STORAGE__RESERVE_BYTES=0` is `reserve_bytes` of
 `[storage]`, `QUOREPO_CLUSTER__TLS__CA_FILE=/etc/quorepo/ca.pem` is `ca_file` of `[cluster.tls]`.
 Lists and tables are written as in TOML. An unknown variable of this form is refused like a key.
-[`QUOREPO_HOLD_LEVEL=1`](operations.md#upgrading) lets you roll back an upgrade. It has no key,
+[`QUOREPO_HOLD_LEVEL=1`](upgrading.md#upgrade) lets you roll back an upgrade. It has no key,
 because the previous release would refuse one.
 
 `quorepo config show` prints every value with its origin, `quorepo config validate` checks

@@ -20,7 +20,7 @@ _INTRODUCTION = """\
 
 Generated from the declarations of the metrics by `make generate`; do not edit.
 
-Each node serves these metrics at `/metrics` on `listen.metrics`. [operations.md](operations.md)
+Each node serves these metrics at `/metrics` on `listen.metrics`. [Monitoring](monitoring.md)
 describes the alerts and dashboards.
 
 - A metric with labels may have no series until its first event.

@@ -316,7 +316,7 @@ def node_too_old(what: str, conclusion: str, request_id: str = "") -> ApiError:
         reason="NODE_TOO_OLD",
         code="UNIMPLEMENTED",
         conclusion=conclusion,
-        metadata={"next_step": "upgrade all nodes; see docs/operations.md"},
+        metadata={"next_step": "upgrade all nodes; see docs/upgrading.md"},
         request_id=request_id,
     )
 

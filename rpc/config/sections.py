@@ -60,7 +60,7 @@ class NodeSection(Section):
         default="",
         repr=False,
         description="The proxy for imports, mirrors, webhooks, callbacks and issuers, as "
-        "`http://[USER:PASSWORD@]HOST:PORT` (docs/operations.md). Empty: they connect directly.",
+        "`http://[USER:PASSWORD@]HOST:PORT` (docs/proxies.md). Empty: they connect directly.",
     )
 
     @field_validator("proxy_url")
@@ -229,12 +229,12 @@ class SshSection(Section):
         (),
         description="Types of host keys to derive from `cluster.tls.ca_key_file`, in addition to "
         "any key files. If neither is set, the node offers the keys that the cluster was created "
-        "with. Read [SSH host keys](ssh-host-keys.md) before you add a type.",
+        "with. Read [SSH host keys](certificates.md#ssh-host-keys) before you add a type.",
     )
     ciphers: tuple[str, ...] = Field(
         (),
         description="Ciphers to offer, by their names in OpenSSH. The default depends on the "
-        "release that created the cluster; see [SSH algorithms](ssh-host-keys.md#algorithms).",
+        "release that created the cluster; see [SSH algorithms](certificates.md#algorithms).",
     )
     macs: tuple[str, ...] = Field((), description="MACs to offer, like `ciphers`.")
     key_exchanges: tuple[str, ...] = Field(
@@ -622,7 +622,7 @@ class LogSection(Section):
     level: LogLevel = Field(
         "info",
         description="The lowest level that is logged. `info` includes the record of changes "
-        "(docs/logs.md), `warning` and `error` do not; `debug` shows what each node did with a "
+        "(docs/audit.md), `warning` and `error` do not; `debug` shows what each node did with a "
         "request.",
     )
     format: LogFormat = Field(
@@ -632,7 +632,7 @@ class LogSection(Section):
         2.0,
         ge=0,
         description="Requests that take at least this long are logged with the duration of each "
-        "phase (docs/observing.md).",
+        "phase (docs/monitoring.md).",
     )
 
 

@@ -1,4 +1,4 @@
-"""docs/go.md, run as it stands with connect-go. The modules come from `make clients`."""
+"""docs/api-clients.md, run as it stands with connect-go. The modules come from `make clients`."""
 
 import os
 import re
@@ -20,7 +20,7 @@ def modules_of(folder):
 
 def test_the_page_prints_what_it_says(tmp_path):
     modules = installed("connectgo/.complete").parent
-    page = (ROOT / "docs/go.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/api-clients.md").read_text(encoding="utf-8")
     blocks = dict(re.findall(r"^```(\w+)\n(.*?)^```$", page, re.DOTALL | re.MULTILINE))
     project = tmp_path / "app"
     project.mkdir()

@@ -1,4 +1,4 @@
-"""docs/api-grpcurl.md, run as it stands with the real grpcurl against a real edge."""
+"""docs/api-clients.md, run as it stands with the real grpcurl against a real edge."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def address(tmp_path: Path) -> Iterator[str]:
 
 def test_the_examples_run_and_answer_what_they_say(address: str) -> None:
     grpcurl = installed("grpcurl")
-    text = (ROOT / "docs/api-grpcurl.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/api-clients.md").read_text(encoding="utf-8")
     steps: list[tuple[str, Any]] = []
     for kind, body in BLOCK.findall(text):
         if kind == "sh":

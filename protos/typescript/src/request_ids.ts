@@ -1,4 +1,4 @@
-// Request ids, which make the repeat of a write harmless (docs/api-writes.md).
+// Request ids, which make the repeat of a write harmless (docs/api.md).
 import { createHash, randomBytes } from "node:crypto";
 
 const TIME_AND_VERSION_BYTES = 9;

@@ -1,7 +1,7 @@
 """Measures the time that a request spends in each phase.
 
 At any moment a request is in exactly one phase, the innermost that is open, so the phases add up to
-the whole time. docs/observing.md lists their names. Must not know any protocol, nor who reads the
+the whole time. docs/monitoring.md lists their names. Must not know any protocol, nor who reads the
 phases.
 """
 

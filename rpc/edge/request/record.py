@@ -35,7 +35,7 @@ from quorepo.storage.errors import (
 )
 from quorepo.storage.logs import Work, current_work, forget_work, request_text, work_for
 
-log = logging.getLogger("quorepo.rpc.record")  # users filter by this name (docs/logs.md)
+log = logging.getLogger("quorepo.rpc.record")  # users filter by this name (docs/audit.md)
 
 REFS_MAX = 10  # named in one line; the rest is counted
 _TEXT_CHARACTERS_MAX = 1000  # of a path or a ref name, which may be as long as a message

@@ -21,7 +21,7 @@ from quorepo import errors
 from quorepo.rpc.cli.common import existing
 from quorepo.rpc.client.synchronous.users import Users
 
-PAGE = Path(__file__).parents[3] / "docs/setup-scripts.md"
+PAGE = Path(__file__).parents[3] / "docs/access.md"
 
 
 @pytest.fixture(scope="module")

@@ -28,3 +28,11 @@ def test_a_link_that_would_be_dead_in_the_site_is_refused(tmp_path, link):
     (docs / "other.md").write_text(f"[back](index.md) [`d`]({link})")
     with pytest.raises(SystemExit, match=f"other.md: the link '{link}' names no file"):
         stage(docs.parent, tmp_path / "staged")
+
+
+def test_the_page_of_limits_is_current():
+    limits = runpy.run_path(str(ROOT / "docs/site/limits.py"))
+    assert (ROOT / "docs/limits.md").read_text("utf-8") == limits["page"](), "run `make generate`"
+    values = [(3 << 19, "bytes"), (2000, "bytes"), (120_000, "ms"), (0.5, "s"), (10**7, "")]
+    shown = ["1,536 KiB", "2,000 bytes", "2 min", "0.5 s", "10,000,000"]
+    assert [limits["shown"](*value) for value in values] == shown

@@ -1,6 +1,6 @@
 # When an operator must act. One scrape job is one cluster: its name is "quorepo", or begins with it where
 # one Prometheus looks at several ("quorepo-berlin"), and it has the `metrics` address of every node
-# (docs/deployment.md shows one). The times below assume scrapes every 15 seconds.
+# (docs/monitoring.md shows one). The times below assume scrapes every 15 seconds.
 #
 # The label `severity` uses the terms of `quorepo cluster health`. critical: clients are not served, or data is
 # at stake; an operator must act now. warning: an operator must act before the next failure. info: no action
@@ -173,7 +173,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "at the current rate, the disk of {{ $labels.instance }} will run out of space or inodes within four days"
-          action: "df, df -i and du on that node show what is growing; enlarge the disk, or see Disk in docs/sizing.md"
+          action: "df, df -i and du on that node show what is growing; enlarge the disk, or see docs/disk-space.md"
       - alert: QuorepoStateOutgrowsDisk
         expr: 3 * sum without (group) (quorepo_state_bytes) > quorepo_disk_free_bytes
         for: 1h
