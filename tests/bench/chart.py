@@ -35,44 +35,40 @@ _RATE = "a second"  # the only unit of which more is better
 _SERVING = Table("serving", "ms", "git, ms", "ms")
 _FIRST = Table("first_requests", "s", "git, s", "s")
 _AGENTS = Table("agents", "three nodes", "git", _RATE)
-_MONOREPO = Table("monorepo", "4 million, three nodes", "git, 4 million", "s")
 _READS = Table("api_reads", "p50 / p99, ms", "git process, p50", "ms")
 _WRITES = Table("api_writes", "p50 / p99, ms", "git, p50 / p99", "ms")
-_BLAME = Table("blame", "node, ms", "`git blame`, ms", "ms")
 
 BARS = (
-    Bar("First clone of git/git (git has no bitmaps)", _FIRST, "git/git | first clone"),
-    Bar("Repeated clone, 180,000 objects", _SERVING, "generated-180k | full clone"),
-    Bar("Clone, 4 million objects", _MONOREPO, "`clone`"),
-    Bar("Uncached clone of depth 1", _SERVING, "generated-180k | depth=1 clone, first time"),
+    Bar("First clone of express (git has no bitmaps)", _FIRST, "express | first clone"),
+    Bar("Fetch right after express's first push", _FIRST, "express | first fetch of 1,500 commits"),
+    Bar("Repeated clone of pytest", _SERVING, "pytest | full clone"),
+    Bar("Uncached clone of depth 1", _SERVING, "express | depth=1 clone, first time"),
     Bar(
         "Uncached fetch of 1,000 commits of express",
         _SERVING,
         "express | fetch of 1,000 commits, first time",
     ),
     Bar(
-        "Clone after 10,000 pushes, with git's client",
+        "Clone after 1,000 pushes, with git's client",
         Table("growth", "quorepo", "git", "ms"),
-        "git/git | full clone, ms",
+        "full clone, ms",
     ),
     Bar(
-        "Bytes of a clone after 10,000 pushes",
+        "Bytes of a clone after 1,000 pushes",
         Table("growth", "quorepo", "git", "MB"),
-        "git/git | full clone, MB",
+        "full clone, MB",
     ),
     Bar(
-        "Maintenance for 10,000 pushes (CPU)",
+        "Maintenance for 1,000 pushes (CPU)",
         Table("growth", "quorepo", "git", "s"),
-        "git/git | CPU of maintenance, s",
+        "CPU of maintenance, s",
     ),
     Bar("Time per push, with 32 agents", _AGENTS, "`rate`"),
-    Bar("Push of one commit", _SERVING, "generated-180k | push of one commit, 3 nodes"),
-    Bar("Push of git/git", _FIRST, "git/git | push"),
-    Bar("Push of 4 million objects", _MONOREPO, "`push`"),
+    Bar("Push of one commit", _SERVING, "pytest | push of one commit, 3 nodes (follower)"),
+    Bar("Push of all of express", _FIRST, "express | push"),
     Bar("API: commit a file", _WRITES, "leader"),
     Bar("API: local read", _READS, "GetCommit"),
     Bar("API: linearizable read at a follower", _READS, "GetCommit, linearizable, at a follower"),
-    Bar("API: blame of 1,949 versions (CPU)", _BLAME, "CHANGELOG.md (198 kB, 1,949 versions)"),
 )
 
 _WIDTH, _TOP, _ROW_HEIGHT = 880, 68, 24
