@@ -24,7 +24,7 @@ plugins:
         docs/laptops.md: docs/login.md#windows-and-macos
         docs/logs.md: docs/audit.md#the-log
         docs/members.md: docs/operations.md
-        docs/observing.md: docs/monitoring.md#watch-requests
+        docs/observing.md: docs/monitoring.md#running-requests
         docs/operations-details.md: docs/index.md#operate
         docs/setup-scripts.md: docs/access.md#setup-scripts
         docs/something-is-wrong.md: docs/troubleshooting.md

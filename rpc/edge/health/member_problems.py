@@ -216,7 +216,7 @@ def _of_part(
             "drained",
             "info",
             f"{name} is drained: it leads no group and refuses pushes",
-            f"quorepo node undrain {name}, once its maintenance is over",
+            f"quorepo node undrain {name}, once the work on it is done",
         )
     elif node.member == "learner":
         yield _learner(node, status)

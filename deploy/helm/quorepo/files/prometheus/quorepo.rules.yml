@@ -291,7 +291,7 @@ groups:
         labels: {severity: info}
         annotations:
           summary: "{{ $labels.instance }} has been drained for a day: it leads no group and refuses pushes"
-          action: "run quorepo node undrain when maintenance is over, or quorepo node remove to retire the node"
+          action: "run quorepo node undrain when the work is done, or quorepo node remove to retire the node"
 
       - alert: QuorepoConfigurationWrong
         expr: increase(quorepo_config_reloads_total{result="failed"}[1m]) > 0
