@@ -57,6 +57,12 @@ def header_of(request: Any) -> Any:
     return request.header if hasattr(request, "header") and request.HasField("header") else request
 
 
+def requires_revision(request: Any) -> bool:
+    """Returns whether a request has the consistency `at_least`."""
+    header = header_of(request)
+    return hasattr(header, "consistency") and header.consistency.HasField("at_least")
+
+
 def repository_of(method: Method, header: Any) -> str:
     """The path of the one repository whose revision the answer tells; empty: there is none."""
     if hasattr(header, "repository"):

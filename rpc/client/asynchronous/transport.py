@@ -28,6 +28,7 @@ from quorepo.rpc.client.errors import (
 )
 from quorepo.rpc.client.first_message import first_message
 from quorepo.rpc.client.options import CHANNEL_OPTIONS, WORK_CHANNEL_OPTIONS, ClientOptions
+from quorepo.rpc.client.requests import requires_revision
 from quorepo.rpc.client.sent_messages import SentMessages
 from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.warning_header import pass_warning, unary_answer
@@ -211,7 +212,7 @@ class Transport:
                 if begun or not repeatable:
                     attempts.check_settled(error)
                     raise error from raised
-                if isinstance(error, RevisionNotReached) and self._was_replaced(request):
+                if isinstance(error, RevisionNotReached) and self._was_replaced(request, attempts):
                     continue
                 delay_s = attempts.failed(error)
             finally:
@@ -253,7 +254,7 @@ class Transport:
                 return await forms[0](endpoint, limit_s, self._metadata(attempts))
             except grpc.RpcError as raised:
                 error = self._error(raised, endpoint, attempts)
-                if isinstance(error, RevisionNotReached) and self._was_replaced(request):
+                if isinstance(error, RevisionNotReached) and self._was_replaced(request, attempts):
                     continue
                 if isinstance(error, InvalidArgument) and len(forms) > 1:
                     forms = forms[1:]
@@ -289,12 +290,12 @@ class Transport:
             failure = attempts.without_data(error)
         raise failure
 
-    def _was_replaced(self, request: Any) -> bool:
+    def _was_replaced(self, request: Any, attempts: Attempts) -> bool:
         """Makes this and later reads of a path linearizable, as another repository is there now.
 
-        Returns False, and changes nothing, unless the request asked for `at_least`.
+        Returns False, and changes nothing, unless the session asked for `at_least`.
         """
-        if request.consistency.WhichOneof("level") != "at_least":
+        if attempts.requires_revision or not requires_revision(request):
             return False
         request.consistency.linearizable.SetInParent()
         self._session.moved(getattr(request, "repository", "") or request.path)

@@ -77,8 +77,10 @@ class Calls:
     ) -> Any:
         """Makes a unary call. `attempts` replaces the method's default retry state."""
         method = requests.method_of(request)
+        requires_revision = requests.requires_revision(request)
         request = self._prepared(method, request, consistency)
         attempts = attempts or self._attempts(method, request, timeout_s)
+        attempts.requires_revision = requires_revision
         with explaining_refusal(request):
             answer = self._transport.unary(method, request, attempts)
         requests.keep_doubts(request, answer, attempts)
@@ -112,7 +114,9 @@ class Calls:
         method = requests.method_of(request)
         first = self._prepared(method, request, consistency)
         sent = (lambda: iter((first, *more))) if method.descriptor.client_streaming else None
-        exchange = self.exchange(first, sent, timeout_s=timeout_s)
+        exchange = self.exchange(
+            first, sent, requires_revision=requests.requires_revision(request), timeout_s=timeout_s
+        )
         try:
             with contextlib.closing(exchange) as answers:
                 yield from answers
@@ -127,11 +131,13 @@ class Calls:
         messages: Callable[[], Any] | None,
         *,
         repeatable: bool = True,
+        requires_revision: bool = False,
         timeout_s: float | None = None,
     ) -> Generator[Any, None, None]:
         """Yields the answers of `Transport.stream` to a request whose fields are filled in."""
         method, header = requests.method_of(first), requests.header_of(first)
         attempts = self._attempts(method, header, timeout_s)
+        attempts.requires_revision = requires_revision
         if attempts.changes:  # the stream may break off before it tells the new revision
             self._session.moved(requests.repository_of(method, header))
         with explaining_refusal(header):

@@ -27,6 +27,7 @@ from quorepo.rpc.edge.web.kept_answers import KeptAnswers
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.storage.errors import Unavailable
 from quorepo.types import RefUpdate, Revision
+from quorepo.v1.blob_pb2 import ReadBlobRequest
 from quorepo.v1.repository_pb2 import GetRepositoryRequest, PruneRepositoryRequest
 
 APP, DAY_S = "team/app", 86_400
@@ -299,7 +300,12 @@ def test_only_revisions_before_the_branch_point_work(api, client, tag, run):
     assert api.call(*read(1, 2)).revision.counter == 3
     for lost in (1, 3), (2, 2):
         text = f"revision {Revision(*lost)} of 'team/app' was lost"
-        assert text in api.refused(*read(*lost)).text
+        _, request = read(*lost)
+        with pytest.raises(errors.RevisionNotReached, match=text):
+            client.call(request)
+        streamed = ReadBlobRequest(repository=APP, oid="1" * 40, consistency=request.consistency)
+        with pytest.raises(errors.RevisionNotReached):
+            list(client.call(streamed))
         assert text in run(f"ref restore {APP} --at before:{Revision(*lost)} --yes", False)
         page = json.dumps({"counter": 2, "position": 1, "seen": lost}).encode()
         with pytest.raises(errors.RevisionNotReached, match=text):
