@@ -245,7 +245,7 @@ class LimitViolation(_message.Message):
     LIMIT_FIELD_NUMBER: _builtins.int
     AT_MOST_FIELD_NUMBER: _builtins.int
     limit: _builtins.str
-    """its configuration key, such as "api.page_size_max" """
+    """its configuration key, such as "api.page_size_max", or a fixed limit's name"""
     at_most: _builtins.int
     """its value on the node that answered"""
     def __init__(

@@ -156,7 +156,7 @@ class StorageFull(ApiError):
 
 
 class CursorOutOfRange(ApiError):
-    """Raised when an event cursor belongs to another cluster, or is ahead of this cluster's log."""
+    """Raised when an event cursor is of another cluster, or outside the history that is kept."""
 
 
 class Unavailable(ApiError):
@@ -240,7 +240,8 @@ class MergeConflict(ApiError):
 class LimitExceeded(ApiError):
     """Raised when the request exceeds a limit.
 
-    `limit` is the limit's configuration key. `at_most` is its value, or 0 if that is not known.
+    `limit` is its configuration key, or the name of a fixed limit. `at_most` is its value, or 0 if
+    that is not known.
     """
 
     limit: str = ""

@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 from support.demo import Demo
+from support.nodes.manual_pages import chapter
 from support.other_clients import ROOT, installed
 
 PINNED = ROOT / "tests/clients/connectgo"
@@ -20,7 +21,7 @@ def modules_of(folder):
 
 def test_the_page_prints_what_it_says(tmp_path):
     modules = installed("connectgo/.complete").parent
-    page = (ROOT / "docs/api-clients.md").read_text(encoding="utf-8")
+    page = chapter("api-clients.md", "Go")
     blocks = dict(re.findall(r"^```(\w+)\n(.*?)^```$", page, re.DOTALL | re.MULTILINE))
     project = tmp_path / "app"
     project.mkdir()

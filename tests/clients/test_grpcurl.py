@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 from support.edge import TOKEN
 from support.grpc_api import serving_api
+from support.nodes.manual_pages import chapter
 from support.other_clients import installed
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -29,7 +30,7 @@ def address(tmp_path: Path) -> Iterator[str]:
 
 def test_the_examples_run_and_answer_what_they_say(address: str) -> None:
     grpcurl = installed("grpcurl")
-    text = (ROOT / "docs/api-clients.md").read_text(encoding="utf-8")
+    text = chapter("api-clients.md", "grpcurl")
     steps: list[tuple[str, Any]] = []
     for kind, body in BLOCK.findall(text):
         if kind == "sh":

@@ -382,7 +382,7 @@ def test_a_node_may_touch_its_record_and_nothing_else(release):
 def test_the_manual_puts_an_extended_ca_into_the_immutable_record(release, tmp_path):
     release.helm("install")
     release.fill_record()
-    (block,) = (one for one in page("expiry.md").split("```") if "replace --force" in one)
+    (block,) = (one for one in page("certificates.md").split("```") if "replace --force" in one)
     block = block.removeprefix("sh").replace("-n git ", f"-n {release.namespace} ")
     script = f"cd {tmp_path} && {block.replace('~/git-quorepo/', '')}"
     assert release.plane.run("sh", "-c", script, check=False).returncode, "ca.pem is missing"

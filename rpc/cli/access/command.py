@@ -230,14 +230,15 @@ def token(
 def rotate_key(yes: bool, request_id: str | None, settings: Settings) -> None:
     """Replaces the cluster's signing key.
 
-    That revokes all minted tokens and bundle URLs. The tokens of users and issuers stay valid.
+    That revokes all minted tokens, bundle URLs, LFS transfer tokens and sign-ins to the web pages.
+    The tokens of users and issuers stay valid.
 
     \b
     Example:
       quorepo access rotate-key
     """
     confirm(
-        "Revoke all minted tokens and bundle URLs?",
+        "Revoke all minted tokens, bundle URLs and sign-ins?",
         yes=yes,
         again="quorepo access rotate-key --yes",
     )

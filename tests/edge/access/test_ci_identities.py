@@ -20,6 +20,7 @@ from support.grpc_api import serving_api
 from support.issuers import KEYS, Platform, pem
 from support.levels import raise_level
 from support.lfs_http import Lfs
+from support.nodes.manual_pages import chapter
 from support.oidc import AUDIENCE, DISCOVERY, GITHUB, GITLAB, KUBERNETES, serving_provider
 from support.peer_certificates import authority, now
 
@@ -35,7 +36,6 @@ from quorepo.v1 import access_pb2, cluster_pb2, event_pb2, repository_pb2
 
 OURS = {"repository_id": "74"}
 UUID = "01234567-89ab-cdef-0123-456789abcdef"
-PAGE = Path(__file__).parents[3] / "docs" / "ci-identities.md"
 
 
 @pytest.fixture(scope="module")
@@ -91,7 +91,7 @@ def test_the_recipes_of_the_manual_let_a_job_in(
 ):
     monkeypatch.chdir(tmp_path)
     Path("jwks.json").write_text(json.dumps(provider.documents["/jwks"]))
-    text = PAGE.read_text().replace("\\\n", "").replace("team/", f"{team}/")
+    text = chapter("single-sign-on.md", "CI jobs").replace("\\\n", "").replace("team/", f"{team}/")
     run, url = cli.runner(tmp_path, endpoint), api.under_test.url
     work.commit("first")
     work.git("push", url(app), "main")

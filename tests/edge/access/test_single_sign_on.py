@@ -5,7 +5,6 @@ import json
 import re
 import shlex
 from datetime import UTC, datetime
-from pathlib import Path
 
 import pytest
 import urllib3
@@ -16,6 +15,7 @@ from support.git import refs_of
 from support.grpc_api import serving_api
 from support.levels import raise_level
 from support.lfs_http import Lfs
+from support.nodes.manual_pages import chapter
 from support.oidc import serving_provider
 from support.pages import Browser
 from support.sso.provider import running_provider
@@ -23,8 +23,6 @@ from support.sso.provider import running_provider
 import quorepo
 from quorepo import errors
 from quorepo.rpc.common.tokens import LOGIN_PATH
-
-PAGE = Path(__file__).parents[3] / "docs" / "single-sign-on.md"
 
 
 @pytest.fixture(scope="module")
@@ -48,7 +46,7 @@ def run(api, tmp_path_factory):
 @pytest.fixture(scope="module")
 def provider(run):
     """The provider, after the commands of the manual."""
-    commands = re.findall(r"^quorepo (.*)", PAGE.read_text(), re.M)
+    commands = re.findall(r"^quorepo (.*)", chapter("single-sign-on.md", "Set it up"), re.M)
     assert len(commands) <= 5
     with running_provider() as provider:
         for command in commands:

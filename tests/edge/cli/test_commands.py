@@ -316,6 +316,7 @@ def test_a_time_that_is_not_clear_is_refused(text):
 
 def test_the_commands_of_the_manual_run(tmp_path):
     page = (Path(__file__).parents[3] / "docs/access.md").read_text(encoding="utf-8")
+    page = page.partition("## Setup scripts")[0]  # test_setup_scripts.py runs those
     script = "".join(re.findall(r"^```sh\n(.*?)^```$", page, re.DOTALL | re.MULTILINE))
     make_key(tmp_path / "id_ed25519")
     with serving_api(tmp_path / "data") as api:

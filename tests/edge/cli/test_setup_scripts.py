@@ -15,13 +15,12 @@ from support.edge import TOKEN
 from support.grpc_api import serving_api
 from support.issuers import KEYS
 from support.levels import raise_level
+from support.nodes.manual_pages import chapter
 from support.ssh import make_key
 
 from quorepo import errors
 from quorepo.rpc.cli.common import existing
 from quorepo.rpc.client.synchronous.users import Users
-
-PAGE = Path(__file__).parents[3] / "docs/access.md"
 
 
 @pytest.fixture(scope="module")
@@ -58,7 +57,7 @@ def run(tmp_path, endpoint, monkeypatch):
 def test_the_second_run_of_the_manuals_script_changes_nothing(run, client, url):
     key = jwt.algorithms.OKPAlgorithm.to_jwk(KEYS["EdDSA"]().public_key())
     Path("ci.jwks").write_text(f'{{"keys": [{key}]}}')
-    script = re.search(r"```sh\n(.*?)```", PAGE.read_text(), re.DOTALL)[1]
+    script = re.search(r"```sh\n(.*?)```", chapter("access.md", "Setup scripts"), re.DOTALL)[1]
 
     def state_after_a_run():
         for line in re.sub(r"https://\w+\.example", url, script).splitlines():

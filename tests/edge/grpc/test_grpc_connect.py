@@ -32,6 +32,7 @@ from support.edge import TOKEN, edge_config, running_edge
 from support.git import WorkTree
 from support.grpc_api import Api, Refused, push_history, serving_api
 from support.levels import raise_level
+from support.nodes.manual_pages import chapter
 from support.raw_http import AUTHORIZATION, Answer, request
 from support.waiting import PATIENCE_S, eventually
 
@@ -469,7 +470,7 @@ def test_the_client_certificates_of_grpc_are_not_bypassed(tmp_path: Path) -> Non
 
 @pytest.mark.skipif(not shutil.which("jq"), reason="the examples need jq")
 def test_the_curl_page_prints_what_it_says(api: Api, tmp_path: Path) -> None:
-    page = (Path(__file__).parents[3] / "docs/api-clients.md").read_text()
+    page = chapter("api-clients.md", "curl")
     script = "".join(re.findall(r"```sh\n(.*?)```", page, re.DOTALL))
     env = {"PATH": os.environ["PATH"], "URL": f"http://{api.under_test.address}", "TOKEN": TOKEN}
     command = ["bash", "-eo", "pipefail", "-c", script]

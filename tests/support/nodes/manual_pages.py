@@ -11,15 +11,21 @@ from support.waiting import eventually
 
 # The page and the heading of each task whose blocks a test runs.
 SECTIONS = {
-    "name": ("deployment.md", "Name an existing cluster"),
-    "nginx": ("deployment.md", "Let nginx end TLS"),
-    "health": ("operations.md", "Cluster health"),
+    "name": ("proxies.md", "Name an existing cluster"),
+    "nginx": ("proxies.md", "Let nginx end TLS"),
+    "probe": ("proxies.md", "Health probes"),
+    "renew": ("certificates.md", "Manage certificates"),
+    "extend CA": ("certificates.md", "Extend the CA"),
+    "replace CA": ("certificates.md", "Replace the CA"),
+    "metrics": ("monitoring.md", "Collect metrics"),
+    "health": ("monitoring.md", "Cluster health"),
     "restart": ("operations.md", "Restarting all nodes"),
-    "upgrade": ("operations.md", "Upgrading"),
-    "drain": ("operations.md", "Maintenance"),
-    "prune": ("operations.md", "Dead objects"),
-    "add": ("members.md", "Add a node"),
-    "remove": ("members.md", "Remove a node"),
+    "upgrade": ("upgrading.md", "Upgrade"),
+    "drain": ("operations.md", "Drain a node"),
+    "prune": ("disk-space.md", "Dead objects"),
+    "join": ("operations.md", "Add a machine"),
+    "add": ("operations.md", "Add a node"),
+    "remove": ("operations.md", "Remove a node"),
     "export": ("recovery.md", "Export a node's repositories"),
     "clear disk error": ("recovery.md", "A disk error"),
     "replace": ("recovery.md", "A dead disk"),
@@ -28,6 +34,8 @@ SECTIONS = {
     "back up": ("backup.md", "Set it up"),
     "rehearse": ("backup.md", "Rehearse in ten minutes"),
     "expire backup": ("backup.md", "Verify, expire, purge"),
+    "restore": ("restore.md", "Restore repositories"),
+    "restore all": ("restore.md", "Restore everything"),
     "enable tier": ("tier.md", "Turn it on"),
     "expire tier": ("tier.md", "Delete what nothing needs"),
     "recreate": ("tier.md", "When files are lost"),
@@ -53,6 +61,12 @@ def page(name):
     return (Path(__file__).parents[3] / "docs" / name).read_text(encoding="utf-8")
 
 
+def chapter(name, heading):
+    """Returns the text below a second-level heading, with its subsections."""
+    _, text = page(name).split(f"\n## {heading}\n")
+    return text.partition("\n## ")[0]
+
+
 def section(task):
     """Returns the text of a task in `SECTIONS`, up to the next heading."""
     name, heading = SECTIONS[task]
@@ -68,7 +82,7 @@ def blocks(text):
 def steps(text):
     """Yields each command. It must have a prompt that names its machine."""
     for language, block in blocks(text):
-        if language not in ("yaml", "toml", "json", "text"):
+        if language not in ("yaml", "toml", "ini", "json", "text"):
             before, *parts = _COMMAND.split(block)
             assert not before, f"a command without a prompt: {before}"
             yield from (Step(*parts[start : start + 4]) for start in range(0, len(parts), 4))

@@ -42,7 +42,9 @@ BY_NAME = "quorepo --endpoint git.example.com --ca-file prod/ca.pem --token-file
 STATE = "/var/lib/quorepo"
 ARCHIVE, KEY = "file:///run/shared/archive", "/run/shared/key"
 # On a terminal, the reader would answer their question.
-ASKS = re.compile(r"quorepo (node (add|remove|replace|clear-disk-error)|repo delete|tier forget)")
+ASKS = re.compile(
+    r"quorepo (node (add|remove|replace|clear-disk-error)|repo delete|tier forget|restore)"
+)
 
 
 class Site:
@@ -98,11 +100,13 @@ class Site:
 
 @pytest.fixture(scope="module")
 def deployed(tmp_path_factory):
-    """Four nodes, after the whole deployment guide except for nginx."""
+    """Four nodes, after the deployment guide, a join and new certificates."""
     with empty_machines(tmp_path_factory.mktemp("guides") / "m", GROUPS["all"]) as machines:
         site = Site(machines)
         site.laptop("mkdir .ssh; ssh-keygen -t ed25519 -N '' -f .ssh/id_ed25519")
-        run_page(machines, page("deployment.md").replace(section("nginx"), ""), GROUPS)
+        run_page(machines, page("deployment.md").partition("## Check a cluster")[0], GROUPS)
+        for task in ("join", "probe", "metrics", "renew", "extend CA", "replace CA"):
+            site.follow(task)
         site.laptop("rm .ssh/known_hosts")  # the guide has replaced the CA, and so the host keys
         yield site
 
@@ -323,6 +327,15 @@ def test_the_backup_is_written_listed_and_expired(site, stores):
     site.follow("expire backup", {"editor": f"printf '%s\\n' {settings} >"})
 
 
+def test_a_repository_is_restored_beside_itself_and_in_place(site, stores):
+    before = site.laptop(f"git ls-remote {URL}/team/app")
+    moment = site.laptop("date --utc +%FT%T.%3NZ").strip()
+    site.laptop(f"git -C hello push {URL}/team/app main:later && quorepo backup now")
+    site.follow("restore", {"KEY": KEY, "3h ago": moment, "2030-01-31T14:00Z": moment})
+    for path in ("team/app", "team/app-old"):
+        assert site.laptop(f"git ls-remote {URL}/{path}") == before
+
+
 def test_the_tier_is_enabled_and_expired(site, stores):
     site.follow("enable tier")
     # Only the nodes' user may write to a folder.
@@ -368,10 +381,20 @@ def test_the_check_of_a_converted_node_passes_only_with_its_nginx(site):
 
 
 def test_the_last_node_is_recovered(site):
-    """This ends the shared cluster, so it comes last."""
+    """This ends the shared cluster, so only the restore follows it."""
     cluster = site.status()["cluster_id"]
     for name in NODES:
         site.on(name, "systemctl kill --signal KILL quorepo")
     site.follow("recover", {"--force": f"--force --cluster-name {cluster}"})
     site.start("git1")
     site.push()
+
+
+def test_everything_is_restored_from_the_backup(site, stores):
+    before = site.laptop(f"git ls-remote {URL}/team/hello")
+    site.laptop("quorepo backup now")
+    site.on("git1", f"systemctl stop quorepo; mv {STATE}/data /var/data.old")
+    site.follow("restore all")
+    site.follow("restore all", {" --dry-run": ""})
+    site.start("git1")
+    assert site.laptop(f"git ls-remote {URL}/team/hello") == before

@@ -114,7 +114,7 @@ def test_a_user_replaces_the_token_that_she_logs_in_with(run, path, tmp_path):
     user = path.replace("/", "-")
     add, replace = (
         re.sub(r"alice(?=[ )])|tools", user, block_with("docs/access.md", words))
-        for words in ("user add", "token create")
+        for words in ("--save-token alice.token &&", "token create")
     )
     as_alice = 'unset QUOREPO_TOKEN; alias quorepo="quorepo --token-file alice.token"\n'
     file = tmp_path / "alice.token"

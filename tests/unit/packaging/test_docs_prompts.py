@@ -3,7 +3,7 @@
 import re
 
 import pytest
-from support.nodes.manual_pages import SECTIONS, page, section, steps
+from support.nodes.manual_pages import SECTIONS, chapter, page, section, steps
 from support.pasting import ROOT, shell_blocks
 
 ON_A_NODE = re.compile(r"systemctl|runuser")
@@ -22,10 +22,14 @@ def test_no_block_needs_a_token_on_a_node():
     assert mixed == []
 
 
-# The deployment guide runs as a whole.
-@pytest.mark.parametrize(
-    "name", sorted({name for name, _ in SECTIONS.values()} - {"deployment.md"})
-)
+# These commands run elsewhere than on the deployment guide's machines.
+ELSEWHERE = {"certificates.md": "Extend the CA in containers", "monitoring.md": "Slow requests"}
+
+
+@pytest.mark.parametrize("name", sorted({name for name, _ in SECTIONS.values()}))
 def test_each_command_of_an_operating_guide_belongs_to_a_task(name):
     listed = "".join(section(task) for task, (home, _) in SECTIONS.items() if home == name)
-    assert sorted(steps(page(name))) == sorted(steps(listed))
+    text = page(name)
+    if name in ELSEWHERE:
+        text = text.replace(chapter(name, ELSEWHERE[name]), "")
+    assert sorted(steps(text)) == sorted(steps(listed))

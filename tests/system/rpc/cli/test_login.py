@@ -127,8 +127,8 @@ def single_sign_on(site, **options):
 
 
 def page(site):
-    blocks = shell_blocks("docs/login.md")
-    return [text.replace("https://git.example.com", site.url) for _, text in blocks]
+    blocks = [text for heading, text in shell_blocks("docs/login.md") if heading.startswith("With")]
+    return [text.replace("https://git.example.com", site.url) for text in blocks]
 
 
 def test_the_page_works_with_a_token(site, person):
