@@ -136,7 +136,7 @@ def timeline_at(archive: Archive, moment: Moment = LATEST) -> int:
     if not numbers:
         raise NotFound(
             f"{archive.bucket.url.location} holds no archive",
-            next_step="give the backup.url of the cluster",
+            next_step="give the backup.url of the cluster; a folder must be mounted here",
         )
     begun = (n for n in reversed(numbers[1:]) if _begun_ms(archive, n) <= moment.time_ms)
     return next(begun, numbers[0])

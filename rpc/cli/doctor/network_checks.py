@@ -317,7 +317,7 @@ def check_clocks(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]
                 13,
                 "skipped",
                 f"{other.name} does not answer at {other.http} ({error})",
-                "see check 11",
+                "see check 11, and any proxy in front of that node",
             )
         text = f"{other.name} is {abs(skew):.1f} s {'ahead' if skew > 0 else 'behind'}"
         step = "run timedatectl on both nodes; chrony or systemd-timesyncd must be running"

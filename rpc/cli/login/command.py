@@ -25,7 +25,13 @@ from quorepo.rpc.cli.common.saved_login import (
     locked,
 )
 from quorepo.rpc.cli.login import git_config
-from quorepo.rpc.cli.login.discovery import Cluster, find_cluster, login_folder, other_nodes
+from quorepo.rpc.cli.login.discovery import (
+    Cluster,
+    candidate_urls,
+    find_cluster,
+    login_folder,
+    other_nodes,
+)
 from quorepo.rpc.common.labels import with_label
 from quorepo.rpc.common.text_files import as_utf8
 
@@ -117,9 +123,27 @@ def command(
         f"logged in to {cluster.url} as {with_label(actor, label)}; using context {name}",
     )
     note(f"next: git clone {cluster.url}/PATH" if git else "git was not set up; --git does that")
+    _warn_of_overrides(cluster, git=git)
+    if cluster.description.has_public_url:
+        _warn_of_earlier_logins(cluster, address, path)
+
+
+def _warn_of_overrides(cluster: Cluster, *, git: bool) -> None:
     overrides = (*_OVERRIDES, "GIT_SSL_CAINFO") if git and cluster.ca_pem else _OVERRIDES
     for variable in filter(os.environ.get, overrides):
         note(f"warning: {variable} is set, and overrides this login")
+
+
+def _warn_of_earlier_logins(cluster: Cluster, address: str, path: Path) -> None:
+    """Names logins at this cluster's nodes, whose tokens git keeps sending to the old URLs."""
+    typed = {str(login_folder(url) / FILE_NAME) for urls in candidate_urls(address) for url in urls}
+    for one in load_contexts().contexts.values():
+        is_here = one.token_file in typed or cluster.description.api_address in one.endpoints
+        if is_here and is_login(one.token_file) and one.token_file != str(path):
+            note(
+                "warning: an earlier login at another URL of this cluster keeps its own token; "
+                f"change your remotes, then run quorepo logout --context {one.name}"
+            )
 
 
 def _context_name(cluster: Cluster, path: Path, wanted: str | None) -> str:

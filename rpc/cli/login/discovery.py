@@ -251,4 +251,5 @@ def _at_public_url(cluster: Cluster) -> Cluster:
                 if public := _ask(url, ca_pem):
                     return public
     note(f"warning: cannot use the cluster's public URL {url}; using {cluster.url}")
+    note("this login depends on that node, so log in again once the public URL works")
     return cluster

@@ -482,6 +482,15 @@ def test_the_curl_page_prints_what_it_says(api: Api, tmp_path: Path) -> None:
     command[-1] = script[: script.index("\ncall Repo") + 1] + read[0].replace("65536", "2")
     done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, check=False)
     assert (done.stdout, b"too large" in done.stderr) == (b"", True)
+    pasted = subprocess.run(
+        ["bash", "-c", script],
+        cwd=tmp_path,
+        env=env | {"TOKEN": "wrong"},
+        capture_output=True,
+        check=False,
+    )
+    assert b"one commit" not in pasted.stdout
+    assert b"unknown token" in pasted.stderr
 
 
 @pytest.mark.parametrize("form", [{}, TEXT])

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import re
 import socket
 import ssl
 import subprocess
@@ -13,6 +14,7 @@ from types import SimpleNamespace
 
 import jwt
 import pytest
+from click.testing import CliRunner
 from support import cli
 from support.git import git
 from support.peer_certificates import authority, now
@@ -120,6 +122,27 @@ def test_a_clone_url_behind_a_prefix_leads_to_the_public_urls_own_answer(serve):
     describe(public, api_address="public:1")
     found = discovery.find_cluster(f"{node.url}/git/team/app.git", None, None)
     assert (found.url, found.description.api_address) == (public.url, "public:1")
+
+
+@pytest.mark.parametrize("at_the_node", [True, False])
+def test_a_login_from_before_the_cluster_had_a_name_is_pointed_out(serve, monkeypatch, at_the_node):
+    def log_in(server, name):
+        arguments = [server.url, "--no-git", "--context", name]
+        done = CliRunner().invoke(command.command, arguments, input="token")
+        assert done.exit_code == 0, done.output
+        return done.stderr
+
+    monkeypatch.setattr(
+        api_access, "check_token", lambda _, given, __: ("ann", "", (), given.endpoints)
+    )
+    node, other, public = serve(), serve(), serve()
+    describe(node, api_address="127.0.0.1:1")
+    describe(other, api_address="127.0.0.1:3")
+    assert "logout" not in log_in(node, "old") + log_in(other, "other")
+    describe(node, git_url=public.url, has_public_url=True)
+    describe(public, api_address=f"127.0.0.1:{2 if at_the_node else 1}", has_public_url=True)
+    warnings = log_in(node if at_the_node else public, "new")
+    assert re.findall(r"quorepo logout --context (\w+)", warnings) == ["old"]
 
 
 def test_the_cluster_at_a_neighbouring_port_is_not_taken(serve, monkeypatch):
