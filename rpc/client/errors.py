@@ -156,7 +156,7 @@ class StorageFull(ApiError):
 
 
 class CursorOutOfRange(ApiError):
-    """Raised when an event cursor is of another cluster, or outside the history that is kept."""
+    """Raised when an event cursor is outside the history that is kept."""
 
 
 class Unavailable(ApiError):
