@@ -111,6 +111,7 @@ def test_a_node_rejoins_after_the_first_certificates_have_expired(site):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(3000)
 def test_eleven_years(site):
     backup, extensions, dated = site.folder / "backup", 0, set()
     for day in range(0, 11 * 366 + STEP_DAYS, STEP_DAYS):

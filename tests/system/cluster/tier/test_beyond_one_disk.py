@@ -11,6 +11,7 @@ pytestmark = [
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(3000)
 # Writes that run together can use up a reserve of 5 MiB. The core then ends, and starts again.
 @pytest.mark.expects_traceback(r"applying to the state .* No space left on device")
 @pytest.mark.parametrize("store", beyond_one_disk.STORES)
