@@ -190,7 +190,7 @@ def _document(item: _Item) -> dict[str, Any]:
         "head": text(former.head),
         "changes": [change_document(change) for change in plan.changes] if plan else [],
         "lfs_files": len(plan.lfs_files) if plan else 0,
-        "notes": plan.notes if plan else [],
+        "notes": plan.all_notes if plan else [],
         "undo": item.undo,
         "error": item.failure.message if item.failure else None,
     }
@@ -225,6 +225,6 @@ def _lines(item: _Item) -> Iterator[str]:
             yield f"HEAD    {text(head_of(plan.live))} -> {text(former.head)}"
         if files := plan.lfs_files:
             yield f"LFS files: {len(files):,}, {decimal(sum(f.pack.pack_bytes for f in files))}"
-    yield from plan.notes if plan else ()
+    yield from plan.all_notes if plan else ()
     if item.undo:
         yield f"to undo the change of the refs: {item.undo}"

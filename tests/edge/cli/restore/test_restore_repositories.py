@@ -18,6 +18,7 @@ from quorepo.cluster.backup.archive.blob_copies import Blob
 from quorepo.rpc.cli.backup.archive_options import ArchiveOptions
 from quorepo.rpc.cli.restore import repositories as restore_repositories
 from quorepo.rpc.cli.restore import restorer as fetched_objects
+from quorepo.rpc.cli.restore.object_push import ObjectPush
 from quorepo.rpc.client.synchronous.backup import Backup
 from quorepo.rpc.client.synchronous.refs import Refs
 from quorepo.rpc.client.synchronous.repositories import Repositories
@@ -345,6 +346,42 @@ def test_rights_and_rules_hold_and_those_left_behind_are_named(site, path, app, 
         f"not restored: grant read for {reader.user} on {app}",
         f"not restored: rule main on {app}",
     ]
+
+
+@pytest.mark.parametrize("barred", ["before the moment", "later"])
+def test_a_private_repository_in_a_public_folder_is_never_readable(
+    site, path, app, oids, barred, monkeypatch
+):
+    access, reader = site.client.access, add_user(site.api, "read", f"{path}/").user
+    access.grant("@anyone", "read", f"{path}/")
+    at = site.moment()
+    for subject in ("@anyone", reader):
+        access.grant(subject, "none", app)
+    if barred == "before the moment":
+        at = site.moment()
+        site.client.repositories.delete(app)
+    with monkeypatch.context() as patch:
+        interrupt(patch, ObjectPush, "send")
+        site.refusal(app, at, "--as", f"{app}2")
+    [unfinished] = site.paths(f"{path}/.restoring-")
+    assert access.check(reader, unfinished).role == "none"
+    assert "kept: grant none for @anyone" in site.restore(app, at, "--as", f"{app}2")["notes"]
+    assert access.check(reader, f"{app}2").role == "none"
+
+
+@pytest.mark.parametrize("role", ["write", "admin"])
+def test_a_grant_of_none_for_the_caller_or_a_removed_user_stops_no_restore(
+    site, path, app, oids, role
+):
+    caller, removed = add_user(site.api, role, f"{path}/"), add_user(site.api).user
+    for subject in ("@anyone", caller.user, removed):
+        site.client.access.grant(subject, "none", app)
+    options = "--repository", app, "--at", site.moment(), "--yes", "--as", f"{app}2"
+    site.client.users.remove(removed)
+    told = site.command(*options, QUOREPO_TOKEN=caller.token).stdout
+    assert re.findall(r"kept: grant none for (\S+)", told) == ["@anyone"]
+    assert told.count("not restored: grant none") == 2
+    assert site.picture(f"{app}2") == site.picture(app)
 
 
 def test_a_restored_repository_has_no_end_that_has_passed(site, path, app, oids):
