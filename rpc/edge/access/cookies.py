@@ -71,8 +71,10 @@ class Cookies:
         """
         if any(name.startswith(_NAME_START) for name in cookies):
             with contextlib.suppress(Unauthenticated):
-                value = "".join(cookies.get(name, "") for name in await self.names())
-                return await self._open(value, _PURPOSE)
+                first, *rest = [cookies.get(name, "") for name in await self.names()] or [""]
+                # A node of 0.9.0 replaces only the first cookie, so the others may be stale.
+                is_split = len(first) == _PART_CHARACTERS
+                return await self._open(first + "".join(rest) if is_split else first, _PURPOSE)
         return ANONYMOUS
 
     async def ticket(self, identity: Identity) -> str:
