@@ -117,12 +117,28 @@ class AccessCalls:
         if loss:
             await self.removals.prepare(loss)
         origin = self._origins.of(request)
-        result = await self._access_changes.propose(
-            change, origin, time_left_s(context, PROPOSE_TIMEOUT_S)
-        )
+        try:
+            result = await self._access_changes.propose(
+                change, origin, time_left_s(context, PROPOSE_TIMEOUT_S)
+            )
+        except NotFound:
+            self._explain_file_user(change)
+            raise
         behind = await self._access_changes.nodes_behind(result.log_index)
         warnings = await self.removals.after(loss) if loss else []
         return access_pb2.AccessChange(nodes_behind=behind, warnings=warnings), result
+
+    def _explain_file_user(self, change: ChangeAccess) -> None:
+        """Raises NotFound if the change gives something to a user whom apply cannot know."""
+        member, grant = change.set_group_member, change.set_grant
+        name = member.user if member.is_member else grant.subject if grant.role else ""
+        name = name or change.add_credential.user
+        in_file = name in self._users_file.users.roles
+        if in_file and not self._directory.rows(access_lookups.user, name):
+            raise NotFound(
+                f"user {name!r} is defined only in auth.tokens_file; nothing was changed",
+                next_step=f"an admin of '/' must first run: quorepo user add {name}",
+            )
 
     async def is_applied(self, request: _Request) -> bool:
         """Returns whether this node has applied an earlier attempt of the request."""

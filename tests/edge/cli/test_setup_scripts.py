@@ -212,6 +212,16 @@ def test_a_mistyped_member_leaves_the_group_unchanged(run, client, team):
     assert client.users.get(team).groups == ()
 
 
+def test_a_refusal_says_that_a_user_is_only_in_the_users_file(run, team):
+    for line in (
+        "user group add @g {}",
+        f"access grant {{}} read {team}/",
+        "user key add {} alice.pub",
+    ):
+        assert "only in auth.tokens_file" in run(line.format("admin"), 1).stderr
+        assert "'nobody' does not exist" in run(line.format("nobody"), 1).stderr
+
+
 # Last, because the edge's clock does not go back.
 def test_an_ssh_key_is_renewed_only_once_it_has_expired(run, client, team, monkeypatch):
     line, made, real_ns = (
