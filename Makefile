@@ -174,8 +174,8 @@ check: $(VENV)/.dev
 	done; \
 	exit $$code
 
-# $(call page,MODULE,FILE). A generator that fails leaves the page as it was.
-page = $(BIN)/python -m quorepo.rpc.$(1) > build/page.md && mv build/page.md docs/$(2)
+# $(call page,GENERATOR,FILE). A generator that fails leaves the page as it was.
+page = $(BIN)/python $(1) > build/page.md && mv build/page.md docs/$(2)
 
 # Makes all generated files: the stubs, the synchronous client and five pages. Tests compare them.
 generate: $(VENV)/.dev
@@ -183,11 +183,11 @@ generate: $(VENV)/.dev
 	    --python_out=. --mypy_out=. --grpc_python_out=. --mypy_grpc_out=. $(PROTOS)
 	$(BIN)/python -m quorepo.rpc.client.unasync
 	mkdir -p build
-	$(call page,api_reference,api-reference.md)
-	$(call page,cli.reference,cli.md)
-	$(call page,config_reference,configuration.md)
-	$(call page,metrics_reference,metrics.md)
-	$(BIN)/python docs/site/limits.py > build/page.md && mv build/page.md docs/limits.md
+	$(call page,-m quorepo.rpc.api_reference,api-reference.md)
+	$(call page,-m quorepo.rpc.cli.reference,cli.md)
+	$(call page,-m quorepo.rpc.config_reference,configuration.md)
+	$(call page,-m quorepo.rpc.metrics_reference,metrics.md)
+	$(call page,docs/site/limits.py,limits.md)
 
 # The manual as a site with search. A dead link or anchor fails the build.
 # Zensical needs other indentation in lists than GitHub does, so mdformat rewrites the copies of the pages.

@@ -78,7 +78,7 @@ class Attempts:
         self._nodes = nodes
         self.request_id = request_id
         self.changes = changes or bool(request_id)
-        self.requires_revision = False  # the caller set `at_least`, and not the session
+        self.has_callers_revision = False  # the caller set `at_least`, and not the session
         self._repeatable = repeatable
         self._failures = 0
         self._bad_disks = 0

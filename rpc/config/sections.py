@@ -501,7 +501,7 @@ class StorageSection(Section):
         14 * 86_400.0,
         ge=0,
         description="How long deleted repositories and replaced packs are kept on disk, in "
-        "seconds.",
+        "seconds. A deleted repository also stays for as long as it can be undeleted.",
     )
     undelete_retention_s: float = Field(
         14 * 86_400.0,

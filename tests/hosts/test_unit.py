@@ -14,7 +14,7 @@ import pytest
 from support import node_logs
 from support.commands import run_quorepo
 from support.git_lfs import LfsTree
-from support.nodes.manual_pages import page
+from support.nodes.manual_pages import chapter
 from support.waiting import eventually
 
 from hosts.disks import Disk, needs_guest
@@ -30,7 +30,7 @@ CGROUP = "/sys/fs/cgroup/system.slice/quorepo.service"
 
 def make_disk(folder):
     disk = Disk(folder)
-    install = page("deployment.md").partition("## 1. Install")[2].partition("\n## ")[0]
+    install = chapter("deployment.md", "1. Install")
     disk.run("\n".join(re.findall(r"(?m)^(?:all|nodes)# ((?:.*\\\n)*.*)", install)))
     disk.run("cp deploy/systemd/quorepo.service /etc/systemd/system/")
     disk.write(f"{DROP_INS}/memory.conf", "[Service]\nMemoryMax=512M\n")

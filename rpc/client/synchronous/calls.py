@@ -80,7 +80,7 @@ class Calls:
         requires_revision = requests.requires_revision(request)
         request = self._prepared(method, request, consistency)
         attempts = attempts or self._attempts(method, request, timeout_s)
-        attempts.requires_revision = requires_revision
+        attempts.has_callers_revision = requires_revision
         with explaining_refusal(request):
             answer = self._transport.unary(method, request, attempts)
         requests.keep_doubts(request, answer, attempts)
@@ -137,7 +137,7 @@ class Calls:
         """Yields the answers of `Transport.stream` to a request whose fields are filled in."""
         method, header = requests.method_of(first), requests.header_of(first)
         attempts = self._attempts(method, header, timeout_s)
-        attempts.requires_revision = requires_revision
+        attempts.has_callers_revision = requires_revision
         if attempts.changes:  # the stream may break off before it tells the new revision
             self._session.moved(requests.repository_of(method, header))
         with explaining_refusal(header):

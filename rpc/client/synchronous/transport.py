@@ -293,7 +293,7 @@ class Transport:
 
         Returns False, and changes nothing, unless the session asked for `at_least`.
         """
-        if attempts.requires_revision or not requires_revision(request):
+        if attempts.has_callers_revision or not requires_revision(request):
             return False
         request.consistency.linearizable.SetInParent()
         self._session.moved(getattr(request, "repository", "") or request.path)

@@ -37,8 +37,8 @@ _START_AGAIN = "watch without a cursor, then read the repositories and refs that
 class CursorOutOfRange(Rejected):
     """Raised when an event stream cannot resume at a cursor.
 
-    The cursor is from another cluster, a restore or recovery undid the events before it, or the
-    events after it are no longer kept.
+    The cursor is past the end of the log, a restore or recovery undid the events before it, or
+    the events after it are no longer kept.
     """
 
     grpc_code = "OUT_OF_RANGE"
