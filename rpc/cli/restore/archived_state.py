@@ -52,22 +52,14 @@ class ArchivedRepository:
         query = "SELECT name, lower(hex(oid)) FROM refs WHERE repository_id = ? ORDER BY name"
         return dict(self.group.state.execute(query, (self.row.repository_id,)))
 
-    def excluded_subjects(self) -> set[str]:
-        """Returns the users and groups that had a grant of `none` on the repository itself."""
-        state = self.directory.state
-        if not has_format(state, ACCESS_FORMAT):
-            return set()
-        query = "SELECT subject FROM grants WHERE scope = ? AND role = 'none'"
-        return {subject for (subject,) in state.execute(query, (self.row.repository_id,))}
-
     def access_left_behind(self, new_path: str) -> list[str]:
-        """Lists the grants, rules and callbacks that a copy at `new_path` would lack."""
+        """Lists the repository's grants, rules and callbacks that would not cover `new_path`."""
         state, own = self.directory.state, self.row.repository_id
         if not has_format(state, ACCESS_FORMAT):
             return []
         query = (
             "SELECT 'grant ' || role || ' for ' || subject FROM grants WHERE scope = :scope"
-            " AND NOT (scope = :own AND role = 'none')"
+            " AND role != 'none'"  # `Exclusions` has those
             " UNION ALL SELECT trim(kind || ' ' || name) FROM policies WHERE scope = :scope"
         )
         return [
@@ -75,7 +67,7 @@ class ArchivedRepository:
             for scope in sorted(
                 set(Resource(self.path, own).scopes) - set(Resource(new_path).scopes)
             )
-            for (what,) in state.execute(query, {"scope": scope, "own": own})
+            for (what,) in state.execute(query, {"scope": scope})
         ]
 
 

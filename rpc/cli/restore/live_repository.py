@@ -32,13 +32,6 @@ def live_lfs_files(client: Client, path: str) -> set[bytes]:
         return set()
 
 
-def live_excluded_subjects(client: Client, path: str) -> set[str]:
-    """Returns who has a grant of `none` on a repository. Raises PermissionDenied."""
-    return {
-        one.subject for one in client.access.list(path) if (one.path, one.role) == (path, "none")
-    }
-
-
 def head_of(live: Repository) -> bytes:
     """Returns the repository's HEAD in the form of `ArchivedRepository.head`."""
     return live.detached_head_oid.encode() or live.head

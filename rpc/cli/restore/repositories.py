@@ -26,6 +26,7 @@ from quorepo.rpc.cli.common.output import emit, moment, note, say, text
 from quorepo.rpc.cli.common.progress import progress
 from quorepo.rpc.cli.ref import change_document, change_lines
 from quorepo.rpc.cli.restore.archived_state import ArchivedRepository
+from quorepo.rpc.cli.restore.exclusions import Exclusions
 from quorepo.rpc.cli.restore.live_repository import head_of
 from quorepo.rpc.cli.restore.repository_plan import Plan, plan_restore
 from quorepo.rpc.cli.restore.restorer import Restorer
@@ -48,6 +49,14 @@ class _Item:
     undo: str | None = None
     failure: Failure | None = None
 
+    @property
+    def notes(self) -> list[str]:
+        if self.plan is None:
+            return []
+        verb = "kept" if self.restored else "to keep, unless it is for an admin of the new path"
+        excluded = [] if self.failure else sorted(self.plan.excluded)
+        return [f"{verb}: grant none for {one}" for one in excluded] + self.plan.notes
+
 
 def restore_repositories(
     source: ArchiveOptions, selection: Selection, settings: Settings, *, dry_run: bool, yes: bool
@@ -69,9 +78,13 @@ def restore_repositories(
                 note(f"{former.path} was purged and is left out")
         if not items:
             raise Failure(f"{selection.path!r} was purged and cannot be restored")
+        exclusions = Exclusions(client, selection.latest(archive, scratch, stack))
         for item in items:
             try:
-                item.plan = plan_restore(client, item.former, item.new_path)
+                plan = plan_restore(client, item.former, item.new_path)
+                if plan.action == "create":
+                    exclusions.add_to(plan)
+                item.plan = plan
             except (Rejected, errors.PermissionDenied) as error:
                 item.failure = _failure(error)
         due = [item for item in items if item.plan and item.plan.action != "none"]
@@ -190,7 +203,7 @@ def _document(item: _Item) -> dict[str, Any]:
         "head": text(former.head),
         "changes": [change_document(change) for change in plan.changes] if plan else [],
         "lfs_files": len(plan.lfs_files) if plan else 0,
-        "notes": plan.all_notes if plan else [],
+        "notes": item.notes,
         "undo": item.undo,
         "error": item.failure.message if item.failure else None,
     }
@@ -225,6 +238,6 @@ def _lines(item: _Item) -> Iterator[str]:
             yield f"HEAD    {text(head_of(plan.live))} -> {text(former.head)}"
         if files := plan.lfs_files:
             yield f"LFS files: {len(files):,}, {decimal(sum(f.pack.pack_bytes for f in files))}"
-    yield from plan.all_notes if plan else ()
+    yield from item.notes
     if item.undo:
         yield f"to undo the change of the refs: {item.undo}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Literal
 
-from quorepo import Client, errors
+from quorepo import Client
 from quorepo.cluster.backup.archive.catalog import Source
 from quorepo.cluster.backup.archive.needed_files import is_lfs
 from quorepo.cluster.backup.archive.replay import time_text
@@ -16,7 +16,6 @@ from quorepo.rpc.cli.restore.archived_state import ArchivedRepository
 from quorepo.rpc.cli.restore.live_repository import (
     head_of,
     lacking_objects,
-    live_excluded_subjects,
     live_lfs_files,
     live_refs,
     live_repository,
@@ -45,10 +44,6 @@ class Plan:
     sources: list[Source]  # the packs and LFS files to fetch
     notes: list[str] = dataclasses.field(default_factory=list)
     excluded: set[str] = dataclasses.field(default_factory=set)  # get `none` on a new repository
-
-    @property
-    def all_notes(self) -> list[str]:
-        return [f"kept: grant none for {one}" for one in sorted(self.excluded)] + self.notes
 
     @property
     def lfs_files(self) -> list[Source]:
@@ -115,14 +110,7 @@ def plan_restore(client: Client, former: ArchivedRepository, new_path: str | Non
     """Plans one repository's restore. Raises Rejected if it must not write to the path."""
     plan = compare(client, former, new_path or former.path)
     live = plan.live
-    original = live_repository(client, former.path) if new_path else live
     if live is None:
-        plan.excluded = former.excluded_subjects()
-        if original and original.repository_id == former.row.repository_id:
-            try:  # it may have been made private since, because of what it contained then
-                plan.excluded |= live_excluded_subjects(client, former.path)
-            except errors.PermissionDenied:
-                plan.notes.append("later grants of none are not kept: only an admin can list them")
         plan.notes += [f"not restored: {one}" for one in former.access_left_behind(plan.path)]
         for end in expiries_of(former.group.state, [former.row.repository_id]).values():
             plan.notes.append(f"not restored: the expiry at {time_text(end.end_ms)}")
@@ -142,7 +130,8 @@ def plan_restore(client: Client, former: ArchivedRepository, new_path: str | Non
         plan.notes.append("the description and the read-only flag stay as they are now")
     if former.group.doubt:
         plan.notes.append(former.group.doubt)
-    until_ms = former.group.known_until_ms
-    if until_ms is not None and not (original and original.checksum == former.row.checksum.hex()):
-        plan.notes.append(f"the archive cannot know of changes after {time_text(until_ms)}")
+    if (until_ms := former.group.known_until_ms) is not None:
+        original = live_repository(client, former.path) if new_path else live
+        if original is None or original.checksum != former.row.checksum.hex():
+            plan.notes.append(f"the archive cannot know of changes after {time_text(until_ms)}")
     return plan

@@ -137,7 +137,7 @@ class Restorer:
                 if not any((one.subject, one.role) == (subject, "admin") for one in grants):
                     self.client.access.grant(subject, "none", path)
                     continue
-                why = "it is an admin of the copy"
+                why = "it is an admin of the new path"
             except errors.NotFound:
                 if subject.startswith("@"):  # any group can get a grant, so the copy is gone
                     raise

@@ -93,6 +93,12 @@ class Selection:
             return found
         raise absence(archived, self.path)
 
+    def latest(self, archive: Archive, scratch: Path, stack: ExitStack) -> ArchivedState | None:
+        """Returns the archive's newest state, unless that is the selected one."""
+        if self.at is None and self.timeline is None:
+            return None
+        return ArchivedState(archive, timeline_at(archive, LATEST), LATEST, scratch, stack)
+
     def _below(self, archived: ArchivedState) -> list[ArchivedRepository]:
         found = archived.repositories(self.path, is_prefix=True)
         # With a destination inside the folder, a repeat must not copy the first run's copies.

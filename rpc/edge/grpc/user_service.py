@@ -124,7 +124,8 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         if request.user in self._users_file.users.roles:
             raise NotFound(
                 f"user {request.user!r} is defined only in auth.tokens_file",
-                next_step="look for its name in the lists of callbacks, webhooks and mirrors",
+                next_step="look for its name in the lists of callbacks, webhooks and mirrors; "
+                f"for groups and grants, first run: quorepo user add {request.user}",
             )
         raise NotFound(f"user {request.user!r} does not exist", next_step="see quorepo user list")
 

@@ -215,10 +215,11 @@ def test_a_mistyped_member_leaves_the_group_unchanged(run, client, team):
 def test_a_refusal_says_that_a_user_is_only_in_the_users_file(run, team):
     for line in (
         "user group add @g {}",
+        "user group add @g {0} {0}",
         f"access grant {{}} read {team}/",
         "user key add {} alice.pub",
     ):
-        assert "only in auth.tokens_file" in run(line.format("admin"), 1).stderr
+        assert "quorepo user add admin" in run(line.format("admin"), 1).stderr
         assert "'nobody' does not exist" in run(line.format("nobody"), 1).stderr
 
 

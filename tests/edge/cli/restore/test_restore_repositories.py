@@ -348,7 +348,9 @@ def test_rights_and_rules_hold_and_those_left_behind_are_named(site, path, app, 
     ]
 
 
-@pytest.mark.parametrize("barred", ["before the moment", "later"])
+@pytest.mark.parametrize(
+    "barred", ["before", "later", "later, then deleted", "later, then renamed"]
+)
 def test_a_private_repository_in_a_public_folder_is_never_readable(
     site, path, app, oids, barred, monkeypatch
 ):
@@ -357,9 +359,16 @@ def test_a_private_repository_in_a_public_folder_is_never_readable(
     at = site.moment()
     for subject in ("@anyone", reader):
         access.grant(subject, "none", app)
-    if barred == "before the moment":
+    if barred == "before":
         at = site.moment()
+        for subject in ("@anyone", reader):
+            access.revoke(subject, app)
+    elif barred.endswith("deleted"):
         site.client.repositories.delete(app)
+    elif barred.endswith("renamed"):
+        site.client.repositories.rename(app, f"{app}-moved")
+    if barred != "later":  # only the cluster knows the grants of that case
+        site.moment()
     with monkeypatch.context() as patch:
         interrupt(patch, ObjectPush, "send")
         site.refusal(app, at, "--as", f"{app}2")
@@ -367,6 +376,27 @@ def test_a_private_repository_in_a_public_folder_is_never_readable(
     assert access.check(reader, unfinished).role == "none"
     assert "kept: grant none for @anyone" in site.restore(app, at, "--as", f"{app}2")["notes"]
     assert access.check(reader, f"{app}2").role == "none"
+
+
+def test_lost_later_grants_are_reported_and_stop_no_restore(site, path, app, oids):
+    at, chain = site.moment(), site.chains[0]
+    for name in ("kept", "lost"):
+        site.client.repositories.create(f"{path}/{name}")
+        site.moment()
+    with site.without(chain.log.segment_name(chain.last_segment)):
+        [note] = site.restore(app, at, "--as", f"{app}2")["notes"]
+    assert note.startswith("later grants of none may be missing")
+
+
+def test_the_copy_of_a_private_subfolder_is_as_private_as_it_was(site, path):
+    access = site.client.access
+    for name in ("sub/closed", "sub/open", "top"):
+        site.client.repositories.create(f"{path}/old/{name}")
+    for role, scope in (("read", ""), ("none", "old/sub/"), ("read", "old/sub/open")):
+        access.grant("@anyone", role, f"{path}/{scope}")
+    site.command("--below", f"{path}/old", "--as", f"{path}/new", "--at", site.moment(), "--yes")
+    roles = [access.check("@anyone", copy).role for copy in site.paths(f"{path}/new/")]
+    assert roles == ["none", "read", "read"]
 
 
 @pytest.mark.parametrize("role", ["write", "admin"])
@@ -378,6 +408,7 @@ def test_a_grant_of_none_for_the_caller_or_a_removed_user_stops_no_restore(
         site.client.access.grant(subject, "none", app)
     options = "--repository", app, "--at", site.moment(), "--yes", "--as", f"{app}2"
     site.client.users.remove(removed)
+    assert "kept:" not in site.command(*options, "--dry-run").stdout
     told = site.command(*options, QUOREPO_TOKEN=caller.token).stdout
     assert re.findall(r"kept: grant none for (\S+)", told) == ["@anyone"]
     assert told.count("not restored: grant none") == 2
