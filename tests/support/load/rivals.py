@@ -13,12 +13,16 @@ from typing import Any
 from quorepo import Client, errors
 from support.load.one_order import ABSENT, KINDS, TAKEN, Call, choose
 from support.load.owner import Cluster
+from support.waiting import eventually
 
 
 def linearizable(cluster: Cluster) -> Client:
-    """Of all nodes in turn, and patient."""
+    """Returns a connected client that uses all nodes in turn, and waits through an outage."""
     addresses = [node.grpc for node in cluster.nodes.values()]
-    return Client(addresses, token=cluster.token, timeout_s=120, consistency="linearizable")
+    client = Client(addresses, token=cluster.token, timeout_s=120, consistency="linearizable")
+    # A client that has never had an answer fails at once if all nodes are down.
+    eventually(client.serves, what="a node serves")
+    return client
 
 
 class Rival:
