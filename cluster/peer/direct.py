@@ -43,6 +43,12 @@ class Expected:
         self.token = secrets.token_bytes(_TOKEN_BYTES)
         self.arrived: asyncio.Future[ssl.SSLSocket] = asyncio.get_running_loop().create_future()
 
+    def abandon(self) -> None:
+        """Stops waiting for the connection, or closes it if it has arrived."""
+        self.arrived.cancel()
+        if not self.arrived.cancelled():
+            self.arrived.result().close()
+
 
 class DirectConnections:
     """Opens and accepts the TLS connections on which Raft messages bypass gRPC.

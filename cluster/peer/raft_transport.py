@@ -37,6 +37,7 @@ from quorepo.storage.logs import fields
 log = logging.getLogger(__name__)
 
 _TRY_AGAIN = ((TRY_AGAIN_KEY, "1"),)
+_NOT_SERVING = "this node is not serving"
 _REFUSALS_LOGGED_MAX = 100  # the words are the peer's
 
 
@@ -270,27 +271,36 @@ class PeerTransport:
         first = await self._first_frame(context, caller)
         await self._check_disk(first, context)
         with self._direct.expect(caller) as expected:
-            # Before the connection is reported here: the peer should know of it no later than we.
-            await context.write(
-                peer_pb2.RaftHello(
-                    replica_id=self._replica_id,
-                    direct_port=self._direct.port,
-                    direct_token=expected.token,
-                    direct_wait_ms=int(self._limits.direct_wait_s * 1000),
-                )
-            )
-            if self._disks is not None and not self._disks.is_last_start(
-                first.from_replica, first.boot
-            ):
-                # A later start of the replica was let in while the hello was written.
-                await context.abort(
-                    grpc.StatusCode.UNAVAILABLE,
-                    "a newer process of this replica has connected; try again",
-                    _TRY_AGAIN,
-                )
+            try:
+                # Before the connection is reported here: the peer should know no later than we.
+                await self._send_hello(first, context, expected.token)
+            except BaseException:
+                expected.abandon()  # the peer may have read the hello and connected already
+                raise
             mine = self._admit(first)
             expected.arrived.add_done_callback(mine.read_directly)
             await self._hear(mine, context)
+
+    async def _send_hello(self, first: peer_pb2.RaftFrame, context: Context, token: bytes) -> None:
+        """Answers the first frame. Ends the stream if it can no longer be admitted by then."""
+        await context.write(
+            peer_pb2.RaftHello(
+                replica_id=self._replica_id,
+                direct_port=self._direct.port,
+                direct_token=token,
+                direct_wait_ms=int(self._limits.direct_wait_s * 1000),
+            )
+        )
+        if self._closed:
+            await context.abort(grpc.StatusCode.UNAVAILABLE, _NOT_SERVING)
+        if self._disks is not None and not self._disks.is_last_start(
+            first.from_replica, first.boot
+        ):
+            await context.abort(
+                grpc.StatusCode.UNAVAILABLE,
+                "a newer process of this replica has connected; try again",
+                _TRY_AGAIN,
+            )
 
     async def _hear(self, mine: Incoming, context: Context) -> None:
         cause, problem = "lost", ""
@@ -321,7 +331,7 @@ class PeerTransport:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "no first frame")
         problem, wrong = "", ""
         if self._closed or self._inbox is None:
-            await context.abort(grpc.StatusCode.UNAVAILABLE, "this node is not serving")
+            await context.abort(grpc.StatusCode.UNAVAILABLE, _NOT_SERVING)
         elif frame.cluster_id != self._cluster_id:
             wrong = "other-cluster"
             problem = f"this node belongs to cluster {self._cluster_id!r}, not {frame.cluster_id!r}"

@@ -17,6 +17,7 @@ from unittest import mock
 
 import pytest
 import pytest_asyncio
+from grpc import aio
 from support.peer_certificates import credentials_of
 from support.peer_nodes import CLUSTER, KEEPALIVE, Lab, Node, connect, message, wait_until
 
@@ -171,7 +172,7 @@ async def test_a_replica_that_was_removed_is_not_heard_any_more(lab: Lab) -> Non
     # Not of the configuration, so it is heard as a guest.
     two = await lab.node("n2")
     connect(two, node)
-    await wait_until(lambda: len(node.inbox.direct) == 2)
+    await wait_until(lambda: len(node.inbox.direct) == 2 and two.inbox.connected)
     node.configuration = log_pb2.Configuration(removed_replica_ids=["n2@d1"])
     two.transport.send(node.replica_id, [message(1)])
     await wait_until(lambda: not node.inbox.connected)
@@ -217,3 +218,29 @@ async def test_a_reset_before_the_handshake_leaves_no_socket_open(side, monkeypa
                 await caller("n1").dial("n2", "127.0.0.1", 1, b"")
         gc.collect()
     assert not caught
+
+
+@pytest.mark.parametrize("ending", ["the stream breaks", "the node stops"])
+async def test_an_end_right_after_the_hello_leaves_nothing_open(lab, ending):
+    transport = (await lab.node("n1")).transport
+    two = await lab.node("n2")
+    accepted = []
+
+    async def write(hello):
+        expected = transport._direct._expected[hello.direct_token]
+        with await caller("n2").dial("n1", "127.0.0.1", hello.direct_port, hello.direct_token):
+            accepted.append(await expected.arrived)
+        if ending == "the stream breaks":
+            raise asyncio.CancelledError
+        await transport.close()
+
+    first = peer_pb2.RaftFrame(
+        from_replica=two.replica_id, cluster_id=CLUSTER, to_node="n1", from_address=two.address
+    )
+    context = mock.AsyncMock(write=write)
+    context.read.side_effect = [first, aio.EOF]
+    context.abort.side_effect = aio.AbortError
+    with pytest.raises((asyncio.CancelledError, aio.AbortError)):
+        await transport.serve(context, "n2")
+    assert [connection.fileno() for connection in accepted] == [-1]
+    assert not transport._links

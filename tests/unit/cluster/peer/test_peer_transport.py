@@ -232,6 +232,9 @@ async def test_refused_peer_is_told_of_once(lab: Lab, caplog: pytest.LogCaptureF
     async with channel_as("n2", one) as channel:
         call = await open_stream(channel, one, two.replica_id)  # as n2 with its mistake corrected
         await hello_of(call, one)
+        # The hello comes before the stream is admitted. Only a delivered message proves that.
+        await call.write(peer_pb2.RaftFrame(messages=[message(1)]))
+        await wait_until(lambda: one.inbox.received)
         call.cancel()
     await wait_until(lambda: refusals() == 2)
 
