@@ -9,6 +9,7 @@ from sqlite3 import Connection
 
 from quorepo import Client, errors
 from quorepo.cluster.backup.archive.replay import Rebuilt
+from quorepo.cluster.state.access_lookups import paths_of
 from quorepo.cluster.state.commands import DIRECTORY_GROUP
 from quorepo.cluster.state.formats import ACCESS_FORMAT, has_format
 from quorepo.rpc.cli.restore.archived_state import ArchivedState
@@ -62,7 +63,7 @@ def _excluded_in(state: Connection, plan: Plan) -> set[str]:
     if not has_format(state, ACCESS_FORMAT):
         return set()
     own = plan.former.row.repository_id
-    named = state.execute("SELECT path FROM paths WHERE repository_id = ?", (own,)).fetchone()
+    named = paths_of(state, own)
     roles: dict[str, str] = {}
     for scope in reversed(Resource(named[0] if named else plan.former.path, own).scopes):
         if scope not in Resource(plan.path).scopes:
