@@ -82,7 +82,10 @@ def test_ten_minutes_of_pushes_are_served_from_the_log_of_a_new_leader(tmp_path,
             work.git("push", "-q", demo.url(others[0], "real/repo"), "HEAD:refs/heads/main")
         old = demo.leader(STORAGE, others[0])
         (new,) = set(others) - {old}
-        assert metric(demo, new, "raft_catch_up_entries") > PUSHES
+        eventually(  # the gauge is set periodically, after a sync of the new packs
+            lambda: metric(demo, new, "raft_catch_up_entries") > PUSHES,
+            what="the follower keeps all entries that the absent node lacks",
+        )
         goal, size = metric(demo, old, "raft_commit_index"), metric(demo, new, "journal_bytes")
 
         demo.kill(old)
