@@ -51,12 +51,12 @@ def push(sites, node, work, size=100):
 
 
 def wait_until_served(sites, work):
-    for node in sites.processes:
+    def refs_at(node):  # a read waits while its node receives the push's files
         url = sites.url(node, work.path.name)
-        eventually(
-            lambda url=url: work.head() in sites.git("ls-remote", url, check=False).stdout,
-            timeout_s=200,
-        )
+        return sites.git("ls-remote", url, check=False, timeout_s=300).stdout
+
+    for node in sites.processes:
+        eventually(lambda node=node: work.head() in refs_at(node), timeout_s=200)
 
 
 @contextlib.contextmanager

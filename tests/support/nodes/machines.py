@@ -275,11 +275,13 @@ class Machines:
         token = self._given("secrets/admin-token").read_text().strip()
         return f"https://admin:{token}@{name}:7420/{path}"
 
-    def git(self, *arguments: str, check: bool = True) -> subprocess.CompletedProcess[str]:
+    def git(
+        self, *arguments: str, check: bool = True, timeout_s: float = 60
+    ) -> subprocess.CompletedProcess[str]:
         """git beside the machines, trusting the cluster's CA."""
         # The variable wins over http.sslCAInfo, and the test's own environment may have it set.
         environment = {**ENVIRONMENT, "GIT_SSL_CAINFO": str(self.ca())}
-        return self.client("git", *arguments, check=check, **environment)
+        return self.client("git", *arguments, check=check, timeout_s=timeout_s, **environment)
 
     def _given(self, path: str) -> Path:
         found = [p for name in self.names if (p := self.folder(name) / path).exists()]
