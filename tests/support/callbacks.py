@@ -8,8 +8,10 @@ import json
 import ssl
 import threading
 from collections.abc import Callable, Iterator
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
 from typing import Any
+
+from support.mock_server import MockServer
 
 SECRET = "a-secret-for-tests-only"
 YES, NO = {"allow": True}, {"allow": False}
@@ -55,7 +57,7 @@ def serving_hook(tls: ssl.SSLContext | None = None) -> Iterator[Hook]:
             except BaseException as error:
                 hook.errors.append(error)
 
-    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+    with MockServer(("127.0.0.1", 0), Handler) as server:
         hook.url = f"http://127.0.0.1:{server.server_port}/hook"
         if tls is not None:
             server.socket = tls.wrap_socket(server.socket, server_side=True)

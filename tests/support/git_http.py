@@ -16,7 +16,7 @@ import shutil
 import subprocess
 import threading
 from collections.abc import Iterator
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from typing import Any
 
@@ -45,6 +45,7 @@ from quorepo.storage.packs.pack_set import PackSet, PackSetDescription, describe
 from quorepo.storage.workers.jobs import Job
 from support.git import ENVIRONMENT, git
 from support.jobs import run_job
+from support.mock_server import MockServer
 
 _names = itertools.count()
 
@@ -265,7 +266,7 @@ class _Handler(BaseHTTPRequestHandler):
 def serve(repository: StoredRepository) -> Iterator[str]:
     """Serves one repository on loopback; yields its URL."""
     handler = type("Handler", (_Handler,), {"repository": repository})
-    server = ThreadingHTTPServer(("127.0.0.1", 0), handler)
+    server = MockServer(("127.0.0.1", 0), handler)
     thread = threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True)
     thread.start()
     try:

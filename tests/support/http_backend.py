@@ -7,11 +7,12 @@ import ssl
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from urllib.parse import urlsplit
 
 from support.git import ENVIRONMENT, git
+from support.mock_server import MockServer
 
 
 class Backend:
@@ -88,7 +89,7 @@ class _Handler(BaseHTTPRequestHandler):
 def backend(root: Path, tls: ssl.SSLContext | None = None) -> Iterator[Backend]:
     """Serves the bare repositories below `root` until the block ends; over TLS at "localhost"."""
     handler = type("Handler", (_Handler,), {})
-    server = ThreadingHTTPServer(("127.0.0.1", 0), handler)
+    server = MockServer(("127.0.0.1", 0), handler)
     server.daemon_threads = True
     port = server.server_address[1]
     found = Backend(root, f"127.0.0.1:{port}")

@@ -4,7 +4,7 @@ import contextlib
 import json
 import threading
 import time
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
 from urllib.parse import parse_qsl
 
 import jwt
@@ -12,6 +12,7 @@ from jwt.algorithms import RSAAlgorithm
 
 from support.access import unique
 from support.issuers import KEYS
+from support.mock_server import MockServer
 
 AUDIENCE = "git.example.com"
 DISCOVERY = "/.well-known/openid-configuration"
@@ -86,7 +87,7 @@ def serving_provider(tls=None):
             pass
 
     folder = f"/{unique('id')}"  # a port may come twice, and a URL belongs to one issuer
-    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+    with MockServer(("127.0.0.1", 0), Handler) as server:
         if tls is not None:
             server.socket = tls.wrap_socket(server.socket, server_side=True)
         scheme = "https" if tls else "http"

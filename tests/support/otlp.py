@@ -6,12 +6,13 @@ import contextlib
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
 from typing import Any
 
 import grpc
 from opentelemetry.proto.collector.trace.v1 import trace_service_pb2, trace_service_pb2_grpc
 
+from support.mock_server import MockServer
 from support.waiting import eventually
 
 TRACE_ID, CALLER_ID = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
@@ -76,7 +77,7 @@ def receiving(protocol: str = "http/protobuf") -> Iterator[Receiver]:
             server.start()
             stack.callback(lambda: server.stop(0).wait())
         else:
-            http = stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Handler))
+            http = stack.enter_context(MockServer(("127.0.0.1", 0), Handler))
             port = http.server_port
             threading.Thread(target=http.serve_forever, args=(0.01,)).start()
             stack.callback(http.shutdown)

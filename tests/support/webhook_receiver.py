@@ -8,9 +8,10 @@ import json
 import socket
 import threading
 from collections.abc import Callable, Iterator
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
 from typing import Any, NamedTuple
 
+from support.mock_server import MockServer
 from support.waiting import PATIENCE_S
 
 SECRET = "a secret of the receiver"
@@ -27,7 +28,7 @@ class Request(NamedTuple):
     headers: dict[str, str]
 
 
-class Receiver(ThreadingHTTPServer):
+class Receiver(MockServer):
     request_queue_size = 128
 
     def __init__(self) -> None:

@@ -7,7 +7,7 @@ import socket
 import ssl
 import threading
 from datetime import timedelta
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
 from urllib.parse import urlsplit
 
 import pydantic
@@ -16,6 +16,7 @@ from support.git import refs_in
 from support.http_backend import backend, bare_clone
 from support.importing import answer, failed, imported
 from support.lfs_pointers import pointer
+from support.mock_server import MockServer
 from support.peer_certificates import authority, now
 from support.waiting import PATIENCE_S
 
@@ -83,7 +84,7 @@ def far(request, edge, tmp_path, monkeypatch):
 def proxy(edge, far, monkeypatch):
     for name in ("NO_PROXY", "no_proxy"):
         monkeypatch.delenv(name, raising=False)
-    with ThreadingHTTPServer(("127.0.0.1", 0), Proxy) as server:
+    with MockServer(("127.0.0.1", 0), Proxy) as server:
         server.asked, server.leads_to = [], urlsplit(far.url("")).port
         server.url = f"http://ann:hush%401@127.0.0.1:{server.server_port}"
         monkeypatch.setitem(edge.config.node.__dict__, "proxy_url", server.url)

@@ -6,13 +6,13 @@ import contextlib
 import fcntl
 import http.client
 import signal
-import sys
 import threading
 from collections.abc import Iterator
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from support.mock_server import MockServer
 from support.waiting import PATIENCE_S
 
 _KINDS = ("packs", "lfs")
@@ -67,7 +67,7 @@ class BadFolder:
         return {path for kind in _KINDS for path in self._root.glob(f"{kind}/*/*")}
 
 
-class BadGateway(ThreadingHTTPServer):
+class BadGateway(MockServer):
     """A context manager on 127.0.0.1 that passes requests on to the S3 server of `url`."""
 
     request_queue_size = 128
@@ -82,10 +82,6 @@ class BadGateway(ThreadingHTTPServer):
     def __exit__(self, *_: object) -> None:
         self.shutdown()
         self.server_close()
-
-    def handle_error(self, request, client_address) -> None:
-        if not isinstance(sys.exception(), ConnectionError):  # a node may be killed
-            super().handle_error(request, client_address)
 
     def slow(self) -> contextlib.AbstractContextManager[None]:
         return self._with("slow")

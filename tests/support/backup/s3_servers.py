@@ -13,10 +13,9 @@ import json
 import os
 import re
 import subprocess
-import sys
 import threading
 from datetime import UTC, datetime
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
@@ -25,6 +24,7 @@ import pytest
 from quorepo.cluster.backup.archive.bucket import Bucket
 from quorepo.cluster.backup.archive.faults import ArchiveUnavailable
 from support.demo import free_base_port
+from support.mock_server import MockServer
 from support.waiting import eventually
 
 WEED = Path(__file__).resolve().parents[3] / "build" / "seaweedfs" / "bin" / "weed"
@@ -109,7 +109,7 @@ def seaweedfs(folder, monkeypatch, volume_mib=16):
                 Path(f"/tmp/seaweedfs-{part}-grpc-{number}.sock").unlink(missing_ok=True)
 
 
-class FakeS3(ThreadingHTTPServer):
+class FakeS3(MockServer):
     """Keeps the objects of one bucket as files in `root`. It also fails on demand."""
 
     request_queue_size = 128
@@ -128,10 +128,6 @@ class FakeS3(ThreadingHTTPServer):
         self.policies = {"operator": None}  # of each user; None allows everything
         self.bytes_per_s = None  # of the one link that all requests share
         self.lock, self._link = threading.Lock(), threading.Lock()
-
-    def handle_error(self, *request):
-        if not isinstance(sys.exception(), ConnectionError):  # a client may give up
-            super().handle_error(*request)
 
     def carry(self, size_bytes):
         if self.bytes_per_s:

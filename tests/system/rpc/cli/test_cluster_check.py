@@ -8,10 +8,11 @@ import signal
 import subprocess
 import sys
 import threading
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
 
 import pytest
 from support.demo import Demo
+from support.mock_server import MockServer
 
 import quorepo
 from quorepo.storage.git.pktline import FLUSH, encode
@@ -98,7 +99,7 @@ def proxy(demo, answer):
                 response = node.getresponse()
                 return response.status, response.read()
 
-    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+    with MockServer(("127.0.0.1", 0), Handler) as server:
         threading.Thread(target=server.serve_forever, args=[0.05]).start()
         try:
             yield f"--url=http://127.0.0.1:{server.server_port}", "--large-push=2MiB"
