@@ -1,0 +1,55 @@
+"""Compares who has which role on content before and after it is copied, moved or revived. Pure.
+
+Every such operation asks `gains`, and then refuses, restricts or reports each gain. Roles are
+compared by subject: if no user, group or `@anyone` gains a role, no member of a group does.
+Must not know the operations or their callers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from quorepo.cluster.state.access_lookups import GrantRow
+from quorepo.cluster.state.commands import ROLES
+
+
+class Place(NamedTuple):
+    """Where content lies, and the grant that decides there for each subject."""
+
+    scopes: Sequence[str]  # the narrowest first
+    deciding: dict[str, GrantRow]
+
+    @classmethod
+    def of(cls, scopes: Sequence[str], grants: Iterable[GrantRow]) -> Place:
+        """Returns the place within `scopes`. Grants on other scopes are ignored, and of a subject's
+        two grants on one scope the later counts."""
+        width = {scope: number for number, scope in enumerate(scopes)}
+        covering = (grant for grant in grants if grant.scope in width)
+        widest_first = sorted(covering, key=lambda grant: -width[grant.scope])
+        return cls(scopes, {grant.subject: grant for grant in widest_first})
+
+
+class Gain(NamedTuple):
+    """A role that rises. Granting `old` on the target itself prevents that."""
+
+    subject: str
+    old: str
+    new: str
+    old_scope: str  # of the grant that gave `old`; empty: the subject had no grant
+    new_scope: str  # of the grant that gives `new`
+    is_from_target: bool  # `new_scope` covers only the target, so choosing the target chose it
+
+
+def gains(before: Place, after: Place) -> list[Gain]:
+    """Returns the subjects whose role is higher afterwards, sorted. No grant counts as `none`.
+
+    The two places may come from different states, such as two moments of a backup.
+    """
+    found = []
+    for subject, new in sorted(after.deciding.items()):
+        old = before.deciding.get(subject, GrantRow(subject, "", "none"))
+        if ROLES.index(new.role) > ROLES.index(old.role):
+            is_from_target = new.scope not in before.scopes
+            found.append(Gain(subject, old.role, new.role, old.scope, new.scope, is_from_target))
+    return found
