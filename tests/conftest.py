@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 from support import fronts, node_logs, suites
-from support.git import WorkTree
+from support.git import WorkTree, ignore_personal_configuration
 from xdist.scheduler import LoadFileScheduling
 
 # The same examples in every run, so that a failure is one of the change. How long an example takes
@@ -23,6 +23,8 @@ settings.load_profile("repeated")
 # Without bytecode each of some thousand processes would compile the product anew.
 sys.dont_write_bytecode = False
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+
+ignore_personal_configuration()
 
 gc.disable()  # until all tests are collected; a sixth less CPU time for the whole run
 

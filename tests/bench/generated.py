@@ -45,9 +45,11 @@ def generate(
     `files`: what the first commit brings, by name their lines; up to five of them are changed then.
     `large_bytes`: about the size of each of three large files, if there are to be any.
     """
-    subprocess.run(["git", "init", "-q", "--bare", "-b", "main", str(path)], check=True)
+    subprocess.run(
+        ["git", "init", "-q", "--bare", "--object-format=sha1", "-b", "main", str(path)], check=True
+    )
     process = subprocess.Popen(
-        ["git", "-C", str(path), "fast-import", "--quiet"], stdin=subprocess.PIPE
+        ["git", "--git-dir", str(path), "fast-import", "--quiet"], stdin=subprocess.PIPE
     )
     assert process.stdin is not None
     large = _LargeFiles(seed, large_bytes) if large_bytes else None
@@ -58,7 +60,7 @@ def generate(
     window = 8 if bulk > 1 else 20  # large edits: it takes long, and finds no better deltas
     repack = ("repack", "-adfq", "--depth=50", f"--window={window}")
     for command in (repack, ("pack-refs", "--all")):
-        subprocess.run(["git", "-C", str(path), *command], check=True)
+        subprocess.run(["git", "--git-dir", str(path), *command], check=True)
 
 
 def generated(kind: str, folder: Path) -> Path:

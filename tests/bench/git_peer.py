@@ -43,9 +43,11 @@ class GitPeer:
     def create(self, name: str) -> str:
         """A bare repository; returns its URL."""
         path = self.root / name
-        subprocess.run(["git", "init", "--quiet", "--bare", str(path)], check=True)
+        subprocess.run(
+            ["git", "init", "--quiet", "--bare", "--object-format=sha1", str(path)], check=True
+        )
         for key, value in CAREFUL.items():
-            subprocess.run(["git", "-C", str(path), "config", key, value], check=True)
+            subprocess.run(["git", "--git-dir", str(path), "config", key, value], check=True)
         return f"http://127.0.0.1:{self._server.server_address[1]}/{name}"
 
 

@@ -190,12 +190,12 @@ def objects_sent(pack: bytes, folder: Path, source: Path, *, strict: bool) -> se
     What a thin pack was made against is taken from `source`; whether the client has it is for the
     caller to say. `strict`: references must lead somewhere too.
     """
-    subprocess.run(["git", "init", "-q", "--bare", str(folder)], check=True)
+    subprocess.run(["git", "init", "-q", "--bare", "--object-format=sha1", str(folder)], check=True)
     objects = source / ".git" / "objects" if (source / ".git").exists() else source / "objects"
     (folder / "objects" / "info" / "alternates").write_text(f"{objects.resolve()}\n")
     checks = "--strict" if strict else "--fsck-objects"
     done = subprocess.run(
-        ["git", "-C", str(folder), "index-pack", checks, "--stdin", "--fix-thin"],
+        ["git", "--git-dir", str(folder), "index-pack", checks, "--stdin", "--fix-thin"],
         input=pack, check=False, capture_output=True,
     )  # fmt: skip
     if done.returncode:
@@ -203,7 +203,11 @@ def objects_sent(pack: bytes, folder: Path, source: Path, *, strict: bool) -> se
     [index] = (folder / "objects" / "pack").glob("*.idx")
     with index.open("rb") as file:
         shown = subprocess.run(
-            ["git", "show-index"], stdin=file, check=True, capture_output=True, text=True
+            ["git", "show-index", "--object-format=sha1"],
+            stdin=file,
+            check=True,
+            capture_output=True,
+            text=True,
         )
     entries = (line.split() for line in shown.stdout.splitlines())
     sent = {entry[1] for entry in entries if int(entry[0]) < len(pack) - 20}

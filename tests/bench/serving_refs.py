@@ -8,7 +8,7 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from support.git import git
+from support.git import git, use_ref_files
 
 from bench.raw_fetch import Sample, Target, measure, v2_request
 from bench.serving_bench import Bench, Work, configure, lines_of, post
@@ -74,6 +74,7 @@ def _write_packed_refs(repository: Path, refs: dict[str, str]) -> None:
     main = lines_of(repository, "rev-parse", "main")[0]
     lines = [f"{oid} {name}\n" for name, oid in sorted({**refs, "refs/heads/main": main}.items())]
     head = "# pack-refs with: peeled fully-peeled sorted \n"
+    use_ref_files(repository)
     (repository / "packed-refs").write_text(head + "".join(lines))
 
 

@@ -26,7 +26,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from support.demo import Demo
-from support.git import WorkTree, git
+from support.git import WorkTree, git, use_ref_files
 from support.http_backend import backend
 from support.waiting import eventually
 from support.webhook_receiver import SECRET, receiving
@@ -94,6 +94,7 @@ class Bench:
         receiver.status = lambda body: self._arrived.setdefault(body["after"], time.time()) and 202
         git("init", "--quiet", "--bare", str(copy := self.folder / "copy.git"))
         git("config", "http.receivepack", "true", cwd=copy)
+        use_ref_files(copy)
         self._mirrored = copy / "refs/heads/main"
         self.quiet.client.repositories.create(path, default_branch="main")
         self.quiet.owner.webhooks.add(path, receiver.url, secret=SECRET)

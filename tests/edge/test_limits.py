@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import random
 import subprocess
 from collections.abc import Iterator
@@ -14,6 +13,7 @@ from typing import Any
 import pytest
 from support.configured_keys import configured_keys
 from support.edge import EdgeUnderTest, edge_config, running_edge
+from support.git import ENVIRONMENT
 from support.raw_http import FETCH_TYPE, ZERO, Answer, commands, packet, push, request
 from support.repositories.packing import PackWriter, copy, delta, insert, object_id
 from support.waiting import PATIENCE_S, eventually
@@ -116,10 +116,9 @@ def test_a_pack_beyond_a_limit_is_refused_by_its_name(
 
 def test_the_refusal_of_a_large_file_leads_to_its_path(server, path, tmp_path) -> None:
     def shell(line: str) -> subprocess.CompletedProcess[str]:
-        home = {"PATH": os.environ["PATH"], "HOME": str(tmp_path)}
         command = ["sh", "-c", line]
         return subprocess.run(
-            command, cwd=tmp_path, env=home, capture_output=True, text=True, check=False
+            command, cwd=tmp_path, env=ENVIRONMENT, capture_output=True, text=True, check=False
         )
 
     (tmp_path / "poster.psd").write_bytes(bytes(NARROW["object_bytes_max"] + 1))

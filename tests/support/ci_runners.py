@@ -13,7 +13,7 @@ from support.forge_page import code_under
 _ACTIONS = """
 (
   mkdir temporary; cp .gitconfig temporary; HOME=$PWD/temporary
-  git init app; cd app
+  git init --object-format=sha1 app; cd app
   git remote add origin "$FORGE/$ORG/app"
   header="AUTHORIZATION: basic $(printf %s "x-access-token:$TOKEN" | base64 -w0)"
   git config --file ~/credentials "http.$FORGE/.extraheader" "$header"
@@ -39,7 +39,7 @@ export CI_REPOSITORY_URL=$with_token/$ORG/app.git {environment}
 (
   {pre_get_sources_script}
   export GIT_LFS_SKIP_SMUDGE=1
-  git init app; cd app
+  git init --object-format=sha1 app; cd app
   {remote}
   git -c http.userAgent=gitlab-runner fetch origin --no-recurse-submodules \
     "+$SHA:refs/pipelines/7" "+$REF:refs/remotes/job" --depth 20 --prune --quiet
@@ -75,7 +75,7 @@ for_submodules=include.path=$HOME/external
 _JENKINS = """
 printf '#!/bin/sh\ncase "$1" in Username*) echo job;; Password*) echo $TOKEN;; esac' > askpass
 chmod +x askpass; export GIT_ASKPASS=$PWD/askpass
-git init app; cd app
+git init --object-format=sha1 app; cd app
 git fetch --tags --force --progress -- "$FORGE/$ORG/app.git" '+refs/heads/*:refs/remotes/origin/*'
 git config remote.origin.url "$FORGE/$ORG/app.git"
 git fetch --tags --force --progress -- "$FORGE/$ORG/app.git" "+$REF:refs/remotes/job"

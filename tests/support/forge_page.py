@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from support.git import WITH_A_HOME
+
 _PAGE = Path(__file__).parents[2] / "docs/in-front-of-a-forge.md"
 
 
@@ -19,7 +21,7 @@ def follow_the_page(home, organization_url, authorization, cluster_url, endpoint
     """Adds a cache with a stored credential, clones `home / "app"`, and returns the messages."""
     forge, _, organization = organization_url.rpartition("/")
     (home / "header").write_text(f"{authorization}\n")
-    environment = {
+    environment = WITH_A_HOME | {
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
         "HOME": str(home),
         "QUOREPO_ENDPOINT": endpoint,
@@ -28,7 +30,6 @@ def follow_the_page(home, organization_url, authorization, cluster_url, endpoint
         "ORG": organization,
         "CLUSTER": re.sub(r"//.*@", "//", cluster_url),
         "CACHE_TOKEN": token,
-        "GIT_TERMINAL_PROMPT": "0",
     }
     steps = code_under("With a stored credential") + 'git clone "$FORGE/$ORG/app.git"\n'
     steps += 'test "$(git ls-remote --get-url "$FORGE/third/party")" = "$FORGE/third/party"'

@@ -1,4 +1,8 @@
-"""A git client as a user has it, but blind to this machine's configuration."""
+"""A git client as a user has it, but blind to this machine's configuration.
+
+With QUOREPO_TEST_GIT3=1, `ENVIRONMENT` has the planned defaults of git 3.0. A page's commands get
+them as they are. A test's own commands go through `git`, which asks for what test data needs.
+"""
 
 from __future__ import annotations
 
@@ -6,12 +10,13 @@ import atexit
 import contextlib
 import functools
 import os
+import re
 import shlex
 import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 ENVIRONMENT = {
@@ -28,6 +33,44 @@ ENVIRONMENT = {
     "GIT_COMMITTER_NAME": "C O Mitter",
     "GIT_COMMITTER_EMAIL": "committer@example.com",
 }
+GIT3 = {
+    "GIT_CONFIG_SYSTEM": str(Path(__file__).with_name("gitconfig-3.0")),
+    "GIT_DEFAULT_HASH": "sha256",
+    "GIT_DEFAULT_REF_FORMAT": "reftable",
+}
+if os.environ.get("QUOREPO_TEST_GIT3") == "1":
+    ENVIRONMENT |= GIT3
+
+# For a user whose `git config --global` writes to a HOME that the test adds.
+WITH_A_HOME = {name: value for name, value in ENVIRONMENT.items() if name != "GIT_CONFIG_GLOBAL"}
+SHA1 = {"GIT_DEFAULT_HASH": "sha1"}
+BARE = {"GIT_CONFIG_PARAMETERS": "'safe.bareRepository=all'"}  # to run git inside a bare repository
+
+# With libcurl 8.23, git prints this for every URL with a password, although nothing redirects.
+_REDIRECT_WARNING = re.compile(r"^warning: redirecting to \S+\n", re.MULTILINE)
+
+
+def ignore_personal_configuration() -> None:
+    """Gives the tests' git settings to every program that inherits this process's environment."""
+    for name in [name for name in os.environ if name.startswith("GIT_") or "ASKPASS" in name]:
+        del os.environ[name]
+    os.environ.update({name: ENVIRONMENT[name] for name in ENVIRONMENT if name.startswith("GIT_")})
+    settings = {
+        "core.attributesFile": os.devnull,  # git reads both from ~/.config/git by default
+        "core.excludesFile": os.devnull,
+        "safe.directory": "*",  # in a container, the checkout may belong to another user
+    }
+    os.environ["GIT_CONFIG_PARAMETERS"] = " ".join(f"'{k}={v}'" for k, v in settings.items())
+
+
+def environment_for(arguments: Sequence[str]) -> dict[str, str]:
+    """The environment of a test's own git command. It may run inside a bare repository, and `init`
+    uses the server's default, SHA-1, unless it names a format."""
+    return ENVIRONMENT | BARE | (SHA1 if "init" in arguments else {})
+
+
+def without_redirect_warning(output: str) -> str:
+    return _REDIRECT_WARNING.sub("", output)
 
 
 def git(
@@ -42,7 +85,7 @@ def git(
     process = subprocess.run(
         ["git", *arguments],
         cwd=cwd,
-        env={**ENVIRONMENT, **(environment or {})},
+        env={**environment_for(arguments), **(environment or {})},
         input=None if stdin is None else stdin.decode(errors="surrogateescape"),
         capture_output=True,
         text=True,
@@ -55,7 +98,14 @@ def git(
             f"git {' '.join(arguments)} exited {process.returncode}\n"
             f"{process.stdout}{process.stderr}"
         )
+    process.stderr = without_redirect_warning(process.stderr)
     return process
+
+
+def use_ref_files(git_dir: Path) -> None:
+    """Converts a repository from reftable, for a test or an older program that needs ref files."""
+    if (git_dir / "reftable").exists():
+        git("--git-dir", str(git_dir), "refs", "migrate", "--ref-format=files")
 
 
 def through_the_api(endpoint: str, token: str) -> dict[str, str]:
@@ -102,7 +152,7 @@ class WorkTree:
     def fill(self, build: Callable[[WorkTree], object]) -> None:
         """Gives this new repository the history that `build` makes. `build` runs once for each
         process, branch and object format; later tests get a copy."""
-        assert not any((self.path / ".git/refs/heads").iterdir()), "the repository is not new"
+        assert not any(self.path.glob(".git/objects/*/*")), "the repository is not new"
         shutil.copytree(_built(build, *self._kind).name, self.path, dirs_exist_ok=True)
 
     def head(self) -> str:

@@ -43,7 +43,7 @@ from quorepo.storage.git.pktline import FLUSH, encode, error_packet
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import PackSet, PackSetDescription, describe
 from quorepo.storage.workers.jobs import Job
-from support.git import ENVIRONMENT, git
+from support.git import BARE, ENVIRONMENT, git
 from support.jobs import run_job
 from support.mock_server import MockServer
 
@@ -102,9 +102,9 @@ class StoredRepository:
                 refs.append(
                     (name.encode(), bytes.fromhex(oid), bytes.fromhex(full.strip()) or None)
                 )
-        head = (self.source / "HEAD").read_text().strip()
-        if head.startswith("ref: "):
-            return RefsView(head[5:].encode(), None, sorted(refs), self.object_format)
+        if branch := git("symbolic-ref", "HEAD", cwd=self.source, check=False).stdout.strip():
+            return RefsView(branch.encode(), None, sorted(refs), self.object_format)
+        head = git("rev-parse", "HEAD", cwd=self.source).stdout.strip()
         return RefsView(None, bytes.fromhex(head), sorted(refs), self.object_format)
 
     def run_job(self, job: Job[Any]) -> Any:
@@ -178,7 +178,7 @@ class StoredRepository:
         if parser.expects_pack:
             index = ("index-pack", "--stdin", "--fix-thin", "--strict")
             done = subprocess.run(
-                ["git", *index], input=pack, cwd=self.source, env=ENVIRONMENT,
+                ["git", *index], input=pack, cwd=self.source, env=ENVIRONMENT | BARE,
                 capture_output=True, check=False,
             )  # fmt: skip
             if done.returncode:

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 from support import cli
-from support.git import WorkTree
+from support.git import WorkTree, use_ref_files
 from support.git_lfs import NEW, OLD, LfsTree, with_git_lfs
 from support.grpc_api import serving_api
 from support.levels import raise_level
@@ -128,6 +128,7 @@ def test_an_old_git_gets_a_new_token_for_its_next_command(sso, work, tmp_path):
     assert sso.log_in().exit_code == 0
     work.commit("first")
     sso.expire()
+    use_ref_files(work.path / ".git")
     old = programs(sso, git="2.12.2") | {"HOME": str(tmp_path)}  # it has no GIT_CONFIG_GLOBAL
     assert work.git("push", sso.remote, "main", environment=old, check=False).returncode
     work.git("push", sso.remote, "main", environment=old)

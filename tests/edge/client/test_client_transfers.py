@@ -93,7 +93,7 @@ def test_real_objects_are_pushed_and_fetched(
     fetched = b"".join(client.transfers.upload_pack(path, wanting(work.head())))
     git("init", "--quiet", "--bare", str(tmp_path / "there"))
     subprocess.run(
-        ["git", "index-pack", "--stdin", "--fix-thin"],
+        ["git", "--git-dir=.", "index-pack", "--stdin", "--fix-thin"],
         cwd=tmp_path / "there",
         input=packed(fetched),
         check=True,

@@ -193,7 +193,10 @@ def sent(repository: Path, answer: bytes) -> set[str]:
     git("index-pack", str(pack), cwd=repository)
     index = pack.with_suffix(".idx")
     listed = subprocess.run(
-        ["git", "show-index"], input=index.read_bytes(), capture_output=True, check=True
+        ["git", "show-index", "--object-format=sha1"],
+        input=index.read_bytes(),
+        capture_output=True,
+        check=True,
     )
     index.unlink()
     pack.unlink()

@@ -11,7 +11,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from support.git import ENVIRONMENT, git
+from support.git import ENVIRONMENT, git, use_ref_files
 from support.http_backend import backend
 from support.other_clients import installed
 
@@ -189,6 +189,8 @@ def test_before_protocol_2_gits_server_shortens_that_branch_too(pair, release, b
     before = pair.fetch("--depth=1", "b0", "b2").commits
     copy = shutil.copytree(pair.client, pair.folder / "other")
     after = pair.fetch("--deepen=1", branch).commits
+    use_ref_files(copy)
+    use_ref_files(pair.source)
     program = installed(f"git-{release}/bin/git")
     monkeypatch.setitem(ENVIRONMENT, "PATH", f"{program.parent}:{ENVIRONMENT['PATH']}")
     git("-c", "protocol.version=0", "fetch", "--deepen=1", pair.source.as_uri(), branch, cwd=copy)

@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 import pytest
 from support.edge import TOKEN
-from support.git import WorkTree, git, refs_in, refs_of
+from support.git import WorkTree, git, refs_in, refs_of, use_ref_files
 from support.git_lfs import LfsTree
 from support.gitea import Gitea
 from support.http_backend import backend
@@ -203,6 +203,7 @@ def test_a_mirror_to_itself_undoes_nothing(pair):
 def test_ten_thousand_refs(api, pair, remote):
     head = pair.work.head()
     lines = "".join(f"{head} refs/tags/t{number:05}\n" for number in range(9_999))
+    use_ref_files(pair.work.path / ".git")
     (pair.work.path / ".git/packed-refs").write_text(lines)
     pair.path += "-many"
     imported(api, pair.path, remote.url("work/.git"))

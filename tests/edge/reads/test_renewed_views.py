@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from support.git import WorkTree, git, refs_of
+from support.git import WorkTree, git, refs_of, use_ref_files
 from support.grpc_api import Api
 from support.upkeep import run_upkeep
 
@@ -17,6 +17,7 @@ def many_branches(api: Api, work: WorkTree, path: str) -> str:
     oid = work.commit("first")
     names = ["main", *(f"other/{number}" for number in range(600))]
     lines = "".join(f"{oid} refs/heads/{name}\n" for name in names)
+    use_ref_files(work.path / ".git")
     (work.path / ".git" / "packed-refs").write_text(lines)
     url = api.under_test.url(path)
     work.git("push", "--quiet", "--all", url)

@@ -16,7 +16,7 @@ import standardwebhooks
 from click.testing import CliRunner
 from support.access import add_user, create, delete, grant, rename, revoke
 from support.edge import TOKEN
-from support.git import ENVIRONMENT, git
+from support.git import ENVIRONMENT, git, use_ref_files
 from support.grpc_api import serving_api
 from support.http_backend import backend, bare_clone
 from support.importing import answer, imported
@@ -479,6 +479,7 @@ def test_each_ref_of_an_import_or_a_transaction_arrives_once(
     head, bare = work.commit("first"), tmp_path / "served" / "app.git"
     bare_clone(work.path, bare)
     branches = [f"b{number:05}" for number in range(count - 1)]
+    use_ref_files(bare)
     (bare / "packed-refs").write_text(
         "".join(f"{head} refs/heads/{name}\n" for name in [*branches, "main"])
     )

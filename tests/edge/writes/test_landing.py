@@ -12,7 +12,7 @@ import pytest
 from support.access import add_user
 from support.callbacks import NO, SECRET, YES, serving_hook
 from support.edge import TOKEN, edge_config, running_edge
-from support.git import ENVIRONMENT, WorkTree, clone, git, refs_of
+from support.git import ENVIRONMENT, WorkTree, clone, git, refs_of, use_ref_files
 from support.grpc_api import serving_api
 from support.levels import raise_level
 from support.lfs_http import Lfs
@@ -159,6 +159,7 @@ def test_a_shallow_clone_of_any_git_hears_no_error_and_keeps_its_refs(project, t
     project.first = project.moved()
     program, folder = installed(f"git-{version}/bin/git"), tmp_path / "shallow"
     git("clone", "--depth=1", project.url, str(folder))
+    use_ref_files(folder / ".git")
     project.moved({"later": "later"})
     git("commit", "--allow-empty", "--message=mine", cwd=folder)
     done = subprocess.run(

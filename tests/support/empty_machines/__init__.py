@@ -14,7 +14,7 @@ import sys
 import sysconfig
 from pathlib import Path
 
-from support.git import ENVIRONMENT
+from support.git import WITH_A_HOME
 from support.nodes.machines import Machines, can_make_machines
 from support.waiting import PATIENCE_S, eventually
 
@@ -26,7 +26,7 @@ _ROOT = _HERE.parents[2]
 _PYTHON = Path(sys.executable).resolve()
 _LIBRARIES = Path(sysconfig.get_path("purelib"))
 _ENVIRONMENT = {
-    **{k: v for k, v in ENVIRONMENT.items() if k != "GIT_CONFIG_GLOBAL"},
+    **WITH_A_HOME,
     "PATH": "/run/shared/bin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
     "HOME": HOME,
     "PIP_CONFIG_FILE": "/run/shared/pip.conf",

@@ -11,7 +11,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from support.git import ENVIRONMENT, git, refs_in
+from support.git import BARE, ENVIRONMENT, git, refs_in
 from support.grpc_api import Api
 from support.upkeep import run_upkeep
 
@@ -71,7 +71,7 @@ class Grower:
                 stream.append(b"M 644 inline %s\ndata %d\n%s\n" % (name.encode(), len(data), data))
         command = ["git", "-c", "fastimport.unpackLimit=0", "fast-import", "--quiet", "--force"]
         subprocess.run(
-            command, cwd=self._source, env=ENVIRONMENT, input=b"".join(stream), check=True
+            command, cwd=self._source, env=ENVIRONMENT | BARE, input=b"".join(stream), check=True
         )
         self.steps.append(f"{branch}: {commits} commits of {files} files")
 

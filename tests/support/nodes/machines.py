@@ -20,7 +20,7 @@ from pathlib import Path
 from support import node_logs
 from support.commands import Commands
 from support.demo import kill_node
-from support.git import ENVIRONMENT
+from support.git import environment_for
 from support.peer_certificates import node_environment
 from support.waiting import PATIENCE_S, eventually
 
@@ -280,7 +280,7 @@ class Machines:
     ) -> subprocess.CompletedProcess[str]:
         """git beside the machines, trusting the cluster's CA."""
         # The variable wins over http.sslCAInfo, and the test's own environment may have it set.
-        environment = {**ENVIRONMENT, "GIT_SSL_CAINFO": str(self.ca())}
+        environment = {**environment_for(arguments), "GIT_SSL_CAINFO": str(self.ca())}
         return self.client("git", *arguments, check=check, timeout_s=timeout_s, **environment)
 
     def _given(self, path: str) -> Path:

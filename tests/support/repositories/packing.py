@@ -26,7 +26,7 @@ from quorepo.storage.packs.packfile import OFS_DELTA, REF_DELTA, TYPE_NAMES
 from quorepo.storage.verify.connectivity import Tip
 from quorepo.storage.verify.fsck_policy import FsckPolicy
 from quorepo.storage.verify.ingest import IngestResult, ingest_pack
-from support.git import ENVIRONMENT
+from support.git import environment_for
 
 IDENT = b"A U Thor <author@example.com> 1700000000 +0000"
 
@@ -34,7 +34,12 @@ IDENT = b"A U Thor <author@example.com> 1700000000 +0000"
 def git_bytes(*arguments: str, cwd: Path, stdin: bytes = b"", check: bool = True) -> bytes:
     """Runs git with bytes in and out."""
     process = subprocess.run(
-        ["git", *arguments], cwd=cwd, env=ENVIRONMENT, input=stdin, capture_output=True, check=False
+        ["git", *arguments],
+        cwd=cwd,
+        env=environment_for(arguments),
+        input=stdin,
+        capture_output=True,
+        check=False,
     )
     if check and process.returncode != 0:
         raise AssertionError(f"git {' '.join(arguments)}: {process.stderr!r}")

@@ -175,7 +175,7 @@ def test_git_and_lfs_are_set_up_for_one_url_and_logout_undoes_it(site, tmp_path)
         person.run(f"quorepo login {site.url}/team/app.git {consent} < {site.token}")
     person.run(f"""
         quorepo repo create team/large
-        git init -b main work; cd work; git lfs track '*.bin'
+        git init --object-format=sha1 -b main work; cd work; git lfs track '*.bin'
         echo large > a.bin; git add .; git commit -m first
         (mkdir json; cd json; echo 'raise SystemExit(1)' > __init__.py)  # not for the helper
         git push {site.url}/team/large main

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from support.demo import Demo
-from support.git import ENVIRONMENT, git, refs_in, refs_of, through_the_api
+from support.git import BARE, ENVIRONMENT, git, refs_in, refs_of, through_the_api, use_ref_files
 from support.waiting import eventually
 
 pytestmark = pytest.mark.system
@@ -22,6 +22,7 @@ def repository_with_tags(directory: Path, count: int) -> Path:
     tree = git("hash-object", "-t", "tree", "-w", "/dev/null", cwd=directory).stdout.strip()
     commit = git("commit-tree", tree, "-m", "first", cwd=directory).stdout.strip()
     names = ["refs/heads/main", *sorted(f"refs/tags/v{number}" for number in range(count))]
+    use_ref_files(directory)
     (directory / "packed-refs").write_text("".join(f"{commit} {name}\n" for name in names))
     return directory
 
@@ -31,7 +32,7 @@ def begin_mirror(demo: Demo, node: str, source: Path) -> subprocess.Popen[str]:
     return subprocess.Popen(
         ["git", "push", "--mirror", "--porcelain", f"cluster:{PATH}"],
         cwd=source,
-        env=ENVIRONMENT | through_the_api(demo.nodes[node].grpc, demo.token),
+        env=ENVIRONMENT | BARE | through_the_api(demo.nodes[node].grpc, demo.token),
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,

@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 import pytest
 from support.demo import Demo
 from support.forge_page import follow_the_page
-from support.git import refs_of
+from support.git import WITH_A_HOME, refs_of
 from support.git_lfs import LfsTree
 from support.gitea import Gitea
 from support.waiting import eventually
@@ -28,7 +28,7 @@ def test_a_team_moves_in_and_keeps_a_way_back(tmp_path):
         old, new = gitea.url("app"), demo.url(name, "team/app")
         account = urlsplit(old).netloc.partition("@")[0]
         (tmp_path / "header").write_text(f"Basic {base64.b64encode(account.encode()).decode()}\n")
-        environment = {
+        environment = WITH_A_HOME | {
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
             "HOME": str(tmp_path),
             "QUOREPO_ENDPOINT": node.grpc,

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from support.git import WorkTree, git
+from support.git import WorkTree, git, use_ref_files
 from support.git_http import StoredRepository, serve
 
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, QuorepoError
@@ -83,6 +83,7 @@ def test_stale_old_value_is_reported(empty: StoredRepository, url: str, tmp_path
     work = WorkTree(tmp_path / "work")
     work.commit("first")
     work.git("push", url, "main")
+    use_ref_files(empty.source)
     # git reads the refs, then somebody else pushes: as if `update-ref` lost the race.
     (empty.source / "refs/heads/main.lock").touch()
     work.commit("second")

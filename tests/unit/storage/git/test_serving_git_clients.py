@@ -53,7 +53,7 @@ def test_clone_has_the_objects_of_git(
     theirs = peer_clone(stored, tmp_path / "theirs")
     assert objects_of(ours) == objects_of(theirs)
     assert git("for-each-ref", cwd=ours).stdout == git("for-each-ref", cwd=theirs).stdout
-    assert (ours / "HEAD").read_text() == (theirs / "HEAD").read_text()
+    assert git("branch", cwd=ours).stdout == git("branch", cwd=theirs).stdout
 
 
 def test_hidden_and_dropped_objects_are_never_sent(
@@ -274,8 +274,8 @@ def test_empty_repository_and_unborn_head(tmp_path: Path) -> None:
     source = tmp_path / "source"
     git("init", "--quiet", "--bare", "--initial-branch=trunk", str(source))
     with serve(StoredRepository(source, tmp_path / "data")) as url:
-        for version, branch in ((0, None), (2, "ref: refs/heads/trunk")):
+        for version, branch in ((0, None), (2, "refs/heads/trunk")):
             ours = tmp_path / f"ours{version}"
             git("-c", f"protocol.version={version}", "clone", "--quiet", "--bare", url, str(ours))
-            assert branch in (None, (ours / "HEAD").read_text().strip())
+            assert branch in (None, git("symbolic-ref", "HEAD", cwd=ours).stdout.strip())
             assert git("ls-remote", url).stdout == ""

@@ -16,7 +16,7 @@ from unittest import mock
 
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from support.git import ENVIRONMENT, git
+from support.git import BARE, ENVIRONMENT, git
 from support.git_http import StoredRepository
 
 from quorepo.storage.git import (
@@ -170,7 +170,7 @@ def pack_of(stored: StoredRepository, lines: list[str], *options: str) -> bytes:
     """What `git pack-objects` makes of these objects or revisions."""
     return subprocess.run(
         ["git", "pack-objects", "--stdout", "-q", *options], input="\n".join(lines).encode(),
-        cwd=stored.source, env=ENVIRONMENT, capture_output=True, check=True,
+        cwd=stored.source, env=ENVIRONMENT | BARE, capture_output=True, check=True,
     ).stdout  # fmt: skip
 
 
@@ -220,7 +220,7 @@ def test_wants_and_haves(changes: list[Change], data: st.DataObject) -> None:
         for pack in (packed, thin):
             subprocess.run(
                 ["git", "index-pack", "--strict", "--stdin", "--fix-thin"], input=pack,
-                cwd=client, env=ENVIRONMENT, capture_output=True, check=True,
+                cwd=client, env=ENVIRONMENT | BARE, capture_output=True, check=True,
             )  # fmt: skip
         git("rev-list", "--objects", *wants, cwd=client)
 
@@ -254,7 +254,7 @@ def test_a_partial_clone_is_never_sent_a_delta_of_what_it_lacks(
         for pack in (packed, sent):
             subprocess.run(
                 ["git", "index-pack", "--stdin", "--fix-thin"], input=pack,
-                cwd=client, env=ENVIRONMENT, capture_output=True, check=True,
+                cwd=client, env=ENVIRONMENT | BARE, capture_output=True, check=True,
             )  # fmt: skip
         listing = git(
             "cat-file", "--batch-all-objects", "--batch-check=%(objectname)", cwd=client
