@@ -27,6 +27,7 @@ from quorepo.cluster.peer.clients import Keepalive
 from quorepo.cluster.peer.sockets import connect, listening_sockets
 from quorepo.storage.errors import FatalError
 from quorepo.storage.logs import fields
+from quorepo.storage.tls_errors import IsolatedSocket
 
 log = logging.getLogger(__name__)
 
@@ -198,7 +199,7 @@ class DirectConnections:
             return connection
 
 
-class _TlsSocket(ssl.SSLSocket):
+class _TlsSocket(IsolatedSocket):
     """A TLS socket that closes itself if its connection was reset before `wrap_socket`.
 
     `wrap_socket` takes the descriptor over and then calls `getpeername`. After a reset, Python 3.11

@@ -9,6 +9,7 @@ import ssl
 from pathlib import Path
 
 from quorepo.rpc.common.text_files import as_utf8
+from quorepo.storage.tls_errors import IsolatedSocket
 
 _PEM = re.compile(rb"-----BEGIN [A-Z0-9 ]*CERTIFICATE-----[^-]+-----END [A-Z0-9 ]+-----")
 _DER_START = b"\x30\x82"  # an ASN.1 sequence of 256 bytes or more
@@ -54,6 +55,7 @@ def client_context(*, ca_file: Path | None = None, ca_pem: bytes | None = None) 
     Blocks. Raises OSError."""
     cadata = None if ca_pem is None else ca_pem.decode()
     context = ssl.create_default_context(cafile=ca_file, cadata=cadata)
+    context.sslsocket_class = IsolatedSocket
     # Python 3.13 sets both flags. The strict checks refuse a CA without `keyUsage`, which a plain
     # `openssl req -x509` makes and git accepts. A partial chain may end at an intermediate CA.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT

@@ -15,6 +15,7 @@ from typing import Any
 from urllib.parse import quote
 
 from quorepo.storage.errors import Unavailable
+from quorepo.storage.tls_errors import IsolatedSocket
 
 SERVICE_ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 
@@ -52,6 +53,7 @@ def _call(
         )
         # The default context of Python 3.13 refuses the CAs of older Kubernetes clusters.
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        tls.sslsocket_class = IsolatedSocket
         tls.load_verify_locations(SERVICE_ACCOUNT / "ca.crt")
         connection = http.client.HTTPSConnection(host, int(port), timeout=_TIMEOUT_S, context=tls)
         with contextlib.closing(connection):
