@@ -293,7 +293,9 @@ class _Core:
             lambda group: disk.stores[group].log_time_ms,
         )
         self._host = self._view.host = host
-        self._view.maintenance, self._view.unheard = maintenance, transport.unheard
+        self._view.maintenance = maintenance
+        self._view.unheard = transport.unheard
+        self._view.unstable = transport.unstable
         self._view.narrow_links = packs.narrow_links
         self._members.verify_here = maintenance.verify
         self._open_admission(stack, disk, driver)

@@ -63,6 +63,7 @@ class NodeReport:
     failed_handshakes: Mapping[str, str] = dataclasses.field(default_factory=dict)
     registered: bool = False
     unheard: Callable[[], Collection[str]] = tuple  # living members that do not reach this node
+    unstable: Callable[[], Collection[str]] = tuple  # members whose links keep breaking
     _awaits_members_until: float | None = None
 
     def describe(self) -> core_pb2.CoreStatus:
@@ -114,6 +115,7 @@ class NodeReport:
             write_stalled_ms=int(self.probe.stalled_s() * 1000),
             clock_ms=time.time_ns() // 1_000_000,
             preferred_leaders=self.preferred_leaders,
+            unstable_peers=self.unstable(),
             certificates=self.certificates(),
             failed_handshakes={peer: why for peer, why in self.failed_handshakes.items() if why},
         )

@@ -26,8 +26,9 @@ _LENGTH: Final = struct.Struct(">L")
 _RECORD_BYTES: Final = 16 * 1024  # of TLS: `recv` returns one record, and a full one has a next
 _READ_BYTES_MAX: Final = 1024 * 1024  # in one go: others have their turn then
 _WOULD_BLOCK: Final = (ssl.SSLWantReadError, ssl.SSLWantWriteError)
+_CLOSED: Final = "closed by the peer"
 
-OnLost = Callable[[str], None]
+OnLost = Callable[[str, str], None]
 
 
 class _End:
@@ -37,8 +38,8 @@ class _End:
     """
 
     def __init__(self, socket: ssl.SSLSocket, on_lost: OnLost) -> None:
-        """`on_lost` is called once with the reason when the connection ends, unless `stop` ended
-        it."""
+        """`on_lost` is called once when the connection ends, unless `stop` ended it. It gets the
+        cause, and a detail for the log."""
         self._socket = socket
         self._on_lost = on_lost
 
@@ -52,10 +53,10 @@ class _End:
     def stop(self) -> None:
         self._socket.close()
 
-    def _lose(self, cause: str) -> None:
+    def _lose(self, cause: str, detail: str = "") -> None:
         if not self.done:
             self._socket.close()
-            self._on_lost(cause)
+            self._on_lost(cause, detail or cause)
 
 
 class FrameWriter(_End):
@@ -94,11 +95,11 @@ class FrameWriter(_End):
             try:
                 while self._socket.recv(_RECORD_BYTES):
                     pass  # nothing is said this way but that it is over
-                self._lose("lost")
+                self._lose("lost", _CLOSED)
             except _WOULD_BLOCK:
                 self._write()
-            except OSError:
-                self._lose("lost")
+            except OSError as error:
+                self._lose("lost", str(error))
 
     def stop(self) -> None:
         with self._lock:
@@ -114,8 +115,8 @@ class FrameWriter(_End):
                 del self._left[:sent]
         except _WOULD_BLOCK:
             self._full = True
-        except OSError:
-            self._lose("lost")
+        except OSError as error:
+            self._lose("lost", str(error))
 
 
 class FrameReader(_End):
@@ -138,15 +139,15 @@ class FrameReader(_End):
             for _ in range(_READ_BYTES_MAX // _RECORD_BYTES):
                 data = self._socket.recv(_RECORD_BYTES)
                 if not data:
-                    self._lose("lost")
+                    self._lose("lost", _CLOSED)
                     return
                 self._received += data
                 if len(data) < _RECORD_BYTES:
                     break
         except _WOULD_BLOCK:
             pass
-        except OSError:
-            self._lose("lost")
+        except OSError as error:
+            self._lose("lost", str(error))
             return
         self._take()
 

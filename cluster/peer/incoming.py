@@ -57,6 +57,7 @@ class Incoming:
         self.replica_id = first.from_replica
         self.boot_nonce = first.boot.nonce
         self.superseded = False
+        self.direct_loss = ""  # why the direct connection ended before the stream
         self._first = first
         self._inbox = inbox
         self._counters = counters
@@ -136,7 +137,8 @@ class Incoming:
         if problem := self._take(frame):
             self._lost_directly(problem)
 
-    def _lost_directly(self, cause: str) -> None:
+    def _lost_directly(self, cause: str, detail: str = "") -> None:
+        self.direct_loss = self.direct_loss or detail
         if not self._direct_problem:
             self._direct_problem = "" if cause == "lost" else cause
         self._loop.call_soon_threadsafe(self.cancel)

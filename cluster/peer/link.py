@@ -33,6 +33,7 @@ from quorepo.cluster.peer.clients import Keepalive, PeerAddress, open_channel, t
 from quorepo.cluster.peer.direct import DirectConnections
 from quorepo.cluster.peer.frames import FrameWriter
 from quorepo.cluster.peer.incoming import RaftInbox
+from quorepo.cluster.peer.stability import LinkStability
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.logs import fields
 
@@ -59,6 +60,7 @@ class TransportLimits:
     hello_timeout_s: float = 7.0  # four round trips; longer than gRPC's attempt to connect
     direct_wait_s: float = 5.0  # for a caller's handshake
     direct_timeout_s: float = 0.5  # plus the time that the hello took; then frames go by the stream
+    direct_retry_s: float = 300.0  # at most; for that long an unstable link uses only the stream
     backoff_s_min: float = 0.05
     backoff_s_max: float = 2.0
     keepalive: Keepalive = dataclasses.field(default_factory=Keepalive)
@@ -92,6 +94,7 @@ class PeerLink:
         inbox: RaftInbox,
         events: LinkEvents,
         counters: PeerCounters,
+        stability: LinkStability,
         rng: random.Random,
     ) -> None:
         """`hello` is the first frame of every stream."""
@@ -107,6 +110,7 @@ class PeerLink:
         self._inbox = inbox
         self._events = events
         self._counters = counters
+        self._stability = stability
         self._rng = rng
 
         self._lock = threading.Lock()
@@ -116,6 +120,7 @@ class PeerLink:
         self._overflowed = False
         self._sender: FrameWriter | None = None  # None: the stream carries frames
         self._lost_by = ""  # why the sender ended before its stream
+        self._is_fallback = False  # the stream carries frames because the link was unstable
 
         self._incoming = False
         self._outgoing = False
@@ -282,6 +287,8 @@ class PeerLink:
                 call.cancel()
                 self._drop_sender()
             served = self._outgoing
+            if served and cause != "retry":
+                self._stability.outgoing_breaks.add()
             if not served and cause == "unreachable":
                 self._try_announced = not self._try_announced
             self._stream_down(cause)  # reported before the channel takes its time to close
@@ -292,7 +299,13 @@ class PeerLink:
         try:
             if (problem := await self._open(call)) is not None:
                 return problem
-            return await self._pump(call)
+            # Frames that changed to a direct connection in midstream could overtake earlier ones,
+            # so a retry takes a new stream. The jitter keeps a leader's links from ending together.
+            retry_s = self._limits.direct_retry_s * self._rng.uniform(0.8, 1.0)
+            async with asyncio.timeout(retry_s if self._is_fallback else None):
+                return await self._pump(call)
+        except TimeoutError:
+            return "retry"
         except (aio.AioRpcError, aio.BaseError, asyncio.InvalidStateError):
             return await self._explain(call)
         except asyncio.CancelledError:
@@ -318,7 +331,10 @@ class PeerLink:
             return "refused"
         self._last_note = ("", "")
         self._hello_s = time.monotonic() - began
-        if hello.direct_port:
+        self._is_fallback = hello.is_unstable or self._stability.is_unstable
+        if self._is_fallback:
+            self._log("the link keeps breaking; Raft messages use gRPC for now", logging.WARNING)
+        elif hello.direct_port:
             await self._connect_directly(hello, call)
         self._outgoing = True
         self._wakeup.set()  # what was queued while the stream was being opened
@@ -351,20 +367,16 @@ class PeerLink:
                 self.replica.node, host, hello.direct_port, hello.direct_token, timeout_s
             )
         except (OSError, TimeoutError) as error:
-            extra = fields(
-                peer=self.replica.replica_id,
+            self._log(
+                "the peer's listen.raft can't be reached; Raft messages use gRPC instead",
                 address=f"{host}:{hello.direct_port}",
                 detail=str(error) or f"no answer within {timeout_s:.1f} s",
-            )
-            log.info(
-                "the peer's listen.raft can't be reached; Raft messages use gRPC instead",
-                extra=extra,
             )
             return
         loop = asyncio.get_running_loop()
 
-        def lost(cause: str) -> None:
-            loop.call_soon_threadsafe(self._lost_sender, call, cause)
+        def lost(cause: str, detail: str) -> None:
+            loop.call_soon_threadsafe(self._lost_sender, call, cause, detail)
 
         sender = FrameWriter(connection, self._limits.queue_bytes_max, lost)
         with self._lock:
@@ -373,7 +385,8 @@ class PeerLink:
         self._counters.direct.set(1)
         self._inbox.serve(sender)
 
-    def _lost_sender(self, call: Any, cause: str) -> None:
+    def _lost_sender(self, call: Any, cause: str, detail: str) -> None:
+        self._log("lost the direct connection to the peer", detail=detail)
         if call is self._call:
             self._lost_by = cause
             call.cancel()
@@ -443,9 +456,11 @@ class PeerLink:
         if news != self._last_note:
             self._last_note = news
             level = logging.WARNING if cause == "refused" else logging.INFO
-            peer, address = self.replica.replica_id, self._called.address
-            extra = fields(peer=peer, address=address, cause=cause, detail=text[:300])
-            log.log(level, "peer not connected", extra=extra)
+            address = self._called.address
+            self._log("peer not connected", level, address=address, cause=cause, detail=text[:300])
+
+    def _log(self, message: str, level: int = logging.INFO, **values: object) -> None:
+        self._stability.log(log, message, level, peer=self.replica.replica_id, **values)
 
 
 @functools.lru_cache(maxsize=256)  # messages of heartbeats have few lengths

@@ -16,6 +16,7 @@ import functools
 import logging
 import random
 import threading
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
 
@@ -30,6 +31,7 @@ from quorepo.cluster.peer.incoming import Context, Incoming, RaftInbox
 from quorepo.cluster.peer.known_disks import KnownDisks, Verdict
 from quorepo.cluster.peer.link import TRY_AGAIN_KEY, WRONG_DISK_KEY, PeerLink, TransportLimits
 from quorepo.cluster.peer.roster import Roster, node_of_replica
+from quorepo.cluster.peer.stability import LinkStability
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.logs import fields
@@ -93,6 +95,7 @@ class PeerTransport:
         self._links: dict[str, PeerLink] = {}  # changed on the loop only
         self._members: dict[str, log_pb2.Replica] = {}
         self._incoming: dict[str, Incoming] = {}
+        self._stability: dict[str, LinkStability] = defaultdict(LinkStability)  # by replica
         self._stopping: set[asyncio.Task[None]] = set()
         self._refusals_logged: set[tuple[str, str]] = set()
         self._closed = False
@@ -198,6 +201,7 @@ class PeerTransport:
             self._inbox,
             self,
             self._metrics.peer(replica.node),
+            self._stability[replica.replica_id],
             self._rng,
         )
         self._links = {**self._links, replica.replica_id: link}
@@ -219,14 +223,14 @@ class PeerTransport:
 
     def connected(self, replica_id: str) -> None:
         """Handles a link's report that messages flow both ways."""
-        log.info("peer connected", extra=fields(peer=replica_id))
+        self._stability[replica_id].log(log, "peer connected", peer=replica_id)
         self._on_connected(node_of_replica(replica_id))
         if self._inbox is not None:
             self._inbox.peer_connected(replica_id)
 
     def disconnected(self, replica_id: str, cause: str) -> None:
         """Handles a link's disconnect. Messages in flight, either way, may be lost."""
-        log.info("peer disconnected", extra=fields(peer=replica_id, cause=cause))
+        self._stability[replica_id].log(log, "peer disconnected", peer=replica_id, cause=cause)
         self._metrics.peer_disconnects.labels(node_of_replica(replica_id), cause).inc()
         if self._inbox is not None:
             self._inbox.peer_disconnected(replica_id)
@@ -259,6 +263,10 @@ class PeerTransport:
         living = {r for r, link in self._links.items() if r in self._members and link.may_live}
         return living - self._incoming.keys()
 
+    def unstable(self) -> list[str]:
+        """Returns the names of the members whose links to this node keep breaking."""
+        return sorted({m.node for r, m in self._members.items() if self._stability[r].is_unstable})
+
     def tell(self, replica_id: str, address: str) -> None:
         """Gives the replica's link an address at which the replica was found."""
         if (link := self._links.get(replica_id)) is not None:
@@ -283,10 +291,14 @@ class PeerTransport:
 
     async def _send_hello(self, first: peer_pb2.RaftFrame, context: Context, token: bytes) -> None:
         """Answers the first frame. Ends the stream if it can no longer be admitted by then."""
+        stability = self._stability[first.from_replica]
+        stability.note_boot(first.boot.nonce)
+        is_unstable = stability.is_unstable
         await context.write(
             peer_pb2.RaftHello(
                 replica_id=self._replica_id,
-                direct_port=self._direct.port,
+                is_unstable=is_unstable,
+                direct_port=0 if is_unstable else self._direct.port,  # older nodes obey only this
                 direct_token=token,
                 direct_wait_ms=int(self._limits.direct_wait_s * 1000),
             )
@@ -312,6 +324,11 @@ class PeerTransport:
                 cause = "refused"
         finally:
             mine.end()
+            stability = self._stability[mine.replica_id]
+            stability.incoming_breaks.add()
+            if mine.direct_loss:
+                message = "lost the direct connection from the peer"
+                stability.log(log, message, peer=mine.replica_id, detail=mine.direct_loss)
             if self._incoming.get(mine.replica_id) is mine:
                 del self._incoming[mine.replica_id]
                 self._incoming_ended(mine.replica_id, cause)

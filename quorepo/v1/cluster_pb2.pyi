@@ -735,6 +735,7 @@ class NodeCondition(_message.Message):
     PREFERRED_LEADERS_FIELD_NUMBER: _builtins.int
     SILENT_PEERS_FIELD_NUMBER: _builtins.int
     COPYING_FIELD_NUMBER: _builtins.int
+    UNSTABLE_PEERS_FIELD_NUMBER: _builtins.int
     LOG_TIME_AHEAD_MS_FIELD_NUMBER: _builtins.int
     DELETION_PAUSE_S_FIELD_NUMBER: _builtins.int
     disk_free_bytes: _builtins.int
@@ -774,6 +775,10 @@ class NodeCondition(_message.Message):
     def silent_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """the members that answered none of its last three calls"""
 
+    @_builtins.property
+    def unstable_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the members whose Raft connections with it keep breaking"""
+
     def __init__(
         self,
         *,
@@ -791,12 +796,13 @@ class NodeCondition(_message.Message):
         preferred_leaders: _abc.Iterable[_builtins.str] | None = ...,
         silent_peers: _abc.Iterable[_builtins.str] | None = ...,
         copying: _builtins.bool = ...,
+        unstable_peers: _abc.Iterable[_builtins.str] | None = ...,
         log_time_ahead_ms: _builtins.int = ...,
         deletion_pause_s: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "disk_free_inodes", b"disk_free_inodes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "clock_offset_ms", b"clock_offset_ms", "copying", b"copying", "deletion_pause_s", b"deletion_pause_s", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "log_time_ahead_ms", b"log_time_ahead_ms", "preferred_leaders", b"preferred_leaders", "silent_peers", b"silent_peers", "superseded_by", b"superseded_by", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "clock_offset_ms", b"clock_offset_ms", "copying", b"copying", "deletion_pause_s", b"deletion_pause_s", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "log_time_ahead_ms", b"log_time_ahead_ms", "preferred_leaders", b"preferred_leaders", "silent_peers", b"silent_peers", "superseded_by", b"superseded_by", "unstable_peers", b"unstable_peers", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_free_inodes: _TypeAlias = _typing.Literal["disk_free_inodes"]  # noqa: Y015
     _WhichOneofArgType__disk_free_inodes: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes"]  # noqa: Y015

@@ -120,6 +120,7 @@ class NodeCondition:
     copying: bool = added(False)  # files that it lacks are arriving
     log_time_ahead_ms: int = added(0)  # of its clock
     deletion_pause_s: int = added(0)  # the rest of the pause after a jump in time
+    unstable_peers: tuple[str, ...] = added(())  # members whose links to it keep breaking
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

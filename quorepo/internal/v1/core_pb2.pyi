@@ -1171,6 +1171,7 @@ class CoreCondition(_message.Message):
     LAG_MS_FIELD_NUMBER: _builtins.int
     PREFERRED_LEADERS_FIELD_NUMBER: _builtins.int
     SILENT_PEERS_FIELD_NUMBER: _builtins.int
+    UNSTABLE_PEERS_FIELD_NUMBER: _builtins.int
     LOG_TIME_AHEAD_MS_FIELD_NUMBER: _builtins.int
     DELETION_PAUSE_S_FIELD_NUMBER: _builtins.int
     DELETION_PAUSED_FOR_S_FIELD_NUMBER: _builtins.int
@@ -1210,6 +1211,8 @@ class CoreCondition(_message.Message):
     @_builtins.property
     def silent_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
+    def unstable_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
     def certificates(self) -> _containers.RepeatedCompositeFieldContainer[Global___CoreCertificate]: ...
     @_builtins.property
     def failed_handshakes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
@@ -1233,6 +1236,7 @@ class CoreCondition(_message.Message):
         lag_ms: _builtins.int = ...,
         preferred_leaders: _abc.Iterable[_builtins.str] | None = ...,
         silent_peers: _abc.Iterable[_builtins.str] | None = ...,
+        unstable_peers: _abc.Iterable[_builtins.str] | None = ...,
         log_time_ahead_ms: _builtins.int = ...,
         deletion_pause_s: _builtins.int = ...,
         deletion_paused_for_s: _builtins.int = ...,
@@ -1241,7 +1245,7 @@ class CoreCondition(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "disk_free_inodes", b"disk_free_inodes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "awaits_archive", b"awaits_archive", "certificates", b"certificates", "clock_ms", b"clock_ms", "clock_offset_ms", b"clock_offset_ms", "deletion_pause_s", b"deletion_pause_s", "deletion_paused_for_s", b"deletion_paused_for_s", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "failed_handshakes", b"failed_handshakes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "log_time_ahead_ms", b"log_time_ahead_ms", "preferred_leaders", b"preferred_leaders", "silent_peers", b"silent_peers", "superseded_by", b"superseded_by", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "awaits_archive", b"awaits_archive", "certificates", b"certificates", "clock_ms", b"clock_ms", "clock_offset_ms", b"clock_offset_ms", "deletion_pause_s", b"deletion_pause_s", "deletion_paused_for_s", b"deletion_paused_for_s", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "failed_handshakes", b"failed_handshakes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "log_time_ahead_ms", b"log_time_ahead_ms", "preferred_leaders", b"preferred_leaders", "silent_peers", b"silent_peers", "superseded_by", b"superseded_by", "unstable_peers", b"unstable_peers", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_free_inodes: _TypeAlias = _typing.Literal["disk_free_inodes"]  # noqa: Y015
     _WhichOneofArgType__disk_free_inodes: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes"]  # noqa: Y015

@@ -163,6 +163,7 @@ class RaftHello(_message.Message):
     DIRECT_PORT_FIELD_NUMBER: _builtins.int
     DIRECT_TOKEN_FIELD_NUMBER: _builtins.int
     DIRECT_WAIT_MS_FIELD_NUMBER: _builtins.int
+    IS_UNSTABLE_FIELD_NUMBER: _builtins.int
     replica_id: _builtins.str
     direct_port: _builtins.int
     """The port for a direct connection for frames (cluster/peer/direct.py); 0: none."""
@@ -170,6 +171,8 @@ class RaftHello(_message.Message):
     """the first bytes of that connection; valid once"""
     direct_wait_ms: _builtins.int
     """how long the receiver waits for that handshake; 0: half a second"""
+    is_unstable: _builtins.bool
+    """the link keeps breaking, so there is no port for now"""
     def __init__(
         self,
         *,
@@ -177,10 +180,11 @@ class RaftHello(_message.Message):
         direct_port: _builtins.int = ...,
         direct_token: _builtins.bytes = ...,
         direct_wait_ms: _builtins.int = ...,
+        is_unstable: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["direct_port", b"direct_port", "direct_token", b"direct_token", "direct_wait_ms", b"direct_wait_ms", "replica_id", b"replica_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["direct_port", b"direct_port", "direct_token", b"direct_token", "direct_wait_ms", b"direct_wait_ms", "is_unstable", b"is_unstable", "replica_id", b"replica_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -235,6 +235,8 @@ def next_failure_text(status: cluster_pb2.GetStatusResponse) -> str:
     if spare == 0:
         working = [v for v in worst.voters if v not in (*worst.silent, *worst.idle, *worst.lagging)]
         return f"if {' or '.join(working)} fails, pushes and up-to-date clones stop"
+    if any(node.condition.unstable_peers for node in status.nodes):
+        return "if a node fails, pushes could stop, because a link keeps breaking"
     outlook = "pushes and clones continue"
     if refusing := refusing_pushes(status.tier):
         outlook = f"clones continue, but pushes are already refused at {', '.join(refusing)}"

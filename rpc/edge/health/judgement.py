@@ -34,7 +34,7 @@ from quorepo.rpc.edge.health.setting_problems import (
     setting_problems,
     ssh_algorithm_problems,
 )
-from quorepo.rpc.edge.health.slowness import dead_links, lagging_nodes, slow_links
+from quorepo.rpc.edge.health.slowness import dead_links, lagging_nodes, slow_links, unstable_links
 from quorepo.rpc.edge.health.tier_status import refusing_pushes
 from quorepo.rpc.edge.health.url_problems import nodes_with_url_down, url_problems
 from quorepo.v1 import cluster_pb2
@@ -56,7 +56,7 @@ KINDS = (
     *("backup_unsound", "backup_unverified", "job_overdue"),
     *("tier_failing", "tier_differs", "tier_backlog", "tier_full", "tier_behind"),
     *("tier_no_room", "tier_loads_fail", "tier_lost", "tier_shared", "tier_one_copy"),
-    *("removed_member", "drained", "learner", "ssh_algorithms_differ"),
+    *("removed_member", "drained", "learner", "ssh_algorithms_differ", "link_unstable"),
 )
 
 _MEANINGS = {
@@ -144,6 +144,7 @@ def judge(status: cluster_pb2.GetStatusResponse) -> Judgement:
         *(problem for node in status.nodes for problem in node_problems(node, status)),
         *url_problems(members),
         *dead_links(status),
+        *unstable_links(status),
         *slow_links(status),
         *lagging_nodes(status),
         *group_problems(status),

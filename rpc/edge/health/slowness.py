@@ -1,4 +1,4 @@
-"""Finds slow and dead links, lagging nodes and misplaced leaders in a status of the cluster."""
+"""Finds slow, unstable and dead links, lagging nodes and misplaced leaders in a status."""
 
 from __future__ import annotations
 
@@ -57,6 +57,23 @@ def dead_links(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
                 f"{status.answered_by}",
                 f"check the network between {one} and {other}, and the peer port on both",
             )
+
+
+def unstable_links(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
+    """Yields a problem for each link that keeps breaking, however many of its ends report it."""
+    links = {
+        " and ".join(sorted((node.name, peer)))
+        for node in status.nodes
+        for peer in node.condition.unstable_peers
+    }
+    for ends in sorted(links):
+        yield Problem(
+            "link_unstable",
+            "warning",
+            f"the link between {ends} keeps breaking",
+            f'search the logs of {ends} for "lost the direct connection" and "peer not connected", '
+            "which give the cause; check the network between them, and the load on both",
+        )
 
 
 def lagging_nodes(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:

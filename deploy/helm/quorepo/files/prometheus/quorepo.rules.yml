@@ -125,6 +125,14 @@ groups:
         annotations:
           summary: "a link between two nodes of {{ $labels.job }} is slow: requests that use it are delayed"
           action: "quorepo cluster health names the link; check the network and the load on both nodes"
+      - alert: QuorepoLinkUnstable
+        # The range spans the calm between two retries of a direct connection.
+        expr: max by (job) (max_over_time(quorepo_health_problems{kind="link_unstable"}[7m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "a link between two nodes of {{ $labels.job }} keeps breaking: requests may fail"
+          action: "search the nodes' logs for 'the link keeps breaking'; the lines before it give the cause"
       - alert: QuorepoNodeSlow
         expr: max by (job) (quorepo_health_problems{kind="node_slow"}) > 0
         for: 10m

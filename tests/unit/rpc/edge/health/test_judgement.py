@@ -444,6 +444,20 @@ def test_a_dead_link_is_named_once_both_ends_report_it():
     assert problem.what == "the link between n2 and n3 is down, though both answer n1"
 
 
+def test_unstable_links_warn_but_cost_no_vote_and_no_readiness():
+    status = picture()
+    before = judge(status)
+    status.nodes[1].condition.unstable_peers.append("n3")
+    assert [p.what for p in judge(status).problems] == ["the link between n2 and n3 keeps breaking"]
+    for node in status.nodes:
+        node.condition.unstable_peers[:] = {"n1", "n2", "n3"} - {node.name}
+    found = judge(status)
+    assert [problem.kind for problem in found.problems] == ["link_unstable"] * 3
+    assert (found.verdict, found.services) == ("degraded", before.services)
+    assert "may fail" in before.next_failure
+    assert "may fail" not in found.next_failure
+
+
 COPYING = all_of(condition(2, lag_ms=64_000, copying=True), replica(2, match_index=4990))
 
 

@@ -1,0 +1,66 @@
+"""Detects a link that keeps breaking, and limits what it logs. Must not know how links work."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import Counter, defaultdict, deque
+
+from quorepo.storage.logs import fields
+
+WINDOW_S = 60.0
+UNSTABLE_BREAKS = 5  # of one direction within the window; a restart or a pause causes one or two
+_LINES_MAX = 10  # with the same message within the window
+
+
+class _RecentEvents:
+    """Counts the events of the last `WINDOW_S`, up to a maximum."""
+
+    def __init__(self, count_max: int) -> None:
+        self._times: deque[float] = deque(maxlen=count_max)
+
+    def add(self) -> None:
+        self._times.append(time.monotonic())
+
+    def __len__(self) -> int:
+        start = time.monotonic() - WINDOW_S
+        return sum(moment > start for moment in self._times)
+
+
+class LinkStability:
+    """Counts the recent breaks of the connections to and from one peer. Runs in the event loop."""
+
+    def __init__(self) -> None:
+        self._suppressed: Counter[tuple[int, str]] = Counter()
+        self._reset(b"")
+
+    def _reset(self, boot_nonce: bytes) -> None:
+        self._boot_nonce = boot_nonce
+        self.incoming_breaks = _RecentEvents(UNSTABLE_BREAKS)
+        self.outgoing_breaks = _RecentEvents(UNSTABLE_BREAKS)
+        self._lines: dict[tuple[int, str], _RecentEvents] = defaultdict(
+            lambda: _RecentEvents(_LINES_MAX)
+        )
+
+    def note_boot(self, boot_nonce: bytes) -> None:
+        """Forgets the breaks if the peer has restarted, which is not the link's fault."""
+        if boot_nonce != self._boot_nonce:
+            self._reset(boot_nonce)
+
+    @property
+    def is_unstable(self) -> bool:
+        """Whether the connections of either direction keep breaking."""
+        return max(len(self.incoming_breaks), len(self.outgoing_breaks)) >= UNSTABLE_BREAKS
+
+    def log(
+        self, logger: logging.Logger, message: str, level: int = logging.INFO, **values: object
+    ) -> None:
+        """Logs a line at a bounded rate. The next one that is logged counts the suppressed ones."""
+        key = level, message
+        if len(self._lines[key]) >= _LINES_MAX:
+            self._suppressed[key] += 1
+            return
+        self._lines[key].add()
+        if suppressed := self._suppressed.pop(key, 0):
+            values["suppressed"] = suppressed
+        logger.log(level, message, extra=fields(**values))
