@@ -53,7 +53,7 @@ from quorepo.storage.errors import (
     Unavailable,
 )
 from quorepo.storage.logs import Work, fields, work_for
-from quorepo.storage.tasks import log_failure
+from quorepo.storage.tasks import log_failure, shielded
 
 log = logging.getLogger(__name__)
 
@@ -394,7 +394,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
         log_failure(eviction, "evict")
         try:
             # An eviction that has dropped its packs from `DurablePacks` must come to its end.
-            return await asyncio.shield(eviction)
+            return await shielded(eviction)
         except QuorepoError as error:
             await _refuse(context, _TIER_FAILS, error)
 

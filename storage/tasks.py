@@ -1,21 +1,41 @@
-"""Logs the failure of an asyncio task that may outlive all its callers."""
+"""Awaits an asyncio task that may outlive all its callers, and logs its failure."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from typing import Any
+from collections.abc import Awaitable
+from typing import Any, TypeVar
 
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
 
+_T = TypeVar("_T")
+
+
+async def shielded(work: Awaitable[_T]) -> _T:
+    """Awaits work that continues if the caller is cancelled.
+
+    Since Python 3.14, `asyncio.shield` logs a traceback for every error that comes after the caller
+    has left, even if the task's owner handles it.
+    """
+    task = asyncio.ensure_future(work)
+    try:
+        if not task.done():
+            await asyncio.wait([task])
+    except asyncio.CancelledError:
+        if task.done() and not task.cancelled():
+            task.exception()  # both ended at once; asyncio would log it as never retrieved
+        raise
+    return task.result()
+
 
 def log_failure(task: asyncio.Future[Any], name: str) -> None:
     """Logs the task's error once it ends: an expected one as a line, any other with a traceback.
 
-    `asyncio.shield` does not retrieve the error for a caller that was cancelled. asyncio then logs
+    `shielded` does not retrieve the error for a caller that was cancelled. asyncio then logs
     a traceback, even for an error that only means "try again".
     """
 

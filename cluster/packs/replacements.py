@@ -39,7 +39,7 @@ from quorepo.storage.errors import CorruptPack, InvalidArgument, QuorepoError, U
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import fields
 from quorepo.storage.packs.pack_set import PackSetDescription, describe
-from quorepo.storage.tasks import log_failure
+from quorepo.storage.tasks import log_failure, shielded
 from quorepo.storage.upkeep.replacement import NewPack
 from quorepo.storage.upkeep.upkeep_jobs import (
     CheckPruneAgain,
@@ -241,7 +241,7 @@ class ReplacementChecks:
             self._running[key] = task
             log_failure(task, "check replacement")
             task.add_done_callback(lambda _: self._running.pop(key, None))
-        await asyncio.shield(task)
+        await shielded(task)
 
     async def _check(self, key: _Key, group: int, body: Replacement, ahead: bool) -> None:
         started = time.monotonic()

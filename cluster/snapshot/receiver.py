@@ -69,6 +69,7 @@ from quorepo.storage.errors import (
     Unavailable,
 )
 from quorepo.storage.logs import fields
+from quorepo.storage.tasks import shielded
 
 log = logging.getLogger(__name__)
 
@@ -224,7 +225,7 @@ class SnapshotReceiver:
             switch = self._loop.create_task(self._install(group, staged, packs, lost))
             self._switches.add(switch)
             switch.add_done_callback(self._switches.discard)
-            return await asyncio.shield(switch)
+            return await shielded(switch)
 
     async def _check_room(self, size_bytes: int) -> None:
         """Raises StorageFull, or Unavailable if evictions do not make the room."""

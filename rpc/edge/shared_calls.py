@@ -9,6 +9,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Iterator
 from typing import Generic, TypeVar
 
+from quorepo.storage.tasks import shielded
+
 _T = TypeVar("_T")
 
 Tell = Callable[[str], None]
@@ -57,7 +59,7 @@ class SharedCalls(Generic[_T]):
         assert running.task is not None
         running.listeners.append(listener)
         try:
-            return await asyncio.shield(running.task)
+            return await shielded(running.task)
         finally:
             running.listeners.remove(listener)
             if not running.listeners and not running.task.done():

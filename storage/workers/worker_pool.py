@@ -40,6 +40,7 @@ from quorepo.storage.logs import (
     request_text,
 )
 from quorepo.storage.packs.pack_set import PackSetDescription
+from quorepo.storage.tasks import shielded
 from quorepo.storage.workers.job_frames import (
     FRAME_BYTES_MAX,
     FRAME_HEADER,
@@ -382,7 +383,7 @@ class WorkerPool:
                 self._release(worker)
 
         idle, self._idle = self._idle, []
-        await asyncio.shield(asyncio.gather(*(self._spawn(ask(worker)) for worker in idle)))
+        await shielded(asyncio.gather(*(self._spawn(ask(worker)) for worker in idle)))
 
     async def _run(
         self,
@@ -417,7 +418,7 @@ class WorkerPool:
             raise
         except BaseException as error:
             # The pipes are in an unknown state. Shielded: a second cancel must not stop it.
-            await asyncio.shield(self._spawn(self._discard(worker, job)))
+            await shielded(self._spawn(self._discard(worker, job)))
             if isinstance(error, _WorkerDied) and worker.is_overdue:
                 replaced = None
                 raise _TooLong from None

@@ -26,6 +26,7 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import ALLOWED, Identity, Limit, Resource
 from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.storage.errors import QuorepoError, Unauthenticated, Unavailable
+from quorepo.storage.tasks import shielded
 
 _REMEMBERED_MAX = 10_000
 _FAILURE_REMEMBERED_S = 1.0
@@ -168,7 +169,7 @@ class _Guest:
                     raise
         self._ask_if_due()
         if self._asking is not None:
-            await asyncio.shield(self._asking)
+            await shielded(self._asking)
         return self.now()
 
     def _ask_if_due(self) -> Callback:

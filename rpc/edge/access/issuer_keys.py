@@ -28,6 +28,7 @@ from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY
 from quorepo.rpc.edge.request.origin import Clock, Origin
 from quorepo.storage.errors import InvalidArgument, NotFound, QuorepoError, Unavailable
 from quorepo.storage.logs import fields
+from quorepo.storage.tasks import shielded
 from quorepo.v1 import access_pb2
 
 log = logging.getLogger(__name__)
@@ -106,7 +107,7 @@ class IssuerKeys:
                 self._metrics.issuer_refreshes.labels("held_back").inc()
                 return
             attempts.paid_until = max(attempts.paid_until, now) + _PAUSE_S
-        await asyncio.shield(self._started(url))  # other logins wait for the same refresh
+        await shielded(self._started(url))  # other logins wait for the same refresh
 
     def job(self) -> BackgroundJob:
         """Returns the job that refreshes the keys of all issuers."""

@@ -19,6 +19,7 @@ from quorepo.rpc.edge.audit.trail_files import FileSet
 from quorepo.rpc.edge.background import BackgroundJob, NeedsOperator
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.logs import fields
+from quorepo.storage.tasks import shielded
 
 log = logging.getLogger(__name__)
 
@@ -127,7 +128,7 @@ class Trail:
 
     async def write(self) -> None:
         """Writes all that was counted so far."""
-        await asyncio.shield(self._write())  # the lock must be held as long as the thread runs
+        await shielded(self._write())  # the lock must be held as long as the thread runs
 
     async def _write(self) -> None:
         async with self._writing:

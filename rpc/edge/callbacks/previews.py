@@ -30,6 +30,7 @@ from quorepo.storage.disk.layout import DERIVED_KINDS, GroupLayout, derived_path
 from quorepo.storage.disk.links import CopyFailed, share
 from quorepo.storage.errors import RepositoryNotFound, Unauthenticated, Unavailable
 from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.tasks import shielded
 
 
 class Previews:
@@ -103,7 +104,7 @@ class Preview:
             self._making = self._previews.tasks.spawn(
                 self._previews.reads.states.in_thread(self._make), "preview"
             )
-        return await asyncio.shield(self._making)
+        return await shielded(self._making)
 
     def close(self) -> None:
         """Removes the folder, after all tokens have ended."""

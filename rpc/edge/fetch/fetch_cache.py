@@ -33,7 +33,7 @@ from quorepo.storage.git.fetch_jobs import (
 )
 from quorepo.storage.git.fetch_request import Negotiation
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.tasks import log_failure
+from quorepo.storage.tasks import log_failure, shielded
 
 # Makes the answer in the new file, if one is needed, and returns the job's result.
 Build = Callable[[Path, Tell], Awaitable[BuiltPack]]
@@ -102,7 +102,7 @@ class Answer(CachedPack):
         if self.is_sealed:
             return b""
         assert self._trailer is not None
-        return await asyncio.shield(self._trailer)
+        return await shielded(self._trailer)
 
     def _hash(self) -> bytes:
         digest = self.object_format.new_hash()

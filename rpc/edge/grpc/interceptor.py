@@ -64,6 +64,7 @@ from quorepo.storage.errors import (
     Unavailable,
 )
 from quorepo.storage.logs import work_for
+from quorepo.storage.tasks import shielded
 from quorepo.storage.workers.shares import Shares
 
 log = logging.getLogger(__name__)
@@ -296,7 +297,7 @@ class Methods(grpc.GenericRpcHandler):
                             data = _encoded(response)
                             if first is None and not is_buffered:
                                 first = asyncio.create_task(write_message(context, data))
-                                await asyncio.shield(first)
+                                await shielded(first)
                             else:
                                 await write_message(context, data)
             except grpc.aio.AbortError:

@@ -63,6 +63,7 @@ from quorepo.storage.errors import (
 from quorepo.storage.git.commit_reader import existing
 from quorepo.storage.git.fetch_jobs import ObjectSizes
 from quorepo.storage.logs import fields
+from quorepo.storage.tasks import shielded
 from quorepo.storage.workers.shares import Shares, Slots, admitted
 
 log = logging.getLogger(__name__)
@@ -123,7 +124,7 @@ class CacheFills:
                 if other[0] == (session, keys):  # the same request would fail in the same way
                     task.result()
                 return False
-        await asyncio.shield(self.start(mirror, session, keys, work))
+        await shielded(self.start(mirror, session, keys, work))
         return True
 
     def is_running(self, mirror: Mirror, key: object) -> bool:

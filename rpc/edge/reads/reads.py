@@ -43,6 +43,7 @@ from quorepo.storage.moments import Moment, split_address
 from quorepo.storage.names import AT, invisible_part
 from quorepo.storage.packs.open_packs import open_newest
 from quorepo.storage.packs.pack_set import REMOVED_PACKS_S, PackCache
+from quorepo.storage.tasks import shielded
 
 Consistency = Literal["linearizable", "local"]
 
@@ -248,7 +249,7 @@ class Reads:
             )
             self._finding[path] = finding
             finding.add_done_callback(lambda task: self._found(path, task))
-        view = await asyncio.shield(finding)
+        view = await shielded(finding)
         if view is not None:
             note_repository(path, view.repository_id, view.row.counter)
         return view

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 from quorepo.rpc.edge.request.record import current_change
 from quorepo.storage.logs import fields
+from quorepo.storage.tasks import shielded
 
 log = logging.getLogger(__name__)
 
@@ -27,7 +28,7 @@ class Tasks:
         change = current_change()
         if change is not None:
             change.follow(task)
-        result: _T = await asyncio.shield(task)
+        result: _T = await shielded(task)
         return result
 
     def spawn(self, work: Coroutine[Any, Any, Any], name: str) -> asyncio.Task[Any]:

@@ -15,6 +15,7 @@ from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.web.cluster_picture import drawn_nodes, prose_and_commands, timeline
 from quorepo.rpc.edge.web.page import Page, SiteRoute
 from quorepo.storage.errors import PermissionDenied, Unavailable
+from quorepo.storage.tasks import shielded
 from quorepo.v1.observation_pb2 import GetActivityResponse, RunningRequest
 
 _REFRESH_S = 5
@@ -69,7 +70,7 @@ class ClusterPage:
         if user not in self._asked:
             self._asked[user] = asyncio.create_task(self._ask(page.identity))
             asyncio.get_running_loop().call_later(_ACTIVITY_KEPT_S, self._asked.pop, user)
-        return await asyncio.shield(self._asked[user])
+        return await shielded(self._asked[user])
 
     async def _ask(self, identity: Identity) -> GetActivityResponse:
         try:

@@ -31,6 +31,7 @@ from quorepo.rpc.edge.request.request_context import RequestContext, current_req
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.storage.errors import PermissionDenied
+from quorepo.storage.tasks import shielded
 from quorepo.v1 import rule_pb2
 
 log = logging.getLogger(__name__)
@@ -206,7 +207,7 @@ class Quotas:
 
         while True:  # writes to other folders get the lock between two pages of a first count
             # A cancelled caller must not free the lock while the thread runs.
-            done: list[_T] = await asyncio.shield(self._tasks.spawn(locked(), "count for quotas"))
+            done: list[_T] = await shielded(self._tasks.spawn(locked(), "count for quotas"))
             if done:
                 return done[0]
 

@@ -24,6 +24,7 @@ from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.writes import reservations
 from quorepo.rpc.edge.writes.reservations import Reservation, Reservations
 from quorepo.storage.errors import AlreadyExists, NotFound
+from quorepo.storage.tasks import shielded
 from support.load.one_order import ABSENT, TAKEN, Call, choose
 from support.state.state_log import Machine, result_of
 
@@ -63,7 +64,7 @@ class _World:
     ) -> log_pb2.Result:
         applying = asyncio.create_task(self._apply(group, command))
         self._late.add(applying)
-        result = await asyncio.shield(applying)
+        result = await shielded(applying)
         await self._pause()
         return check_result(result)
 
