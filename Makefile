@@ -14,6 +14,7 @@ LOCK := deploy/lock.txt
 EXTRAS := dev,mcp,otel
 LOWEST := build/lowest
 LOWEST_LOCK := tests/lock-lowest.txt
+NEWEST := build/newest
 DOCS := build/docs
 DOCS_LOCK := docs/site/lock.txt
 FUZZ := build/fuzz
@@ -21,15 +22,10 @@ COVERAGE := build/coverage
 TOOLS := build/tools
 TOOLS_LOCK := .ci/tools-lock.txt
 
-.PHONY: dist audit lock docs demo test test-release test-lowest test-evicting test-fronts clients promtool seaweedfs browser kubernetes guest actionlint check generate clean simulate fuzz coverage
+.PHONY: dist audit lock docs demo test test-release test-lowest test-newest test-evicting test-fronts clients promtool seaweedfs browser kubernetes guest actionlint check generate clean simulate fuzz coverage
 
-# $(call install,ENVIRONMENT,LOCK,ARGUMENTS OF PIP). The build backend comes first and from the lock too:
-# for an isolated build pip would take the newest.
-define install
-test -x $(1)/bin/python || $(PYTHON) -m venv $(1)
-$(1)/bin/python -m pip install --quiet --disable-pip-version-check -c $(2) setuptools
-$(1)/bin/python -m pip install --quiet --disable-pip-version-check -c $(2) --no-build-isolation --use-pep517 $(3)
-endef
+# $(call install,ENVIRONMENT,LOCK,ARGUMENTS OF PIP)
+install = sh deploy/make_venv.sh "$(PYTHON)" $(1) $(2) $(3)
 
 $(VENV)/.runtime: pyproject.toml $(LOCK)
 	$(call install,$(VENV),$(LOCK),--editable .)
@@ -41,6 +37,16 @@ $(VENV)/.dev: pyproject.toml $(LOCK)
 
 $(LOWEST)/.installed: pyproject.toml $(LOWEST_LOCK)
 	$(call install,$(LOWEST),$(LOWEST_LOCK),-r $(LOWEST_LOCK) --editable .)
+	touch $@
+
+$(NEWEST)/.programs: tests/newest.txt
+	rm -rf $(NEWEST)
+	micromamba create --quiet --yes --prefix "$(CURDIR)/$(NEWEST)/programs" --override-channels --channel conda-forge --file $<
+	touch $@
+
+$(NEWEST)/venv/.installed: override PYTHON := $(NEWEST)/programs/bin/python
+$(NEWEST)/venv/.installed: $(NEWEST)/.programs pyproject.toml $(LOCK)
+	$(call install,$(@D),$(LOCK),--editable '.[$(EXTRAS)]')
 	touch $@
 
 # atheris has wheels for Python 3.11 to 3.13 on x86-64; elsewhere it needs clang.
@@ -67,9 +73,9 @@ LOCK_ARGS ?= --upgrade
 COMPILE = build/uv/bin/uv pip compile --quiet --universal --python build/uv/bin/python --python-version 3.11 \
     --no-annotate --custom-compile-command "make lock" $(LOCK_ARGS)
 lock:
-	test -x build/uv/bin/python || $(PYTHON) -m venv build/uv
+	test -x build/uv/bin/pip || $(PYTHON) -m venv build/uv
 	build/uv/bin/python -m pip install --quiet --disable-pip-version-check uv==0.13.15
-	$(COMPILE) --extra dev --extra mcp --extra otel pyproject.toml --output-file $(LOCK)
+	$(COMPILE) --extra dev --extra markdown --extra mcp --extra otel pyproject.toml --output-file $(LOCK)
 	build/uv/bin/python tests/support/lowest_versions.py > build/uv/lowest.in
 	$(COMPILE) build/uv/lowest.in --output-file $(LOWEST_LOCK)
 	$(COMPILE) docs/site/requirements.in --output-file $(DOCS_LOCK)
@@ -94,7 +100,7 @@ demo: $(VENV)/.runtime
 # Without the `=`, pytest takes the suite `deploy` for the folder of that name.
 test: SUITES ?= first
 test: $(VENV)/.dev
-	$(foreach name,$(filter lowest evicting fronts,$(SUITES)),$(error $(name) is not a suite; run make test-$(name)))
+	$(foreach name,$(filter lowest newest evicting fronts,$(SUITES)),$(error $(name) is not a suite; run make test-$(name)))
 	$(PYTEST) --suites="$(SUITES)" $(TEST_ARGS)
 
 # Everything, with the slow tests, in parts. PARTS="tier chaos" runs some of them.
@@ -106,6 +112,14 @@ test-release:
 test-lowest: BIN := $(LOWEST)/bin
 test-lowest: $(LOWEST)/.installed
 	$(PYTEST) --suites=lowest -k "not test_the_reference_is_current" $(TEST_ARGS)
+
+# `make test` again, with the newest Python, OpenSSL and git, and with git 3.0's defaults. It takes SUITES too.
+# Root becomes `nobody` in a user namespace, where it has no privilege but still owns its files. WITHOUT_ROOT= prevents that.
+WITHOUT_ROOT = $(if $(filter 0,$(shell id -u)),unshare --map-user=65534 --map-group=65534)
+test-newest: BIN := $(NEWEST)/venv/bin
+test-newest: SUITES ?= first newest
+test-newest: $(NEWEST)/venv/.installed
+	PATH="$(CURDIR)/$(NEWEST)/programs/bin:$$PATH" QUOREPO_TEST_GIT3=1 $(WITHOUT_ROOT) $(PYTEST) --suites="$(SUITES)" $(TEST_ARGS)
 
 # Some tests again, with all packs and LFS files evicted after every request.
 test-evicting: $(VENV)/.dev

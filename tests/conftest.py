@@ -26,6 +26,10 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
 ignore_personal_configuration()
 
+# Every server of a test is on this machine. The proxy stays for what a test installs.
+_NO_PROXY = os.environ.get("no_proxy") or os.environ.get("NO_PROXY") or "localhost"
+os.environ["no_proxy"] = os.environ["NO_PROXY"] = f"{_NO_PROXY},localhost,127.0.0.1,::1"
+
 gc.disable()  # until all tests are collected; a sixth less CPU time for the whole run
 
 TESTS = Path(__file__).parent

@@ -13,13 +13,14 @@ import sys
 
 _MEMORY_BYTES_MAX = 256 * 1024 * 1024
 _EXIT_TOO_LARGE = 3
+_EXIT_NO_PARSER = 4
 
 
 def unsafe_html(text: str, cpu_s: float, length_max: int) -> str | None:
-    """The HTML of a document, not sanitised. None if the parser crashes or exceeds a limit."""
+    """Returns unsanitised HTML, or None if the parser is missing, crashes or exceeds a limit."""
     command = [sys.executable, "-P", __file__, str(cpu_s), str(length_max)]
     ended = subprocess.run(command, input=text.encode(), capture_output=True, check=False)
-    if ended.returncode < 0 or ended.returncode == _EXIT_TOO_LARGE:
+    if ended.returncode < 0 or ended.returncode in (_EXIT_TOO_LARGE, _EXIT_NO_PARSER):
         return None
     if ended.returncode:
         cause = ended.stderr.decode(errors="replace").strip().rpartition("\n")[2]
@@ -28,7 +29,10 @@ def unsafe_html(text: str, cpu_s: float, length_max: int) -> str | None:
 
 
 def _main(cpu_s: float, length_max: int) -> int:
-    from cmarkgfm.cmark import Options, github_flavored_markdown_to_html
+    try:
+        from cmarkgfm.cmark import Options, github_flavored_markdown_to_html
+    except ImportError:  # optional where it has no wheel; `quorepo doctor` reports that
+        return _EXIT_NO_PARSER
 
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     inherited, hard = resource.getrlimit(resource.RLIMIT_DATA)

@@ -10,6 +10,7 @@ import dataclasses
 import fcntl
 import os
 import shutil
+import ssl
 import subprocess
 import sys
 import tomllib
@@ -19,6 +20,7 @@ from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
+from packaging.version import Version
 from support.waiting import PATIENCE_S
 
 from quorepo.cluster.state.levels import LEVEL
@@ -89,7 +91,8 @@ def provide(release: Release, cache: Path) -> Program:
     Skips the test where git's history does not reach back to it; where all is there, as in CI, a
     skipped test fails (tests/conftest.py).
     """
-    tree, environment = cache / release.commit, cache / f"{release.commit}-venv"
+    tree = cache / f"{release.commit}-{sys.implementation.cache_tag}"
+    environment = cache / f"{tree.name}-venv"
     python = Path(sys.executable)
     with (cache / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -98,14 +101,23 @@ def provide(release: Release, cache: Path) -> Program:
             _make(tree, lambda part: _unpack(release, part))
         project = tomllib.loads((tree / "pyproject.toml").read_text())["project"]
         needed = project["dependencies"]
-        if not all(map(is_installed, needed)):
+        # Only pages need cmarkgfm, which this Python may lack.
+        if not all(is_installed(one) or one.startswith("cmarkgfm") for one in needed):
             if not environment.exists():
                 _make(environment, lambda part: _install(needed, part))
             python = environment / "bin/python"
+        if _needs_old_platform(release) and not (tree / "sitecustomize.py").exists():
+            shutil.copy(ROOT / "storage/tls_errors.py", tree)
+            shutil.copy(ROOT / "tests/released/old_platform.py", tree / "sitecustomize.py")
     program = Program(tree, python)
     found = program.run("-c", "import quorepo; print(quorepo.__file__)").stdout.strip()
     assert found == str(tree / "quorepo/__init__.py")
     return program
+
+
+def _needs_old_platform(release: Release) -> bool:
+    is_new = ssl.OPENSSL_VERSION_INFO >= (3, 4) or sys.version_info >= (3, 14)
+    return is_new and Version(release.version) < Version("0.11")
 
 
 def _make(folder: Path, fill: Callable[[Path], None]) -> None:

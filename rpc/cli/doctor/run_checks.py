@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import sqlite3
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -9,6 +10,7 @@ from pathlib import Path
 from quorepo.rpc.cli.doctor import disk_checks, network_checks, secret_checks
 from quorepo.rpc.cli.doctor.archive_checks import check_archive, check_tier
 from quorepo.rpc.cli.doctor.findings import CHECKS, Finding, Machine
+from quorepo.rpc.cli.doctor.library_checks import check_libraries
 from quorepo.rpc.cli.doctor.load_checks import check_edge_load
 from quorepo.rpc.config.node_config import load_config
 from quorepo.rpc.edge.access.users_file import load_tokens
@@ -54,7 +56,7 @@ def examine(config_file: Path, *, token: str = "", timeout_s: float = 3.0) -> It
         12: lambda: network_checks.check_heard(machine, others),
         13: lambda: network_checks.check_clocks(machine, others),
         14: lambda: network_checks.check_cluster(machine),
-        15: lambda: disk_checks.check_machine(machine),
+        15: lambda: itertools.chain(disk_checks.check_machine(machine), check_libraries()),
         16: lambda: check_archive(machine),
         17: lambda: check_tier(machine),
         18: lambda: check_edge_load(machine),

@@ -3,6 +3,7 @@
 import re
 import tomllib
 from importlib import metadata
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -14,10 +15,10 @@ ROOT = Path(__file__).resolve().parents[3]
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
 BACKEND = PYPROJECT["build-system"]["requires"]
 EXTRAS = PYPROJECT["project"]["optional-dependencies"]
-WANTED = PYPROJECT["project"]["dependencies"] + EXTRAS["dev"] + EXTRAS["mcp"] + EXTRAS["otel"]
+WANTED = sum(EXTRAS.values(), PYPROJECT["project"]["dependencies"])
 PLATFORMS = [
     {"python_version": python, "python_full_version": f"{python}.0", "platform_machine": machine}
-    for python in ("3.11", "3.12", "3.13", "3.14")
+    for python in ("3.11", "3.12", "3.13", "3.14", "3.15")
     for machine in ("x86_64", "aarch64")
 ] + [{"sys_platform": "win32"}, {"sys_platform": "darwin"}]
 
@@ -55,7 +56,10 @@ def test_a_lock_satisfies_pyproject_on_every_platform(lock, requirements):
 def test_the_lock_pins_the_indirect_dependencies():
     """pip takes the newest version of a package that the constraints do not name."""
     pins = lines_of("deploy/lock.txt")
-    needed = [need for pin in applying(pins, {}) for need in metadata.requires(pin.name) or []]
+    names = {pin.name for pin in applying(pins, {})}
+    if not find_spec("cmarkgfm"):  # optional where it has no wheel
+        names.remove("cmarkgfm")
+    needed = [need for name in names for need in metadata.requires(name) or []]
     assert needed
     assert unsatisfied(needed, pins, {"extra": ""}) == []
 
@@ -67,6 +71,7 @@ def test_the_lock_pins_the_indirect_dependencies():
         "deploy/lock.txt",
         "docs/site/lock.txt",
         "tests/lock-lowest.txt",
+        "tests/newest.txt",
         "tests/released/lock.txt",
     ],
 )
