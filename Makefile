@@ -115,7 +115,8 @@ test-lowest: $(LOWEST)/.installed
 
 # `make test` again, with the newest Python, OpenSSL and git, and with git 3.0's defaults. It takes SUITES too.
 # Root becomes `nobody` in a user namespace, where it has no privilege but still owns its files. WITHOUT_ROOT= prevents that.
-WITHOUT_ROOT = $(if $(filter 0,$(shell id -u)),unshare --map-user=65534 --map-group=65534)
+# Tests that need root are then skipped, in CI too.
+WITHOUT_ROOT = $(if $(filter 0,$(shell id -u)),env -u QUOREPO_REQUIRED unshare --map-user=65534 --map-group=65534)
 test-newest: BIN := $(NEWEST)/venv/bin
 test-newest: SUITES ?= first newest
 test-newest: $(NEWEST)/venv/.installed

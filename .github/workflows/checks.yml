@@ -23,6 +23,20 @@ jobs:
           persist-credentials: false
       - run: make test
 
+  debian-13: # its own Python and git, a clone of depth 1, no compiler, no root, and a strict umask
+    runs-on: ubuntu-24.04
+    container:
+      image: debian:13
+      options: --init
+    timeout-minutes: 20
+    steps:
+      - run: apt-get update && apt-get install --yes --no-install-recommends ca-certificates git make python3-venv
+      - uses: actions/checkout@v7.0.1
+        with:
+          persist-credentials: false
+      - run: useradd --create-home tester && chown -R tester .
+      - run: umask 077 && setpriv --reuid tester --regid tester --clear-groups --reset-env make test
+
   laptop: # no node runs there, so the tour has no cluster
     strategy:
       fail-fast: false
@@ -56,7 +70,7 @@ jobs:
           import json, os, runpy
           table = runpy.run_path("tests/support/suites.py")
           is_main = os.environ["GITHUB_EVENT_NAME"] == "push"
-          names = [*table["SUITES"], *table["RERUNS"]] if is_main else ["unit", "edge", "sample"]
+          names = [*table["SUITES"], *table["RERUNS"]] if is_main else ["newest", "unit", "edge", "sample"]
           print("arguments=" + json.dumps([f"--after-first --suite {name}" for name in ["check", "first", *names]]))
           END
 
