@@ -18,11 +18,21 @@ _RFC_4716 = re.compile(
     re.MULTILINE,
 )
 _BINARY_OPENPGP = re.compile(rb"(\x98.|\x99..|\xc6..?)\x04", re.DOTALL)  # a public key packet
+# An SSH key's base64 begins with its type: ssh-rsa or ssh-dss, ssh-ed25519, ecdsa-, sk-.
+_ANY_PUBLIC = re.compile(
+    r"AAAA(B3NzaC1|C3NzaC1|E2VjZHNh|GnNrLXNz|InNrLWVj)|-cert-v01@openssh\.com\s"
+    r"|-- ?BEGIN (\w+ )?(PUBLIC KEY|CERTIFICATE)"
+)
 _WANTED = "give one key as in ~/.ssh/id_ed25519.pub, or as PuTTYgen's 'Save public key' writes it"
 CERTIFICATE = (
     "is a certificate, which never logs in here; give the plain key, such as id_ed25519.pub "
     "beside id_ed25519-cert.pub"
 )
+
+
+def holds_public_key(text: str) -> bool:
+    """Whether a text contains a public key or a certificate, even a cut or unusable one."""
+    return bool(_ANY_PUBLIC.search(text))
 
 
 def public_lines(content: str | bytes, wanted: str) -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -14,7 +15,7 @@ from quorepo.rpc.common.client_tls import client_context
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.commit_keys import ServerKeys
 from quorepo.rpc.edge.access.tls import listener_certificates, load_listener_cas, trusted_by
-from quorepo.rpc.edge.access.users_file import load_users
+from quorepo.rpc.edge.access.users_file import ignored_users, load_users
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.ssh.algorithms import check_algorithms
 from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
@@ -48,6 +49,8 @@ def file_warnings(config: NodeConfig) -> Iterator[str]:
             client_context(ca_pem=trusted_by(api, tls))
         except (OSError, ValueError, TypeError):  # the last two for text that is not ASCII
             yield f"grpc.tls.ca_file {str(api.ca_file)!r} holds a damaged certificate"
+    with contextlib.suppress(ConfigError, OSError):  # `file_problems` has these
+        yield from ignored_users(config.auth.tokens_file)
     if lost := lost_mark_warning(config):
         yield lost
     try:

@@ -13,6 +13,7 @@ import hashlib
 import hmac
 import logging
 import re
+import secrets
 import time
 import tomllib
 from collections.abc import Iterator, Mapping
@@ -24,7 +25,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import load_ssh_public_key
 
 from quorepo.cluster.peer.certificates import read_private
-from quorepo.rpc.common.public_keys import CERTIFICATE, openssh_line
+from quorepo.rpc.common.public_keys import CERTIFICATE, holds_public_key, openssh_line
 from quorepo.rpc.common.tokens import token_digest
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.request.rights import NAME, Identity, Proof, Role
@@ -38,6 +39,7 @@ _ROLES = ("read", "write", "admin")
 _TOKEN_CHARACTERS_MIN = 20
 _SHA256_HEX = re.compile(r"[0-9a-f]{64}")
 _RSA_BITS_MIN = 2048
+_SECRET_WITHOUT_TOKENS = secrets.token_bytes(32)  # for a file whose tokens are all ignored
 _INTERVAL_S = 0.3  # a change is in force after two checks
 
 
@@ -85,7 +87,7 @@ class FileUsers:
 
     def derived_key(self, purpose: bytes) -> bytes:
         """The secret with which members below level 5 sign."""
-        digests = b"".join(sorted(self._digests.values()))
+        digests = b"".join(sorted(self._digests.values())) or _SECRET_WITHOUT_TOKENS
         return hmac.new(digests, b"quorepo " + purpose, hashlib.sha256).digest()
 
     def _add(self, user: str, role: Role, proof: Proof) -> None:
@@ -138,7 +140,19 @@ class UsersFile:
 
 def load_users(path: Path) -> FileUsers:
     """Loads the tokens and SSH keys of the users file. Raises ConfigError."""
+    for why in ignored_users(path):
+        log.warning("auth.tokens_file: a user is ignored", extra=fields(why=why))
     return FileUsers(load_tokens(path), load_ssh_keys(path))
+
+
+def ignored_users(path: Path) -> list[str]:
+    """Returns a warning for each user whose token is a public key. Raises ConfigError."""
+    return [
+        f"auth.tokens_file: user {user!r} is ignored, because its token is a public key; write "
+        f'"{user}" = {{ role = "read", ssh_keys = ["KEY"] }}'
+        for user, value, _keys in _users(path)
+        if isinstance(value, str) and holds_public_key(value)
+    ]
 
 
 def load_tokens(path: Path) -> Mapping[str, str | TokenDigest]:
@@ -151,11 +165,12 @@ def load_tokens(path: Path) -> Mapping[str, str | TokenDigest]:
     tokens: dict[str, str | TokenDigest] = {}
     for user, value, _keys in _users(path):
         if isinstance(value, str):
-            tokens[user] = value
+            if not holds_public_key(value):  # a node must still start with such a file
+                tokens[user] = value
         elif "sha256" in value:
             tokens[user] = TokenDigest(bytes.fromhex(value["sha256"]), value["role"])
     digests = [t if isinstance(t, TokenDigest) else TokenDigest.of(t) for t in tokens.values()]
-    if not digests:  # what the nodes sign with (`FileUsers.derived_key`) would be no secret
+    if not (digests or ignored_users(path)):  # the nodes would share no `FileUsers.derived_key`
         raise ConfigError(f"auth.tokens_file {str(path)!r}: no user has a token")
     if len({token.sha256 for token in digests}) != len(digests):
         raise ConfigError(f"auth.tokens_file {str(path)!r}: two users have the same token")

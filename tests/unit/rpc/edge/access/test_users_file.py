@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hmac
 import json
 from pathlib import Path
 
@@ -9,7 +10,7 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
-from quorepo.rpc.edge.access.users_file import load_ssh_keys, load_tokens
+from quorepo.rpc.edge.access.users_file import ignored_users, load_ssh_keys, load_tokens, load_users
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.storage.errors import ConfigError
 
@@ -69,3 +70,23 @@ def test_nobody_with_a_token_is_refused(tmp_path: Path) -> None:
     for text in ("", f'dev = {{ role = "write", ssh_keys = {keys} }}\n'):
         with pytest.raises(ConfigError, match="no user has a token"):
             load_tokens(users(tmp_path / "tokens", text))
+
+
+def test_a_public_key_is_no_token_and_the_other_users_stay(tmp_path):
+    for key in (
+        ed25519.Ed25519PrivateKey.generate(),
+        ec.generate_private_key(ec.SECP256R1()),
+        rsa.generate_private_key(65537, 2048),
+    ):
+        text = line(key)
+        pem = key.public_key().public_bytes(
+            serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo
+        )
+        for form in (text, f"no-pty {text}\n", text.split()[1], text[:60], pem.decode()):
+            path = users(tmp_path / "tokens", f"{TOKEN}ci = {json.dumps(form)}")
+            assert load_users(path).roles == {"admin": "admin"}
+            (warning,) = ignored_users(path)
+            assert "'ci' is ignored" in warning
+    left = load_users(users(path, f'ci = "{text}"\nb = {{role = "read", ssh_keys = ["{text}"]}}'))
+    assert left.roles == {"b": "read"}
+    assert left.derived_key(b"x") != hmac.digest(b"", b"quorepo x", "sha256")
