@@ -41,7 +41,7 @@ _UNVERIFIED = re.compile(rb"^committer quorepo from unverified (\w{12}) <", re.M
 class Signer(Struct):
     """Signs the commits that the server creates for one request, with the server's key."""
 
-    private_key: bytes
+    private_key: bytes  # empty: this node has none
     email: str
     now_s: int
     caller: str
@@ -56,7 +56,14 @@ class Signer(Struct):
         """Returns the commit with the server as its committer, and with a signature.
 
         `copied`: the commits whose changes it repeats. `is_derived`: the caller added no content.
+        Raises Unavailable, with `signing_key` in its metadata.
         """
+        if not self.private_key:
+            raise Unavailable(
+                "a rule tells the server to sign, but this node has no key; nothing was changed",
+                next_step="ask an operator to set git.signing_key_file on every node",
+                signing_key="missing",
+            )
         hash_bytes = objects.object_format.hash_bytes
         name = self._name(objects, copied, is_derived)
         line = f"committer {name} <{self.email}> {self.now_s} +0000".encode()
@@ -67,6 +74,7 @@ class Signer(Struct):
             raise Unavailable(
                 f"the key in git.signing_key_file cannot sign ({error}); nothing was changed",
                 next_step="ask an operator whether it has expired",
+                signing_key="unusable",
             ) from None
 
     def _name(self, objects: PackSet, copied: Sequence[bytes], is_derived: bool) -> str:

@@ -164,7 +164,9 @@ class LandPushes(Job[list[Landed | NotLanded]]):
                 try:
                     results.append(made := chain.add(push, listed))
                 except Rejected as error:
-                    if type(error) not in (Rejected, _Conflicted, CorruptPack, LimitExceeded):
+                    of_one_push = (Rejected, _Conflicted, CorruptPack, LimitExceeded)
+                    # The other pushes may need no signature.
+                    if type(error) not in of_one_push and "signing_key" not in error.metadata:
                         raise  # it says something about this node, not about the push
                     results.append(NotLanded(str(error), isinstance(error, _Conflicted)))
                     continue

@@ -18,7 +18,7 @@ from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.rights import Proof, Resource
-from quorepo.storage.errors import ConfigError, Rejected, Unavailable
+from quorepo.storage.errors import ConfigError, Rejected
 from quorepo.storage.git.signature_formats import (
     expiry_of,
     is_openpgp,
@@ -116,12 +116,7 @@ class CommitKeys:
         return signs_commits(self.directory, Resource(view.path, view.repository_id), ref)
 
     async def signer(self, view: RepositoryView, caller: str, copied: list[ListSigners]) -> Signer:
-        """The signer for one job. Raises Unavailable without a key, and what workers raise."""
-        if not self.server.private_key:
-            raise Unavailable(
-                "a rule tells the server to sign, but this node has no key; nothing was changed",
-                next_step="ask an operator to set git.signing_key_file on every node",
-            )
+        """The signer for one job, which may need no signature. Raises what workers raise."""
         ids: set[str] = set()
         for job in copied:
             ids |= (await self.workers.run(job, view.describe(), self.limits.worker_timeout_s))[0]

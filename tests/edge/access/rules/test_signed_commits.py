@@ -342,6 +342,15 @@ def test_a_landing_signs_again_only_what_it_verified(admin, app, work, push, com
         committer()
 
 
+def test_a_node_without_a_key_lands_what_needs_no_signature(api, app, work, push, monkeypatch):
+    monkeypatch.setattr(api.under_test.edge.commit_keys, "server", ServerKeys(GitSection()))
+    signed(work, "behind")
+    for options in ((), ("-oland=merge",)):
+        assert "this node has no key" in push(*options, LAND)["main"]
+    signed(work, "ahead", "main")
+    assert not push(LAND)
+
+
 @both_formats
 def test_openpgp_keys_of_users(api, admin, user, work, push, gpg):
     gpg("--quick-generate-key", "ada@example.com", "ed25519", "cert")
