@@ -138,6 +138,8 @@ def add(
     else:
         sentence = f"added user {name}; {about_token(made)}"
         emit_token({"name": name, "token": made.token}, settings.output, sentence)
+    for warning in made.change.warnings:
+        note(f"warning: {warning}")
     if role is None and settings.output == "table":
         note(f"next: quorepo access grant {name} write PATH")
     note_behind(made.change)
@@ -386,6 +388,9 @@ def _add_members(
                 next_step="run the same command again (harmless)",
                 exit_code=EXIT_PARTLY if error.conclusion == "rejected" else EXIT_UNKNOWN,
             ) from error
+        if done < len(names) - 1:  # the caller prints those of the last change
+            for warning in change.warnings:
+                note(f"warning: {warning}")
     return change
 
 

@@ -38,6 +38,7 @@ from quorepo.rpc.edge.access.users_file import UsersFile, ssh_key
 from quorepo.rpc.edge.grpc.access_service import AccessCalls, after_commit, role_message, role_of
 from quorepo.rpc.edge.grpc.conversions import PageKey, page_size, timestamp
 from quorepo.rpc.edge.grpc.error_status import Context
+from quorepo.rpc.edge.grpc.inherited_names import inherited_by
 from quorepo.rpc.edge.grpc.integrations import Integrations
 from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.grpc.removal_warnings import Loss
@@ -106,7 +107,12 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         token, credential = self._token(request.user, request.token)
         role = role_of(request.role) if request.role else ""
         change = entries.ChangeAccess(add_user=entries.AddUser(token=credential, role=role))
-        return await self._add(request, context, change, credential, token)
+        made = await self._add(request, context, change, credential, token)
+        made.change.warnings.extend(await self._inherited_by(request.user))
+        return made
+
+    async def _inherited_by(self, name: str) -> list[str]:
+        return await inherited_by(name, self._directory, self._integrations, self._states)
 
     async def GetUser(self, request: user_pb2.GetUserRequest, context: Context) -> user_pb2.User:
         """Returns a user with its credentials and integrations, but no digest."""
@@ -337,7 +343,9 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         )
         change = entries.ChangeAccess(set_group_member=member)
         if member.is_member:
-            return (await self._access_calls.commit(request, context, change))[0]
+            answer, _ = await self._access_calls.commit(request, context, change)
+            answer.warnings.extend(await self._inherited_by(member.group))
+            return answer
         left = partial(reaching_as_group, user=member.user, group=member.group)
         loss = Loss(member.user)
         return await self._access_calls.commit_removal(request, context, change, loss, left)

@@ -163,3 +163,16 @@ def test_a_listing_follows_the_repository(admin, writer, team):
     admin.repositories.create(f"{team}b")
     assert paths(admin, f"{team}b") == [""]
     assert deleted.repository_id not in paths(admin, "/")
+
+
+def test_a_new_user_or_group_is_told_what_its_name_inherits(api, admin, team, user, tmp_path):
+    run = runner(tmp_path, api.under_test.edge.config.listen.grpc)
+    name, group = f"new-{team[:-1]}", f"@{team[:-1]}"
+    admin.rules.set(team, "main", pushers=[name, group])
+    admin.access.grant(group, "admin", team)
+    rule = f"inherits the right to push under rules: 'main' on '{team}'"
+    assert rule in run("user", "add", name).stderr
+    assert "inherits" not in run("user", "add", f"{name}2").stderr
+    told = run("user", "group", "add", group, name, user.user).stderr
+    assert told.count(rule) == told.count(f"inherits grants: admin on '{team}'") == 1
+    assert "inherits" not in run("user", "group", "add", group, f"{name}2").stderr
