@@ -250,6 +250,7 @@ class LongRunningOperation(_message.Message):
     OBJECTS_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     LFS_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """<node>/<start of the node>/<request id>"""
     state: Global___LongRunningOperation.State.ValueType
@@ -277,6 +278,10 @@ class LongRunningOperation(_message.Message):
     def lfs(self) -> Global___LfsImport:
         """not set: the node imports no LFS files, because it is older than 0.4.0"""
 
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """human-readable; those about LFS files are in `lfs`"""
+
     def __init__(
         self,
         *,
@@ -293,10 +298,11 @@ class LongRunningOperation(_message.Message):
         objects: _builtins.int = ...,
         request_id: _builtins.str = ...,
         lfs: Global___LfsImport | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["end_time", b"end_time", "lfs", b"lfs", "revision", b"revision", "start_time", b"start_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_done", b"bytes_done", "end_time", b"end_time", "error_message", b"error_message", "error_reason", b"error_reason", "lfs", b"lfs", "name", b"name", "objects", b"objects", "path", b"path", "phase", b"phase", "request_id", b"request_id", "revision", b"revision", "start_time", b"start_time", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_done", b"bytes_done", "end_time", b"end_time", "error_message", b"error_message", "error_reason", b"error_reason", "lfs", b"lfs", "name", b"name", "objects", b"objects", "path", b"path", "phase", b"phase", "request_id", b"request_id", "revision", b"revision", "start_time", b"start_time", "state", b"state", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -62,7 +62,7 @@ class ClientOptions:
     sticky: bool = False  # calls stay with one endpoint until it fails, in place of round robin
     always_tls: bool = False  # without `ca_pem`, the system's CAs are trusted
     server_name: str = ""  # the name in the certificate, if it is not the endpoint's host
-    on_warning: Callable[[str], None] | None = None  # is told that the token expires soon
+    on_warning: Callable[[str], None] | None = None  # such as that the token expires soon
     token_source: Callable[[], str] | None = None  # asked for each call, in place of `token`
 
     def metadata(self) -> tuple[tuple[str, str], ...]:

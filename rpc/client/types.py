@@ -460,6 +460,7 @@ class LongRunningOperation:
     start_time: datetime | None
     end_time: datetime | None
     lfs: LfsImport | None = added(None)  # noqa: RUF009
+    warnings: tuple[str, ...] = added(())
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""Passes the warning in a response's headers to `ClientOptions.on_warning`."""
+"""Passes the warnings in a response's headers and trailers to `ClientOptions.on_warning`."""
 
 from __future__ import annotations
 
@@ -23,6 +23,7 @@ async def unary_answer(stub: Any, sent: Any, on_warning: OnWarning | None, **opt
     answer = await call
     if on_warning:
         pass_warning(await call.initial_metadata(), on_warning)
+        pass_warning(await call.trailing_metadata(), on_warning)
     return answer
 
 
@@ -32,4 +33,5 @@ def unary_answer_sync(stub: Any, sent: Any, on_warning: OnWarning | None, **opti
         return stub(sent, **options)
     answer, call = stub.with_call(sent, **options)
     pass_warning(call.initial_metadata(), on_warning)
+    pass_warning(call.trailing_metadata(), on_warning)
     return answer

@@ -90,6 +90,8 @@ def import_(
         raise _failure(operation)
     if lfs != "skip" and (warning := _lfs_warning(operation)):
         note(f"warning: {warning}")
+    for warning in operation.warnings:
+        note(f"warning: {warning}")
     if operation.lfs and operation.lfs.files:
         note(f"{operation.lfs.files} LFS files came")
     done = f"imported {operation.path}" if operation.state == "done" else f"begun {operation.name}"

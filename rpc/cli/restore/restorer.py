@@ -30,7 +30,9 @@ from quorepo.rpc.cli.restore.repository_plan import Plan, compare
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.lfs_files import lfs_oid
 from quorepo.storage.errors import Rejected, Unavailable
+from quorepo.storage.git.commit_reader import CommitReader
 from quorepo.storage.git.refnames import check_new_name
+from quorepo.storage.history.misnamed_refs import misnamed, misnamed_warning
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import PackFile
 from quorepo.storage.upkeep.consolidate import merge_packs
@@ -118,6 +120,9 @@ class Restorer:
         left = plan.changes
         if plan.lacking:
             left = ObjectPush(client, plan, objects, folder).send(atomic=False)
+            refs = [(name, bytes.fromhex(oid)) for name, oid in former.refs().items()]
+            if found := misnamed(CommitReader(objects), refs):
+                self.plan.notes.append(f"warning: {misnamed_warning(found)}")
         in_batches(lambda batch: self._set_refs(path, batch), left)
         # Last: once a repository has files, a push may name none that another LFS server has.
         self._send_lfs_files(plan, folder)

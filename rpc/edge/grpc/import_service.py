@@ -254,6 +254,7 @@ def _message(operation: Operation) -> PB.LongRunningOperation:
         path=operation.path,
         request_id=operation.name.rpartition("/")[2],
         lfs=PB.LfsImport(files=lfs.files, files_missing=lfs.missing, warning=lfs.warning),
+        warnings=operation.ctx.warnings if operation.ctx else (),
     )
     if (revision := _revision(operation)) is not None:
         message.revision.CopyFrom(revision)

@@ -256,6 +256,9 @@ class Methods(grpc.GenericRpcHandler):
                     else:
                         response = await behaviour(request, context)
                     encoded = _encoded(response)
+                if ctx.warnings:
+                    text = f"warning: {'; '.join(ctx.warnings)}"
+                    context.set_trailing_metadata(((WARNING_HEADER, text),))
                 if change is not None:
                     answered(change, response)
                 return encoded

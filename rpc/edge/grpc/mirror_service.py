@@ -43,6 +43,7 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.origin import Origins
 from quorepo.rpc.edge.request.rights import EVERYTHING, Resource
+from quorepo.rpc.edge.writes.commit_names import CommitNames
 from quorepo.storage.errors import (
     AlreadyExists,
     InvalidArgument,
@@ -70,6 +71,7 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
 
     access_calls: AccessCalls
     access_changes: AccessChanges
+    commit_names: CommitNames
     directory: Directory
     guard: Guard
     owners: Owners
@@ -285,6 +287,7 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
             answer.mirrors.append(await self._after_run(mirror, result.log_index))
         await self.retries.leave_receipt(origin, resource.path)
         await self.states.confirm()  # so that a stale read at this node has the refs too
+        await self.commit_names.warn_of_stored(resource.path, resource.repository_id)
         return answer
 
     async def _after_run(self, mirror: Mirror, asked: int) -> pb.Mirror:

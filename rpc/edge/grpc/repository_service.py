@@ -67,6 +67,7 @@ from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.upkeep.consolidation import Maintenance
 from quorepo.rpc.edge.upkeep.pack_switch import Outcome
+from quorepo.rpc.edge.writes.commit_names import CommitNames
 from quorepo.rpc.edge.writes.fork_space import ForkSpace
 from quorepo.rpc.edge.writes.repository_expiries import RepositoryExpiries
 from quorepo.rpc.edge.writes.repository_paths import Repositories
@@ -106,6 +107,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     def __init__(
         self,
         access_changes: AccessChanges,
+        commit_names: CommitNames,
         core: Core,
         expiries: RepositoryExpiries,
         fork_space: ForkSpace,
@@ -129,6 +131,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         limits: StorageLimits,
     ) -> None:
         self._access_changes = access_changes
+        self._commit_names = commit_names
         self._core = core
         self._expiries = expiries
         self._fork_space = fork_space
@@ -331,6 +334,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             made = await self._tasks.finish(work, f"separate fork {new_path}")
         else:
             made = await self._sharing_fork(view, new_path, only, origin, expiry, context)
+            await self._commit_names.warn_of_stored(new_path, made.repository_id)
         resource = Resource(new_path, made.repository_id)
         return repository_pb2.ForkRepositoryResponse(
             minted=minting.token(resource) if minting else None,

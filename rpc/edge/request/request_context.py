@@ -28,6 +28,7 @@ from quorepo.storage.errors import CancelledByAdmin, QuorepoError, RepositoryNot
 from quorepo.storage.moments import Moment
 from quorepo.storage.workers.shares import named
 
+_WARNINGS_MAX = 5  # they must fit into gRPC's trailers
 _DIGEST_BYTES = 16
 _DIGEST_LEVEL = 7
 _NAME_CHARACTERS_MAX = 300
@@ -197,6 +198,7 @@ class RequestContext:
         *("action", "client", "has_proposed", "number", "repository", "usage", "via"),
         *("may_tell_cancel", "moment", "pasts", "counters", "keep_alive", "fills_cache", "needs"),
         *("_reset_phases", "failure", "phases", "conversation", "relies_on_advertisement"),
+        "warnings",
     )
 
     def __init__(
@@ -225,6 +227,7 @@ class RequestContext:
         self.failure: Exception | None = None  # of a read: told in the answer, and not raised
         self.deadline = math.inf  # by the loop's clock: a later answer would not reach the caller
         self.messages: tuple[str, ...] = ()  # for the pusher's terminal, such as a callback's
+        self.warnings: tuple[str, ...] = ()
         # What grants or a signed token allowed: by path and action, the repository that was judged.
         self.allowed: dict[str, dict[Action, str]] = {}
         self.request_digest = b""  # of a request that may change something, as far as it was read
@@ -273,6 +276,11 @@ class RequestContext:
     def use_cpu(self, seconds: float) -> None:
         """Counts the CPU time of a worker."""
         self.use(Used(0, seconds))
+
+    def warn(self, text: str) -> None:
+        """Adds a warning in ASCII to a push's report, an import's result or a call's trailers."""
+        if text not in self.warnings and len(self.warnings) < _WARNINGS_MAX:
+            self.warnings += (text,)
 
     def name_repository(self, path: str) -> None:
         """Charges all of the request's usage to this repository, if it is the first one named."""

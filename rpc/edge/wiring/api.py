@@ -103,6 +103,7 @@ def _ref_service(parts: ReadPath) -> RefService:
 def _repository_service(parts: ReadPath) -> RepositoryService:
     return RepositoryService(
         access_changes=parts.access_changes,
+        commit_names=parts.commit_names,
         core=parts.core,
         expiries=parts.expiries,
         fork_space=parts.fork_space,

@@ -191,6 +191,7 @@ def _outbound_services(parts: Upkeep, access_calls: AccessCalls) -> list[object]
         MirrorService(
             access_calls=access_calls,
             access_changes=parts.access_changes,
+            commit_names=parts.commit_names,
             directory=parts.directory,
             guard=parts.guard,
             owners=parts.owners,

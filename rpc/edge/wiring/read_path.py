@@ -77,6 +77,7 @@ from quorepo.rpc.edge.ssh.commands import Serve, SshCommands
 from quorepo.rpc.edge.ssh.lfs_session import LfsCommands
 from quorepo.rpc.edge.ssh.ssh_session import GitCommands
 from quorepo.rpc.edge.upkeep.consolidation import Maintenance
+from quorepo.rpc.edge.writes.commit_names import CommitNames
 from quorepo.rpc.edge.writes.fork_space import ForkSpace
 from quorepo.rpc.edge.writes.lfs_uploads import LfsUploads
 from quorepo.rpc.edge.writes.push import Pushes
@@ -127,6 +128,7 @@ class ReadPath:
     repository_rules: RepositoryRules
     retries: Retries
     rule_checker: RuleChecker
+    commit_names: CommitNames
     separate_forks: SeparateForks
     transactions: Transactions
 

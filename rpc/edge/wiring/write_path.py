@@ -28,6 +28,7 @@ from quorepo.rpc.edge.request.request_context import cpu_account, user_served
 from quorepo.rpc.edge.request.slots import PushSlots, RequestSlots
 from quorepo.rpc.edge.wiring.read_path import ReadPath
 from quorepo.rpc.edge.writes.backlog_limit import BacklogLimit
+from quorepo.rpc.edge.writes.commit_names import CommitNames
 from quorepo.rpc.edge.writes.entry_sharing import EntrySharing
 from quorepo.rpc.edge.writes.fork_space import ForkSpace
 from quorepo.rpc.edge.writes.landing import Landings
@@ -168,8 +169,12 @@ class WritePath(ReadPath):
         self.lfs_checker = LfsChecker(
             self.guard, self.states, self.workers, self.metrics, config.advertise, config.limits
         )
+        self.commit_names = CommitNames(
+            self.reads, self.visible_refs, self.workers, self.metrics, config.limits
+        )
         self.gate = Gate(
             callbacks=self.callbacks,
+            commit_names=self.commit_names,
             directory=self.directory,
             lfs_checker=self.lfs_checker,
             previews=self.previews,

@@ -344,6 +344,8 @@ class _Push:
         if (ctx := self._origin.ctx) is not None:
             for message in ctx.messages:
                 self._outcome.explanation += f"{message}\n"
+            for warning in ctx.warnings:
+                self._outcome.explanation += f"warning: {warning}\n"
             if "timing" in self._push_options:
                 self._outcome.explanation += timing_table(ctx.phases, self._origin.request_id)
 

@@ -16,6 +16,7 @@ import dataclasses
 from collections.abc import AsyncIterator, Mapping, Sequence
 
 from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state.path_schema import is_temporary
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.ref_rules import RefRule, rules_for
 from quorepo.rpc.edge.callbacks.previews import Previews
@@ -30,6 +31,7 @@ from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.rights import Resource
+from quorepo.rpc.edge.writes.commit_names import CommitNames
 from quorepo.rpc.edge.writes.lfs_checks import LfsChecker
 from quorepo.rpc.edge.writes.quotas import Quota, QuotaExceeded, Quotas
 from quorepo.rpc.edge.writes.reservations import Reservation
@@ -40,6 +42,7 @@ from quorepo.rpc.edge.writes.rule_checks import (
 )
 from quorepo.rpc.edge.writes.verification import Verified
 from quorepo.storage.errors import RepositoryNotFound, Unavailable
+from quorepo.storage.history.misnamed_refs import other_id
 from quorepo.storage.workers.shares import admitted
 
 REFUSED_BEFORE = "refused when this request was first made"
@@ -109,6 +112,7 @@ class Gate:
     def __init__(
         self,
         callbacks: Callbacks,
+        commit_names: CommitNames,
         directory: Directory,
         lfs_checker: LfsChecker,
         previews: Previews,
@@ -117,6 +121,7 @@ class Gate:
         rule_checker: RuleChecker,
     ) -> None:
         self._callbacks = callbacks
+        self._commit_names = commit_names
         self._directory = directory
         self._lfs_checker = lfs_checker
         self._previews = previews
@@ -137,7 +142,7 @@ class Gate:
             return Verdict(changes, {})
         terms = await self._terms(ctx, proposal)
         for _round in range(_ROUNDS_MAX):
-            if not terms.may_refuse(changes):
+            if not (terms.may_refuse(changes) or _spell_ids(changes)):
                 return Verdict(changes, {}, terms)
             # The view comes first, so that a request is never judged against its own effect.
             view = await self._view(proposal, terms)
@@ -235,7 +240,8 @@ class Gate:
         Each change must expect the value that `view` has.
         """
         target, packs = proposal.verified.target, proposal.verified.packs
-        walked = proposal.changes if terms.uses_lfs else changes
+        spell_ids = _spell_ids(proposal.changes)
+        walked = proposal.changes if terms.uses_lfs or spell_ids else changes
         if view and view.row.prune_epoch != target.prune_epoch and any(c.new for c in walked):
             raise Reverify("objects were pruned after they were verified")
         stored = view.pack_digests if view else ()
@@ -266,6 +272,11 @@ class Gate:
                     refused |= await self._lfs_checker.refusals(
                         view, ctx.identity, left, new, proposal.verified.lost_lfs_files
                     )
+                if spell_ids and (ctx := proposal.origin.ctx):
+                    left = [change for change in walked if change.name not in refused]
+                    rules = () if _is_copy(ctx, proposal) else terms.rules
+                    now = dataclasses.replace(target, view=view)
+                    refused |= await self._commit_names.refusals(ctx, now, left, new, rules)
                 return refused
 
     async def _over_quota(
@@ -329,6 +340,17 @@ async def _turn(walks: asyncio.Semaphore | None) -> AsyncIterator[None]:
         yield
     finally:
         walks.release()
+
+
+def _spell_ids(changes: Sequence[RefChange]) -> bool:
+    return any(other_id(change.name, change.new) for change in changes)
+
+
+def _is_copy(ctx: RequestContext, proposal: Proposal) -> bool:
+    """Whether the refs come from elsewhere or from the past, so the caller chose no name."""
+    verified, view = proposal.verified, proposal.verified.target.view
+    is_first = not (view and view.refs) or is_temporary(proposal.reservation.path)
+    return is_first or verified.is_restore or bool(ctx.identity.mirror)
 
 
 def _as_expected(view: RepositoryView, changes: Sequence[RefChange]) -> RepositoryView:

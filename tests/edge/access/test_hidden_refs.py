@@ -156,3 +156,15 @@ def test_what_looks_alike_is_not_hidden(
 def test_a_wrong_prefix_is_a_mistake_in_the_configuration(prefix: str) -> None:
     with pytest.raises(ValidationError, match="start of ref names"):
         GitSection(hidden_refs=(prefix,))
+
+
+def test_a_branch_name_does_not_reveal_a_hidden_commit(server, secret, work, path, monkeypatch):
+    def warns(oid):
+        return "another commit" in work.git("push", server.url(path), f"main:{oid}").stderr
+
+    monkeypatch.setattr(server.edge.visible_refs, "hidden_from", lambda _: (b"refs/internal",))
+    work.git("switch", "main")
+    first = work.head()
+    work.commit("second")
+    assert warns(f"refs/heads/{first}")
+    assert not warns(f"refs/heads/{secret[0]}")

@@ -6,6 +6,7 @@ import threading
 
 import pytest
 from support.callbacks import NO, SECRET, YES, serving_hook
+from support.cli import runner
 from support.git import clone, git, refs_in, refs_of
 from support.importing import answer, hanging
 from support.lfs_http import Lfs, named
@@ -359,3 +360,14 @@ def test_a_branch_over_the_quota_holds_up_no_other(old, client, team):
     old.work.commit("large", {"large": random.Random(0).randbytes(20_000)})
     old.push("main~:refs/heads/main", "main:topic")
     assert (list(old.synced()), refs_of(old.here)[MAIN]) == ([TOPIC], small)
+
+
+def test_a_branch_named_after_a_commit_is_mirrored_with_a_warning(api, client, old, tmp_path):
+    old.follow()
+    client.rules.set(old.path, "main", no_force=True)
+    old.work.commit("second")
+    old.push(f"main:refs/heads/{old.first}")
+    assert old.synced() == {}
+    done = runner(tmp_path, api.under_test.edge.config.listen.grpc)("mirror", "sync", old.path)
+    assert done.exit_code == 0
+    assert f"warning: refs/heads/{old.first}" in done.stderr

@@ -1,0 +1,120 @@
+"""Refuses, or warns of, the branches and tags that are named after another commit."""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+from collections.abc import Sequence
+from sqlite3 import Connection
+
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.access.ref_rules import RefRule
+from quorepo.rpc.edge.access.visible_refs import VisibleRefs
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.states import GROUP_STORAGE
+from quorepo.rpc.edge.request.record import RefChange
+from quorepo.rpc.edge.request.request_context import RequestContext, current_request
+from quorepo.rpc.edge.writes.verification import Target
+from quorepo.storage.disk.layout import new_repository_id
+from quorepo.storage.errors import Rejected
+from quorepo.storage.history.misnamed_refs import FindMisnamed, Ref, misnamed_warning, other_id
+from quorepo.storage.history.rule_jobs import NewPack
+from quorepo.storage.limits import StorageLimits
+from quorepo.storage.logs import fields
+from quorepo.storage.packs.pack_set import describe
+from quorepo.storage.workers.worker_pool import WorkerPool
+
+log = logging.getLogger(__name__)
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class CommitNames:
+    """Compares the names of refs with the commits that a caller may read."""
+
+    reads: Reads
+    visible_refs: VisibleRefs
+    workers: WorkerPool
+    metrics: EdgeMetrics
+    limits: StorageLimits
+
+    async def refusals(
+        self,
+        ctx: RequestContext,
+        target: Target,
+        changes: Sequence[RefChange],
+        packs: Sequence[log_pb2.PackAddition],
+        rules: Sequence[RefRule],
+    ) -> dict[bytes, str]:
+        """Refuses the changes that would make a ref misnamed, if one of `rules` protects any ref.
+        Warns the caller of the other misnamed refs. Raises what workers raise."""
+        new = [(change.name, change.new) for change in changes if change.new]
+        if not (found := await self._find(ctx, target, new, packs)):
+            return {}
+        refused = {}
+        if rule := next((rule for rule in rules if rule.protects), None):
+            refs = target.view.refs if target.view else {}
+            old = [(name, refs[name]) for name, _ in found if name in refs]
+            already = dict(await self._find(ctx, target, old, ()))
+            why = f"a name that is the id of another commit prohibited by {rule.name}"
+            refused = {name: why for name, _ in found if name not in already}
+            self.metrics.rule_refusals.labels("ambiguous").inc(len(refused))
+        if allowed := [ref for ref in found if ref[0] not in refused]:
+            ctx.warn(warning := misnamed_warning(allowed))
+            if ctx.identity.mirror:  # nobody waits for most of its runs
+                log.warning("misnamed refs", extra=fields(path=target.path, warning=warning))
+        return refused
+
+    async def warn_of_stored(self, path: str, repository_id: str) -> None:
+        """Warns the caller of a repository's misnamed refs. A failure becomes a warning too,
+        because the caller's change is done."""
+        ctx = current_request()
+        assert ctx is not None, "every protocol serves its requests inside a context"
+        try:
+            refs = await self.reads.states.in_group(
+                GROUP_STORAGE, lambda state: _named_like_ids(state, repository_id)
+            )
+            view = await self.reads.find(path, consistency="local") if refs else None
+            if view and view.repository_id == repository_id:
+                shown = self.visible_refs.shown_to(ctx.identity, view).refs
+                refs = [ref for ref in refs if shown.get(ref[0]) == ref[1]]
+                if found := await self._find(ctx, Target(path, view, view.object_format), refs, ()):
+                    ctx.warn(misnamed_warning(found))
+        except Rejected as error:
+            ctx.warn(f"the check for refs that are named after a commit failed: {error.reason}")
+
+    async def _find(
+        self,
+        ctx: RequestContext,
+        target: Target,
+        refs: Sequence[Ref],
+        packs: Sequence[log_pb2.PackAddition],
+    ) -> list[Ref]:
+        if not (suspects := [ref for ref in refs if other_id(*ref)]):
+            return []
+        states, tips = self.reads.states, None
+        if target.view is None:
+            layout = states.layout(target.group)
+            objects = describe(layout, new_repository_id(), (), target.object_format)
+        else:
+            objects = target.view.describe()
+            shown = self.visible_refs.read_by(ctx.identity, target.view)
+            if shown.hides_refs or shown.hides_unreached:  # a hidden commit must stay unknown
+                tips = await states.in_thread(lambda: list(shown.refs_view().tips()))
+                tips += [value for _, value in refs]
+        job = FindMisnamed([NewPack(p.digest, p.pack, p.index) for p in packs], suspects, tips)
+        return await self.workers.run(job, objects, self.limits.worker_timeout_s)
+
+
+def _named_like_ids(state: Connection, repository_id: str) -> list[Ref]:
+    """Returns the branches and tags whose names spell another id. Scans only hex initials."""
+    query = (
+        "SELECT name, oid FROM refs WHERE repository_id = ? AND name > ? AND name < ?"
+        " AND length(name) = ? + 2 * length(oid)"
+    )
+    return [
+        ref
+        for start in (b"refs/heads/", b"refs/tags/")
+        for ref in state.execute(query, (repository_id, start + b"0", start + b"g", len(start)))
+        if other_id(*ref)
+    ]
