@@ -1,21 +1,18 @@
-"""The commands of docs/moving-in.md carry LFS files, and notice those that stayed behind."""
+"""The manual's commands carry LFS files, and notice those that stayed behind."""
 
 import re
-import subprocess
 import sys
-import textwrap
 from pathlib import Path
 
 import pytest
 from support.edge import TOKEN
-from support.git import ENVIRONMENT
-from support.git_lfs import VERSIONS, LfsTree
+from support.git import ENVIRONMENT, GIT3
+from support.git_lfs import VERSIONS, LfsTree, with_git_lfs
 from support.grpc_api import serving_api
 from support.levels import raise_level
 from support.lfs_http import Lfs
 from support.lfs_pointers import oid
-
-PAGE = Path(__file__).parents[3] / "docs" / "moving-in.md"
+from support.pasting import block_with, paste
 
 
 @pytest.fixture(scope="module")
@@ -25,13 +22,33 @@ def api(tmp_path_factory):
         yield api
 
 
-def block(word):
-    blocks = re.findall(r"```bash\n(.*?) *```", PAGE.read_text(encoding="utf-8"), re.DOTALL)
-    return textwrap.dedent(next(one for one in blocks if word in one))
+@pytest.fixture(params=VERSIONS)
+def version(request):
+    return request.param
 
 
-@pytest.mark.parametrize("version", VERSIONS)
-def test_the_loop_brings_the_files_that_the_check_misses(api, endpoint, path, tmp_path, version):
+@pytest.fixture
+def run(api, endpoint, path, tmp_path, version):
+    """Pastes a block in a folder, with the defaults of git 3.0."""
+    server = api.under_test
+    environment = ENVIRONMENT | GIT3 | with_git_lfs(version)
+    environment |= {"OLD_URL": server.url(f"{path}-old"), "NEW_URL": server.url(path)}
+    environment |= {"QUOREPO_ENDPOINT": endpoint, "QUOREPO_TOKEN": TOKEN}
+    environment["PATH"] += f":{Path(sys.executable).parent}"
+
+    def run(script, folder):
+        (tmp_path / folder).mkdir(exist_ok=True)
+        script = re.sub(r"https://git1?\.example\.com(:7420)?/", server.url(""), script)
+        return paste(script.replace("team/app", path), tmp_path / folder, environment)
+
+    return run
+
+
+def block(words):
+    return block_with("docs/moving-in.md", words)
+
+
+def test_the_loop_brings_the_files_that_the_check_misses(api, run, path, tmp_path, version):
     server, tree = api.under_test, LfsTree(tmp_path / "tree", version)
     old_server = f"[lfs]\nurl = {server.url(f'{path}-old')}.git/info/lfs\n"
     tree.commit("first", {"a.bin": b"old", ".lfsconfig": old_server})
@@ -41,20 +58,33 @@ def test_the_loop_brings_the_files_that_the_check_misses(api, endpoint, path, tm
     bare = tmp_path / "folder" / f"{path}.git"
     tree.git("clone", "--mirror", ".", str(bare))
     (tree.path / ".git" / "lfs").rename(bare / "lfs")
-    environment = ENVIRONMENT | tree.environment | {"NEW_URL": server.url(path)}
-    environment |= {"QUOREPO_ENDPOINT": endpoint, "QUOREPO_TOKEN": TOKEN}
-    environment["PATH"] += f":{Path(sys.executable).parent}"
-
-    def run(script, folder):
-        (tmp_path / folder).mkdir(exist_ok=True)
-        command = ["bash", "-c", script.replace("https://git1.example.com:7420/", server.url(""))]
-        return subprocess.run(
-            command, cwd=tmp_path / folder, env=environment, capture_output=True, check=False
-        )
-
     tree.git("push", "--no-verify", server.url(path), "main")
     missed = run(block("check.git"), "before")
-    assert (bool(missed.returncode), oid(b"old").hex().encode() in missed.stderr) == (True, True)
+    assert (bool(missed.returncode), oid(b"old").hex() in missed.stderr) == (True, True)
     moved = run(block("find ."), "folder")
-    assert b"FAILED" not in moved.stdout, moved.stderr
+    assert "FAILED" not in moved.stdout, moved.stderr
     assert run(block("check.git"), "after").returncode == 0
+
+
+@pytest.mark.parametrize("object_format", ["sha1", "sha256"])
+@pytest.mark.parametrize("converts", [False, True], ids=["copied", "converted"])
+def test_files_come_through_a_mirror_clone(
+    api, run, path, tmp_path, version, converts, object_format
+):
+    server, tree = api.under_test, LfsTree(tmp_path / "tree", version, object_format=object_format)
+    for name in (path, f"{path}-old"):
+        run(f"quorepo repo create {name} --object-format {object_format}", ".")
+    tree.commit("first", {"a.bin": b"in LFS", "cover.psd": b"in git"})
+    tree.git("push", server.url(f"{path}-old"), "main")
+    done = run(block("lfs migrate" if converts else '--all "$NEW_URL"\n'), "folder")
+    assert done.returncode == 0, done.stderr
+    for content in (b"in LFS", b"in git")[: 1 + converts]:
+        assert Lfs(server.address, path).download(content) == content
+
+
+@pytest.mark.parametrize("default", ["sha1", "sha256"])
+def test_a_first_push_works_with_either_default_of_git(api, run, path, default):
+    run(f"GIT_DEFAULT_HASH={default} git init && printf art > cover.psd", "work")
+    done = run(block_with("docs/lfs.md", "lfs track"), "work")
+    assert done.returncode == 0, done.stderr
+    assert Lfs(api.under_test.address, path).download(b"art") == b"art"

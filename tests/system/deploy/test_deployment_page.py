@@ -260,7 +260,7 @@ def test_a_failing_disk_is_exported_and_replaced(site):
     site.on("git3", "systemctl stop quorepo; mount -t tmpfs none /mnt; mkdir /mnt/spare")
     site.on("git3", f"echo a test | runuser -u quorepo -- tee {STATE}/data/disk-error")
     site.follow("export")
-    assert "first commit" in site.on("git3", "git -C /mnt/spare/export/team/hello.git log")
+    assert "first commit" in site.on("git3", "git --git-dir /mnt/spare/export/team/hello.git log")
     site.follow("clear disk error")
     site.on("git3", f"rm -r {STATE}/data; systemctl start quorepo")
     eventually(lambda: site.on("git3", "ss -Hltn sport = 7423"), what="git3 listens")

@@ -7,14 +7,15 @@ from pathlib import Path
 
 import pytest
 from support.edge import TOKEN
-from support.git import ENVIRONMENT, git, refs_of
+from support.git import ENVIRONMENT, GIT3, git, refs_of
 from support.grpc_api import serving_api
 from support.levels import raise_level
-from support.pasting import block_with, paste
+from support.pasting import ROOT, block_with, paste
 
 import quorepo
 
 LEAK = "docs/leaked-secret.md"
+MOVING_IN = "docs/moving-in.md"
 REWRITE = block_with(LEAK, "filter-repo")
 
 
@@ -33,11 +34,15 @@ def client(server):
 
 @pytest.fixture(params=["bash", *(["zsh"] if shutil.which("zsh") else [])])
 def run(request, server, path, tmp_path):
-    environment = ENVIRONMENT | {
-        "PATH": f"{Path(sys.executable).parent}:{ENVIRONMENT['PATH']}",
-        "QUOREPO_ENDPOINT": str(server.edge.config.listen.grpc),
-        "QUOREPO_TOKEN": TOKEN,
-    }
+    environment = (
+        ENVIRONMENT
+        | GIT3
+        | {
+            "PATH": f"{Path(sys.executable).parent}:{ENVIRONMENT['PATH']}",
+            "QUOREPO_ENDPOINT": str(server.edge.config.listen.grpc),
+            "QUOREPO_TOKEN": TOKEN,
+        }
+    )
 
     def run(block, path=path, folder=tmp_path, **variables):
         block = block.replace("team/app", path)
@@ -96,9 +101,17 @@ def test_the_rewrite_pushes_only_when_every_secret_is_gone(run, leak, work, tmp_
 
 
 def test_a_push_during_the_rewrite_survives(run, leak, work):
-    late = f'git -C {work.path} push "$URL" main:late; git filter-repo'
+    late = f'git --git-dir {work.path}/.git push "$URL" main:late; git filter-repo'
     assert "have changed" in run(REWRITE.replace("git filter-repo", late), **leak).stderr
     assert "refs/heads/late" in refs_of(leak["URL"])
+
+
+@pytest.mark.parametrize("state", ["! -e", "-e"], ids=["before the rewrite", "after it"])
+def test_a_failed_search_is_not_taken_for_a_result(run, leak, state):
+    before = refs_of(leak["URL"])
+    git = f'git() {{ [[ $1 = cat-file && {state} filter-repo ]] && return 1; command git "$@"; }}\n'
+    assert "nothing was pushed: the search failed" in run(git + REWRITE, **leak).stderr
+    assert refs_of(leak["URL"]) == before
 
 
 def test_the_original_stays_if_the_clean_copy_fails(run, leak, client, path):
@@ -135,14 +148,54 @@ def test_a_user_replaces_the_token_that_she_logs_in_with(run, path, tmp_path):
 
 
 def test_moving_in_again_keeps_what_users_have_pushed(run, server, work, path, tmp_path):
-    loop = block_with("docs/moving-in.md", "find .")
+    loop = block_with(MOVING_IN, "find .")
     loop = loop.replace("https://git1.example.com:7420/", server.url(""))
     old = work.commit("old")
     git("clone", "--bare", str(work.path), str(tmp_path / "old" / f"{path}.git"))
-    run(loop, folder=tmp_path / "old")
+    (tmp_path / "old" / "no-repository.git").mkdir()
+    assert "FAILED: no-repository" in run(loop, folder=tmp_path / "old").stdout
     assert refs_of(server.url(path))["refs/heads/main"] == old
     work.commit("new")
     work.git("push", server.url(path), "main", "main:topic")
     before = refs_of(server.url(path))
     assert f"FAILED: {path}" in run(loop, folder=tmp_path / "old").stdout
     assert refs_of(server.url(path)) == before
+
+
+def test_every_line_of_a_list_is_imported_as_editors_save_it(run, tmp_path):
+    loop = 'quorepo() { echo "<$3>"; }\n' + block_with(MOVING_IN, "projects.txt")
+    assert run(loop).returncode != 0
+    (tmp_path / "projects.txt").write_bytes("\ufeffa/one\r\n\r\n a/voilà \r\na/last".encode())
+    assert run(loop).stdout.splitlines() == ["<a/one>", "<a/voilà>", "<a/last>"]
+
+
+def test_servers_match_only_if_both_answer_with_the_same_refs(run, server, work, path, tmp_path):
+    def match(old):
+        done = run(block_with(MOVING_IN, "ls-remote"), OLD_URL=old, NEW_URL=server.url(path))
+        return done.returncode == 0
+
+    assert not match(server.url("no/such"))
+    work.commit("first")
+    git("clone", "--bare", str(work.path), str(tmp_path / "app.git"))
+    run(block_with(MOVING_IN, "unbundle"))
+    assert match(str(work.path))
+    work.commit("second")
+    assert not match(str(work.path))
+
+
+@pytest.mark.parametrize("default", ["sha1", "sha256"])
+@pytest.mark.parametrize(
+    "page",
+    [
+        "docs/deployment.md",
+        "docs/kubernetes.md",
+        "deploy/README.md",
+        "deploy/helm/quorepo/templates/NOTES.txt",
+    ],
+)
+def test_a_first_push_works_with_either_default_of_git(run, server, path, page, default):
+    commands = r"repo create team/hello.*|git init .*|git -C hello (?:commit|push) .*"
+    block = "quorepo " + " &&\n".join(re.findall(commands, (ROOT / page).read_text("utf-8")))
+    block = re.sub(r"push .*/team/hello", f"push {server.url(path)}", block)
+    done = run(block.replace("team/hello", path), GIT_DEFAULT_HASH=default)
+    assert "refs/heads/main" in refs_of(server.url(path)), done.stderr

@@ -7,7 +7,7 @@ import subprocess
 import sys
 
 from support.demo import Demo
-from support.git import ENVIRONMENT
+from support.git import ENVIRONMENT, without_redirect_warning
 from support.nodes.manual_pages import is_as_shown, page
 from support.pages import Browser
 from support.waiting import PATIENCE_S, eventually
@@ -33,7 +33,7 @@ def run(start, command, shown):
         finally:
             shell.kill()
     assert shell.returncode == (EXIT_DEGRADED if shown.startswith("degraded") else 0), printed
-    assert is_as_shown(printed, shown), f"{command}\n{printed}"
+    assert is_as_shown(without_redirect_warning(printed), shown), f"{command}\n{printed}"
     return True
 
 
