@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from support.empty_machines import CHECKOUT, HOME, run_shell
+from support.git import without_redirect_warning
 from support.waiting import eventually
 
 # The page and the heading of each task whose blocks a test runs.
@@ -105,7 +106,8 @@ def run_steps(machines, chosen, groups, checkout=CHECKOUT):
 
 
 def _run_step(machines, name, sign, command, shown, folder):
-    printed = run_shell(machines, name, command, folder)
+    # A hardened server gives root this umask.
+    printed = without_redirect_warning(run_shell(machines, name, f"umask 077\n{command}", folder))
     assert is_as_shown(printed, shown), f"{name}: {command}\n{printed}"
     return f"{name}{sign} {command}\n{printed}"
 
