@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import os
 import tempfile
 from datetime import datetime
 from pathlib import Path
@@ -130,7 +131,10 @@ def command(
             restore = functools.partial(_restore, source, at)
         run_demo(layout, click.echo, restore)
     except ConfigError as error:
-        raise Failure(error.message, next_step=error.next_step, exit_code=EXIT_FAILED) from error
+        advice = error.next_step
+        if "MAKELEVEL" in os.environ and "--" in advice:  # make would reject the option
+            advice += '; with make, pass options as in: make demo DEMO_ARGS="--base-port 9000"'
+        raise Failure(error.message, next_step=advice, exit_code=EXIT_FAILED) from error
     except Unavailable as error:
         raise Failure(
             error.message, next_step=error.next_step, exit_code=EXIT_UNAVAILABLE

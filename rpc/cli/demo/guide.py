@@ -6,6 +6,7 @@ Owns the words only.
 from __future__ import annotations
 
 import itertools
+import os
 import shlex
 import shutil
 import sys
@@ -50,7 +51,7 @@ quorepo demo: {len(layout.nodes)} node(s) ready after {seconds:.1f} s
 
   Push to and clone from any node; NAME is any path, a push creates it:
 {urls}
-
+{_proxy_hint()}
   Push something:
     git init -q -b main {name}
     git -C {name} {_COMMIT} -m "first commit"
@@ -76,6 +77,19 @@ def majority_hint(stopped: Sequence[DemoNode]) -> str:
 quorepo demo: not running: {", ".join(node.name for node in stopped)}
   If these nodes are still members, a majority needs them. Start them in another terminal:
 {lines}"""
+
+
+def _proxy_hint() -> str:
+    """Returns advice if the environment makes git send requests for the demo to a proxy."""
+    # git ignores HTTP_PROXY in capitals, and `localhost` does not exempt an address.
+    proxies = [name for name in ("http_proxy", "all_proxy", "ALL_PROXY") if os.environ.get(name)]
+    exempt = os.environ.get("no_proxy", os.environ.get("NO_PROXY", ""))
+    if not proxies or exempt == "*" or "127.0.0.1" in map(str.strip, exempt.split(",")):
+        return ""
+    return f"""
+  {proxies[0]} is set. So that git reaches the demo directly, first run:
+    export no_proxy={shlex.quote(f"127.0.0.1,{exempt}".rstrip(","))}
+"""
 
 
 def _start_members(stopped: Sequence[DemoNode], asked: DemoNode, command: str) -> str:

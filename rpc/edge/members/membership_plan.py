@@ -267,6 +267,9 @@ def transfer_plan(
             )
         elif not to_node and not able - {group.leader}:
             plan.impossible.append(f"group {group.group}: no other node can lead")
+        if to_node and to_node == group.leader:
+            plan.steps.append(f"group {group.group}: {to_node} already leads")
+            continue
         plan.steps.append(
             f"group {group.group}: {group.leader or 'nobody'} hands over to "
             f"{to_node or 'the most up-to-date voter'}"

@@ -7,6 +7,7 @@ import dataclasses
 import datetime
 import json
 import os
+import re
 import socket
 import stat
 import subprocess
@@ -14,8 +15,10 @@ import sys
 import tomllib
 from collections.abc import Callable
 from pathlib import Path
+from unittest import mock
 
 import pytest
+from click.testing import CliRunner
 from support.demo import free_base_port
 from support.peer_certificates import now
 from support.ssh import make_key
@@ -303,6 +306,32 @@ def test_the_guide_can_be_copied_and_pasted(tmp_path: Path) -> None:
     assert "node add n5 --peer-address 127.0.0.1:9043 --wait 60 --yes" in text
     assert "Ctrl-C stops every node; the data stays." in text
     assert "kill -9" not in guide(layout, [11, 12, 13], "", 1.0)
+
+
+@pytest.mark.parametrize(
+    ("variables", "advised"),
+    [
+        ({}, []),
+        ({"http_proxy": "proxy"}, ["127.0.0.1"]),
+        ({"ALL_PROXY": "proxy", "NO_PROXY": "localhost"}, ["127.0.0.1,localhost"]),
+        ({"http_proxy": "proxy", "no_proxy": "localhost, 127.0.0.1"}, []),
+        ({"http_proxy": "proxy", "no_proxy": "*"}, []),
+    ],
+)
+def test_the_guide_exempts_the_demo_from_a_proxy(tmp_path, variables, advised):
+    layout = prepare(tmp_path / "d", 1, 9000)
+    with mock.patch.dict(os.environ, variables, clear=True):
+        assert re.findall(r"export no_proxy=(.*)", guide(layout, [11], "n1", 1.0)) == advised
+
+
+@pytest.mark.parametrize("level", [None, "1"])
+def test_under_make_a_busy_port_names_the_variable_for_options(level):
+    port = free_base_port(3)
+    options = ["--ephemeral", "--base-port", str(port)]
+    with socket.create_server(("127.0.0.1", port)):
+        result = CliRunner().invoke(demo_command, options, env={"MAKELEVEL": level})
+    assert "another --base-port" in result.stderr
+    assert ("DEMO_ARGS" in result.stderr) == bool(level)
 
 
 def test_demo_explains_a_refusal_on_the_command_line(tmp_path: Path) -> None:

@@ -160,6 +160,12 @@ def test_the_leadership_goes_to_a_voter_that_may_have_it() -> None:
     assert not transfer_plan(picture("n1", "n2"), (1,), "n2").impossible
 
 
+def test_a_leader_does_not_hand_over_to_itself() -> None:
+    status = picture("n1", "n2")
+    assert list(transfer_plan(status, (1,), "n1").steps) == ["group 1: n1 already leads"]
+    assert list(transfer_plan(status, (1,), "n2").steps) == ["group 1: n1 hands over to n2"]
+
+
 def test_what_leaves_no_failure_to_tolerate_is_warned_of() -> None:
     plan = remove_plan(picture("n1", "n2", "n3"), "n3")
     assert list(plan.warnings) == ["group 1 would tolerate no failure"]
