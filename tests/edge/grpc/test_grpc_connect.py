@@ -477,11 +477,13 @@ def test_the_curl_page_prints_what_it_says(api: Api, tmp_path: Path) -> None:
     done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, check=False)
     assert done.returncode == 0, done
     assert done.stdout.decode().splitlines() == re.findall(r"^# (.*)", script, re.MULTILINE)
-    read = re.search(r"^call CommitService/GetTreeEntry .*?base64 -d", script, re.M | re.DOTALL)
+    read = re.search(r"^entry=.*?base64 -d", script, re.M | re.DOTALL)
     assert read is not None
     command[-1] = script[: script.index("\ncall Repo") + 1] + read[0].replace("65536", "2")
     done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, check=False)
     assert (done.stdout, b"too large" in done.stderr) == (b"", True)
+    missing = ["bash", "-c", command[-1].replace("hello.txt", "missing")]
+    assert subprocess.run(missing, env=env, check=False).returncode != 0, "it is no empty file"
     pasted = subprocess.run(
         ["bash", "-c", script],
         cwd=tmp_path,
