@@ -16,12 +16,14 @@ from collections.abc import Iterator
 from sqlite3 import Connection
 from typing import NamedTuple
 
+from quorepo.cluster.backup.restore.archived_access import place_in
 from quorepo.cluster.backup.restore.draft import Draft
 from quorepo.cluster.state.access_lookups import paths_of
 from quorepo.cluster.state.commands import DIRECTORY_GROUP
 from quorepo.cluster.state.history_details import former_path
 from quorepo.cluster.state.lookups import applied_index_in
 from quorepo.cluster.state.machine_repositories import load
+from quorepo.cluster.state.role_changes import Place, gains
 from quorepo.internal.v1 import access_pb2, log_pb2
 
 _FOUND = "lost-and-found/"
@@ -39,6 +41,7 @@ class Mended(NamedTuple):
 class _Import(NamedTuple):
     path: str
     is_filled: bool
+    is_fork: bool
 
 
 def mend_cut_operations(draft: Draft, later: Connection | None = None) -> list[Mended]:
@@ -98,13 +101,29 @@ class _Mender:
         former = [self._former_paths[key]] if key in self._former_paths else []
         later = paths_of(self._later, key) if self._later else []
         if self._is_undeleted_since(group, key):
-            return self._name(group, key, later + former, "undeletion completed")
+            before = place_in(self._directory, key, former[0] if former else "/")
+            mended = self._name(group, key, later + former, "undeletion completed")
+            self._restrict(key, before, mended.path)
+            return mended
         if former:
             self._directory.execute(
                 "INSERT OR IGNORE INTO grants SELECT * FROM ended_grants WHERE scope = ?", (key,)
             )
             return self._name(group, key, former, "deletion undone")
-        return self._name(group, key, [imported.path] if imported else later, "creation completed")
+        # A fork's restrictions are in the part of the directory that is missing.
+        wanted = [imported.path] if imported and not imported.is_fork else later
+        return self._name(group, key, wanted, "creation completed")
+
+    def _restrict(self, key: str, before: Place, path: str) -> None:
+        """Gives an undeleted repository the restrictions that it had."""
+        own = (grant for grant in before.deciding.values() if grant.scope == key)
+        kept = {grant.subject: "none" for grant in own if grant.role == "none"}
+        for gain in gains(before, place_in(self._directory, key, path)):
+            if gain.old_scope == key or not gain.is_from_target:
+                kept[gain.subject] = gain.old
+        for subject, role in kept.items():
+            grant = access_pb2.SetGrant(subject=subject, scope=key, role=role)
+            self._draft.apply(DIRECTORY_GROUP, access_pb2.ChangeAccess(set_grant=grant))
 
     def _is_undeleted_since(self, group: int, key: str) -> bool:
         query = "SELECT coalesce(max(tombstone), 0) FROM buried WHERE repository_id = ?"
@@ -176,5 +195,5 @@ def _last_written_by_import(state: Connection) -> dict[str, _Import]:
     for key, kept in rows:
         answer = log_pb2.Result.FromString(kept).transaction.answer
         if answer.startswith(b'{"path": ') and "filled" in (response := json.loads(answer)):
-            imports[key] = _Import(response["path"], response["filled"])
+            imports[key] = _Import(response["path"], response["filled"], "source" in response)
     return imports

@@ -10,6 +10,7 @@ import dataclasses
 import time
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
+from sqlite3 import Connection
 
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog
 from quorepo.cluster.backup.archive.catalog import Source
@@ -88,9 +89,9 @@ class Plan:
         self.voters = draft.forget_members()
         self.purged = draft.purge(wanted.archive.purged())
         self.mended: list[Mended] = mend_cut_operations(draft, later[0].state if later else None)
-        self.revoked = [
-            text for one in later for text in carry_revocations(draft, one.state, wanted.narrowing)
-        ]
+        ends = [(one.state, self._later_storage(one.log.timeline)) for one in later]
+        carried = carry_revocations(draft, ends, wanted.narrowing)
+        self.revoked, self.restricted, self.lost_rules = carried
         self.tier_id = b""  # at the moment
         self.stored = {group: self._take_tier_rows(one) for group, one in self.groups.items()}
         self.sources: dict[int, list[Source]] = {}  # of the other files
@@ -205,6 +206,19 @@ class Plan:
             if later.missing:
                 self.notes.append(f"revocations may be missing: {later.missing}")
             yield later
+
+    def _later_storage(self, timeline: int) -> Iterator[Connection]:
+        """Yields the storage groups at the end of a timeline, and rebuilds them only then."""
+        for group in self.draft.storage:
+            log = ArchivedLog(self._wanted.archive, timeline, group)
+            try:
+                end = self._rebuild(log, "end", LATEST)
+            except (NotFound, ArchiveDamaged, ArchiveTooNew) as error:
+                self.notes.append(f"later moves may be missing: {error.message}")
+                continue
+            if end.missing:
+                self.notes.append(f"later moves may be missing: {end.missing}")
+            yield end.state
 
     def _readable_end(self, log: ArchivedLog) -> Rebuilt:
         """Rebuilds the last state that this release understands, and adds the rest to `unread`."""

@@ -4,20 +4,25 @@ widens a permission."""
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from sqlite3 import Connection
 from typing import Any, NamedTuple
 
 from google.protobuf.message import Message
 
+from quorepo.cluster.backup.restore.archived_access import folders_above, last_path, place_in
 from quorepo.cluster.backup.restore.draft import Draft, wrap
+from quorepo.cluster.backup.restore.withdrawals import Move, Restriction, keep_withdrawn, lost_rules
 from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state.access_lookups import GrantRow
 from quorepo.cluster.state.access_schema import ID_BYTES, OPENPGP_CERTIFICATE
-from quorepo.cluster.state.commands import DIRECTORY_GROUP, ROLES
+from quorepo.cluster.state.commands import DIRECTORY_GROUP
 from quorepo.cluster.state.formats import RECOVERY_FORMAT
 from quorepo.cluster.state.machine import load_position
 from quorepo.cluster.state.migrations import migrate
+from quorepo.cluster.state.path_schema import is_temporary
 from quorepo.cluster.state.recovery_schema import FIRST_TIMELINE, group_cut
+from quorepo.cluster.state.role_changes import Place, gains
 from quorepo.internal.v1 import access_pb2
 from quorepo.storage.errors import Rejected
 from quorepo.storage.git.signature_formats import with_revocations
@@ -37,17 +42,37 @@ class Narrowing(NamedTuple):
     callback: Callable[[bytes, bytes], bytes]
 
 
-def carry_revocations(draft: Draft, later: Connection, narrowing: Narrowing) -> list[str]:
-    """Applies later revocations to the restored directory, and returns their descriptions. `later`
-    is a newer scratch state of the directory, of any timeline."""
-    migrate(later, RECOVERY_FORMAT)
-    descriptions = []
-    for text, body in _Comparison(draft.directory, later, narrowing).changes():
-        descriptions.append(text)
-        if body is not None:
-            wrap(change := access_pb2.ChangeAccess(), body)
-            draft.apply(DIRECTORY_GROUP, change)
-    return descriptions
+class Carried(NamedTuple):
+    """What a restore took over from later states, and the rules that it did not."""
+
+    revoked: list[str]
+    restricted: list[Restriction]
+    lost_rules: list[str]
+
+
+def carry_revocations(
+    draft: Draft, ends: Sequence[tuple[Connection, Iterable[Connection]]], narrowing: Narrowing
+) -> Carried:
+    """Applies later revocations and withdrawals to the restored directory.
+
+    `ends` has newer scratch states of any timelines: each a directory and its storage groups.
+    """
+    revoked: list[str] = []
+    moves: list[Move] = []
+    rules: set[str] = set()
+    for later, storage in ends:
+        migrate(later, RECOVERY_FORMAT)
+        comparison = _Comparison(draft.directory, later, narrowing)
+        moved = [*comparison.moves(storage), *comparison.undeletions(draft.storage.values())]
+        moves += moved
+        rules.update(lost_rules(draft.directory, later, moved))
+        for text, body in comparison.changes():
+            revoked.append(text)
+            if body is not None:
+                wrap(change := access_pb2.ChangeAccess(), body)
+                draft.apply(DIRECTORY_GROUP, change)
+    # Last, since a lowered role on a repository would outlast a revocation on its folder.
+    return Carried(revoked, keep_withdrawn(draft, moves), sorted(rules))
 
 
 class _Comparison:
@@ -84,6 +109,32 @@ class _Comparison:
         yield from self._secrets()
         yield from self._pasts()
         yield from self._webhooks_and_mirrors()
+
+    def moves(self, storage: Iterable[Connection]) -> Iterator[Move]:
+        """Yields the restored repositories that were last in another folder."""
+        by_scope = defaultdict(list)
+        for subject, roles in self._later_grants().items():
+            for scope, role in roles.items():
+                by_scope[scope].append(GrantRow(subject, scope, role))
+        for path, key in self._own.execute("SELECT path, repository_id FROM paths").fetchall():
+            if not any(self._happened(action, "", key) for action in ("rename", "release")):
+                continue
+            if not (last := last_path(self._later, key, ())):
+                storage = list(storage)
+                last = last_path(self._later, key, storage)
+            # An import that the restore has completed may have got no further in that timeline.
+            if last and folders_above(last) != folders_above(path) and not is_temporary(last):
+                scopes = [key, *folders_above(last)]
+                grants = [grant for scope in scopes for grant in by_scope[scope]]
+                yield Move(key, path, last, Place.of(scopes, grants))
+
+    def undeletions(self, own_storage: Collection[Connection]) -> Iterator[Move]:
+        """Yields the deleted repositories that came back later, and can be undeleted again."""
+        query = "SELECT repository_id, tombstone FROM buried"
+        for key, _ in sorted(set(self._later.execute(query)) - set(self._own.execute(query))):
+            path, last = last_path(self._own, key, own_storage), last_path(self._later, key, ())
+            if path and last and not self._path(key):
+                yield Move(key, path, last, place_in(self._later, key, last))
 
     def _happened(self, *event: str) -> bool:
         """Returns whether a row that the later state lacks or has changed is due to `event`.
@@ -148,9 +199,10 @@ class _Comparison:
                 ((path, scope) for scope, path in paths.items() if path),
                 key=lambda place: (place[1] != "/", place),  # folders before their contents
             ):
-                above = _folders_above(path)
+                above = folders_above(path)
                 scopes = [scope, *above]
-                role = min(_role(then, scopes), _role(since, scopes), key=ROLES.index)
+                regained = gains(_place(subject, since, scopes), _place(subject, then, scopes))
+                role = regained[0].old if regained else _role(then, scopes)
                 if role == _role(kept, scopes):
                     continue
                 kept[scope] = role
@@ -192,7 +244,7 @@ class _Comparison:
             for scope, role in roles.items()
             if role != "none"
             and scope not in spared
-            and top in (scope, *_folders_above(paths.get(scope) or self._path(scope)))
+            and top in (scope, *folders_above(paths.get(scope) or self._path(scope)))
         ]
 
     def _grants_by_tables(
@@ -308,10 +360,8 @@ def _grants_in(state: Connection) -> defaultdict[str, dict[str, str]]:
     return grants
 
 
-def _folders_above(path: str) -> list[str]:
-    """Returns the folders that contain a path, the innermost first."""
-    folders = [path[: at + 1] for at, character in enumerate(path[:-1]) if character == "/"]
-    return [] if path == "/" else [*reversed(folders), "/"]
+def _place(subject: str, roles: Mapping[str, str], scopes: list[str]) -> Place:
+    return Place.of(scopes, (GrantRow(subject, one, roles[one]) for one in scopes if one in roles))
 
 
 def _role(grants: Mapping[str, str], scopes: list[str]) -> str:

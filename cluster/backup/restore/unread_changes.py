@@ -33,6 +33,9 @@ def unread_changes(log: ArchivedLog, after: int) -> Iterator[str]:
 
 def _describe(command: log_pb2.Command) -> str:
     """Describes a command that may revoke a right; returns "" for any other."""
+    if command.HasField("rename_path"):
+        rename = command.rename_path
+        return f"rename {rename.path} to {rename.new_path}, by {command.actor}"
     kind = command.change_access.WhichOneof("kind")
     is_harmless = kind in _REVOKE_NOTHING and not command.change_access.add_credential.replaces
     if command.WhichOneof("kind") not in ("change_access", None) or is_harmless:

@@ -251,6 +251,8 @@ class _Run:
             "known_until": _time(plan.known_until_ms),
             "revocations_known_until": _time(plan.revocations_known_until_ms),
             "revoked": plan.revoked,
+            "restricted": [one._asdict() for one in plan.restricted],
+            "lost_rules": plan.lost_rules,
             "unread_revocations": plan.unread,
             "purged": plan.purged,
             "mended": [one._asdict() for one in plan.mended],

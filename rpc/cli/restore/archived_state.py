@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import tempfile
+from collections.abc import Mapping
 from contextlib import ExitStack, closing
 from pathlib import Path
 
@@ -52,22 +53,25 @@ class ArchivedRepository:
         query = "SELECT name, lower(hex(oid)) FROM refs WHERE repository_id = ? ORDER BY name"
         return dict(self.group.state.execute(query, (self.row.repository_id,)))
 
-    def access_left_behind(self, new_path: str) -> list[str]:
-        """Lists the repository's grants, rules and callbacks that would not cover `new_path`."""
+    def access_left_behind(self, new_path: str, kept: Mapping[str, str]) -> list[str]:
+        """Lists the repository's grants, rules and callbacks that would not cover `new_path`,
+        except the roles that are `kept`."""
         state, own = self.directory.state, self.row.repository_id
         if not has_format(state, ACCESS_FORMAT):
             return []
         query = (
             "SELECT 'grant ' || role || ' for ' || subject FROM grants WHERE scope = :scope"
-            " AND role != 'none'"  # `Exclusions` has those
+            " AND role != 'none'"  # `Restrictions` has those
             " UNION ALL SELECT trim(kind || ' ' || name) FROM policies WHERE scope = :scope"
         )
+        granted = {f"grant {role} for {subject}" for subject, role in kept.items()}
         return [
             f"{what} on {self.path if scope == own else scope}"
             for scope in sorted(
                 set(Resource(self.path, own).scopes) - set(Resource(new_path).scopes)
             )
             for (what,) in state.execute(query, {"scope": scope})
+            if what not in granted
         ]
 
 

@@ -210,6 +210,11 @@ def _summary(report: Report) -> Iterator[str]:
     yield from _some([f"revoked since: {text}" for text in report["revoked"]])
     # An older release may have begun this restore, and written its report.
     yield from _some([f"NOT APPLIED: {text}" for text in report.get("unread_revocations", ())])
+    if restricted := report.get("restricted"):
+        kept = "withdrawn since: {path} gets the grant {role} for {subject}; it was at {last_path}"
+        yield from _some([kept.format_map(one) for one in restricted])
+        yield "to lift such a grant: quorepo access revoke NAME PATH"
+    yield from _some([f"not restored: later {text}" for text in report.get("lost_rules", ())])
     yield _loss(report)
     yield f"revocations are known until {report['revocations_known_until']}; repeat later ones"
 

@@ -26,10 +26,11 @@ from quorepo.rpc.cli.common.output import emit, moment, note, say, text
 from quorepo.rpc.cli.common.progress import progress
 from quorepo.rpc.cli.ref import change_document, change_lines
 from quorepo.rpc.cli.restore.archived_state import ArchivedRepository
-from quorepo.rpc.cli.restore.exclusions import Exclusions
+from quorepo.rpc.cli.restore.live_access import LiveAccess
 from quorepo.rpc.cli.restore.live_repository import head_of
 from quorepo.rpc.cli.restore.repository_plan import Plan, plan_restore
 from quorepo.rpc.cli.restore.restorer import Restorer
+from quorepo.rpc.cli.restore.restrictions import Restrictions
 from quorepo.rpc.cli.restore.selection import Selection
 from quorepo.storage.errors import QuorepoError, Rejected
 
@@ -50,12 +51,18 @@ class _Item:
     failure: Failure | None = None
 
     @property
+    def restrictions(self) -> list[tuple[str, str]]:
+        return sorted(self.plan.restrictions.items()) if self.plan and not self.failure else []
+
+    @property
     def notes(self) -> list[str]:
         if self.plan is None:
             return []
-        verb = "kept" if self.restored else "to keep, unless it is for an admin of the new path"
-        excluded = [] if self.failure else sorted(self.plan.excluded)
-        return [f"{verb}: grant none for {one}" for one in excluded] + self.plan.notes
+        verb = "kept" if self.restored else "to keep, unless it is for the caller"
+        notes = [f"{verb}: grant {role} for {subject}" for subject, role in self.restrictions]
+        if notes:
+            notes.append(f"to lift one: quorepo access revoke NAME {shlex.quote(self.plan.path)}")
+        return notes + self.plan.notes
 
 
 def restore_repositories(
@@ -69,7 +76,7 @@ def restore_repositories(
         source.scratch() as scratch,
         contextlib.ExitStack() as stack,
     ):
-        _catch_up(client, archive.bucket.url, selection)
+        _catch_up(client, archive.bucket.url, at)
         found, purged, items = selection.find(archive, scratch, stack), archive.purged(), []
         for former in found:
             if former.row.repository_id not in purged:
@@ -78,12 +85,16 @@ def restore_repositories(
                 note(f"{former.path} was purged and is left out")
         if not items:
             raise Failure(f"{selection.path!r} was purged and cannot be restored")
-        exclusions = Exclusions(client, selection.latest(archive, scratch, stack))
+        restrictions = Restrictions(
+            LiveAccess(client),
+            selection.latest(archive, scratch, stack),
+            lambda: _catch_up(client, archive.bucket.url, None),
+        )
         for item in items:
             try:
                 plan = plan_restore(client, item.former, item.new_path)
                 if plan.action == "create":
-                    exclusions.add_to(plan)
+                    restrictions.add_to(plan)
                 item.plan = plan
             except (Rejected, errors.PermissionDenied) as error:
                 item.failure = _failure(error)
@@ -96,13 +107,9 @@ def restore_repositories(
     _report(items, at, settings, dry_run=dry_run)
 
 
-def _catch_up(client: Client, url: StoreUrl, selection: Selection) -> None:
-    """Brings the archive up to date if it may lack the last pushes before the chosen moment."""
-    age_s = (
-        (datetime.now(UTC) - selection.at).total_seconds()
-        if isinstance(selection.at, datetime)
-        else 0
-    )
+def _catch_up(client: Client, url: StoreUrl, at: datetime | None) -> None:
+    """Brings the archive up to date if it may lack the last changes before `at`, or before now."""
+    age_s = (datetime.now(UTC) - at).total_seconds() if at else 0
     try:
         status = client.backup.status()
         is_its_archive = status.url and StoreUrl.parse(status.url).location == url.location
@@ -203,6 +210,7 @@ def _document(item: _Item) -> dict[str, Any]:
         "head": text(former.head),
         "changes": [change_document(change) for change in plan.changes] if plan else [],
         "lfs_files": len(plan.lfs_files) if plan else 0,
+        "restrictions": [{"subject": name, "role": role} for name, role in item.restrictions],
         "notes": item.notes,
         "undo": item.undo,
         "error": item.failure.message if item.failure else None,

@@ -43,7 +43,13 @@ class Plan:
     lacking: set[str]  # the values of refs and HEAD whose objects are not there
     sources: list[Source]  # the packs and LFS files to fetch
     notes: list[str] = dataclasses.field(default_factory=list)
-    excluded: set[str] = dataclasses.field(default_factory=set)  # get `none` on a new repository
+    # The roles to grant on a new repository, by subject.
+    restrictions: dict[str, str] = dataclasses.field(default_factory=dict)
+
+    def leave_out(self, subject: str, why: str) -> None:
+        """Drops a restriction, and notes the reason."""
+        role = self.restrictions.pop(subject)
+        self.notes.append(f"not restored: grant {role} for {subject}, because {why}")
 
     @property
     def lfs_files(self) -> list[Source]:
@@ -111,7 +117,6 @@ def plan_restore(client: Client, former: ArchivedRepository, new_path: str | Non
     plan = compare(client, former, new_path or former.path)
     live = plan.live
     if live is None:
-        plan.notes += [f"not restored: {one}" for one in former.access_left_behind(plan.path)]
         for end in expiries_of(former.group.state, [former.row.repository_id]).values():
             plan.notes.append(f"not restored: the expiry at {time_text(end.end_ms)}")
     elif new_path or live.repository_id != former.row.repository_id:

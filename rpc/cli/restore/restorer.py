@@ -1,7 +1,7 @@
 """Carries out a restore plan. Each step starts from what the cluster has, so a rerun resumes.
 
-A new repository is filled under a temporary path and then renamed. That path lies in the same
-folder, so the same grants, rules and callbacks judge its content.
+A new repository is restricted and filled under a temporary path, and then renamed. That path lies
+in the same folder, so the same grants, rules and callbacks judge its content.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from quorepo.cluster.backup.archive.unpacking import Fetched, batches_of, fetch_
 from quorepo.cluster.backup.archive.vault import parallel_map
 from quorepo.cluster.state.lfs_lookups import lfs_files_among
 from quorepo.rpc.cli.restore.archived_state import ArchivedRepository
+from quorepo.rpc.cli.restore.live_access import restrict
 from quorepo.rpc.cli.restore.live_repository import in_batches, live_repository
 from quorepo.rpc.cli.restore.object_push import ObjectPush
 from quorepo.rpc.cli.restore.repository_plan import Plan, compare
@@ -116,7 +117,7 @@ class Restorer:
             default_branch=b"" if row.head_open or check_new_name(row.head) else row.head,
             object_format=former.object_format.value,
         )
-        self._exclude_subjects(path)
+        restrict(client, self.plan, path)
         left = plan.changes
         if plan.lacking:
             left = ObjectPush(client, plan, objects, folder).send(atomic=False)
@@ -132,23 +133,6 @@ class Restorer:
             client.repositories.update(path, description=row.description, read_only=row.read_only)
         if (left_over := compare(client, former, path)).changes or left_over.moves_head:
             raise Rejected(f"another writer changed {path!r} meanwhile")
-
-    def _exclude_subjects(self, path: str) -> None:
-        """Sets the grants of `none`, without which a copy in a public folder would be public."""
-        for subject in sorted(self.plan.excluded):
-            try:
-                grants = self.client.access.check(subject, path).grants
-                # An admin could revoke the grant, and may be the caller, who must still push.
-                if not any((one.subject, one.role) == (subject, "admin") for one in grants):
-                    self.client.access.grant(subject, "none", path)
-                    continue
-                why = "it is an admin of the new path"
-            except errors.NotFound:
-                if subject.startswith("@"):  # any group can get a grant, so the copy is gone
-                    raise
-                why = "there is no such user"
-            self.plan.excluded.remove(subject)
-            self.plan.notes.append(f"not restored: grant none for {subject}, because {why}")
 
     def _send_lfs_files(self, plan: Plan, folder: Path) -> None:
         """Uploads the plan's LFS files from the archive. Raises ArchiveDamaged."""

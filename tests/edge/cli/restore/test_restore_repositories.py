@@ -494,3 +494,10 @@ def test_an_upload_through_the_api_with_another_hash_leaves_nothing(site, app, o
     with pytest.raises(errors.InvalidArgument, match="have the SHA-256"):
         site.client.lfs.upload(app, file, oid_sha256=named(b"two")["oid"])
     assert not list(site.client.lfs.files(app))
+
+
+def test_a_copy_keeps_a_branch_named_after_a_commit_and_warns(site, path, app, oids):
+    site.set(app, f"refs/heads/{oids[0]}", oids[1])
+    site.client.rules.set(f"{path}/", "main", no_force=True)
+    (note,) = site.restore(app, site.moment(), "--as", f"{app}2")["notes"]
+    assert note.startswith(f"warning: refs/heads/{oids[0]}")

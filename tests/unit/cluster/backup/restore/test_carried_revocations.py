@@ -52,6 +52,79 @@ def test_a_key_that_was_renewed_later_keeps_its_earlier_expiry(lost, node):
     assert node.rows("SELECT expires_ms FROM credentials WHERE kind = 'key'") == [(5,)]
 
 
+def move(lost, path, new_path):
+    rename = log_pb2.RenamePath(path=path, new_path=new_path, repository_id=id_of(path))
+    assert not lost.directory.rejection(rename)
+
+
+@pytest.mark.parametrize("since", ["moved", "deleted", "history cut", "undeleted"])
+def test_a_repository_that_was_moved_away_stays_withdrawn(lost, node, since):
+    key = id_of("pub/app")
+    for path in ("pub/app", "pub/stays"):
+        lost.create(path)
+    for grant in ("@anyone pub/ read", "@dev pub/ write", "@dev in/ read", "@root / admin"):
+        lost.grant(*grant.split())
+    lost.grant("@root", "in/", "none")
+    lost.access(set_policy={"kind": "rule", "scope": "in/", "name": "v*", "record": b"old"})
+    if since == "undeleted":
+        lost.grant("@dev", "pub/app", "admin")
+        lost.delete("pub/app")
+        lost.release("pub/app")
+    moment = lost.save()
+    if since == "undeleted":
+        lost.reserve("in/app", "pub/app", tombstone=2)
+    else:
+        move(lost, "pub/app", "in/app")
+    lost.access(set_policy={"kind": "rule", "scope": "pub/", "name": "main", "record": b"new"})
+    if since in ("deleted", "history cut"):
+        lost.storage.apply(log_pb2.DeleteRepository(repository_id=key, path="in/app"))
+        lost.directory.apply(log_pb2.ReleasePath(repository_id=key, path="in/app"))
+    lost.save()
+    if since == "history cut":
+        lost.directory.connection.execute("DELETE FROM access_history")
+        lost.directory.write_base()
+    plan = node.run("--at", moment, "--dry-run").stdout
+    assert "pub/app gets the grant none for @anyone; it was at in/app" in plan
+    assert "not restored: later rule main on pub/" in plan
+    report = node.restore("--at", moment)
+    assert report["lost_rules"] == ["rule main on pub/", "rule v* on in/ for pub/app"]
+    assert [one["subject"] for one in report["restricted"]] == ["@anyone", "@dev"]
+    rows = node.rows("SELECT * FROM grants UNION SELECT * FROM ended_grants")
+    own = [row for row in rows if not row[1].endswith("/")]
+    assert own == [("@anyone", key, "none"), ("@dev", key, "read")]
+    assert ("pub/app" in node.paths()) == (since != "undeleted")
+
+
+def test_no_move_lets_a_role_rise(lost, node):
+    chance, subjects = random.Random(2), [f"@g{number}" for number in range(30)]
+    folders = ["", "a/", "a/b/", "c/"]
+    pairs = enumerate(itertools.product(folders, folders))
+    moves = {f"{old}r{number}": f"{new}m{number}" for number, (old, new) in pairs}
+    for path in moves:
+        lost.create(path)
+
+    def shuffle():
+        for subject, path in itertools.product(subjects, ["/", *folders[1:], *moves]):
+            if chance.random() < (0.5 if path.endswith("/") else 0.1):
+                lost.grant(subject, path, chance.choice(ROLES[:3] if path == "/" else ROLES))
+        return lost.directory.connection.execute("SELECT * FROM grants").fetchall()
+
+    def role(rows, subject, place):
+        own = {scope: role for name, scope, role in rows if name == subject}
+        return ROLES.index(next((own[one] for one in place.scopes if one in own), "none"))
+
+    then, moment, later = shuffle(), lost.save(), shuffle()
+    for path, new_path in moves.items():
+        move(lost, path, new_path)
+    lost.save()
+    node.restore("--at", moment)
+    restored = node.rows("SELECT * FROM grants")
+    for subject, path in itertools.product(subjects, moves):
+        old, new = Resource(path, id_of(path)), Resource(moves[path], id_of(path))
+        limits = role(then, subject, old), role(later, subject, old), role(later, subject, new)
+        assert role(restored, subject, old) == min(limits)
+
+
 def test_each_role_is_the_lower_of_both(lost, node):
     chance, subjects = random.Random(1), [f"@g{number}" for number in range(60)]
     places = [Resource(path) for path in ("/", "-/", "a/", "a/b/")]
@@ -180,8 +253,7 @@ def test_a_revocation_below_a_path_goes_by_the_paths_of_its_time(lost, node):
         lost.grant("@group", path, "admin")
     moment = lost.save()
     for path, new_path in (("team/leaves", "other/left"), ("other/comes", "team/came")):
-        rename = log_pb2.RenamePath(path=path, new_path=new_path, repository_id=id_of(path))
-        assert not lost.directory.rejection(rename)
+        move(lost, path, new_path)
     lost.access(revoke_below={"subject": "@group", "scope": "team/"})
     lost.release("team/deleted")
     lost.save()
@@ -271,6 +343,7 @@ def test_revocations_of_a_newer_release_are_named_and_need_consent(lost, node, b
     lost.directory.apply(log_pb2.RaiseLevel(level=LEVEL + 1))
     lost.access(remove_user={"user": "late"})
     lost.access(set_signing_key={"key": b"s" * 32, "replace": True})
+    move(lost, "app", "private/app")
     lost.save()
     if base != "none":
         if base == "of a newer format":
@@ -283,6 +356,6 @@ def test_revocations_of_a_newer_release_are_named_and_need_consent(lost, node, b
     assert "remove user user=late" in refusal
     assert "set signing key replace=True, by" in refusal
     report = node.restore("--at", moment, consent)
-    assert (report["revoked"], len(report["unread_revocations"])) == (["user early is removed"], 3)
+    assert (report["revoked"], len(report["unread_revocations"])) == (["user early is removed"], 4)
     assert (node.rows("SELECT name FROM users"), list(node.paths())) == ([("late",)], ["app"])
     assert node.rows("SELECT level FROM cluster_level") == [(LEVEL - 1,)]

@@ -107,3 +107,21 @@ def test_no_rename_waits_for_an_entry_that_was_lost(lost, node):
     node.restore()
     assert node.rows("SELECT after_index < 99 FROM path_changes") == [(1,)]
     assert node.rows("SELECT * FROM old_paths") == [("a", id_of("a"))]
+
+
+def test_a_completed_undeletion_or_fork_is_no_more_open(lost, node):
+    lost.create("app")
+    for group, role in (("@barred", "none"), ("@lowered", "read"), ("@raised", "admin")):
+        lost.grant(group, "/", "write")
+        lost.grant(group, "app", role)
+    lost.delete("app")
+    lost.release("app")
+    lost.storage.apply(log_pb2.UndeleteRepository(repository_id=id_of("app")))
+    part = transaction(update("refs/heads/main", 1), repository_id=id_of("fork"))
+    part.answer = json.dumps({"path": "fork", "source": [1, 1], "filled": True}).encode()
+    lost.storage.apply(part)
+    lost.save()
+    node.restore()
+    assert set(node.paths()) == {"app", f"lost-and-found/{id_of('fork')}"}
+    own = {row[0]: row[2] for row in node.rows("SELECT * FROM grants") if row[1] == id_of("app")}
+    assert own == {"@barred": "none", "@lowered": "read"}

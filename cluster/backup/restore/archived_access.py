@@ -1,0 +1,61 @@
+"""Reads a repository's last path, grants and rules from states that were rebuilt from a backup."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from sqlite3 import Connection
+
+from quorepo.cluster.state.access_lookups import GrantRow, paths_of
+from quorepo.cluster.state.formats import ACCESS_FORMAT, has_format
+from quorepo.cluster.state.history_lookups import former_paths
+from quorepo.cluster.state.role_changes import Place
+
+
+def folders_above(path: str) -> list[str]:
+    """Returns the folders that contain a path, the innermost first."""
+    folders = [path[: at + 1] for at, character in enumerate(path[:-1]) if character == "/"]
+    return [] if path == "/" else [*reversed(folders), "/"]
+
+
+def last_path(directory: Connection, key: str, storage: Iterable[Connection]) -> str:
+    """Returns where a repository is, or was deleted; empty if these states do not know it.
+
+    `storage` is iterated only if the directory's history lacks the deletion.
+    """
+    if paths := paths_of(directory, key):
+        return paths[0]
+    if former := former_paths(directory, key):
+        return former[-1][1]
+    query = "SELECT deleted_path FROM repositories WHERE repository_id = ? AND deleted_path != ''"
+    return next((path for state in storage for (path,) in state.execute(query, (key,))), "")
+
+
+def grants_in(directory: Connection, scopes: Sequence[str]) -> list[GrantRow]:
+    """Returns the grants on these scopes. A deleted repository has those that ended with it."""
+    rows: list[GrantRow] = []
+    for scope in scopes if has_format(directory, ACCESS_FORMAT) else ():
+        query = "SELECT * FROM grants WHERE scope = ?"
+        if not (scope.endswith("/") or paths_of(directory, scope)):
+            query = "SELECT * FROM ended_grants WHERE scope = ?"
+        rows += map(GrantRow._make, directory.execute(query, (scope,)))
+    return rows
+
+
+def place_in(directory: Connection, key: str, path: str) -> Place:
+    """Returns who has which role on a repository at a path."""
+    scopes = [key, *folders_above(path)]
+    return Place.of(scopes, grants_in(directory, scopes))
+
+
+def rules_in(directory: Connection, scopes: Iterable[str]) -> set[tuple[str, str, bytes]]:
+    """Returns (scope, description, record) for the rules and callbacks on these scopes.
+
+    A callback's record is left out, since a new secret makes no other callback.
+    """
+    query = (
+        "SELECT scope, trim(kind || ' ' || name), iif(kind = 'rule', record, x'') FROM policies"
+        " WHERE kind IN ('rule', 'callback') AND scope = ?"
+    )
+    if not has_format(directory, ACCESS_FORMAT):
+        return set()
+    return {row for scope in scopes for row in directory.execute(query, (scope,))}

@@ -1,0 +1,87 @@
+"""Keeps a repository withdrawn when a full restore takes it back to a more open folder."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from sqlite3 import Connection
+from typing import NamedTuple
+
+from quorepo.cluster.backup.restore.archived_access import (
+    folders_above,
+    grants_in,
+    place_in,
+    rules_in,
+)
+from quorepo.cluster.backup.restore.draft import Draft
+from quorepo.cluster.state.access_lookups import admins_on, paths_of
+from quorepo.cluster.state.commands import DIRECTORY_GROUP
+from quorepo.cluster.state.role_changes import Place, gains
+from quorepo.internal.v1.access_pb2 import ChangeAccess, SetGrant
+
+
+class Move(NamedTuple):
+    """A rename or an undeletion that the restore undoes."""
+
+    repository_id: str
+    path: str  # in the restored state
+    last_path: str
+    last: Place
+
+
+class Restriction(NamedTuple):
+    """A grant that the restore adds to a repository."""
+
+    path: str
+    subject: str
+    role: str
+    last_path: str
+
+
+def keep_withdrawn(draft: Draft, moves: Sequence[Move]) -> list[Restriction]:
+    """Lowers each role that undoing a move would raise, except those of the admins of `/`."""
+    directory, added = draft.directory, {}
+    admins = set(admins_on(directory, ("/",)))
+    for key, path, last_path, last in moves:
+        found = gains(last, place_in(directory, key, path))
+        if is_deleted := not paths_of(directory, key):  # an undeletion gives at most these roles
+            folders = folders_above(path)
+            by_folders = gains(last, Place.of(folders, grants_in(directory, folders)))
+            subjects = {gain.subject for gain in by_folders}
+            found = [gain for gain in found if gain.subject in subjects]
+        for gain in (one for one in found if one.subject not in admins):
+            grant = SetGrant(subject=gain.subject, scope=key, role=gain.old)
+            with _as_if_named(directory, key, path) if is_deleted else contextlib.nullcontext():
+                draft.apply(DIRECTORY_GROUP, ChangeAccess(set_grant=grant))
+            added[key, gain.subject] = Restriction(path, gain.subject, gain.old, last_path)
+    return sorted(added.values())
+
+
+@contextlib.contextmanager
+def _as_if_named(directory: Connection, key: str, path: str) -> Iterator[None]:
+    """Lets the block set grants on a deleted repository, and then ends them as a deletion does.
+
+    A row in `ended_grants` would not do, because an undeletion checks it against the history.
+    """
+    insert = "INSERT INTO paths (path, repository_id, group_id, created_ms) VALUES (?, ?, 0, 0)"
+    directory.execute(insert, (f"{path} (deleted)", key))
+    yield
+    for statement in (
+        "INSERT OR REPLACE INTO ended_grants SELECT * FROM grants WHERE scope = ?",
+        "DELETE FROM grants WHERE scope = ?",
+        "DELETE FROM paths WHERE repository_id = ?",
+    ):
+        directory.execute(statement, (key,))
+
+
+def lost_rules(own: Connection, later: Connection, moves: Sequence[Move]) -> Iterator[str]:
+    """Describes the rules and callbacks that were set later, or that a repository moved under."""
+    query = "SELECT DISTINCT scope FROM policies WHERE kind IN ('rule', 'callback')"
+    scopes = [scope for (scope,) in later.execute(query)]
+    for scope, what, _ in rules_in(later, scopes) - rules_in(own, scopes):
+        for path in [scope] if scope.endswith("/") else paths_of(own, scope):
+            yield f"{what} on {path}"
+    for move in moves:
+        left = set(folders_above(move.last_path)) - set(folders_above(move.path))
+        for scope, what, _ in rules_in(later, left):
+            yield f"{what} on {scope} for {move.path}"

@@ -1,0 +1,157 @@
+"""Plans the grants that keep a restored copy from being more open than its original.
+
+It compares three places: the original at the restored moment, the original as it is last known, and
+the copy. The running cluster is asked as far as the caller may list, and the backup for the rest.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import shlex
+from collections.abc import Callable, Iterator
+from sqlite3 import Connection
+
+from quorepo import errors
+from quorepo.cluster.backup.archive.replay import LATEST, Rebuilt
+from quorepo.cluster.backup.archive.timelines import timeline_numbers
+from quorepo.cluster.backup.restore.archived_access import (
+    folders_above,
+    grants_in,
+    last_path,
+    place_in,
+    rules_in,
+)
+from quorepo.cluster.state.access_lookups import GrantRow, paths_of
+from quorepo.cluster.state.commands import DIRECTORY_GROUP
+from quorepo.cluster.state.role_changes import Gain, Place, gains
+from quorepo.rpc.cli.restore.archived_state import ArchivedState
+from quorepo.rpc.cli.restore.live_access import LiveAccess
+from quorepo.rpc.cli.restore.repository_plan import Plan
+from quorepo.storage.errors import Rejected, Unavailable
+
+_NAMED_MAX = 20
+
+
+@dataclasses.dataclass
+class Restrictions:
+    """Adds to the plans of new repositories their restrictions, and notes on access.
+
+    A repository may have been withdrawn later because of what it contained at the restored moment.
+    """
+
+    live: LiveAccess
+    latest: ArchivedState | None  # None: that is the restored state
+    catch_up: Callable[[], None]  # brings the archive up to date
+    _timelines: list[int] = dataclasses.field(default_factory=list)
+    _ends: dict[tuple[int, int], Rebuilt | str] = dataclasses.field(default_factory=dict)
+
+    def add_to(self, plan: Plan) -> None:
+        """Fills in one plan. Raises Unavailable if the archive cannot be read now, and ApiError."""
+        former, key = plan.former, plan.former.row.repository_id
+        first_path = min(paths_of(former.directory.state, key), default=former.path)
+        then = place_in(former.directory.state, key, first_path)
+        state, path = self._last_known(plan) or (former.directory.state, first_path)
+        archived = place_in(state, key, path)
+        folders = folders_above(plan.path)
+        around = self._grants(state, "", plan.path)
+        target = Place.of(folders, around)
+        if live_path := self.live.path_of(key, path, was_deleted=not paths_of(state, key)):
+            path = live_path
+            last = Place.of([key, *folders_above(path)], self._grants(state, key, path))
+            opened = gains(last, target)
+        else:  # today's grants on the folders that it shares with the copy would cover it too
+            last = archived
+            left = grants_in(state, [scope for scope in last.scopes if scope not in folders])
+            opened = gains(Place.of(last.scopes, left + around), target)
+
+        withdrawn = {gain.subject for gain in gains(last, then)}
+        # Going back into a folder that the original has left is not the choice of another folder.
+        former_folders = {*then.scopes, *folders_above(former.path)}
+        admins = {one.subject for one in around if (one.scope, one.role) == ("/", "admin")}
+        opened = [gain for gain in opened if gain.subject not in admins]
+        for gain in opened:
+            is_chosen = gain.is_from_target and gain.new_scope not in former_folders
+            if gain.subject in withdrawn or not is_chosen:
+                plan.restrictions[gain.subject] = gain.old
+        for place in (then, archived, last):
+            for grant in place.deciding.values():
+                if grant.role == "none" and grant.scope not in folders:
+                    plan.restrictions[grant.subject] = "none"
+        for subject in sorted(admins.intersection(plan.restrictions)):
+            if target.deciding[subject].role == "admin":
+                plan.leave_out(subject, "it is an admin of '/'")
+
+        lost = former.access_left_behind(plan.path, plan.restrictions)
+        lost += self._later_rules(plan, state, path, is_live=bool(live_path))
+        plan.notes[:0] = [f"not restored: {one}" for one in lost]
+        if chosen := [gain for gain in opened if gain.subject not in plan.restrictions]:
+            plan.notes.append(self._warning(plan.path, chosen))
+
+    def _grants(self, state: Connection, key: str, path: str) -> list[GrantRow]:
+        """Returns today's grants around a path, and on the repository `key` if that is given."""
+        rows = []
+        for scope in filter(None, [key, *folders_above(path)]):
+            roles = self.live.roles_on(path if scope == key else scope)
+            if roles is None:
+                rows += grants_in(state, [scope])
+            else:
+                rows += [GrantRow(subject, scope, role) for subject, role in roles.items()]
+        return rows
+
+    def _later_rules(self, plan: Plan, state: Connection, path: str, *, is_live: bool) -> list[str]:
+        """Describes the original's rules that are new or changed, and will not cover the copy."""
+        key, earlier = plan.former.row.repository_id, plan.former.directory.state
+        left = {key, *folders_above(path)}.difference(folders_above(plan.path))
+        old = rules_in(earlier, left & {key, *folders_above(plan.former.path)})
+        new = {row[:2] for row in rules_in(state, left) - old}
+        with contextlib.suppress(errors.PermissionDenied, errors.NotFound):
+            rules = self.live.client.rules.list(path) if is_live else ()
+            today = {(key if r.path == path else r.path, f"rule {r.ref_pattern}") for r in rules}
+            new |= {one for one in today if one[0] in left} - {row[:2] for row in old}
+        return sorted(f"later {what} on {path if at == key else at}" for at, what in new)
+
+    def _warning(self, path: str, chosen: list[Gain]) -> str:
+        listed = [gain for gain in chosen if self.live.roles_on(gain.new_scope) is not None]
+        names = [f"{gain.subject} ({gain.new})" for gain in listed[:_NAMED_MAX]]
+        if len(names) < len(chosen):
+            names.append("others")
+        return (
+            f"warning: the new folder gives {', '.join(names)} more access than the original did; "
+            f"see quorepo access who {shlex.quote(path)}"
+        )
+
+    def _last_known(self, plan: Plan) -> tuple[Connection, str] | None:
+        """Returns the newest directory that knows the original, and its last path there.
+
+        A later timeline lacks the repositories that were created after it branched off.
+        """
+        if self.latest is None:
+            return None
+        if not self._timelines:
+            self.catch_up()
+            self._timelines = sorted(timeline_numbers(self.latest.archive), reverse=True)
+        log, key = plan.former.group.log, plan.former.row.repository_id
+        for timeline in (number for number in self._timelines if number >= log.timeline):
+            for state in self._end(plan, timeline, DIRECTORY_GROUP):
+                if path := last_path(state, key, self._end(plan, timeline, log.group)):
+                    return state, path
+                if timeline == log.timeline:  # its last path is lost, but not its last grants
+                    return state, plan.former.path
+        return None
+
+    def _end(self, plan: Plan, timeline: int, group: int) -> Iterator[Connection]:
+        """Yields a group's last state, if any. Damage after the moment must not stop a restore."""
+        assert self.latest is not None
+        if (timeline, group) not in self._ends:
+            try:
+                self._ends[timeline, group] = self.latest.at(LATEST, timeline).group(group)
+            except Unavailable:
+                raise
+            except Rejected as error:
+                self._ends[timeline, group] = error.message
+        end = self._ends[timeline, group]
+        if fault := end if isinstance(end, str) else end.missing:
+            plan.notes.append(f"later grants of none may be missing, and later moves: {fault}")
+        if not isinstance(end, str):
+            yield end.state
