@@ -74,7 +74,7 @@ def check_source(package: Path, version: str) -> None:
 def _refusal(problem: str) -> FatalError:
     return FatalError(
         f"the raft engine needs pysyncobj {PINNED_VERSION} exactly as released, but {problem}; "
-        f"run: pip install --force-reinstall pysyncobj=={PINNED_VERSION}",
+        f"run: (umask 022 && pip install --force-reinstall pysyncobj=={PINNED_VERSION})",
         exit_code=FatalError.EXIT_CONFIG,
     )
 

@@ -44,6 +44,8 @@ if os.environ.get("QUOREPO_TEST_GIT3") == "1":
 # For a user whose `git config --global` writes to a HOME that the test adds.
 WITH_A_HOME = {name: value for name, value in ENVIRONMENT.items() if name != "GIT_CONFIG_GLOBAL"}
 SHA1 = {"GIT_DEFAULT_HASH": "sha1"}
+# A person who signs commits, and has no key for the author that a guide makes up.
+SIGNING = {"GIT_CONFIG_PARAMETERS": "'commit.gpgSign=true' 'gpg.program=false'"}
 BARE = {"GIT_CONFIG_PARAMETERS": "'safe.bareRepository=all'"}  # to run git inside a bare repository
 
 # With libcurl 8.23, git prints this for every URL with a password, although nothing redirects.

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from quorepo.rpc.cli.demo.demo_folder import DemoLayout, DemoNode
 
-_COMMIT = "-c user.name=demo -c user.email=demo@example.com commit -q --allow-empty"
+_COMMIT = "-c user.name=demo -c user.email=demo@example.com commit -q --no-gpg-sign --allow-empty"
 
 
 def guide(

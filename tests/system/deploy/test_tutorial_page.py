@@ -7,7 +7,7 @@ import subprocess
 import sys
 
 from support.demo import Demo
-from support.git import ENVIRONMENT, without_redirect_warning
+from support.git import ENVIRONMENT, SIGNING, without_redirect_warning
 from support.nodes.manual_pages import is_as_shown, page
 from support.pages import Browser
 from support.waiting import PATIENCE_S, eventually
@@ -43,7 +43,9 @@ def follow(text, folder, jobs):
 
     def start(command, **options):
         script = "\n".join([*setup, command])
-        return subprocess.Popen(["bash", "-ec", script], cwd=folder, env=ENVIRONMENT, **options)
+        return subprocess.Popen(
+            ["bash", "-ec", script], cwd=folder, env=ENVIRONMENT | SIGNING, **options
+        )
 
     for command, shown in steps(text):
         if command.startswith(("source ", "export ")):

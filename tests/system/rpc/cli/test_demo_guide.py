@@ -6,7 +6,7 @@ import shlex
 import subprocess
 
 from support.demo import Demo, free_base_port
-from support.git import ENVIRONMENT
+from support.git import ENVIRONMENT, SIGNING
 from support.nodes.membership import members
 from support.waiting import PATIENCE_S, eventually
 
@@ -30,7 +30,9 @@ def following(text):
                 job = jobs.enter_context(subprocess.Popen(shlex.split(line.removesuffix(" &"))))
                 jobs.callback(job.terminate)
             else:
-                subprocess.run(line, shell=True, env=ENVIRONMENT, timeout=PATIENCE_S, check=True)
+                subprocess.run(
+                    line, shell=True, env=ENVIRONMENT | SIGNING, timeout=PATIENCE_S, check=True
+                )
         yield
 
 

@@ -22,7 +22,7 @@ def test_installed_pysyncobj_is_the_pinned_one() -> None:
 
 
 def test_another_version_is_refused() -> None:
-    expected = r"version 0\.3\.18 is installed; run: pip install"
+    expected = r"version 0\.3\.18 is installed; run: .*pip install"
     with pytest.raises(FatalError, match=expected) as refused:
         check_source(SOURCE, "0.3.18")
     assert refused.value.exit_code == FatalError.EXIT_CONFIG
