@@ -4,12 +4,11 @@ import subprocess
 
 import pytest
 from support.edge import TOKEN
-from support.git import WorkTree
+from support.git import ENVIRONMENT, WorkTree
 
 import quorepo
 
 PATH = "search/letters"
-UTF8 = {"LC_ALL": "C.UTF-8"}
 LINES = "Übersicht\nПривет, мир\nGröße\nGROSSE\nΟΔΟΣ\nİzmir\nizmir\nnaïve x\nk\nk{01}\n"
 
 
@@ -41,7 +40,7 @@ def client(api, work):
 def test_files_are_searched_as_by_git_grep(work, client, pattern, options):
     listed = subprocess.run(
         ["git", "grep", "--line-number", options, pattern],
-        cwd=work.path, env=UTF8, capture_output=True, check=True,
+        cwd=work.path, env=ENVIRONMENT, capture_output=True, check=True,
     )  # fmt: skip
     found = client.commits.search(
         PATH, pattern, regular_expression="E" in options, ignore_case="i" in options
@@ -71,7 +70,7 @@ def test_an_expression_sees_each_line_alone(client, pattern):
 )
 def test_the_log_is_searched_as_by_git_log(work, client, field, text):
     option = {"author": "--author", "message": "--grep"}[field]
-    listed = work.git("log", "--format=%H", "-i", f"{option}={text}", environment=UTF8)
+    listed = work.git("log", "--format=%H", "-i", f"{option}={text}")
     found = [commit.oid for commit in client.commits.list(PATH, ignore_case=True, **{field: text})]
     assert found == listed.stdout.split() != []
     assert list(client.commits.list(PATH, **{field: text})) == []
