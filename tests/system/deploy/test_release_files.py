@@ -66,7 +66,7 @@ def test_an_installed_release_serves_a_push_and_a_clone(dist, file, work, tmp_pa
     venv = tmp_path / "venv"
     run(sys.executable, "-m", "venv", venv, cwd=tmp_path)
     install = [venv / "bin/pip", "install", "--no-compile", "-c", "constraints.txt"]
-    run(*install, "setuptools", cwd=dist)
+    run(*install, "setuptools", "cffi", cwd=dist)
     run(*install, "--no-build-isolation", "--use-pep517", file, cwd=dist)
 
     demo = Demo(tmp_path / "demo")
