@@ -180,7 +180,7 @@ def keep_zone(descriptor: Any, document: dict[str, Any]) -> None:
 
 def _standard_value(field: Any, value: Any, json_path: str) -> Any:
     if field.type == field.TYPE_BYTES:
-        return base64.b64encode(_bytes(field, value, json_path)).decode()
+        return base64.urlsafe_b64encode(_bytes(field, value, json_path)).decode()
     if field.enum_type is not None and not (isinstance(value, int) and not isinstance(value, bool)):
         return _enum_name(field.enum_type, value, json_path)
     if field.message_type is not None and field.message_type.file.package != "google.protobuf":

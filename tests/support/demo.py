@@ -329,10 +329,10 @@ def kill_node(supervisor: int) -> None:
     answer and hold the ports and the data directory. So this waits for them too."""
     processes = [supervisor, *_children(supervisor)]
     os.kill(supervisor, signal.SIGKILL)
-    eventually(lambda: all(map(_has_ended, processes)), what="the end of the node's processes")
+    eventually(lambda: all(map(has_ended, processes)), what="the end of the node's processes")
 
 
-def _has_ended(pid: int) -> bool:
+def has_ended(pid: int) -> bool:
     """Not by a pidfd, which conda-forge's Python lacks. A zombie's threads may still hold files."""
     try:
         status = Path(f"/proc/{pid}/status").read_text()

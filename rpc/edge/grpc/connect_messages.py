@@ -194,11 +194,19 @@ class Codec(HttpBody):
         api_json.keep_zone(descriptor, document)
         for field in descriptor.fields:
             for key in {field.name, field.json_name} & document.keys():
-                for one in document[key] if isinstance(document[key], list) else [document[key]]:
-                    if isinstance(one, dict) and field.message_type is not None:
-                        self._prepare(field.message_type, one)
-                    elif isinstance(one, str) and field.type == field.TYPE_BYTES:
-                        self._check_base64(field, one)
+                if isinstance(value := document[key], list):
+                    document[key] = [self._prepared(field, one) for one in value]
+                else:
+                    document[key] = self._prepared(field, value)
+
+    def _prepared(self, field: Any, value: Any) -> Any:
+        if isinstance(value, dict) and field.message_type is not None:
+            self._prepare(field.message_type, value)
+        elif isinstance(value, str) and field.type == field.TYPE_BYTES:
+            # protobuf uses the URL-safe decoder, which a Python after 3.15 lets drop these two.
+            value = value.replace("+", "-").replace("/", "_")
+            self._check_base64(field, value)
+        return value
 
     def _check_base64(self, field: Any, value: str) -> None:
         if not _BASE64.fullmatch(value) or len(value.rstrip("=")) % 4 == 1:

@@ -17,6 +17,7 @@ import shutil
 import subprocess
 import threading
 import uuid
+import warnings
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -150,7 +151,9 @@ def test_every_read_has_the_answer_of_grpc(api: Api, described: dict[str, Any]) 
             asked.commit = b"v1"  # without the large file
         expected = [method.response.FromString(one) for one in call_any(api, descriptor, asked)]
         answers = checked(api, described, method, asked)
-        assert [json_format.ParseDict(one, method.response()) for one in answers] == expected
+        # Python 3.15 warns of how protobuf decodes its own base64.
+        with warnings.catch_warnings(action="ignore", category=FutureWarning):
+            assert [json_format.ParseDict(one, method.response()) for one in answers] == expected
 
 
 def test_every_write_to_a_repository_is_applied(
@@ -263,6 +266,14 @@ def test_names_are_base64_or_text_and_binary_works(api: Api) -> None:
     assert answer.headers["Content-Type"] == "application/proto"
     assert ref_pb2.GetRefResponse.FromString(answer.body) == api.call(api.refs.GetRef, asked)
     assert post(api, "ListRepositories", b"", PROTO).status == 200
+
+
+@pytest.mark.parametrize("encode", [base64.b64encode, base64.urlsafe_b64encode])
+def test_both_alphabets_of_base64_keep_every_byte(api, encode):
+    name = "refs/heads/xab>ÿÿÿ"
+    assert {*b"+/"} <= {*base64.b64encode(name.encode())}
+    answer = post(api, "GetRef", MAIN | {"name": encode(name.encode()).decode()})
+    assert name in json.loads(answer.body)["message"]
 
 
 BOMB = gzip.compress(b" " * (7 * MIB))

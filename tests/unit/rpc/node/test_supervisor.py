@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import select
 import signal
 import subprocess
 import sys
@@ -13,6 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from support.demo import has_ended
 
 from quorepo.rpc.node.supervisor import ChildSpec, RestartPolicy, Supervisor, node_children
 from quorepo.storage.errors import FatalError
@@ -40,17 +40,6 @@ async def until(condition: Callable[[], bool], timeout_s: float = 10) -> None:
     async with asyncio.timeout(timeout_s):
         while not condition():
             await asyncio.sleep(0.01)
-
-
-def wait_gone(pid: int, timeout_s: float) -> bool:
-    try:
-        descriptor = os.pidfd_open(pid)
-    except ProcessLookupError:
-        return True
-    try:
-        return bool(select.select([descriptor], [], [], timeout_s)[0])
-    finally:
-        os.close(descriptor)
 
 
 async def test_a_child_that_dies_is_started_again(tmp_path: Path) -> None:
@@ -167,7 +156,6 @@ async def test_a_second_signal_kills_without_waiting(tmp_path: Path) -> None:
         assert await running == 0
 
 
-@pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="a Python built for old systems")
 def test_kill_9_of_the_supervisor_takes_every_descendant_along(tmp_path: Path) -> None:
     script = tmp_path / "node.py"
     script.write_text(
@@ -209,8 +197,7 @@ def test_kill_9_of_the_supervisor_takes_every_descendant_along(tmp_path: Path) -
     finally:
         supervisor.kill()
         supervisor.wait()
-    for pid in pids:
-        assert wait_gone(pid, 2.0), f"process {pid} outlived the supervisor"
+    asyncio.run(until(lambda: all(map(has_ended, pids))))
 
 
 def _wait_for_pid(path: Path, supervisor: subprocess.Popen[bytes]) -> int:

@@ -160,7 +160,13 @@ def test_encodings_are_those_of_git(tmp_path):
     project = Project(tmp_path)
     project.commit({**files, ".gitattributes": "".join(rules).encode()})
     ours, gits = project.archives()
-    assert ours == gits
+    expected = dict(gits)
+    # We follow glibc. A git with GNU libiconv picks another byte order, and lacks the alias utf16.
+    for kind in ("latin", "kana", "thai"):
+        for name in ("UTF-16", "UTF-32"):
+            expected[f"{kind}.{name}"] = expected[f"{kind}.{name}"].decode(name).encode(name)
+        expected[f"{kind}.utf16"] = expected[f"{kind}.UTF-16"]
+    assert ours == list(expected.items())
 
 
 FORMATS = """%H %h %T %t %P %p|%an %ae %al %aN %aE %aL %cn %ce %cN|%ad %aD %ai %aI %as %at
