@@ -285,6 +285,16 @@ def policies_on(connection: Connection, kind: str, scopes: tuple[str, ...]) -> l
     return [PolicyRow._make(row) for row in rows]
 
 
+def bindings_containing(connection: Connection, texts: tuple[str, ...]) -> list[PolicyRow]:
+    """Returns the bindings whose record contains one of the texts, to save parsing the others."""
+    rows = connection.execute(
+        "SELECT DISTINCT scope, name, record FROM json_each(?) CROSS JOIN policies"
+        " ON kind = 'binding' AND instr(record, CAST(value AS BLOB))",
+        (json.dumps(texts),),
+    )
+    return [PolicyRow._make(row) for row in rows]
+
+
 def policy_scopes(connection: Connection, kind: str, after: str, limit: int) -> list[str]:
     """Returns a page of the scopes that have a policy of this kind."""
     query = "SELECT DISTINCT scope FROM policies WHERE kind = ? AND scope > ? ORDER BY 1 LIMIT ?"

@@ -12,6 +12,7 @@ from quorepo.cluster.state import formats
 _RETAINED = "WHERE purge_ms IS NOT NULL"
 # A query must repeat an index's condition. Without the `+`, SQLite would prepare every statement
 # with `kind = ?` again for each call, to see whether the index applies.
+EXCLUSIONS = "WHERE +role = 'none'"
 ASKED_MIRRORS = "WHERE +kind = 'mirror asked'"
 SEALED_MIRRORS = """WHERE +kind = 'mirror' AND instr(record, '"is_sealed":true')"""
 TROUBLED_MIRRORS = """WHERE +kind = 'mirror state' AND instr(record, '"is_failing":true')
@@ -30,6 +31,7 @@ _INDEXES = {
         formats.ACCESS_FORMAT,
         "grants (subject, role) WHERE substr(scope, -1) = '/'",
     ),
+    "exclusions": (formats.ACCESS_FORMAT, f"grants (scope, role) {EXCLUSIONS}"),
     "folder_scopes": (formats.ACCESS_FORMAT, "policies (kind) WHERE substr(scope, -1) = '/'"),
     "erasures": (formats.ACCESS_FORMAT, "access_history (action) WHERE action = 'erase'"),
     "credential_expiries": (formats.ACCESS_FORMAT, "credentials (expires_ms)"),

@@ -198,6 +198,7 @@ class CreateRepositoryResponse(_message.Message):
     REPOSITORY_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
     MINTED_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def repository(self) -> Global___Repository: ...
     @_builtins.property
@@ -206,16 +207,21 @@ class CreateRepositoryResponse(_message.Message):
     def minted(self) -> _access_pb2.MintedToken:
         """if the request asked for it"""
 
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """human-readable: the bindings that name the path"""
+
     def __init__(
         self,
         *,
         repository: Global___Repository | None = ...,
         revision: _common_pb2.Revision | None = ...,
         minted: _access_pb2.MintedToken | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["minted", b"minted", "repository", b"repository", "revision", b"revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["minted", b"minted", "repository", b"repository", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["minted", b"minted", "repository", b"repository", "revision", b"revision", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -472,6 +478,7 @@ class RenameRepositoryResponse(_message.Message):
     REPOSITORY_ID_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     repository_id: _builtins.str
     path: _builtins.str
     """the new path"""
@@ -479,16 +486,21 @@ class RenameRepositoryResponse(_message.Message):
     def revision(self) -> _common_pb2.Revision:
         """unchanged by a rename"""
 
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """human-readable: who gains access, and the integrations and bindings that stop or begin to apply"""
+
     def __init__(
         self,
         *,
         repository_id: _builtins.str = ...,
         path: _builtins.str = ...,
         revision: _common_pb2.Revision | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "repository_id", b"repository_id", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "repository_id", b"repository_id", "revision", b"revision", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -590,6 +602,7 @@ class ForkRepositoryResponse(_message.Message):
     SOURCE_REVISION_FIELD_NUMBER: _builtins.int
     MINTED_FIELD_NUMBER: _builtins.int
     EXPIRE_TIME_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     repository_id: _builtins.str
     """of the fork"""
     path: _builtins.str
@@ -610,6 +623,10 @@ class ForkRepositoryResponse(_message.Message):
     def expire_time(self) -> _timestamp_pb2.Timestamp:
         """if the request asked for an expiry"""
 
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """human-readable: the restrictions that it keeps, and who gains access"""
+
     def __init__(
         self,
         *,
@@ -619,10 +636,11 @@ class ForkRepositoryResponse(_message.Message):
         source_revision: _common_pb2.Revision | None = ...,
         minted: _access_pb2.MintedToken | None = ...,
         expire_time: _timestamp_pb2.Timestamp | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["expire_time", b"expire_time", "minted", b"minted", "revision", b"revision", "source_revision", b"source_revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expire_time", b"expire_time", "minted", b"minted", "path", b"path", "repository_id", b"repository_id", "revision", b"revision", "source_revision", b"source_revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expire_time", b"expire_time", "minted", b"minted", "path", b"path", "repository_id", b"repository_id", "revision", b"revision", "source_revision", b"source_revision", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -658,6 +676,7 @@ class DeleteRepositoryResponse(_message.Message):
     REVISION_FIELD_NUMBER: _builtins.int
     REPOSITORY_ID_FIELD_NUMBER: _builtins.int
     PURGE_TIME_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     repository_id: _builtins.str
     """what UndeleteRepository needs"""
     @_builtins.property
@@ -668,16 +687,21 @@ class DeleteRepositoryResponse(_message.Message):
     def purge_time(self) -> _timestamp_pb2.Timestamp:
         """the repository can be restored until then"""
 
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """human-readable: the integrations that stop, and the bindings that name the path"""
+
     def __init__(
         self,
         *,
         revision: _common_pb2.Revision | None = ...,
         repository_id: _builtins.str = ...,
         purge_time: _timestamp_pb2.Timestamp | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["purge_time", b"purge_time", "revision", b"revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["purge_time", b"purge_time", "repository_id", b"repository_id", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["purge_time", b"purge_time", "repository_id", b"repository_id", "revision", b"revision", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -775,18 +799,24 @@ class UndeleteRepositoryResponse(_message.Message):
 
     PATH_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     @_builtins.property
     def revision(self) -> _common_pb2.Revision: ...
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """human-readable: the restrictions that it keeps, and as for a rename"""
+
     def __init__(
         self,
         *,
         path: _builtins.str = ...,
         revision: _common_pb2.Revision | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "revision", b"revision", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

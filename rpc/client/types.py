@@ -147,6 +147,7 @@ class Repository:
     forked_from_id: str
     expire_time: datetime | None = added(None)  # noqa: RUF009  it makes a field
     past_open: bool = added(False)  # its readers may read `PATH.git/at/MOMENT`
+    warnings: tuple[str, ...] = added(())  # only from `create`: the bindings that name the path
 
 
 @with_added_fields
@@ -169,6 +170,7 @@ class PackChange:
     lfs_bytes_dropped: int = added(0)
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class RenamedRepository:
     """The result of a rename: the repository's new path. Its `revision` does not change."""
@@ -176,6 +178,7 @@ class RenamedRepository:
     repository_id: str
     path: str
     revision: Revision
+    warnings: tuple[str, ...] = added(())  # about access, integrations and bindings
 
 
 @with_added_fields
@@ -188,8 +191,10 @@ class ForkedRepository:
     revision: Revision
     source_revision: Revision
     expire_time: datetime | None = added(None)  # noqa: RUF009  it makes a field
+    warnings: tuple[str, ...] = added(())  # about kept restrictions, and who gains access
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class Deletion:
     """The result of deleting a repository.
@@ -200,6 +205,7 @@ class Deletion:
     repository_id: str
     purge_time: datetime
     revision: Revision
+    warnings: tuple[str, ...] = added(())  # about integrations and bindings
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

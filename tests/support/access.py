@@ -5,6 +5,7 @@ from __future__ import annotations
 import uuid
 
 from quorepo.v1 import access_pb2, repository_pb2, user_pb2
+from support import raw_http
 from support.edge import TOKEN
 from support.grpc_api import Api, Refused
 
@@ -55,6 +56,33 @@ def delete(api: Api, path: str, token: str = TOKEN) -> None:
 def undelete(api: Api, repository_id: str, path: str = "", token: str = TOKEN) -> None:
     request = repository_pb2.UndeleteRepositoryRequest(repository_id=repository_id, path=path)
     api.call(api.repositories.UndeleteRepository, request, token)
+
+
+def fork(api: Api, path: str, new_path: str, separate: bool = False, token: str = TOKEN) -> None:
+    target = repository_pb2.ForkTarget(path=new_path, separate=separate)
+    request = repository_pb2.ForkRepositoryRequest(path=path, fork_target=target)
+    api.call(api.repositories.ForkRepository, request, token)
+
+
+def git_request(api: Api, token: str, target: str, body: bytes | None = None) -> raw_http.Answer:
+    """A GET, or a push of `body`. An empty token sends no credential."""
+    headers = {"Authorization": f"Bearer {token}"} if token else {}
+    headers["Content-Type"] = raw_http.PUSH_TYPE
+    method = "POST" if body else "GET"
+    return raw_http.request(api.under_test, method, target, body, headers, authorized=False)
+
+
+def can_fetch(api: Api, path: str, token: str) -> bool:
+    return git_request(api, token, f"/{path}.git/info/refs?service=git-upload-pack").status == 200
+
+
+def push_tag(api: Api, path: str, token: str = TOKEN) -> tuple[bool, str]:
+    """Pushes a new tag. Returns whether it was accepted, and all that the server said."""
+    ref = unique("refs/tags/tag")
+    body = raw_http.commands(f"{raw_http.ZERO} {raw_http.blob_id(b'')} {ref}")
+    body += raw_http.pack(raw_http.blob_entry(b""))
+    answer = git_request(api, token, f"/{path}.git/git-receive-pack", body)
+    return answer.status == 200 and f"ok {ref}" in answer.report(), answer.body.decode()
 
 
 def revoke_token(api: Api, credential: user_pb2.NewCredential) -> None:

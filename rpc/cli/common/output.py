@@ -78,6 +78,12 @@ def note(text: str) -> None:
     click.echo(visible(text), err=True)
 
 
+def warn(*warnings: str) -> None:
+    """Prints warnings on standard error."""
+    for warning in warnings:
+        note(f"warning: {warning}")
+
+
 def print_json(value: Any, indent: int | None = 2) -> None:
     """Prints one JSON document; on a single line if `indent` is None."""
     say(json.dumps(value, indent=indent, ensure_ascii=False))  # its strings stay what they were

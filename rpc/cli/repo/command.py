@@ -37,6 +37,7 @@ from quorepo.rpc.cli.common.output import (
     print_table,
     say,
     text,
+    warn,
 )
 from quorepo.rpc.cli.common.unit_options import Lifetime
 from quorepo.rpc.cli.repo.deleted import deleted, purge, undelete
@@ -218,6 +219,7 @@ def create(
     if existed:
         sentence = f"{made.path} {UNCHANGED}"
     emit_new_repository(_document(made), minted, settings.output, sentence)
+    warn(*made.warnings)
 
 
 def _compare(found: Repository, source_id: str, expires_in_s: float | None) -> Comparison:
@@ -293,7 +295,7 @@ def info(path: str, settings: Settings) -> None:
 @request_id_option
 @common_options
 def delete(path: str, yes: bool, request_id: str | None, settings: Settings) -> None:
-    """Deletes a repository. It can be restored for a limited time, without its grants.
+    """Deletes a repository. It can be restored for a limited time.
 
     The path is freed immediately. The repository is kept for the storage.undelete_retention_s of
     the node that you ask; `quorepo repo deleted` lists what you can restore.
@@ -318,6 +320,7 @@ def delete(path: str, yes: bool, request_id: str | None, settings: Settings) -> 
     }  # fmt: skip
     emit_done(document, settings.output, f"deleted {path}")
     note(f"until {kept_until} it can be restored: quorepo repo undelete {deletion.repository_id}")
+    warn(*deletion.warnings)
 
 
 @command.command("expire")
@@ -382,6 +385,7 @@ def rename(path: str, new_path: str, request_id: str | None, settings: Settings)
         renamed = client.repositories.rename(path, new_path, request_id=request_id)
     document = {"repository_id": renamed.repository_id, "path": renamed.path}
     emit_done(document, settings.output, f"renamed {path} to {renamed.path}")
+    warn(*renamed.warnings)
     if path.strip("/").rpartition("/")[0] != renamed.path.rpartition("/")[0]:
         note(
             "warning: its own grants, rules and LFS locks stay, but it now inherits from another "
@@ -422,6 +426,8 @@ def fork(
     settings: Settings,
 ) -> None:
     """Copies a repository; the copy shares the pack files until either side consolidates.
+
+    The copy keeps the grants of none that override a grant on a folder above both.
 
     \b
     Examples:
@@ -464,6 +470,7 @@ def fork(
     if isinstance(forked, Repository):
         sentence = f"{forked.path} {UNCHANGED}"
     emit_new_repository(document, minted, settings.output, sentence)
+    warn(*forked.warnings)
 
 
 @command.command("default-branch")

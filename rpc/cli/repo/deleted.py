@@ -19,7 +19,7 @@ from quorepo.rpc.cli.common.options import (
     common_options,
     request_id_option,
 )
-from quorepo.rpc.cli.common.output import emit, emit_done, moment, note, print_table, say
+from quorepo.rpc.cli.common.output import emit, emit_done, moment, note, print_table, say, warn
 from quorepo.rpc.cli.common.tier_copies import tell_tier_copies
 
 if TYPE_CHECKING:
@@ -75,9 +75,9 @@ def undelete(
     request_id: str | None,
     settings: Settings,
 ) -> None:
-    """Restores a deleted repository, without its own grants.
+    """Restores a deleted repository, with the grants that restricted it.
 
-    The grants of its folders apply, so in a public folder it becomes public.
+    Its other grants are not restored, not even its creator's.
 
     A path is enough if only one deleted repository had it; `quorepo repo deleted` lists the ids.
 
@@ -97,7 +97,9 @@ def undelete(
     with api_client(settings) as client:
         is_id = _REPOSITORY_ID.fullmatch(repository) is not None
         repository_id = repository if is_id else _id_of(client, repository)
-        back = client.repositories.undelete(repository_id, path, request_id=request_id)
+        back = client.repositories.undelete(
+            repository_id, path, on_warning=warn, request_id=request_id
+        )
     document = {"repository_id": repository_id, "path": back}
     emit_done(document, settings.output, f"{back} is back")
 
@@ -169,7 +171,7 @@ def _undelete(client: Client, rows: list[dict[str, Any]]) -> None:
 
     for row in rows:
         try:
-            client.repositories.undelete(row["repository_id"], row["path"])
+            client.repositories.undelete(row["repository_id"], row["path"], on_warning=warn)
             row["outcome"] = "undeleted"
         except errors.ApiError as error:
             is_unknown = isinstance(error, errors.OutcomeUnknown)

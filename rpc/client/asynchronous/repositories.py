@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import dataclasses
 import hashlib
 import itertools
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from datetime import UTC, datetime
 from typing import Any, Literal
 
@@ -74,7 +75,7 @@ class Repositories:
         """
         target = pb.CreateTarget(path=path, expires_in_s=expires_in_s)
         answer = await self._create(target, default_branch, object_format, request_id)
-        return codecs.repository(answer.repository)
+        return _created(answer)
 
     async def create_with_token(
         self,
@@ -96,7 +97,7 @@ class Repositories:
             path=path, token_refs=ref_patterns("refs", refs), expires_in_s=expires_in_s
         )
         answer = await self._create(target, default_branch, object_format, request_id, mint)
-        return codecs.repository(answer.repository), _minted(answer, path, mint)
+        return _created(answer), _minted(answer, path, mint)
 
     async def _create(
         self,
@@ -206,7 +207,10 @@ class Repositories:
         )
         answer: pb.RenameRepositoryResponse = await self._calls.unary(request)
         return RenamedRepository(
-            answer.repository_id, answer.path, codecs.revision(answer.revision)
+            answer.repository_id,
+            answer.path,
+            codecs.revision(answer.revision),
+            tuple(answer.warnings),
         )
 
     async def fork(
@@ -291,6 +295,7 @@ class Repositories:
             repository_id=answer.repository_id,
             purge_time=answer.purge_time.ToDatetime(UTC),
             revision=codecs.revision(answer.revision),
+            warnings=tuple(answer.warnings),
         )
 
     async def expire(
@@ -309,13 +314,25 @@ class Repositories:
         return answer.expire_time.ToDatetime(UTC) if answer.HasField("expire_time") else None
 
     async def undelete(
-        self, repository_id: str, path: str = "", *, request_id: str | None = None
+        self,
+        repository_id: str,
+        path: str = "",
+        *,
+        on_warning: Callable[[str], None] | None = None,
+        request_id: str | None = None,
     ) -> str:
-        """Brings a deleted repository back, at its old path or another; returns the path."""
+        """Brings a deleted repository back, at its old path or another; returns the path.
+
+        Args:
+            on_warning: is called for each kept restriction, stopped integration and the like.
+        """
         request = pb.UndeleteRepositoryRequest(
             request_id=codecs.request_uuid(request_id), repository_id=repository_id, path=path
         )
         answer: pb.UndeleteRepositoryResponse = await self._calls.unary(request)
+        if on_warning:
+            for warning in answer.warnings:
+                on_warning(warning)
         return answer.path
 
     async def purge(
@@ -593,6 +610,11 @@ class Repositories:
                 expected_digest = message.trailer.sha256
         if expected_digest != digest.digest():
             raise CutStream("the bundle arrived damaged or incomplete", reason="CUT_STREAM")
+
+
+def _created(answer: pb.CreateRepositoryResponse) -> Repository:
+    made = codecs.repository(answer.repository)
+    return dataclasses.replace(made, warnings=tuple(answer.warnings))
 
 
 def _forked(answer: pb.ForkRepositoryResponse) -> ForkedRepository:

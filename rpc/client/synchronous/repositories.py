@@ -3,9 +3,10 @@
 
 from __future__ import annotations
 
+import dataclasses
 import hashlib
 import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Any, Literal
 
@@ -75,7 +76,7 @@ class Repositories:
         """
         target = pb.CreateTarget(path=path, expires_in_s=expires_in_s)
         answer = self._create(target, default_branch, object_format, request_id)
-        return codecs.repository(answer.repository)
+        return _created(answer)
 
     def create_with_token(
         self,
@@ -97,7 +98,7 @@ class Repositories:
             path=path, token_refs=ref_patterns("refs", refs), expires_in_s=expires_in_s
         )
         answer = self._create(target, default_branch, object_format, request_id, mint)
-        return codecs.repository(answer.repository), _minted(answer, path, mint)
+        return _created(answer), _minted(answer, path, mint)
 
     def _create(
         self,
@@ -207,7 +208,10 @@ class Repositories:
         )
         answer: pb.RenameRepositoryResponse = self._calls.unary(request)
         return RenamedRepository(
-            answer.repository_id, answer.path, codecs.revision(answer.revision)
+            answer.repository_id,
+            answer.path,
+            codecs.revision(answer.revision),
+            tuple(answer.warnings),
         )
 
     def fork(
@@ -292,6 +296,7 @@ class Repositories:
             repository_id=answer.repository_id,
             purge_time=answer.purge_time.ToDatetime(UTC),
             revision=codecs.revision(answer.revision),
+            warnings=tuple(answer.warnings),
         )
 
     def expire(
@@ -309,12 +314,26 @@ class Repositories:
         answer: pb.ExpireRepositoryResponse = self._calls.unary(request)
         return answer.expire_time.ToDatetime(UTC) if answer.HasField("expire_time") else None
 
-    def undelete(self, repository_id: str, path: str = "", *, request_id: str | None = None) -> str:
-        """Brings a deleted repository back, at its old path or another; returns the path."""
+    def undelete(
+        self,
+        repository_id: str,
+        path: str = "",
+        *,
+        on_warning: Callable[[str], None] | None = None,
+        request_id: str | None = None,
+    ) -> str:
+        """Brings a deleted repository back, at its old path or another; returns the path.
+
+        Args:
+            on_warning: is called for each kept restriction, stopped integration and the like.
+        """
         request = pb.UndeleteRepositoryRequest(
             request_id=codecs.request_uuid(request_id), repository_id=repository_id, path=path
         )
         answer: pb.UndeleteRepositoryResponse = self._calls.unary(request)
+        if on_warning:
+            for warning in answer.warnings:
+                on_warning(warning)
         return answer.path
 
     def purge(
@@ -584,6 +603,11 @@ class Repositories:
                 expected_digest = message.trailer.sha256
         if expected_digest != digest.digest():
             raise CutStream("the bundle arrived damaged or incomplete", reason="CUT_STREAM")
+
+
+def _created(answer: pb.CreateRepositoryResponse) -> Repository:
+    made = codecs.repository(answer.repository)
+    return dataclasses.replace(made, warnings=tuple(answer.warnings))
 
 
 def _forked(answer: pb.ForkRepositoryResponse) -> ForkedRepository:

@@ -32,6 +32,7 @@ from quorepo.cluster.state.access_schema import (
     WEBHOOK,
     WEBHOOK_SKIP,
 )
+from quorepo.cluster.state.path_schema import is_temporary
 from quorepo.cluster.state.work_schema import WORK_LEVEL
 from quorepo.internal.v1.access_pb2 import (
     AccessResult,
@@ -171,17 +172,19 @@ class AccessChanges:
                 ) from error
         return directory.rows(access_lookups.signing_key)[0]
 
-    async def make_creator_admin(self, origin: Origin, resource: Resource) -> None:
+    async def make_creator_admin(
+        self, origin: Origin, resource: Resource, *, is_excluded: bool = False
+    ) -> None:
         """Grants a user of the directory `admin` on the repository that this request made.
 
         The grant follows the creation, because a stranger may finish a reservation that its maker
-        left.
+        left. `is_excluded`: the request itself has closed the repository to the creator's groups.
 
         Raises:
             OutcomeUnknown: the repository exists and the grant may not; a repeat makes it.
         """
         identity = None if origin.ctx is None else origin.ctx.identity
-        if identity is None or not identity.is_replicated or identity.limits:
+        if identity is None or not identity.becomes_admin:
             return
         grant = SetGrant(subject=identity.account, scope=resource.repository_id, role="admin")
         # One id for the repository: a repeat of the creation must not bring a revoked grant back.
@@ -193,7 +196,12 @@ class AccessChanges:
             # A repeat must not open a repository that was moved away, or closed to its creator,
             # since.
             is_there = self._directory.resource(resource.path) == resource
-            if not (is_there and self._guard.may(identity, "write", resource)):
+            judged = resource
+            if (is_excluded or is_temporary(resource.path)) and not self._directory.rows(
+                access_lookups.grants_on, (identity.account,), (resource.repository_id,)
+            ):
+                judged = Resource(resource.path)
+            if not (is_there and self._guard.may(identity, "write", judged)):
                 return
             # Anybody can repeat a request id and get its kept answer.
             if await self._reads.creator(resource.repository_id) == identity.user:

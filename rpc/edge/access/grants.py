@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from quorepo.cluster.state import access_lookups, caller_lookups
 from quorepo.cluster.state.access_lookups import GrantRow
+from quorepo.cluster.state.path_schema import is_temporary
 from quorepo.rpc.edge.access.mirror_records import is_sealed
 from quorepo.rpc.edge.callbacks.previews import PreviewReader
 from quorepo.rpc.edge.reads.directory import Directory
@@ -53,7 +54,14 @@ def granted_role(directory: Directory, identity: Identity, resource: Resource) -
     """The role that a caller has by grants. A stale directory grants a user of the file none."""
     if not identity.is_replicated and (directory.is_stale or not directory.is_in_use):
         return "none"
-    return directory.remembered(role_on, directory, identity.account, resource)
+    return directory.remembered(_effective_role, directory, identity.account, resource)
+
+
+def _effective_role(directory: Directory, account: str, resource: Resource) -> Role:
+    """Hides an unfinished copy from all but its admins: its target's grants do not apply yet."""
+    role = role_on(directory, account, resource)
+    is_unfinished = resource.repository_id and is_temporary(resource.path)
+    return "none" if is_unfinished and role != "admin" else role
 
 
 def is_public(directory: Directory, resource: Resource) -> bool:

@@ -126,6 +126,8 @@ class Guard:
             if identity.user or is_allowed:  # another node may have made it a moment ago
                 await directory.confirm()
                 resource = directory.resource(path)
+            if action == "write" and await self._is_only_reserved(identity, resource):
+                resource = Resource(path)
             self.require(identity, action, resource)
             if must_exist and not (resource.repository_id or folder_of(directory, path)):
                 raise (
@@ -135,6 +137,15 @@ class Guard:
             ctx.needs.append((action, resource))
         if action != "create":
             ctx.allowed.setdefault(path, {})[action] = resource.repository_id
+
+    async def _is_only_reserved(self, identity: Identity, resource: Resource) -> bool:
+        """Whether the caller may create a repository at a path that names an id without one.
+
+        The grants that an interrupted request has left on that id must not block the path.
+        """
+        if not (resource.repository_id and self.may(identity, "create", resource)):
+            return False
+        return await self._reads.states.in_thread(lambda: self._reads.look(resource.path)) is None
 
     async def authorize_past(self, resource: Resource) -> None:
         """Checks that this request may read a repository as of a moment. Raises as `require`.

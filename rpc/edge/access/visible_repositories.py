@@ -25,7 +25,6 @@ from quorepo.rpc.edge.request.rights import (
     Action,
     Identity,
     Resource,
-    Role,
 )
 
 _BATCHES_MAX = 20  # for one page
@@ -49,8 +48,10 @@ class VisibleRepositories:
     def may_undelete(self, identity: Identity, row: RepositoryRow) -> bool:
         """Whether the caller may restore a deleted repository, by its rights at the last path."""
         resource = deleted_at(row)
-        return self._guard.may(identity, "delete", resource) and identity.is_within_limits(
-            "read", resource
+        # An interrupted undeletion may have left a grant that lowers the caller's own role.
+        return identity.is_within_limits("read", resource) and any(
+            self._guard.may(identity, "delete", each)
+            for each in (resource, Resource(resource.path))
         )
 
     def could_read(self, identity: Identity, row: RepositoryRow) -> bool:
@@ -59,11 +60,10 @@ class VisibleRepositories:
             return self._guard.may(identity, "read", deleted_at(row))
         if not identity.is_within_limits("read", deleted_at(row)):
             identity = ANONYMOUS
-        return identity.role != "none" or self.former_role(identity.account, row) != "none"
-
-    def former_role(self, account: str, row: RepositoryRow) -> Role:
-        """Returns a user's role on a deleted repository, with the grants that ended with it."""
-        return former_role_on(self._directory, account, deleted_at(row))
+        return (
+            identity.role != "none"
+            or former_role_on(self._directory, identity.account, deleted_at(row)) != "none"
+        )
 
     async def readable_page(
         self,

@@ -125,6 +125,16 @@ class Integrations:
             lambda state: sorted(read(state), key=lambda one: (kinds.index(one.kind), one.path))
         )
 
+    def on(self, scopes: Sequence[str]) -> list[Found]:
+        """Returns the integrations on exactly these few scopes."""
+        rows = self._directory.rows
+        found = [
+            _parsed(kind, *row)
+            for kind in KINDS
+            for row in rows(policies_with_paths, kind, tuple(scopes))
+        ]
+        return [one for one in found if administers(self._directory, caller(), one.resource)]
+
     async def running_for(self, subject: str) -> list[Found]:
         """Returns the working integrations that may depend on a right of this user or group.
 

@@ -26,6 +26,7 @@ from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.minting import Minter, Minting
 from quorepo.rpc.edge.access.ref_patterns import checked_patterns
+from quorepo.rpc.edge.access.restrictions import Restrictions, Transfer
 from quorepo.rpc.edge.access.retries import Retries
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
@@ -50,6 +51,7 @@ from quorepo.rpc.edge.grpc.conversions import (
 )
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
+from quorepo.rpc.edge.grpc.path_warnings import PathWarnings
 from quorepo.rpc.edge.grpc.read_messages import check_count, fitting, read_timeout_s
 from quorepo.rpc.edge.grpc.repository_erasure import RepositoryErasures
 from quorepo.rpc.edge.grpc.repository_purge import RepositoryPurges
@@ -120,6 +122,8 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         retries: Retries,
         repositories: Repositories,
         repository_rules: RepositoryRules,
+        restrictions: Restrictions,
+        path_warnings: PathWarnings,
         separate_forks: SeparateForks,
         maintenance: Maintenance,
         views: Views,
@@ -144,6 +148,8 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         self._retries = retries
         self._repositories = repositories
         self._repository_rules = repository_rules
+        self._restrictions = restrictions
+        self._path_warnings = path_warnings
         self._separate_forks = separate_forks
         self._maintenance = maintenance
         self._views = views
@@ -186,6 +192,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             minted=minting.token(resource) if minting else None,
             repository=made,
             revision=revision_message(view),
+            warnings=self._path_warnings.after(resource),
         )
 
     async def GetRepository(
@@ -298,7 +305,8 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             raise RepositoryNotFound(path)
         if not is_temporary(path):  # a restore ends with a rename to the former name
             self._reads.check_new_path(new_path)
-        await self._repository_rules.check_rename(origin, view, new_path)
+        transfer = await self._repository_rules.check_rename(origin, view, new_path)
+        integrations = self._path_warnings.own_integrations(Resource(path, view.repository_id))
         try:
             result = await self._repositories.reservations.rename(
                 Reservation(path, view.repository_id, view.group),
@@ -312,7 +320,13 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         await self._retries.check_answer(origin, result.path.repository_id)
         if result.path.path != new_path:
             raise Rejected("the request id belongs to another rename; nothing was changed")
-        return await self._renamed(result.path)
+        answer = await self._renamed(result.path)
+        if transfer and answer.repository_id == view.repository_id:
+            answer.warnings.extend(
+                self._restrictions.warnings(identity, transfer, view.repository_id)
+            )
+            answer.warnings.extend(self._path_warnings.after(transfer.target, path, integrations))
+        return answer
 
     async def ForkRepository(
         self, request: repository_pb2.ForkRepositoryRequest, context: Context
@@ -328,12 +342,13 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         expiry = self._expiry_of(request.fork_target)
         minting = await self._minting(request, new_path, request.fork_target.token_refs)
         only = checked_patterns(request.fork_target.only)
+        source = Resource(view.path, view.repository_id)
+        transfer = self._restrictions.of_fork(caller(), source, new_path)
         if request.fork_target.separate:
-            self._repository_rules.check_publicity(view, new_path)
-            work = self._separate_forks.make(view, new_path, only, origin, expiry)
+            work = self._separate_fork(view, transfer, only, origin, expiry)
             made = await self._tasks.finish(work, f"separate fork {new_path}")
         else:
-            made = await self._sharing_fork(view, new_path, only, origin, expiry, context)
+            made = await self._sharing_fork(view, transfer, only, origin, expiry, context)
             await self._commit_names.warn_of_stored(new_path, made.repository_id)
         resource = Resource(new_path, made.repository_id)
         return repository_pb2.ForkRepositoryResponse(
@@ -343,6 +358,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             revision=revision_of(made.revision),
             source_revision=revision_of(made.source_revision),
             expire_time=timestamp(made.end_ms) if made.end_ms else None,
+            warnings=self._restrictions.warnings(caller(), transfer, made.repository_id),
         )
 
     async def DeleteRepository(
@@ -366,13 +382,14 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             await self._repositories.reservations.free_leftover(path, origin)
             raise RepositoryNotFound(path)
         self._repository_rules.check_deletion(view)
+        warnings = self._path_warnings.before_deletion(Resource(path, view.repository_id))
         deletion = await self._repositories.delete(
             path,
             origin=origin,
             only_id=view.repository_id,  # rights and rules were checked for no other
             timeout_s=time_left_s(context, PROPOSE_TIMEOUT_S),
         )
-        return _deleted(deletion)
+        return _deleted(deletion, warnings)
 
     async def ExpireRepository(
         self, request: repository_pb2.ExpireRepositoryRequest, context: Context
@@ -409,6 +426,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             self._visible_repositories.may_undelete(identity, row)
             if row.deleted
             else self._visible_repositories.may_read(identity, wanted)
+            or self._administers(wanted)  # a retry, although a kept grant excludes the caller
         ):
             whose = "" if identity.reads_all else " that this caller may restore"
             raise NotFound(f"there was never a repository {wanted[:80]!r}{whose}")
@@ -417,7 +435,9 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             own = [one.result for one in await self._reads.results.own(origin, Step.ATTEMPT)]
             if not (identity.reads_all or first in own):  # it names a former path
                 raise foreign_request()
-            return _undeleted(request.path or first.repository.path, first)
+            path = request.path or first.repository.path
+            source = Resource(first.repository.path or path, wanted)
+            return self._undeleted(await self._restrictions.of_undeletion(source, path), first)
         if not row.deleted:
             raise NotDeleted(f"repository {wanted!r} is not deleted")
         path = normalize_path(request.path or row.deleted_path or "")
@@ -425,11 +445,13 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         if path != row.deleted_path:
             self._reads.check_new_path(path)
         reservation = Reservation(path, wanted, GROUP_STORAGE)
-        self._repository_rules.check_undeletion(row, path)
+        source = Resource(row.deleted_path or path, wanted)
+        transfer = await self._restrictions.of_undeletion(source, path)
+        self._repository_rules.check_undeletion(transfer)
         result = await self._repositories.reservations.take_back(
-            reservation, origin, time_left_s(context, PROPOSE_TIMEOUT_S)
+            reservation, origin, time_left_s(context, PROPOSE_TIMEOUT_S), transfer
         )
-        return _undeleted(path, result)
+        return self._undeleted(transfer, result)
 
     async def ListDeletedRepositories(
         self, request: repository_pb2.ListDeletedRepositoriesRequest, context: Context
@@ -727,16 +749,45 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             return None
         return self._expiries.for_new(caller(), normalize_path(target.path), target.expires_in_s)
 
+    def _administers(self, repository_id: str) -> bool:
+        paths = self._guard.paths_of(repository_id)
+        return any(self._guard.administers(caller(), Resource(at, repository_id)) for at in paths)
+
+    def _undeleted(
+        self, transfer: Transfer, result: log_pb2.Result
+    ) -> repository_pb2.UndeleteRepositoryResponse:
+        target = transfer.target
+        warnings = self._restrictions.warnings(caller(), transfer, target.repository_id)
+        warnings += self._path_warnings.after(target, transfer.source.path)
+        return repository_pb2.UndeleteRepositoryResponse(
+            path=target.path, revision=revision_of(result.repository.revision), warnings=warnings
+        )
+
+    async def _separate_fork(
+        self,
+        view: RepositoryView,
+        transfer: Transfer,
+        only: Sequence[str],
+        origin: Origin,
+        expiry: log_pb2.End | None,
+    ) -> log_pb2.RepositoryResult:
+        made = await self._separate_forks.make(view, transfer, only, origin, expiry)
+        if transfer.excludes_creator:
+            fork = Resource(transfer.target.path, made.repository_id)
+            await self._access_changes.make_creator_admin(origin, fork, is_excluded=True)
+        return made
+
     async def _sharing_fork(
         self,
         view: RepositoryView,
-        new_path: str,
+        transfer: Transfer,
         only: Sequence[str],
         origin: Origin,
         expiry: log_pb2.End | None,
         context: Context,
     ) -> log_pb2.RepositoryResult:
         """Forks by linking the source's packs: reserves the path, then proposes one log entry."""
+        new_path = transfer.target.path
         last_check = await self._repository_rules.check_fork(origin, view, new_path, only)
 
         def command_for(repository_id: str, attempt: int) -> log_pb2.Command:
@@ -754,7 +805,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             async with self._fork_space.taken(view, new_path):
                 timeout_s = time_left_s(context, PROPOSE_TIMEOUT_S)
                 result = await self._repositories.reservations.make(
-                    new_path, origin, command_for, timeout_s, view.repository_id
+                    new_path, origin, command_for, timeout_s, view.repository_id, transfer=transfer
                 )
         except Reverify:
             raise Unavailable(
@@ -764,7 +815,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         made = result.repository
         await self._retries.check_answer(origin, made.repository_id)
         await self._access_changes.make_creator_admin(
-            origin, Resource(new_path, made.repository_id)
+            origin, Resource(new_path, made.repository_id), is_excluded=transfer.excludes_creator
         )
         return made
 
@@ -828,11 +879,14 @@ def _target_path(request: Any, plain: str, target: str) -> str:
     return path
 
 
-def _deleted(deletion: log_pb2.RepositoryResult) -> repository_pb2.DeleteRepositoryResponse:
+def _deleted(
+    deletion: log_pb2.RepositoryResult, warnings: Sequence[str] = ()
+) -> repository_pb2.DeleteRepositoryResponse:
     return repository_pb2.DeleteRepositoryResponse(
         revision=revision_of(deletion.revision),
         repository_id=deletion.repository_id,
         purge_time=timestamp(deletion.purge_ms) if deletion.purge_ms else None,
+        warnings=warnings,
     )
 
 
@@ -879,12 +933,6 @@ def _message(
         read_only=bool(row.read_only),
         detached_head_oid=(row.detached_head or b"").hex(),
         forked_from_id=row.forked_from or "",
-    )
-
-
-def _undeleted(path: str, result: log_pb2.Result) -> repository_pb2.UndeleteRepositoryResponse:
-    return repository_pb2.UndeleteRepositoryResponse(
-        path=path, revision=revision_of(result.repository.revision)
     )
 
 

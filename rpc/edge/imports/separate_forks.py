@@ -11,6 +11,7 @@ from collections.abc import Sequence
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.git_settings import GitSection
+from quorepo.rpc.edge.access.restrictions import Transfer
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.lfs.content import LfsFile
 from quorepo.rpc.edge.lfs.files import LfsFiles
@@ -55,7 +56,7 @@ class SeparateForks:
     async def make(
         self,
         source: RepositoryView,
-        path: str,
+        transfer: Transfer,
         patterns: Sequence[str],
         origin: Origin,
         expiry: log_pb2.End | None,
@@ -64,9 +65,10 @@ class SeparateForks:
 
         Raises: NotFound if no ref matches, and what `NewRepositories.make` raises.
         """
+        path = transfer.target.path
         rest = _Rest(self, source, path, origin, expiry)
         made = await self.new_repositories.made_before(path, origin)
-        made = made or await self._copy(source, path, patterns, origin, rest)
+        made = made or await self._copy(source, transfer, patterns, origin, rest)
         if made.source is None or made.path != path:
             raise Rejected("the request id belongs to another request; nothing was changed")
         kept = await self.reads.results.of(origin.step(_END), made.repository_id)
@@ -80,7 +82,7 @@ class SeparateForks:
     async def _copy(
         self,
         source: RepositoryView,
-        path: str,
+        transfer: Transfer,
         patterns: Sequence[str],
         origin: Origin,
         rest: _Rest,
@@ -89,7 +91,9 @@ class SeparateForks:
         choice, refs = await self.reads.states.in_thread(
             lambda: ForkRefs.choose(source, patterns or ["*"], self.git.hidden_prefixes)
         )
-        content = Content(source.object_format, list(refs.items()), choice.head, source.revision)
+        content = Content(
+            source.object_format, list(refs.items()), choice.head, source.revision, transfer
+        )
         await new.check_refs(content)
         new.check_room()
         await self.disk.await_room(sum(row.pack_bytes for row in source.pack_rows))
@@ -98,7 +102,7 @@ class SeparateForks:
                 job = PackReached(list(dict.fromkeys(refs.values())), upload.path)
                 with admitted(), Phase("pack"):
                     await self.workers.run(job, source.describe(), self.limits.worker_timeout_s)
-            return await new.make(path, content, upload.path, origin, lambda _text: None, rest)
+            return await new.make(rest.path, content, upload.path, origin, lambda _text: None, rest)
 
 
 @dataclasses.dataclass(eq=False, repr=False)

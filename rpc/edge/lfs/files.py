@@ -12,7 +12,6 @@ from collections.abc import AsyncIterator, Callable, Collection, Sequence
 
 from quorepo.cluster.state.levels import FINISH_UPGRADE, SINCE
 from quorepo.cluster.state.lfs_lookups import lfs_files_among
-from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.ref_rules import RefRule, rules_for
 from quorepo.rpc.edge.audit.auditor import AuditedRequest
@@ -33,12 +32,11 @@ from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.rpc.edge.writes.lfs_uploads import LfsUploads
 from quorepo.rpc.edge.writes.push import Pushes
 from quorepo.rpc.edge.writes.quotas import Quotas
-from quorepo.rpc.edge.writes.repository_paths import Repositories
 from quorepo.rpc.edge.writes.rule_checks import RuleChecker
+from quorepo.rpc.edge.writes.verification import Target
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import (
-    AlreadyExists,
     LimitExceeded,
     NotFound,
     PermissionDenied,
@@ -48,6 +46,7 @@ from quorepo.storage.errors import (
     Unavailable,
 )
 from quorepo.storage.limits import StorageLimits, exceeded
+from quorepo.storage.objectformat import ObjectFormat
 
 # Whether the client must transfer a file, or why it cannot.
 Verdict = bool | QuorepoError
@@ -62,7 +61,6 @@ class LfsFiles:
     Its methods must run inside a request context (`RequestContext`), and take normalized paths.
     """
 
-    access_changes: AccessChanges
     directory: Directory
     disk: DiskReserve
     guard: Guard
@@ -71,7 +69,6 @@ class LfsFiles:
     pushes: Pushes
     quotas: Quotas
     reads: Reads
-    repositories: Repositories
     rule_checker: RuleChecker
     stale_reads: StaleReads
     transfer_slots: TransferSlots
@@ -334,13 +331,14 @@ class LfsFiles:
 
     async def _create(self, path: str) -> RepositoryView:
         origin = self.origins.new(caller().user)
-        try:
-            view = await self.repositories.create(path, origin=origin)
-        except AlreadyExists:  # by another request, whose repository this caller may not write
+        transfer = await self.pushes.restrictions.of_push(caller(), path)
+        view = await self.pushes.create_ahead(
+            Target(path, None, ObjectFormat.SHA1, transfer), origin
+        )
+        if view is None:  # another request has made it, and this caller may not be its writer
             return await self.reads.open(path)
         if (change := current_change()) is not None:
             change.is_read, change.details["created"] = False, True
-        await self.access_changes.make_creator_admin(origin, Resource(path, view.repository_id))
         return view
 
 

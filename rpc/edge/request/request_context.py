@@ -137,15 +137,17 @@ def note_cache_fill() -> None:
 
 
 def note_repository(path: str, repository_id: str, counter: int | None = None) -> None:
-    """Records that the task uses a repository, and checks rights again if its id has changed.
+    """Records that the task uses a repository, and checks its rights again.
 
     Raises what `Guard.require` raises.
-    A rename may have put another repository at the path since the caller was authorized.
+    A rename may have put another repository at the path since the caller was authorized. Or the
+    path was only reserved then, and the repository got its restrictions afterwards.
     `counter` is the revision whose packs the task may read.
     """
     ctx = _current.get()
     if ctx is None:
         return
+    is_first_use = counter is not None and repository_id not in ctx.counters
     ctx.used[path] = repository_id
     if counter is not None:
         ctx.counters.setdefault(repository_id, counter)
@@ -155,6 +157,8 @@ def note_repository(path: str, repository_id: str, counter: int | None = None) -
             if judged_id != repository_id:
                 ctx.require(action, Resource(path, repository_id))
                 ctx.allowed[path][action] = repository_id
+            elif action == "read" and is_first_use and not ctx.has_proposed:
+                ctx.require_grant(action, Resource(path, repository_id))
     elif not ctx.identity.limits and ctx.identity.role in ("read", "write"):
         # The guard did not wait for the directory, which may have sealed the repository.
         ctx.require("read", Resource(path, repository_id))
@@ -295,6 +299,10 @@ class RequestContext:
         Raises what `Guard.require` and `Logins` raise.
         """
         self.identity = self._guard.again(self.identity, self.overtime_ms)
+        self.require_grant(action, resource)
+
+    def require_grant(self, action: Action, resource: Resource) -> None:
+        """Checks one right again, but not the credential. Raises what `Guard.require` raises."""
         self._guard.require(self.identity, action, resource)
 
     def require_again(self) -> None:

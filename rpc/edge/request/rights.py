@@ -134,6 +134,11 @@ class Identity:
         """Whether the caller reads all repositories without grants, as the file's users do."""
         return not (self.limits or self.meets_seals) and self.role != "none"
 
+    @property
+    def becomes_admin(self) -> bool:
+        """Whether the caller is granted `admin` on the repositories that it creates."""
+        return self.is_replicated and not self.limits
+
     def is_within_limits(self, action: Action, resource: Resource) -> bool:
         """Returns whether all limits of the caller's token allow the action on the resource."""
         return all(limit.allows(action, resource) for limit in self.limits)

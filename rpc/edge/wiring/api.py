@@ -116,6 +116,8 @@ def _repository_service(parts: ReadPath) -> RepositoryService:
         retries=parts.retries,
         repositories=parts.repositories,
         repository_rules=parts.repository_rules,
+        restrictions=parts.restrictions,
+        path_warnings=parts.path_warnings,
         separate_forks=parts.separate_forks,
         maintenance=parts.maintenance,
         views=parts.views,

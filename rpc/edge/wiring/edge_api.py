@@ -13,7 +13,6 @@ from quorepo.rpc.edge.grpc.callback_service import CallbackService
 from quorepo.rpc.edge.grpc.cluster_service import ClusterService
 from quorepo.rpc.edge.grpc.event_service import EventService
 from quorepo.rpc.edge.grpc.import_service import ImportService
-from quorepo.rpc.edge.grpc.integrations import Integrations
 from quorepo.rpc.edge.grpc.merge_calls import MergeCalls
 from quorepo.rpc.edge.grpc.mirror_service import MirrorService
 from quorepo.rpc.edge.grpc.observation_service import ObservationService
@@ -125,7 +124,7 @@ def _operation_service(parts: Upkeep) -> OperationService:
 
 def _access_services(parts: Upkeep) -> list[object]:
     config = parts.config
-    integrations = Integrations(parts.directory, parts.owners)
+    integrations = parts.integrations
     access_list = AccessList(parts.directory, parts.owners, parts.users_file)
     access_calls = AccessCalls(
         access_changes=parts.access_changes,

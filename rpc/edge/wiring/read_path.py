@@ -17,6 +17,7 @@ from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.access.minting import Minter
 from quorepo.rpc.edge.access.refused_logins import RefusedLogins
+from quorepo.rpc.edge.access.restrictions import Restrictions
 from quorepo.rpc.edge.access.retries import Retries
 from quorepo.rpc.edge.access.users_file import FileUsers, UsersFile
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
@@ -33,6 +34,7 @@ from quorepo.rpc.edge.fetch.fetch import Fetches
 from quorepo.rpc.edge.fetch.fetch_cache import FetchCache, FetchFiles
 from quorepo.rpc.edge.fetch.small_replies import SmallReplies
 from quorepo.rpc.edge.grpc.foreign_revisions import ForeignRevisions
+from quorepo.rpc.edge.grpc.path_warnings import PathWarnings
 from quorepo.rpc.edge.grpc.ref_restore import RefRestores
 from quorepo.rpc.edge.grpc.ref_updates import RefUpdates
 from quorepo.rpc.edge.grpc.repository_erasure import RepositoryErasures
@@ -117,6 +119,7 @@ class ReadPath:
     lfs_uploads: LfsUploads
     maintenance: Maintenance
     minter: Minter
+    path_warnings: PathWarnings
     purges: RepositoryPurges
     push_slots: PushSlots
     pushes: Pushes
@@ -126,6 +129,7 @@ class ReadPath:
     ref_updates: RefUpdates
     repositories: Repositories
     repository_rules: RepositoryRules
+    restrictions: Restrictions
     retries: Retries
     rule_checker: RuleChecker
     commit_names: CommitNames
@@ -225,7 +229,6 @@ class ReadPath:
             self.core, self.guard, self.states, self.repository_rules
         )
         self.lfs_files = LfsFiles(
-            access_changes=self.access_changes,
             directory=self.directory,
             disk=self.disk,
             guard=self.guard,
@@ -234,7 +237,6 @@ class ReadPath:
             pushes=self.pushes,
             quotas=self.quotas,
             reads=self.reads,
-            repositories=self.repositories,
             rule_checker=self.rule_checker,
             stale_reads=self.stale_reads,
             transfer_slots=self.transfer_slots,

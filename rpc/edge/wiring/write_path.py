@@ -11,12 +11,15 @@ from quorepo.rpc.edge.access.minting import Minter
 from quorepo.rpc.edge.access.outbound_policy import OutboundPolicy
 from quorepo.rpc.edge.access.owners import Owners
 from quorepo.rpc.edge.access.refused_logins import RefusedLogins
+from quorepo.rpc.edge.access.restrictions import Restrictions
 from quorepo.rpc.edge.access.retries import Retries
 from quorepo.rpc.edge.callbacks.callback_sender import Sender
 from quorepo.rpc.edge.callbacks.ref_changes import Callbacks
 from quorepo.rpc.edge.config_watch import FsckRules
 from quorepo.rpc.edge.fetch.builds import EdgeBuilds
 from quorepo.rpc.edge.fronts.pool import Fronts
+from quorepo.rpc.edge.grpc.integrations import Integrations
+from quorepo.rpc.edge.grpc.path_warnings import PathWarnings
 from quorepo.rpc.edge.grpc.ref_restore import RefRestores
 from quorepo.rpc.edge.grpc.ref_updates import RefUpdates
 from quorepo.rpc.edge.imports.separate_forks import SeparateForks
@@ -140,6 +143,11 @@ class WritePath(ReadPath):
         self._wire_guard(config, logins)
         self.trail.collect = self.fronts.collect_records
         self.retries = Retries(self.core, self.reads, self.visible_repositories)
+        self.restrictions = Restrictions(
+            self.access_changes, self.directory, self.guard, self.states
+        )
+        self.integrations = Integrations(self.directory, self.owners)
+        self.path_warnings = PathWarnings(self.directory, self.integrations)
         self.minter = Minter(
             access_changes=self.access_changes,
             directory=self.directory,
@@ -221,6 +229,8 @@ class WritePath(ReadPath):
             landings=self.landings,
             push_slots=self.push_slots,
             reads=self.reads,
+            repositories=self.repositories,
+            restrictions=self.restrictions,
             retries=self.retries,
             entry_limit=self.entry_limit,
             rule_checker=self.rule_checker,
@@ -245,7 +255,7 @@ class WritePath(ReadPath):
             reads=self.reads,
             rule_checker=self.rule_checker,
             visible_refs=self.visible_refs,
-            visible_repositories=self.visible_repositories,
+            restrictions=self.restrictions,
             metrics=self.metrics,
         )
         self.fork_space = ForkSpace(self.core, self.reads, config.node, config.storage)

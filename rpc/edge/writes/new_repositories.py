@@ -20,6 +20,7 @@ from quorepo.cluster.state.machine_repositories import head_problem
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.git_settings import GitSection, is_hidden
 from quorepo.rpc.edge.access.access_changes import AccessChanges
+from quorepo.rpc.edge.access.restrictions import Transfer
 from quorepo.rpc.edge.access.retries import Retries
 from quorepo.rpc.edge.core_client.batches import beside_the_log
 from quorepo.rpc.edge.metrics import EdgeMetrics
@@ -62,6 +63,7 @@ class Content:
     refs: Sequence[tuple[bytes, bytes]]
     head: bytes = b""  # a branch; empty: the likeliest one, see `default_branch`
     source: log_pb2.Revision | None = None  # of the repository that a separate fork copies
+    transfer: Transfer | None = None  # the restrictions that it keeps
 
     @classmethod
     def with_head_id(
@@ -232,7 +234,7 @@ class NewRepositories:
             OutcomeUnknown: retry with the same request id.
         """
         await self.check_refs(content)
-        target = Target(path, None, content.object_format)
+        target = Target(path, None, content.object_format, content.transfer)
         changes = _changes(content)
         verification = self._verifier.begin(changes, tell)
         async with self._push_slots.take():

@@ -32,6 +32,7 @@ from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.mirror_records import folder_of
 from quorepo.rpc.edge.access.ref_rules import rules_for
+from quorepo.rpc.edge.access.restrictions import Restrictions
 from quorepo.rpc.edge.access.retries import Retries
 from quorepo.rpc.edge.core_client.batches import beside_the_log
 from quorepo.rpc.edge.core_client.rejections import RequestExpired, foreign_request
@@ -46,7 +47,7 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Consistency, Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.failures import Failures
-from quorepo.rpc.edge.request.origin import Clock, Origins
+from quorepo.rpc.edge.request.origin import Clock, Origin, Origins
 from quorepo.rpc.edge.request.phases import Phase, spent_s
 from quorepo.rpc.edge.request.record import Change, RefChange, current_change
 from quorepo.rpc.edge.request.reply import Liveness, Reply
@@ -62,11 +63,13 @@ from quorepo.rpc.edge.writes.push_landings import PushLandings
 from quorepo.rpc.edge.writes.push_outcome import Outcome, is_fault
 from quorepo.rpc.edge.writes.push_parts import PushParts
 from quorepo.rpc.edge.writes.ref_parts import EntryLimit
+from quorepo.rpc.edge.writes.repository_paths import Repositories
 from quorepo.rpc.edge.writes.rule_checks import RefsRefused, RuleChecker
 from quorepo.rpc.edge.writes.transactions import Series, Transactions
 from quorepo.rpc.edge.writes.verification import Target, Verification, Verified, Verifier
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import (
+    AlreadyExists,
     CorruptPack,
     InvalidArgument,
     LimitExceeded,
@@ -129,6 +132,8 @@ class Pushes:
     landings: Landings
     push_slots: PushSlots
     reads: Reads
+    repositories: Repositories
+    restrictions: Restrictions
     retries: Retries
     entry_limit: EntryLimit
     rule_checker: RuleChecker
@@ -235,6 +240,29 @@ class Pushes:
                 if seconds := spent_s(inner):
                     self.metrics.push_phase(inner)(seconds)
         return push.revision
+
+    async def create_ahead(self, target: Target, origin: Origin) -> RepositoryView | None:
+        """Creates a push's repository before its refs arrive, and makes the pusher its admin.
+
+        Returns None if another request was faster. Raises as `Repositories.create`.
+        """
+        path, transfer = target.path, target.transfer
+        is_excluded = transfer is not None and transfer.excludes_creator
+
+        async def make_admin(repository_id: str) -> None:
+            resource = Resource(path, repository_id)
+            await self.access_changes.make_creator_admin(origin, resource, is_excluded=is_excluded)
+
+        try:
+            return await self.repositories.create(
+                path,
+                origin=origin,
+                object_format=target.object_format,
+                check=make_admin,  # opening the repository checks the right to write
+                transfer=transfer,
+            )
+        except AlreadyExists:
+            return None
 
     def check_creates(self, path: str) -> None:
         """Raises RepositoryNotFound unless a push may create a repository at this free path. A push
@@ -344,8 +372,7 @@ class _Push:
         if (ctx := self._origin.ctx) is not None:
             for message in ctx.messages:
                 self._outcome.explanation += f"{message}\n"
-            for warning in ctx.warnings:
-                self._outcome.explanation += f"warning: {warning}\n"
+            self._warn(ctx.warnings)
             if "timing" in self._push_options:
                 self._outcome.explanation += timing_table(ctx.phases, self._origin.request_id)
 
@@ -464,8 +491,7 @@ class _Push:
                     self._refuse_early(target)
                 await self._refuse_by_rules(target)
             if self._outcome.open():
-                if target.view is None:
-                    await self._pushes.guard.authorize("create", self._path)
+                target = await self._check_first_push(target)
                 if self._no_slot is not None:
                     raise self._no_slot
                 await self._receive_and_commit(target)
@@ -499,6 +525,22 @@ class _Push:
             raise
         except Exception as error:  # whatever it is, the client gets a report  # noqa: BLE001
             self._failed(error)
+
+    async def _check_first_push(self, target: Target) -> Target:
+        """Authorizes a creation, and returns the target with the restrictions that it keeps."""
+        restrictions = self._pushes.restrictions
+        if target.view is None:
+            await self._pushes.guard.authorize("create", self._path)
+            transfer = await restrictions.of_push(self._identity, self._path)
+            return dataclasses.replace(target, transfer=transfer)
+        if not target.view.pack_rows:
+            resource = Resource(self._path, target.view.repository_id)
+            self._warn(restrictions.first_push_warnings(self._identity, resource))
+        return target
+
+    def _warn(self, warnings: Sequence[str]) -> None:
+        for warning in warnings:
+            self._outcome.explanation += f"warning: {warning}\n"
 
     async def _lost_its_base(self, target: Target, error: QuorepoError) -> bool:
         """Returns whether a recent deletion of the repository may explain missing objects.
@@ -586,8 +628,7 @@ class _Push:
     async def _commit(
         self, verified: Verified, verification: Verification, say: Callable[[str], None]
     ) -> None:
-        for warning in verification.warnings[:_WARNINGS_MAX]:
-            self._outcome.explanation += f"warning: {warning}\n"
+        self._warn(verification.warnings[:_WARNINGS_MAX])
         if not self._may_be_repeated:
             # The pack may have been under way for longer than requests are remembered, and nobody
             # else has this id.
@@ -600,6 +641,10 @@ class _Push:
                 await self._pushes.tasks.finish(self._land(verified, verification), "land")
             if not self._outcome.open():
                 return
+        transfer = verified.target.transfer
+        if transfer and transfer.excludes_creator:  # the gate needs the creator's grant
+            creation = self._pushes.create_ahead(verified.target, self._origin.another())
+            await self._pushes.tasks.finish(creation, f"create {self._path}")
         reservation = await self._transactions.reserve_path(verified.target, self._origin)
         with self._phase("replicate"):
             for pack in beside_the_log(verified.packs):
@@ -614,6 +659,9 @@ class _Push:
             await self._pushes.tasks.finish(commit, f"push {self._path}")
         if series.is_begun and verified.target.view is None:
             await self._warn_of_names_alike()
+        if series.is_begun and transfer:
+            made = series.reservation.repository_id
+            self._warn(self._pushes.restrictions.warnings(self._identity, transfer, made))
         if any(pack.object_count >= CHANGES_OBJECTS_MIN for pack in verified.packs):
             # A new view starts the work on the derived files of a large pack.
             look = self._pushes.reads.find(self._path, consistency="local")

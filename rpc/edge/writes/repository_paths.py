@@ -7,8 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+from quorepo.cluster.state.recovery_schema import uses_access
+from quorepo.cluster.state.restriction_lookups import all_grants_on
 from quorepo.cluster.state.work_schema import WORK_LEVEL
 from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.access.restrictions import Transfer
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.reads.reads import Consistency, Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
@@ -51,6 +54,7 @@ class Repositories:
         timeout_s: float = PROPOSE_TIMEOUT_S,
         check: Callable[[str], Awaitable[None]] | None = None,
         expiry: log_pb2.End | None = None,
+        transfer: Transfer | None = None,
     ) -> RepositoryView:
         """Creates an empty repository.
 
@@ -81,7 +85,7 @@ class Repositories:
                 command.level = WORK_LEVEL
             return command
 
-        made = await self.reservations.make(path, origin, command_for, timeout_s)
+        made = await self.reservations.make(path, origin, command_for, timeout_s, transfer=transfer)
         if check is not None:
             await check(made.repository.repository_id)
         return await self._after_write(path, made.repository.repository_id)
@@ -136,15 +140,22 @@ class Repositories:
         return row and Reservation(path, row.repository_id, row.group)
 
     async def _leftover(self, path: str) -> Reservation | None:
-        """Returns a path's reservation if it names a deleted repository, by this node's states."""
+        """Returns a path's reservation if it names a deleted repository, or has grants but no
+        repository, by this node's states."""
         reader = self._reads.states.reader
 
         def look() -> Reservation | None:
             if (row := reader(GROUP_DIRECTORY).path(path)) is None:
                 return None
             repository = reader(row.group).repository(row.repository_id)
-            is_deleted = repository is not None and repository.deleted
-            return Reservation(path, row.repository_id, row.group) if is_deleted else None
+            key = row.repository_id
+            if repository is not None:
+                return Reservation(path, key, row.group) if repository.deleted else None
+            rows = reader(GROUP_DIRECTORY).read(
+                lambda state: all_grants_on(state, [key], -1) if uses_access(state) else []
+            )
+            grants = frozenset((grant.subject, grant.role) for grant in rows)
+            return Reservation(path, key, row.group, grants) if grants else None
 
         return await self._reads.states.in_thread(look)
 

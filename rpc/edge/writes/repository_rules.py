@@ -11,13 +11,11 @@ from collections.abc import Callable, Iterable, Sequence
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_schema import RULE
 from quorepo.cluster.state.path_schema import is_temporary
-from quorepo.cluster.state.rows import RepositoryRow
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.access.grants import is_public, role_on
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.ref_rules import RefRule, rules_for, who_can_push
+from quorepo.rpc.edge.access.restrictions import Restrictions, Transfer
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
-from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
 from quorepo.rpc.edge.callbacks.previews import Previews
 from quorepo.rpc.edge.callbacks.records import Callback, callbacks_on
 from quorepo.rpc.edge.callbacks.ref_changes import Callbacks, RefQuestion, first_refusal
@@ -52,7 +50,7 @@ class RepositoryRules:
         reads: Reads,
         rule_checker: RuleChecker,
         visible_refs: VisibleRefs,
-        visible_repositories: VisibleRepositories,
+        restrictions: Restrictions,
         metrics: EdgeMetrics,
     ) -> None:
         self._callbacks = callbacks
@@ -62,7 +60,7 @@ class RepositoryRules:
         self._reads = reads
         self._rule_checker = rule_checker
         self._visible_refs = visible_refs
-        self._visible_repositories = visible_repositories
+        self._restrictions = restrictions
         self._metrics = metrics
 
     def check_head(self, view: RepositoryView, command: log_pb2.SetHead) -> None:
@@ -136,52 +134,43 @@ class RepositoryRules:
         """Raises as `check_deletion`, because an expiry is a deletion at a later time."""
         self._check_vacating(path, f"give {path!r} an expiry")
 
-    def check_undeletion(self, row: RepositoryRow, new_path: str) -> None:
-        """Checks that the caller may restore a deleted repository at `new_path`.
+    def check_undeletion(self, transfer: Transfer) -> None:
+        """Checks that the caller may restore a deleted repository at the target's path.
 
         Its refs cannot be examined, so entering a rule's scope needs the same right as leaving it.
 
         Raises: PermissionDenied.
         """
-        path = row.deleted_path or new_path
+        path, new_path = transfer.source.path, transfer.target.path
         crossed = set(Resource(path).scopes) ^ set(Resource(new_path).scopes)
         what = f"restore {path!r} as {new_path!r}"
         self._check_crossing(crossed, what)
-        # Its grants ended with it, also one that hid it in a public folder.
-        old, new = (
-            self._visible_repositories.former_role("", row),
-            role_on(self._directory, "", Resource(new_path)),
-        )
-        self._guard.require_no_more_public(_request_context().identity, old, new, what)
+        self._restrictions.check_undeletion(_request_context().identity, transfer)
         if path != new_path:  # after a deletion, this would be a rename that nobody was asked about
             for callback in self._callbacks_at_rename(Resource(path), new_path):
                 self._require_admin(callback.scope, f"the callback on {callback.scope!r}", what)
 
-    async def check_rename(self, origin: Origin, view: RepositoryView, new_path: str) -> None:
-        """Checks a rename against the rules and callbacks of both paths.
+    async def check_rename(
+        self, origin: Origin, view: RepositoryView, new_path: str
+    ) -> Transfer | None:
+        """Checks a rename against the rules and callbacks of both paths, and returns its effect.
 
         Raises PermissionDenied, and what `RequestContext.require` and workers raise.
         """
         if view.path == new_path:  # a repeat, or there is nothing to rename: apply tells which
-            return
+            return None
         source = Resource(view.path, view.repository_id)
         self._check_move(source, new_path)
         callbacks = self._callbacks_at_rename(source, new_path)
         await self._ask_about_rename(callbacks, origin, source, new_path)
         await self._check_arrival(origin, view, new_path, is_fork=False)
-        self._check_move(source, new_path)  # rights and rules may have changed
+        transfer = self._check_move(source, new_path)  # rights and rules may have changed
         if self._callbacks_at_rename(source, new_path) != callbacks:
             raise Unavailable(
                 f"the callbacks of {view.path!r} changed concurrently; it was not renamed",
                 next_step="try again",
             )
-
-    def check_publicity(self, view: RepositoryView, new_path: str) -> None:
-        """Raises PermissionDenied if the caller may not make the source public by a fork."""
-        if not is_public(self._directory, Resource(view.path, view.repository_id)):
-            new = role_on(self._directory, "", Resource(new_path))
-            what = f"fork {view.path!r} to {new_path!r}"
-            self._guard.require_no_more_public(_request_context().identity, "none", new, what)
+        return transfer
 
     async def check_fork(
         self, origin: Origin, view: RepositoryView, new_path: str, patterns: Sequence[str]
@@ -193,7 +182,6 @@ class RepositoryRules:
         last check, which passes only the id at that path: apply makes no fork with an existing id.
         Raises as `check_rename` and `ForkRefs.choose`.
         """
-        self.check_publicity(view, new_path)
         try:
             only, hidden = None, self._rule_checker.git.hidden_prefixes
             if patterns:
@@ -276,7 +264,7 @@ class RepositoryRules:
         if checks.refused or await checks.with_objects(view, view.object_format, is_new=True):
             raise RefsRefused(checks.refused)
 
-    def _check_move(self, source: Resource, new_path: str) -> None:
+    def _check_move(self, source: Resource, new_path: str) -> Transfer:
         """Checks a rename against rights and rules, without I/O. Raises if they forbid it."""
         _request_context().require("admin", source)
         _request_context().require("create", Resource(new_path))
@@ -284,12 +272,7 @@ class RepositoryRules:
             self._check_vacating(source.path, f"rename {source.path!r}")
         left = set(Resource(source.path).scopes) - set(Resource(new_path).scopes)
         self._check_crossing(left, f"move {source.path!r} out of it")
-        old, new = (
-            role_on(self._directory, "", Resource(at, source.repository_id))
-            for at in (source.path, new_path)
-        )
-        what = f"move {source.path!r} to {new_path!r}"
-        self._guard.require_no_more_public(_request_context().identity, old, new, what)
+        return self._restrictions.of_move(_request_context().identity, source, new_path)
 
     def _check_vacating(self, path: str, what: str) -> None:
         """Requires an admin of each folder rule that protects refs at a path about to be freed.

@@ -10,6 +10,8 @@ between two of them is repaired by the next request for the same path:
     free       bury the repository, release the path     done by the next request for that path
     take back  bury it, reserve a path, undelete it      as after a creation
 
+The restrictions that a repository keeps are written right after its path is reserved.
+
 A cancelled request leaves the same as a crash. Until its path is released, a deleted repository's
 rules and mirrors still hold there, so they must not get to refuse the request that would free it.
 
@@ -31,6 +33,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from quorepo.cluster.state.access_schema import EVICTION_LEVEL
 from quorepo.cluster.state.work_schema import WORK_LEVEL
 from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.access.restrictions import Transfer
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import (
     NotDeleted,
@@ -63,6 +66,8 @@ class Reservation:
     path: str
     repository_id: str
     group: int
+    # Only from `leftover`: the (subject, role) that an unfinished creation has written.
+    grants: frozenset[tuple[str, str]] = dataclasses.field(default=frozenset(), compare=False)
 
 
 class Reservations:
@@ -79,7 +84,7 @@ class Reservations:
         """`holder(path)` returns the path's reservation from a linearizable read. `applied()`
         returns this node's last log index by group. `admit` is `Quotas.admit_arrival`: each method
         that brings a repository to a path raises its refusal. `leftover(path)` returns the path's
-        reservation if this node has a tombstone for it."""
+        reservation if this node has a tombstone for it, or grants but no repository."""
         self._core = core
         self._holder = holder
         self._applied = applied
@@ -87,17 +92,25 @@ class Reservations:
         self._leftover = leftover
 
     async def reserve(
-        self, path: str, origin: Origin, timeout_s: float = PROPOSE_TIMEOUT_S
+        self,
+        path: str,
+        origin: Origin,
+        timeout_s: float = PROPOSE_TIMEOUT_S,
+        transfer: Transfer | None = None,
     ) -> Reservation:
         """Reserves a normalized path for a new repository id, or returns its existing reservation.
+        A repository that does not exist yet gets the restrictions of `transfer`.
 
         Raises:
             Unavailable: not reserved, or not known to be: either way nothing exists because of it.
         """
-        await self.free_leftover(path, origin, timeout_s)
+        await self.free_leftover(path, origin, timeout_s, transfer)
         reservation = Reservation(path, new_repository_id(), GROUP_STORAGE)
         # One request id for two paths stands for two requests: neither gets the other's answer.
-        return await self._reserve(reservation, 0, origin.step(path), timeout_s)
+        reservation = await self._reserve(reservation, 0, origin.step(path), timeout_s)
+        if transfer:
+            await transfer.restrict(reservation.repository_id, origin)
+        return reservation
 
     async def make(
         self,
@@ -107,6 +120,7 @@ class Reservations:
         timeout_s: float = PROPOSE_TIMEOUT_S,
         source_id: str = "",
         prepare: Callable[[str], Awaitable[None]] | None = None,
+        transfer: Transfer | None = None,
     ) -> log_pb2.Result:
         """Reserves the path and proposes `command_for(id, attempt)`, which creates the repository.
         Each attempt must be a separate request. A fork names its source. `prepare(id)` runs first.
@@ -118,7 +132,9 @@ class Reservations:
         """
         await self._admit(path, "", source_id)
         async for attempt, left_s in _attempts(timeout_s):
-            reservation = await self.reserve(path, origin.step(f"reserve {attempt}"), left_s)
+            reservation = await self.reserve(
+                path, origin.step(f"reserve {attempt}"), left_s, transfer
+            )
             if prepare:
                 await prepare(reservation.repository_id)
             command = command_for(reservation.repository_id, attempt)
@@ -149,12 +165,18 @@ class Reservations:
         return True
 
     async def free_leftover(
-        self, path: str, origin: Origin, timeout_s: float = PROPOSE_TIMEOUT_S
+        self,
+        path: str,
+        origin: Origin,
+        timeout_s: float = PROPOSE_TIMEOUT_S,
+        transfer: Transfer | None = None,
     ) -> None:
-        """Releases a path that still names a deleted repository. A reservation without a tombstone
-        stays, because its creation may be under way. Raises as `free`."""
+        """Releases a path that still names a deleted repository, or has another request's grants.
+        Any other reservation stays, because its creation may be under way. Raises as `free`."""
         if reservation := await self._leftover(path):
-            await self.free(reservation, origin, timeout_s)
+            wanted = transfer.kept.items() if transfer else ()
+            if not (reservation.grants and reservation.grants.issubset(wanted)):
+                await self.free(reservation, origin, timeout_s)
 
     async def delete(
         self,
@@ -230,9 +252,13 @@ class Reservations:
         raise _busy(new_path)
 
     async def take_back(
-        self, reservation: Reservation, origin: Origin, timeout_s: float = PROPOSE_TIMEOUT_S
+        self,
+        reservation: Reservation,
+        origin: Origin,
+        timeout_s: float = PROPOSE_TIMEOUT_S,
+        transfer: Transfer | None = None,
     ) -> log_pb2.Result:
-        """Undeletes the repository and gives it the path.
+        """Undeletes the repository and gives it the path, with the restrictions of `transfer`.
 
         Raises:
             AlreadyExists: the path names another repository.
@@ -257,6 +283,8 @@ class Reservations:
                         f"path {reservation.path!r} now belongs to another repository",
                         next_step="choose another path",
                     )
+                if transfer:  # each reservation ends the repository's grants
+                    await transfer.restrict(reservation.repository_id, origin)
                 command = origin.command()
                 command.undelete_repository.repository_id = reservation.repository_id
                 command.undelete_repository.tombstone = tombstone

@@ -12,6 +12,7 @@ attempt at the same request left when its node died. Must not know where the ref
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import json
 import logging
 import os
@@ -70,7 +71,7 @@ class StagedRepositories:
             except OutcomeUnknown as error:  # whether what is left was moved away
                 raise Unavailable(error.message, next_step="try again") from error
             await self.drop(aside, origin)
-        here = Target(f"{start}-{os.urandom(4).hex()}", None, target.object_format)
+        here = dataclasses.replace(target, path=f"{start}-{os.urandom(4).hex()}")
         return here, await self._transactions.reserve_path(here, origin.another())
 
     async def fill(

@@ -134,7 +134,7 @@ class Transactions:
         if target.view is not None:
             return Reservation(target.path, target.view.repository_id, target.view.group)
         reservation = await self._reservations.reserve(
-            target.path, origin.step(f"reserve {attempt}")
+            target.path, origin.step(f"reserve {attempt}"), transfer=target.transfer
         )
         # A used request id gets its first reservation back, wherever that repository is by now.
         if origin.ctx is not None and origin.ctx.has_moved(

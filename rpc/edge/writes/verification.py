@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.access.restrictions import Transfer
 from quorepo.rpc.edge.config_watch import FsckRules
 from quorepo.rpc.edge.reads.fork_walks import ForkWalks
 from quorepo.rpc.edge.reads.reads import Reads
@@ -45,6 +46,7 @@ class Target:
     path: str
     view: RepositoryView | None
     object_format: ObjectFormat
+    transfer: Transfer | None = None  # the restrictions that a new repository keeps
 
     @property
     def prune_epoch(self) -> int:

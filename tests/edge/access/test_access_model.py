@@ -1,150 +1,222 @@
-"""Random grants, groups, creations, renames, deletions and calls agree with a small model."""
+"""Through a repository's whole life, git, the API and the pages agree with a small model."""
 
-import dataclasses
+import hashlib
+import random
 
-from hypothesis import given, settings
-from hypothesis import strategies as st
-from support import access
+import pytest
+from support import access, raw_http
+from support.edge import TOKEN
+from support.levels import raise_level
+from support.pages import Browser
 
-from quorepo.v1 import ref_pb2, repository_pb2, user_pb2
+from quorepo.v1 import import_pb2, ref_pb2, repository_pb2, user_pb2
 
 ROLES = ["none", "read", "write", "admin"]
-READ, WRITE, ADMIN = 1, 2, 3
+NONE, READ, WRITE, ADMIN = range(4)
+ROOT, STRANGER, ANYONE = "admin", "", "@anyone"
 
 
-@dataclasses.dataclass
+def folders_of(path):
+    return [path[: end + 1] for end, character in enumerate(path) if character == "/"]
+
+
 class Model:
-    ids: dict  # by path
-    names: dict  # by user: the names whose grants count
-    grants: dict  # by name and scope
+    def __init__(self, users):
+        self.names = {user: {user, ANYONE} for user in (*users, STRANGER)}  # whose grants count
+        self.folders = {}  # by folder: the roles by name
+        self.own = {}  # the same by the path of each repository
 
-    def role(self, user, path, *, is_new=False):
-        scopes = [path[: end + 1] for end, character in enumerate(path) if character == "/"]
-        scopes += [] if is_new else [self.ids.get(path)]
-        found = {
-            n: self.grants[n, s] for s in scopes for n in self.names[user] if (n, s) in self.grants
+    def roles(self, path, own=()):
+        """The role of each name on a repository at this path that has these own grants."""
+        layers = [self.folders.get(folder, {}) for folder in folders_of(path)]
+        return {name: role for layer in (*layers, dict(own)) for name, role in layer.items()}
+
+    def role(self, user, path, own=()):
+        roles = self.roles(path, own)
+        return ADMIN if user == ROOT else max(roles.get(name, NONE) for name in self.names[user])
+
+    def has(self, user, role, path):
+        return path in self.own and self.role(user, path, self.own[path]) >= role
+
+    def may_create(self, user, path):
+        return path not in self.own and self.role(user, path) >= WRITE
+
+    def exclusions(self, source, own, target):
+        """The grants of `none` that a copy gets, unless the target's own folders say otherwise."""
+        entered = set(folders_of(target)) - set(folders_of(source))
+        chosen = {name for folder in entered for name in self.folders.get(folder, {})}
+        return {
+            name: NONE
+            for name, role in self.roles(source, own).items()
+            if role == NONE and name not in chosen and self.roles(target).get(name)
         }
-        return max(found.values(), default=0)
+
+    def add(self, user, path, kept=()):
+        own = self.own[path] = {name: NONE for name in kept if name != user}
+        if self.role(user, path, own) < ADMIN:
+            own[user] = ADMIN
 
 
 class World:
     """Each step does one thing to the edge and to the model, and compares whether it worked."""
 
-    def __init__(self, api, random):
-        self.api, self.choice, self.team = api, random.choice, access.unique("team")
-        self.paths = [f"{self.team}/{name}" for name in ("a", "a/x", "a/x2", "a/b/x", "a2/x")]
-        self.folders = [f"{self.team}/{name}" for name in ("", "a/", "a/b/", "a2/")]
-        users = [access.add_user(api, "write", self.folders[0]), access.add_user(api)]
-        self.tokens = {user.user: user.token for user in users}
-        self.deleted = []
-        self.ended = {}  # the roles of `@anyone` on deleted repositories, by id
-        self.model = Model(
-            {path: access.create(api, path) for path in self.paths[1::2]},
-            {user: {user, "@anyone"} for user in self.tokens},
-            {(users[0].user, self.folders[0]): WRITE},
-        )
+    def __init__(self, api, chance):
+        self.api, self.choice, self.team = api, chance.choice, access.unique("team")
+        below = chance.sample(["a/", "a/b/", "a2/", "c/"], 2)
+        self.folders = [f"{self.team}/{name}" for name in ("", *below)]
+        self.paths = [folder + name for folder in self.folders for name in ("a", "x")]
+        made = [access.add_user(api) for _ in range(chance.randint(2, 3))]
+        self.users = [one.user for one in made]
+        self.groups = [f"@{self.team}-{number}" for number in range(chance.randint(1, 2))]
+        self.tokens = {ROOT: TOKEN, STRANGER: ""} | {one.user: one.token for one in made}
+        self.browsers = {user: Browser(api.under_test.address) for user in (*self.users, STRANGER)}
+        self.deleted = []  # the id, the path and the own grants
+        self.model = Model(self.users)
+        for user in self.users:
+            self.browsers[user].sign_in(self.tokens[user])
+            self.group(user, "", "")
+        for name in (self.users[0], *self.groups):
+            self._set(name, self.folders[0], chance.choice([READ, WRITE, WRITE, ADMIN]))
+        for path in self.paths[::3]:
+            self.push(ROOT, "", path)
 
     def works(self, expected, user, function, *arguments):
         told = access.outcome(function, *arguments, self.tokens[user])
         refusals = {"NOT_FOUND", "PERMISSION_DENIED", "ALREADY_EXISTS"}
-        assert told in ({"OK"} if expected else refusals), (function, arguments, user, self.model)
+        assert told in ({"OK"} if expected else refusals), (user, arguments, vars(self.model))
         return expected
 
-    def public(self, path, repository_id=None):
-        """The role of `@anyone` on that repository, if it had this path."""
-        model = Model({path: repository_id}, {"": {"@anyone"}}, self.model.grants)
-        return model.role("", path)
+    def _public(self, path, own=()):
+        return self.model.role(STRANGER, path, own)
 
-    def has(self, user, role, path):
-        return path in self.model.ids and self.model.role(user, path) >= role
-
-    def may_create(self, user, path):
-        return path not in self.model.ids and self.model.role(user, path, is_new=True) >= WRITE
-
-    def made(self, user, path):
-        request = repository_pb2.GetRepositoryRequest(path=path)
-        found = self.api.call(self.api.repositories.GetRepository, request).repository
-        self.model.ids[path] = found.repository_id
-        if self.model.role(user, path) < ADMIN:
-            self.model.grants[user, found.repository_id] = ADMIN
-
-    def grant(self, user, _path, _other):
-        name = self.choice([user, user, f"@{self.team}", "@anyone"])
-        path, role = self.choice([*self.folders, *self.model.ids]), self.choice(range(4))
-        key = (name, self.model.ids.get(path, path))
-        if self.model.grants.pop(key, None) is None:
+    def _set(self, name, path, role):
+        """Grants the role, or revokes the grant that is there."""
+        model = self.model
+        grants = model.own[path] if path in model.own else model.folders.setdefault(path, {})
+        if grants.pop(name, None) is None:
             access.grant(self.api, name, ROLES[role], path)
-            self.model.grants[key] = role
+            grants[name] = role
         else:
             access.revoke(self.api, name, path)
 
-    def group(self, user, _path, _other):
-        leaves = f"@{self.team}" in self.model.names[user]
-        request = user_pb2.SetGroupMemberRequest(group=self.team, user=user, remove=leaves)
-        self.api.call(self.api.users.SetGroupMember, request)
-        self.model.names[user] ^= {f"@{self.team}"}
+    def grant(self, user, _path, _other):
+        path = self.choice([*self.folders, *self.folders, *self.model.own])
+        self._set(self.choice([user, *self.groups, ANYONE]), path, self.choice(range(4)))
+        return True
 
-    def create(self, user, path, _other):
-        if self.works(self.may_create(user, path), user, access.create, self.api, path):
-            self.made(user, path)
+    def restrict(self, user, path, _other):
+        if path in self.model.own:
+            name = self.choice([*self.model.roles(path)] or [user])
+            self._set(name, path, self.choice([NONE, NONE, READ]))
+        return True
+
+    def group(self, user, _path, _other):
+        group = self.choice(self.groups)
+        leaves = group in self.model.names[user]
+        request = user_pb2.SetGroupMemberRequest(group=group, user=user, remove=leaves)
+        self.api.call(self.api.users.SetGroupMember, request)
+        self.model.names[user] ^= {group}
+        return True
+
+    def create(self, user, _path, path):
+        may = self.model.may_create(user, path)
+        if self.works(may, user, self.choice([access.create, unbundle]), self.api, path):
+            self.model.add(user, path)
+            access.push_tag(self.api, path)  # a separate fork needs a ref
+        return may
+
+    def push(self, user, _path, path):
+        if path in self.model.own:
+            return True
+        may = self.model.may_create(user, path)
+        assert access.push_tag(self.api, path, self.tokens[user])[0] == may
+        if may:
+            last = {was: own for _, was, own in self.deleted}.get(path, {})
+            self.model.add(user, path, self.model.exclusions(path, last, path))
+        return may
 
     def fork(self, user, path, other):
-        may = self.has(user, READ, path) and self.may_create(user, other)
-        may = may and (self.public(path, self.model.ids[path]) or not self.public(other))
-        request = repository_pb2.ForkRepositoryRequest(path=path, new_path=other)
-        if self.works(may, user, self.api.call, self.api.repositories.ForkRepository, request):
-            self.made(user, other)
+        model, own = self.model, self.model.own.get(path, {})
+        may = model.has(user, READ, path) and model.may_create(user, other)
+        may = may and (user == ROOT or self._public(path, own) or not self._public(other))
+        if self.works(may, user, access.fork, self.api, path, other, self.choice([False, True])):
+            model.add(user, other, model.exclusions(path, own, other))
+        return may
 
     def rename(self, user, path, other):
-        may = self.has(user, ADMIN, path) and self.may_create(user, other)
-        moved = self.model.ids.get(path)
-        may = may and self.public(other, moved) <= self.public(path, moved)
-        is_done = self.works(may, user, access.rename, self.api, path, other)
-        if is_done or access.outcome(access.rename, self.api, path, other) == "OK":
-            self.model.ids[other] = self.model.ids.pop(path)
+        model, own = self.model, self.model.own.get(path, {})
+        may = model.has(user, ADMIN, path) and model.may_create(user, other)
+        may = may and (user == ROOT or self._public(other, own) <= self._public(path, own))
+        if self.works(may, user, access.rename, self.api, path, other):
+            model.own[other] = model.own.pop(path)
+        return may
 
     def delete(self, user, path, _other):
-        is_done = self.works(self.has(user, ADMIN, path), user, access.delete, self.api, path)
-        if is_done or access.outcome(access.delete, self.api, path) == "OK":
-            self.deleted.append((gone := self.model.ids.pop(path), path))
-            # An earlier `none` stays until another grant ends in its place.
-            before = None if self.ended.get(gone) else self.ended.get(gone)
-            self.ended[gone] = self.model.grants.get(("@anyone", gone), before)
-            self.model.grants = {k: role for k, role in self.model.grants.items() if k[1] != gone}
+        def send(token):
+            request = repository_pb2.DeleteRepositoryRequest(path=path)
+            gone = self.api.call(self.api.repositories.DeleteRepository, request, token)
+            self.deleted.append((gone.repository_id, path, self.model.own.pop(path)))
 
-    def undelete(self, user, path, _other):
-        for gone, was in self.deleted[-1:]:
-            may = self.model.role(user, was, is_new=True) == ADMIN and self.may_create(user, path)
-            former = self.public(was) if self.ended[gone] is None else self.ended[gone]
-            may = may and self.public(path) <= former
-            is_done = self.works(may, user, access.undelete, self.api, gone, path)
-            if is_done or access.outcome(access.undelete, self.api, gone, path) == "OK":
-                self.model.ids[path] = self.deleted.pop()[0]
+        return self.works(self.model.has(user, ADMIN, path), user, send)
+
+    def undelete(self, user, _path, path):
+        if not self.deleted:
+            return True
+        model, (gone, was, own) = self.model, self.deleted[-1]
+        may = model.role(user, was) == ADMIN and model.may_create(user, path)
+        may = may and (user == ROOT or self._public(path) <= self._public(was, own))
+        if self.works(may, user, access.undelete, self.api, gone, path):
+            self.deleted.pop()
+            given = model.roles(path)
+            model.own[path] = model.exclusions(was, own, path) | {
+                name: role for name, role in own.items() if role < max(given.get(name, 0), READ)
+            }
+        return may
 
     def compare(self, user, path):
-        api, token = self.api, self.tokens[user]
-        readable = sorted(each for each in self.paths if self.has(user, READ, each))
-        assert access.listed(api, token, path_prefix=self.team) == readable
-        assert access.reading(api, path, token) == ("OK" if path in readable else "NOT_FOUND")
-        request = ref_pb2.SetHeadRequest(repository=path, branch=b"main")
-        self.works(self.has(user, WRITE, path), user, api.call, api.refs.SetHead, request)
+        api, token, model = self.api, self.tokens[user], self.model
+        reads = model.has(user, READ, path)
+        writes = user != STRANGER and model.has(user, WRITE, path)
+        state = user, path, vars(model)
+        assert access.can_fetch(api, path, token) == reads, state
+        assert (self.browsers[user].get(f"/{path}.git/").status == 200) == reads, state
+        if path in model.own:
+            assert access.push_tag(api, path, token)[0] == writes, state
+        if user != STRANGER:
+            readable = sorted(each for each in self.paths if model.has(user, READ, each))
+            assert access.listed(api, token, path_prefix=self.team) == readable, state
+            assert access.reading(api, path, token) == ("OK" if reads else "NOT_FOUND"), state
+            request = ref_pb2.SetHeadRequest(repository=path, branch=b"main")
+            self.works(writes, user, api.call, api.refs.SetHead, request)
 
 
-@settings(max_examples=12)
-@given(random=st.randoms(use_true_random=True))
-def test_the_edge_agrees_with_the_model(api, random):
-    world = World(api, random)
-    steps = ["grant"] * 3 + [
-        "group",
-        "create",
-        "create",
-        "fork",
-        "rename",
-        "rename",
-        "delete",
-        "undelete",
-    ]
-    for step in random.choices(steps, k=40):
-        user, (path, other) = random.choice([*world.tokens]), random.sample(world.paths, 2)
-        getattr(world, step)(user, path, other)
-        world.compare(random.choice([*world.tokens]), random.choice((path, other)))
+def unbundle(api, path, token):
+    bundle = f"# v2 git bundle\n{raw_http.blob_id(b'')} refs/tags/a\n\n".encode()
+    bundle += raw_http.pack(raw_http.blob_entry(b""))
+    part = import_pb2.CreateRepositoryFromBundleRequest
+    digest = hashlib.sha256(bundle).digest()
+    parts = [part(header=part.Header(path=path)), part(chunk=bundle), part(sha256=digest)]
+    api.call(api.imports.CreateRepositoryFromBundle, iter(parts), token)
+
+
+STEPS = ["group", "create", *["push", "fork", "rename", "undelete"] * 2]
+STEPS += ["grant"] * 3 + ["restrict", "delete"] * 4
+
+
+@pytest.mark.parametrize(
+    "seed", [pytest.param(n, marks=[pytest.mark.slow] * (n >= 3)) for n in range(40)]
+)
+def test_the_edge_agrees_with_the_model(api, seed):
+    raise_level(api.under_test)
+    chance = random.Random(seed)
+    world = World(api, chance)
+    for step in chance.choices(STEPS, k=50):
+        # Mostly a source that exists, and often the target where a repository was deleted.
+        path = chance.choice([*world.model.own] * 8 + world.paths)
+        targets = world.paths + [was for _, was, _ in world.deleted[-1:]] * 5
+        other = chance.choice([each for each in targets if each != path])
+        if not getattr(world, step)(chance.choice(world.users), path, other):
+            getattr(world, step)(ROOT, path, other)
+        changed = path if step in ("grant", "restrict", "group", "delete") else other
+        for user in world.browsers:
+            world.compare(user, changed)

@@ -1,4 +1,4 @@
-"""An operation with steps in both groups blocks no path, wherever it is interrupted."""
+"""An operation with steps in both groups blocks no path and opens nothing if it is interrupted."""
 
 import contextlib
 import hashlib
@@ -7,16 +7,19 @@ import itertools
 import threading
 
 import pytest
+from support import access
 from support.access import unique
 from support.edge import TOKEN
 from support.grpc_api import serving_api
 from support.interruptions import at_every_step
 from support.levels import raise_level
+from support.pages import Browser
 from support.raw_http import blob_entry, blob_id, commands, pack, push
 from support.waiting import PATIENCE_S
 
 from quorepo import errors
 from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.v1 import import_pb2
 from quorepo.v1 import repository_pb2 as pb
 
@@ -55,6 +58,12 @@ class Paths:
         made = self.repositories.create(path)
         self.rules.set(path, "refs/tags/*", max_push_bytes=1)
         return made.repository_id
+
+    def interrupt(self, request, interruption):
+        self.ended = interruption.cancelled
+        with interruption, contextlib.suppress(http.client.HTTPException, OSError):
+            request()
+        self.ended = threading.Event()
 
     def refs(self, path):
         view = self.api.under_test.do(self.api.under_test.edge.reads.find(path))
@@ -112,15 +121,99 @@ def test_the_next_request_gets_the_path(api, client, path, operation, how, follo
     paths, numbers = Paths(api, client), itertools.count()
     for interruption in at_every_step(api.under_test, how):
         request = getattr(paths, operation)(here := f"{path}-{next(numbers)}")
-        paths.ended = interruption.cancelled
-        with interruption, contextlib.suppress(http.client.HTTPException, OSError):
-            request()
-        paths.ended = threading.Event()
+        paths.interrupt(request, interruption)
         if paths.refs(here) is not None:  # the step that makes it exist was applied
             assert paths.refs(here) == {"push": 1, "staged_import": 2}.get(operation, 0)
             continue
         getattr(paths, following)(here)()
         assert paths.refs(here) == (following == "push")
+
+
+class Restricted(Paths):
+    """The same for a private repository on a public site, which one writer may only read."""
+
+    def __init__(self, api, client):
+        super().__init__(api, client)
+        self.barred, self.low = (access.add_user(api, "write") for _ in range(2))
+
+    def _call(self, name, **fields):
+        return super()._call(name, request_id=str(new_request_uuid()), **fields)
+
+    def _closed(self, path):
+        for _ in range(2):  # a separate fork of two refs is staged
+            access.push_tag(self.api, path)
+        self._restrict(path)
+        return self.repositories.get(path).repository_id
+
+    def _restrict(self, path):
+        for name, role in ("@anyone", "none"), (self.barred.user, "none"), (self.low.user, "read"):
+            access.grant(self.api, name, role, path)
+
+    def push(self, path):
+        self._closed(path)
+        self.repositories.delete(path)
+        return super().push(path)
+
+    def fork(self, path, separate=False):
+        self._closed(f"{path}-source")
+        target = pb.ForkTarget(path=path, separate=separate)
+        return self._call("ForkRepository", path=f"{path}-source", fork_target=target)
+
+    def separate_fork(self, path):
+        return self.fork(path, separate=True)
+
+    def staged_import(self, path):
+        self._restrict(path.removesuffix("app"))
+        return super().staged_import(path)
+
+    def assert_hidden(self, folder):
+        for prefix in folder, ".importing/":
+            assert access.listed(self.api, self.barred.token, path_prefix=prefix) == []
+            assert prefix.rstrip("/") not in Browser(self.api.under_test.address).get("/").text
+            for one in self.repositories.list(prefix):
+                assert not access.can_fetch(self.api, one.path, "")
+
+
+@pytest.fixture
+def restricted(api, client):
+    access.grant(api, "@anyone", "read", "/")
+    yield Restricted(api, client)
+    access.revoke(api, "@anyone", "/")
+
+
+@pytest.mark.parametrize("how", ["crash", "cancel"])
+@pytest.mark.parametrize(
+    "operation", ["push", "fork", "separate_fork", "staged_import", "undelete"]
+)
+def test_neither_an_interruption_nor_its_retry_opens_a_repository(api, restricted, operation, how):
+    for interruption in at_every_step(api.under_test, how):
+        folder = unique("team") + "/"
+        request = getattr(restricted, operation)(here := f"{folder}app")
+        restricted.interrupt(request, interruption)
+        restricted.assert_hidden(folder)
+        request()
+        assert restricted.refs(here)
+        restricted.assert_hidden(folder)
+        if operation == "undelete":
+            assert access.can_fetch(api, here, restricted.low.token)
+            assert not access.push_tag(api, here, restricted.low.token)[0]
+
+
+def test_an_undeletion_keeps_the_restrictions_after_an_interrupted_deletion(api, restricted, team):
+    request = restricted.delete(here := f"{team}/app")
+    key = restricted.repositories.get(here).repository_id
+    restricted.interrupt(request, next(at_every_step(api.under_test, "crash")))
+    restricted.repositories.undelete(key)
+    restricted.assert_hidden(f"{team}/")
+    assert not access.push_tag(api, here, restricted.low.token)[0]
+
+
+def test_the_grants_of_an_interrupted_fork_pass_to_no_other_repository(api, restricted):
+    for interruption in at_every_step(api.under_test, "crash"):
+        restricted.interrupt(restricted.fork(here := unique("app")), interruption)
+        if restricted.refs(here) is None:
+            assert access.push_tag(api, here, restricted.barred.token)[0]
+            assert access.can_fetch(api, here, "")
 
 
 def test_only_the_path_of_a_deleted_repository_is_released(api, client, path):

@@ -109,6 +109,7 @@ for _name in (
 ):
     TOLD_AS.setdefault(_name, {})["revision"] = None
 OF_ANOTHER_MESSAGE = {
+    "Repository": "warnings",
     "Erasure": "change",
     "Event": "cursor",
     "MergeCheck": "conflict_paths",

@@ -1,0 +1,280 @@
+"""Keeps a repository's restrictions when its content is forked, moved, undeleted or pushed again.
+
+`cluster/state/role_changes.py` finds who would gain a role. This module decides for each operation
+which gains it refuses, prevents with a grant, or reports. Must not know the operations' steps.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import shlex
+from collections.abc import Sequence
+from functools import partial
+
+from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state import restriction_lookups as lookups
+from quorepo.cluster.state.access_lookups import GrantRow
+from quorepo.cluster.state.role_changes import Gain, Place, gains
+from quorepo.internal.v1.access_pb2 import ChangeAccess, SetGrant
+from quorepo.rpc.edge.access.access_changes import AccessChanges
+from quorepo.rpc.edge.access.grants import grants_on
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.mirror_records import is_sealed
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
+from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.request.rights import ALLOWED, ANYONE, Identity, Resource, highest
+from quorepo.storage.errors import NotFound, OutcomeUnknown, PermissionDenied, Unavailable
+
+_COMPARED_MAX = 100  # grants that only a warning needs, so that a fork's cost is bounded
+_NAMED_MAX = 20
+_WRITTEN_AT_ONCE = 50
+
+
+@dataclasses.dataclass
+class Transfer:
+    """The effect on access of bringing the content of `source` to `target`."""
+
+    restrictions: Restrictions
+    source: Resource
+    target: Resource  # with the source's id, unless it is a copy
+    gains: Sequence[Gain] = ()  # if nothing were kept
+    is_partial: bool = False  # there may be more gains, but none that would be prevented
+    kept: dict[str, str] = dataclasses.field(default_factory=dict)  # the target's grants
+    excludes_creator: bool = False  # the caller can write only once it is the copy's admin
+
+    async def restrict(self, repository_id: str, origin: Origin) -> None:
+        """Writes the kept grants for the id that has reserved the path. Raises Unavailable."""
+        if self.kept:
+            await self.restrictions.write(self, repository_id, origin)
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class Restrictions:
+    """Plans, writes and reports the grants that follow content. Lives in the edge's event loop."""
+
+    access_changes: AccessChanges
+    directory: Directory
+    guard: Guard
+    states: States
+
+    def of_fork(self, identity: Identity, source: Resource, path: str) -> Transfer:
+        """Plans a fork. Raises PermissionDenied."""
+        transfer = self._compare(source, Resource(path))
+        opened = [gain for gain in transfer.gains if gain.old == "none"]
+        self._check_public(identity, opened, f"fork {source.path!r} to {path!r}")
+        self._keep_exclusions(transfer)
+        self._check_creator(identity, transfer)
+        return transfer
+
+    def of_move(self, identity: Identity, source: Resource, path: str) -> Transfer:
+        """Plans a rename, which the repository's own grants follow. Raises PermissionDenied."""
+        transfer = self._compare(source, source._replace(path=path))
+        self._check_public(identity, transfer.gains, f"move {source.path!r} to {path!r}")
+        return transfer
+
+    async def of_undeletion(self, source: Resource, path: str) -> Transfer:
+        """Plans an undeletion. Call `check_undeletion` before carrying it out."""
+        key = source.repository_id
+        own = await self._last_grants(key)
+        transfer = self._compare(source, source._replace(path=path), own)
+        self._keep_exclusions(transfer)
+        transfer.kept |= {one.subject: one.old for one in transfer.gains if one.old_scope == key}
+        transfer.kept |= {one.subject: "none" for one in own if one.role == "none"}
+        return transfer
+
+    def check_undeletion(self, identity: Identity, transfer: Transfer) -> None:
+        """Raises PermissionDenied if the caller may not undelete into a more public folder."""
+        what = f"restore {transfer.source.path!r} as {transfer.target.path!r}"
+        self._check_public(identity, transfer.gains, what)
+
+    async def of_push(self, identity: Identity, path: str) -> Transfer | None:
+        """Plans a push to a free path, which may bring back the history that was deleted there.
+
+        Returns None if there is nothing to undelete. Raises PermissionDenied, Unavailable.
+        """
+        if not self.directory.is_in_use:
+            return None
+        lookup = partial(lookups.last_undeletable, path=path)
+        released = self.directory.rows(lookups.last_released, path)
+        deleted = await self.states.quickly(GROUP_STORAGE, lookup)
+        if released and released != deleted:  # this node may not have the deletion yet
+            await self.states.confirm()
+            deleted = await self.states.quickly(GROUP_STORAGE, lookup)
+        if not deleted:
+            return None
+        own = await self._last_grants(deleted[0])
+        transfer = self._compare(Resource(path, deleted[0]), Resource(path), own)
+        self._keep_exclusions(transfer)
+        self._check_creator(identity, transfer)
+        return transfer
+
+    async def write(self, transfer: Transfer, repository_id: str, origin: Origin) -> None:
+        """Implements `Transfer.restrict`."""
+
+        async def grant(subject: str, role: str) -> int:
+            entry = SetGrant(subject=subject, scope=repository_id, role=role)
+            # Either the user was removed, or the id has lost its path and will not come to life.
+            with contextlib.suppress(NotFound):
+                change = ChangeAccess(set_grant=entry)
+                return (await self.access_changes.propose(change, origin.another())).log_index
+            return 0
+
+        if not transfer.target.repository_id:
+            await self.states.confirm()
+            storage = self.states.reader(GROUP_STORAGE)
+            if await self.states.in_thread(lambda: storage.repository(repository_id)):
+                return  # the path is taken, or this is a retry and a grant may have been lifted
+        rows, indexes = sorted(transfer.kept.items()), [0]
+        try:
+            for start in range(0, len(rows), _WRITTEN_AT_ONCE):
+                batch = rows[start : start + _WRITTEN_AT_ONCE]
+                indexes += await asyncio.gather(*(grant(*row) for row in batch))
+            # The repository is in another Raft group, which a node may apply first.
+            await self.access_changes.nodes_behind(max(indexes))
+        except OutcomeUnknown as error:
+            raise Unavailable(
+                f"could not restrict {transfer.target.path!r} ({error.message}), so it was not "
+                "created",
+                next_step="try again",
+            ) from error
+
+    def warnings(self, identity: Identity, transfer: Transfer, repository_id: str) -> list[str]:
+        """Returns what a finished transfer kept and opened, as far as the caller may know."""
+        if not (transfer.kept or transfer.gains or transfer.is_partial):
+            return []
+        target = Resource(transfer.target.path, repository_id)
+        try:
+            if self.directory.resource(target.path) != target:  # a retry, after a rename
+                return []
+            kept = self._kept_warnings(identity, transfer, target)
+            return kept + self._gain_warnings(identity, transfer, target)
+        except Unavailable as error:  # the change itself is done
+            return [f"could not check who has access to {target.path!r} ({error.message})"]
+
+    def first_push_warnings(self, identity: Identity, resource: Resource) -> list[str]:
+        """Returns what a repository without refs has kept. git-lfs creates it ahead of the push,
+        and shows no message. Raises Unavailable."""
+        if not self.directory.rows(lookups.last_released, resource.path):
+            return []
+        rows = self.directory.rows(lookups.exclusions_on, resource.scopes[:1])
+        transfer = Transfer(self, resource, resource, kept={row.subject: row.role for row in rows})
+        return self._kept_warnings(identity, transfer, resource)
+
+    async def _last_grants(self, key: str) -> list[GrantRow]:
+        undeleted_by = 0
+        for tombstone in self.directory.rows(lookups.last_undeletion, key):
+            lookup = partial(lookups.was_undeleted, repository_id=key, tombstone=tombstone)
+            if await self.states.quickly(GROUP_STORAGE, lookup):
+                undeleted_by = tombstone
+        return await self.directory.many_rows(lookups.last_grants, key, undeleted_by)
+
+    def _compare(
+        self, source: Resource, target: Resource, ended: list[GrantRow] | None = None
+    ) -> Transfer:
+        """Finds the gains. Only a subject with a grant on just one of the two sides can have one.
+
+        `ended` has the own grants of a deleted source, which its id has lost.
+        """
+        rows, old = self.directory.rows, source.scopes
+        new = target.scopes if ended is None else Resource(target.path).scopes
+        left = tuple(scope for scope in old if scope not in new)
+        entered = tuple(scope for scope in new if scope not in old)
+        differing = rows(lookups.all_grants_on, entered + left, _COMPARED_MAX)
+        is_partial = len(differing) == _COMPARED_MAX
+        if is_partial:
+            differing = differing + rows(lookups.exclusions_on, left)
+        is_unsealed = ended is None and not target.repository_id
+        is_unsealed = is_unsealed and is_sealed(self.directory, source)
+        if not (differing or ended or is_unsealed):
+            return Transfer(self, source, target)
+        subjects = {ANYONE, *(grant.subject for grant in (*differing, *(ended or ())))}
+        grants = rows(access_lookups.grants_on, tuple(sorted(subjects)), old + entered)
+        before = Place.of(old, [*grants, *(ended or ())])
+        if is_unsealed:  # on the source, these roles gave nothing
+            deciding = before.deciding.values()
+            before = Place.of(old, (one for one in deciding if one.role not in ("read", "write")))
+        found = gains(before, Place.of(new, grants))
+        return Transfer(self, source, target, found, is_partial or is_unsealed)
+
+    @staticmethod
+    def _keep_exclusions(transfer: Transfer) -> None:
+        """Keeps each `none` that overrides a grant which decides at the target too."""
+        for gain in transfer.gains:
+            if gain.old == "none" and gain.old_scope and not gain.is_from_target:
+                transfer.kept[gain.subject] = "none"
+
+    def _check_public(self, identity: Identity, found: Sequence[Gain], what: str) -> None:
+        for gain in found:
+            if gain.subject == ANYONE:
+                where = f"{what} below {gain.new_scope!r}"
+                self.guard.require_no_more_public(identity, gain.old, gain.new, where)
+
+    def _check_creator(self, identity: Identity, transfer: Transfer) -> None:
+        """Raises PermissionDenied if the kept grants would lock the caller out of its copy."""
+        if not transfer.kept:
+            return
+        if identity.becomes_admin:
+            transfer.kept.pop(identity.account, None)
+        own = grants_on(self.directory, identity.account, transfer.target)
+        roles = [grant.role for grant in own if grant.subject not in transfer.kept]
+        transfer.excludes_creator = "write" not in ALLOWED[highest([identity.role, *roles])]
+        if transfer.excludes_creator and not identity.becomes_admin:
+            raise PermissionDenied(
+                f"{transfer.target.path!r} would keep the restrictions of {_source(transfer)}, "
+                f"so {identity.user!r} could not write to it; nothing was changed",
+                next_step="use a user's own token or key, which becomes its admin, or another path",
+            )
+
+    def _kept_warnings(self, identity: Identity, transfer: Transfer, target: Resource) -> list[str]:
+        if not transfer.kept:
+            return []
+        rows = self.directory.rows(
+            access_lookups.grants_on, tuple(sorted(transfer.kept)), (target.repository_id,)
+        )
+        rows = [row for row in rows if transfer.kept[row.subject] == row.role]
+        path = shlex.quote(target.path)
+        how = f"an admin can see them with `quorepo access list {path}`, and revoke them"
+        if rows and not self.guard.administers(identity, target):
+            return [f"{target.path!r} keeps the restrictions of {_source(transfer)}; {how}"]
+        warnings = []
+        for row in rows[:_NAMED_MAX]:
+            lift = "an admin of '/' can lift it" if row.subject == ANYONE else "lift it"
+            warnings.append(
+                f"{target.path!r} keeps the role {row.role} for {row.subject}; "
+                f"{lift} with `quorepo access revoke {row.subject} {path}`"
+            )
+        if more := rows[_NAMED_MAX:]:
+            warnings.append(f"{target.path!r} keeps {len(more)} more restrictions; {how}")
+        return warnings
+
+    def _gain_warnings(self, identity: Identity, transfer: Transfer, target: Resource) -> list[str]:
+        found = [
+            gain
+            for gain in transfer.gains
+            if gain.subject != identity.account and gain.subject not in transfer.kept
+        ]
+        if not (found or transfer.is_partial):
+            return []
+        administers = partial(self.guard.administers, identity)
+        sees_both = administers(transfer.source) and administers(target)
+        names = [
+            f"{gain.subject} ({gain.new})"
+            for gain in sorted(found, key=lambda gain: gain.subject != ANYONE)
+            if sees_both or (gain.is_from_target and administers(Resource(gain.new_scope)))
+        ][:_NAMED_MAX]
+        who = ", ".join(names) or "others"
+        if names and (transfer.is_partial or len(names) < len(found)):
+            who += " and maybe others"
+        return [
+            f"{target.path!r} {'gives' if found else 'may give'} {who} a higher role than "
+            f"{_source(transfer)} did; an admin can check with "
+            f"`quorepo access who {shlex.quote(target.path)}`"
+        ]
+
+
+def _source(transfer: Transfer) -> str:
+    is_same = transfer.source.path == transfer.target.path
+    return "the deleted repository" if is_same else repr(transfer.source.path)
