@@ -27,6 +27,8 @@ from quorepo.storage.workers.worker_pool import WorkerPool
 
 log = logging.getLogger(__name__)
 
+_SCANNED_AT_ONCE_MAX = 200  # refs, on the event loop
+
 
 @dataclasses.dataclass(eq=False, repr=False)
 class CommitNames:
@@ -71,9 +73,10 @@ class CommitNames:
         ctx = current_request()
         assert ctx is not None, "every protocol serves its requests inside a context"
         try:
-            refs = await self.reads.states.in_group(
-                GROUP_STORAGE, lambda state: _named_like_ids(state, repository_id)
-            )
+            states = self.reads.states
+            is_small = states.right_now(GROUP_STORAGE, lambda c: _has_few_refs(c, repository_id))
+            read = states.quickly if is_small else states.in_group
+            refs = await read(GROUP_STORAGE, lambda state: _named_like_ids(state, repository_id))
             view = await self.reads.find(path, consistency="local") if refs else None
             if view and view.repository_id == repository_id:
                 shown = self.visible_refs.shown_to(ctx.identity, view).refs
@@ -104,6 +107,11 @@ class CommitNames:
                 tips += [value for _, value in refs]
         job = FindMisnamed([NewPack(p.digest, p.pack, p.index) for p in packs], suspects, tips)
         return await self.workers.run(job, objects, self.limits.worker_timeout_s)
+
+
+def _has_few_refs(state: Connection, repository_id: str) -> bool:
+    query = "SELECT 1 FROM refs WHERE repository_id = ? LIMIT 1 OFFSET ?"
+    return not state.execute(query, (repository_id, _SCANNED_AT_ONCE_MAX)).fetchall()
 
 
 def _named_like_ids(state: Connection, repository_id: str) -> list[Ref]:
