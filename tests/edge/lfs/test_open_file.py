@@ -45,6 +45,7 @@ async def test_only_uncached_pieces_need_a_thread_and_other_tasks_run(file, monk
         readers.append(threading.current_thread())
         return pread(*arguments)
 
+    monkeypatch.setattr(os, "RWF_NOWAIT", 8, raising=False)  # conda-forge's Python lacks it
     monkeypatch.setattr(os, "preadv", from_cache)
     monkeypatch.setattr(os, "pread", from_disk)
     asyncio.get_running_loop().call_soon(turns.append, "other task")

@@ -213,10 +213,17 @@ def test_a_reused_workspace_gets_what_the_forge_would_send(forge, old, tmp_path,
     assert sizes[1] < 1000 < sizes[0]
     assert fetch("--negotiate-only", f"--negotiation-tip={tips[1]}")[0] == tips[1:]
     old.git("update-ref", "-d", "refs/pull/0")  # git deepens only what a ref reaches
-    for option, expected in ("--deepen=1", [1, 2]), ("--unshallow", [1, 3]):
+    direct = shutil.copytree(job.path, tmp_path / "direct")
+
+    def depths(folder):
+        return [int(git("rev-list", "--count", tip, cwd=folder).stdout) for tip in tips]
+
+    for option in ("--deepen=1", "--unshallow"):  # newer servers deepen only what is fetched
         fetch(option, "main")
-        assert [int(job.git("rev-list", "--count", tip).stdout) for tip in tips] == expected
+        git("fetch", "--no-tags", option, old.bare.as_uri(), "main", cwd=direct)
+        assert depths(job.path) == depths(direct)
         old.git("prune")
+    assert depths(job.path) == [1, 3]
 
 
 def test_a_public_repository_needs_no_credential(forge):

@@ -35,7 +35,7 @@ def test_the_timeline_that_has_the_change_is_read(tmp_path, before, found):
     storage.push(update("refs/heads/main", 3, any_old=True))
     storage.write_segment()
     wanted = Selection("app", None, is_below=False, at=Revision(*before), timeline=None)
-    with ExitStack() as stack:
+    with directory, storage, ExitStack() as stack:
         (former,) = wanted.find(archive, tmp_path, stack)
     assert (former.row.incarnation, former.row.counter) == found
 
