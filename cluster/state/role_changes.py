@@ -40,6 +40,11 @@ class Gain(NamedTuple):
     new_scope: str  # of the grant that gives `new`
     is_from_target: bool  # `new_scope` covers only the target, so choosing the target chose it
 
+    @property
+    def lifts_exclusion(self) -> bool:
+        """Whether a `none` had overridden a grant that covers both places."""
+        return self.old == "none" and bool(self.old_scope) and not self.is_from_target
+
 
 def gains(before: Place, after: Place) -> list[Gain]:
     """Returns the subjects whose role is higher afterwards, sorted. No grant counts as `none`.

@@ -17,6 +17,7 @@ from sqlite3 import Connection
 from typing import NamedTuple
 
 from quorepo.cluster.backup.restore.archived_access import place_in
+from quorepo.cluster.backup.restore.cut_restrictions import late_arrivals, missing_restrictions
 from quorepo.cluster.backup.restore.draft import Draft
 from quorepo.cluster.state.access_lookups import paths_of
 from quorepo.cluster.state.commands import DIRECTORY_GROUP
@@ -70,6 +71,9 @@ class _Mender:
                 path = min(paths_of(self._directory, key), default="")
                 if mended := self._mend(group, key, path, imports.get(key)):
                     yield mended
+            for key, kind in late_arrivals(state, self._draft.directory_end_ms).items():
+                if key not in imports or kind == "undelete":
+                    yield from self._complete_restrictions(state, key, kind)
             # A tombstone that the storage group has not reached would refuse every rename.
             for key, tombstone in self._directory.execute("SELECT * FROM buried").fetchall():
                 if (repository := load(state, key)) and repository.counter < tombstone:
@@ -94,12 +98,16 @@ class _Mender:
                 release = log_pb2.ReleasePath(path=path, repository_id=key)
                 self._draft.apply(DIRECTORY_GROUP, release)
             return Mended(imported.path if imported else path, key, "import undone")
-        if imported and is_hidden:
-            return self._name(group, key, [imported.path], "import completed", path)
-        if path:
+        if path and not is_hidden:
             return None
-        former = [self._former_paths[key]] if key in self._former_paths else []
         later = paths_of(self._later, key) if self._later else []
+        if imported and is_hidden:
+            # A separate fork does not name its source, so only a later directory can prove that
+            # it has all its restrictions.
+            is_safe = not imported.is_fork or imported.path in later
+            wanted = [imported.path] if is_safe else []
+            return self._name(group, key, wanted, "import completed", path)
+        former = [self._former_paths[key]] if key in self._former_paths else []
         if self._is_undeleted_since(group, key):
             before = place_in(self._directory, key, former[0] if former else "/")
             mended = self._name(group, key, later + former, "undeletion completed")
@@ -121,7 +129,18 @@ class _Mender:
         for gain in gains(before, place_in(self._directory, key, path)):
             if gain.old_scope == key or not gain.is_from_target:
                 kept[gain.subject] = gain.old
-        for subject, role in kept.items():
+        self._grant(key, kept)
+
+    def _complete_restrictions(self, state: Connection, key: str, kind: str) -> Iterator[Mended]:
+        for path in paths_of(self._directory, key):
+            missing = missing_restrictions(self._draft, state, key, path, kind)
+            if roles := {gain.subject: gain.old for gain in missing}:
+                self._grant(key, roles)
+                listed = ", ".join(f"{role} for {subject}" for subject, role in roles.items())
+                yield Mended(path, key, f"restrictions completed ({listed})")
+
+    def _grant(self, key: str, roles: dict[str, str]) -> None:
+        for subject, role in roles.items():
             grant = access_pb2.SetGrant(subject=subject, scope=key, role=role)
             self._draft.apply(DIRECTORY_GROUP, access_pb2.ChangeAccess(set_grant=grant))
 

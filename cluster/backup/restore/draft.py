@@ -42,7 +42,8 @@ class Draft:
         self.states = states
         self.directory = states[DIRECTORY_GROUP]
         self.storage = {group: one for group, one in states.items() if group != DIRECTORY_GROUP}
-        self._actor = actor
+        self.directory_end_ms = load_position(self.directory).log_time_ms  # before the new entries
+        self.actor = actor
         self._now_ms = now_ms
         self._term = 1 + max(term_seen, *(load_position(s).applied_term for s in states.values()))
 
@@ -52,7 +53,7 @@ class Draft:
             version=COMMAND_VERSION,
             request_id=os.urandom(REQUEST_ID_BYTES),
             first_seen_ms=max(self._now_ms, load_position(self.states[group]).log_time_ms),
-            actor=self._actor,
+            actor=self.actor,
         )
         wrap(command, body)
         result = self._append(group, "command", command).result

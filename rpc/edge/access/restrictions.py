@@ -203,7 +203,7 @@ class Restrictions:
     def _keep_exclusions(transfer: Transfer) -> None:
         """Keeps each `none` that overrides a grant which decides at the target too."""
         for gain in transfer.gains:
-            if gain.old == "none" and gain.old_scope and not gain.is_from_target:
+            if gain.lifts_exclusion:
                 transfer.kept[gain.subject] = "none"
 
     def _check_public(self, identity: Identity, found: Sequence[Gain], what: str) -> None:

@@ -125,3 +125,43 @@ def test_a_completed_undeletion_or_fork_is_no_more_open(lost, node):
     assert set(node.paths()) == {"app", f"lost-and-found/{id_of('fork')}"}
     own = {row[0]: row[2] for row in node.rows("SELECT * FROM grants") if row[1] == id_of("app")}
     assert own == {"@barred": "none", "@lowered": "read"}
+
+
+def test_restrictions_are_completed_if_the_directory_ends_at_the_reservation(lost, node):
+    def fork(path, source):
+        lost.reserve(path)
+        body = log_pb2.ForkRepository(repository_id=id_of(path), source_id=id_of(source))
+        assert not lost.storage.rejection(body)
+
+    for group in ("@barred", "@lowered"):
+        lost.grant(group, "/", "write")
+    for path in ("app", "undeleted", "pushed"):
+        lost.create(path)
+    fork("earlier", "app")
+    for path in ("app", "undeleted", "pushed"):
+        lost.grant("@barred", path, "none")
+        lost.grant("@lowered", path, "read")
+    fork("lifted", "app")
+    lost.grant("@barred", "lifted", "none")
+    lost.grant("@barred", "lifted", "")
+    for path in ("undeleted", "pushed"):
+        lost.delete(path)
+        lost.release(path)
+    fork("fork", "app")
+    fork("fork-of-fork", "fork")
+    lost.reserve("undeleted", tombstone=2)
+    assert not lost.storage.rejection(log_pb2.UndeleteRepository(repository_id=id_of("undeleted")))
+    lost.reserve("pushed", "again")
+    lost.push("again")
+    lost.reserve(f".importing/{'0' * 32}-00000000", "separate")
+    part = transaction(update("refs/heads/main", 1), repository_id=id_of("separate"))
+    part.answer = json.dumps({"path": "separate", "source": [1, 1], "filled": True}).encode()
+    lost.storage.apply(part)
+    lost.save()
+    node.restore()
+    rows = node.rows("SELECT path, role FROM paths JOIN grants ON scope = repository_id")
+    closed = "app", "fork", "fork-of-fork", "pushed", "undeleted"
+    assert set(rows) == {
+        *((path, "none") for path in (*closed, f"lost-and-found/{id_of('separate')}")),
+        *((path, "read") for path in ("app", "undeleted")),
+    }
