@@ -143,7 +143,8 @@ class Restrictions:
 
     def warnings(self, identity: Identity, transfer: Transfer, repository_id: str) -> list[str]:
         """Returns what a finished transfer kept and opened, as far as the caller may know."""
-        if not (transfer.kept or transfer.gains or transfer.is_partial):
+        others_gain = any(gain.subject != identity.account for gain in transfer.gains)
+        if not (transfer.kept or others_gain or transfer.is_partial):
             return []
         target = Resource(transfer.target.path, repository_id)
         try:

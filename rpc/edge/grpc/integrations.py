@@ -64,8 +64,7 @@ class _OwnerIndex:
             return {scope for user in users for scope in self._scopes.get(user, ())}
 
     def find(self, state: Connection, users: set[str]) -> list[Found]:
-        scopes = self.scopes(state, users)
-        found = (one for kind in KINDS for one in _on(state, kind, scopes))
+        found = _all_on(state, tuple(self.scopes(state, users)))
         return [one for one in found if one.owner and owner_name(one.owner) in users]
 
     def _follow(self, state: Connection) -> None:
@@ -127,12 +126,7 @@ class Integrations:
 
     def on(self, scopes: Sequence[str]) -> list[Found]:
         """Returns the integrations on exactly these few scopes."""
-        rows = self._directory.rows
-        found = [
-            _parsed(kind, *row)
-            for kind in KINDS
-            for row in rows(policies_with_paths, kind, tuple(scopes))
-        ]
+        found = self._directory.rows(_all_on, tuple(scopes))
         return [one for one in found if administers(self._directory, caller(), one.resource)]
 
     async def running_for(self, subject: str) -> list[Found]:
@@ -200,6 +194,10 @@ def _on(state: Connection, kind: Kind, scopes: Collection[str] | None) -> Iterat
     """Yields the integrations of a kind on these scopes, or on all scopes."""
     for page in access_lookups.policy_scope_pages(state, kind) if scopes is None else [[*scopes]]:
         yield from (_parsed(kind, *row) for row in policies_with_paths(state, kind, page))
+
+
+def _all_on(state: Connection, scopes: tuple[str, ...]) -> list[Found]:
+    return [one for kind in KINDS for one in _on(state, kind, scopes)]
 
 
 def _parsed(kind: Kind, path: str, row: PolicyRow) -> Found:
