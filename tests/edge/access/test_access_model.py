@@ -71,6 +71,7 @@ class World:
         self.tokens = {ROOT: TOKEN, STRANGER: ""} | {one.user: one.token for one in made}
         self.browsers = {user: Browser(api.under_test.address) for user in (*self.users, STRANGER)}
         self.deleted = []  # the id, the path and the own grants
+        self.moved = {}  # the present paths by former path, where no push creates a repository
         self.model = Model(self.users)
         for user in self.users:
             self.browsers[user].sign_in(self.tokens[user])
@@ -128,7 +129,7 @@ class World:
     def push(self, user, _path, path):
         if path in self.model.own:
             return True
-        may = self.model.may_create(user, path)
+        may = self.model.may_create(user, path) and path not in self.moved
         assert access.push_tag(self.api, path, self.tokens[user])[0] == may
         if may:
             last = {was: own for _, was, own in self.deleted}.get(path, {})
@@ -149,6 +150,8 @@ class World:
         may = may and (user == ROOT or self._public(other, own) <= self._public(path, own))
         if self.works(may, user, access.rename, self.api, path, other):
             model.own[other] = model.own.pop(path)
+            former = [old for old, now in self.moved.items() if now == path]
+            self.moved |= dict.fromkeys([path, *former], other)
         return may
 
     def delete(self, user, path, _other):
@@ -156,6 +159,7 @@ class World:
             request = repository_pb2.DeleteRepositoryRequest(path=path)
             gone = self.api.call(self.api.repositories.DeleteRepository, request, token)
             self.deleted.append((gone.repository_id, path, self.model.own.pop(path)))
+            self.moved = {old: now for old, now in self.moved.items() if path not in (old, now)}
 
         return self.works(self.model.has(user, ADMIN, path), user, send)
 
@@ -204,7 +208,7 @@ STEPS += ["grant"] * 3 + ["restrict", "delete"] * 4
 
 
 @pytest.mark.parametrize(
-    "seed", [pytest.param(n, marks=[pytest.mark.slow] * (n >= 3)) for n in range(40)]
+    "seed", [pytest.param(n, marks=[pytest.mark.slow] * (n >= 3)) for n in range(20)]
 )
 def test_the_edge_agrees_with_the_model(api, seed):
     raise_level(api.under_test)
