@@ -29,6 +29,7 @@ from quorepo.cluster.state import database
 from quorepo.cluster.state.levels import LEVEL
 from quorepo.cluster.state.migrations import migrate
 from quorepo.internal.v1.log_pb2 import Command
+from quorepo.rpc.edge.grpc.integrations import _OwnerIndex
 from quorepo.rpc.edge.reads.folder_tallies import FolderTallies
 from quorepo.rpc.edge.webhooks.routing import Routing
 from support.api.access_requests import FIELDS
@@ -169,6 +170,7 @@ class Site:
         self.client.rules.set("site/", "*", max_total_bytes=10**9, max_repositories=10**6)
         self.client.rules.set(OWN, "*", max_total_bytes=10**9)
         self.stepped.edge.quotas._tallies = FolderTallies()  # as after a start
+        self.stepped.edge.integrations._by_owner = _OwnerIndex()
         self.ask("GetUser, first call", user=MODEL)
         assert self.ask("GetPathUsage of all", path="site/").repositories == 2 * tenants
 
