@@ -174,6 +174,9 @@ class Pushes:
             raise
         if (ctx := current_request()) and ctx.conversation and ctx.conversation.begin():
             ctx.conversation.expect_push(ctx.identity.user, path)
+        if ctx and view and path in ctx.allowed:
+            # The guard may have seen only a fork's reservation, before its restrictions.
+            ctx.require_grant("write", Resource(path, view.repository_id))
         if view is not None and is_blank_sha1(view):
             # Without the offer of SHA-256, git gives up before it can be told what to do.
             return Advertisement(preamble + advertise_unborn(spoken, client), view)

@@ -20,7 +20,7 @@ from quorepo.rpc.edge.access import restrictions
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.request_ids import new_request_uuid
-from quorepo.storage.errors import RepositoryNotFound
+from quorepo.storage.errors import PermissionDenied, RepositoryNotFound
 
 
 @pytest.fixture(scope="module")
@@ -172,7 +172,8 @@ def test_an_unrestricted_fork_or_push_takes_two_entries_and_says_nothing(api, ru
     assert sum(call.args[1].actor == "admin" for call in propose.call_args_list) == 4
 
 
-def test_a_read_that_was_authorized_during_a_fork_is_checked_again(api, client, app, member):
+@pytest.mark.parametrize("action", ["read", "write"])
+def test_what_was_authorized_during_a_fork_is_checked_again(api, client, app, member, action):
     server, path = api.under_test, f"{app}2"
     server.do(server.edge.reservations.reserve(path, Origin.new("admin")))
 
@@ -180,12 +181,12 @@ def test_a_read_that_was_authorized_during_a_fork_is_checked_again(api, client, 
         with RequestContext(
             edge.guard, await edge.logins.by_header(f"Bearer {member.token}")
         ) as ctx:
-            await edge.guard.authorize("read", path)
+            await edge.guard.authorize(action, path)
             edge.guard.contexts.discard(ctx)  # the periodic review may come too late
             await asyncio.to_thread(client.repositories.fork, app, path)
-            await edge.reads.open(path)
+            await (edge.reads.open(path) if action == "read" else edge.pushes.advertise(path, 0))
 
-    with pytest.raises(RepositoryNotFound):
+    with pytest.raises((RepositoryNotFound, PermissionDenied)):
         server.do(read(server.edge))
 
 
