@@ -1,9 +1,11 @@
 """A restored copy does not undo a later withdrawal of its original."""
 
+import random
 from types import SimpleNamespace
 
 import pytest
 from support.access import add_user
+from support.access_model import ROLES, World
 
 from quorepo import errors
 from quorepo.cluster.backup.archive.faults import ArchiveUnavailable
@@ -146,3 +148,32 @@ def test_an_unavailable_archive_stops_the_restore(site, path, app, monkeypatch):
     monkeypatch.setattr(archived_state, "rebuild", rebuild)
     site.refusal(app, at, code=3)
     assert not site.paths(f"{path}/pub/")
+
+
+@pytest.mark.parametrize(
+    "seed", [pytest.param(n, marks=[pytest.mark.slow] * (n >= 2)) for n in range(10)]
+)
+def test_after_random_operations_no_copy_is_more_open_than_its_original(site, seed):
+    world = World(site.api, random.Random(seed))
+    model, compared = world.model, 0
+
+    def paths():
+        return {one.repository_id: one.path for one in site.client.repositories.list(world.team)}
+
+    for number in range(4):
+        at, then = site.moment(), paths()
+        for _ in range(8):
+            world.step()
+        site.moment()
+        for key, path in paths().items():
+            if key not in then or then[key] not in world.paths[:6]:  # no copies of copies
+                continue
+            world.paths.append(copy := f"{then[key]}-{number}")
+            site.restore(then[key], at, "--as", copy)
+            own = {name: ROLES.index(role) for name, role in own_grants(site, copy).items()}
+            model.own[copy] = own
+            for user in world.browsers:
+                assert model.role(user, copy, own) <= model.role(user, path, model.own[path])
+                world.compare(user, copy)
+                compared += 1
+    assert compared
