@@ -256,7 +256,7 @@ class Gate:
         )
         if by_name := [change for change in proposal.changes if is_judged_by_name(change)]:
             refs, head = (view.refs, view.head) if view else ({}, b"")
-            is_new = not (target.view and target.view.refs)
+            is_new = _is_first(proposal, view)
             await self._reads.states.in_thread(
                 lambda: checks.by_names(by_name, refs, head, is_new=is_new)
             )
@@ -274,7 +274,7 @@ class Gate:
                     )
                 if spell_ids and (ctx := proposal.origin.ctx):
                     left = [change for change in walked if change.name not in refused]
-                    rules = () if _is_copy(ctx, proposal) else terms.rules
+                    rules = () if _is_copy(ctx, proposal, view) else terms.rules
                     now = dataclasses.replace(target, view=view)
                     refused |= await self._commit_names.refusals(ctx, now, left, new, rules)
                 return refused
@@ -346,11 +346,18 @@ def _spell_ids(changes: Sequence[RefChange]) -> bool:
     return any(other_id(change.name, change.new) for change in changes)
 
 
-def _is_copy(ctx: RequestContext, proposal: Proposal) -> bool:
+def _is_first(proposal: Proposal, view: RepositoryView | None) -> bool:
+    """Whether the request brings the repository's first refs. `view` is the present state."""
+    before = proposal.verified.target.view
+    if before is None or view is None or is_temporary(proposal.reservation.path):
+        return True
+    # `UpdateRefs` reads no refs, so the request's own view may only look empty.
+    return not before.refs and (proposal.is_begun or not view.refs)
+
+
+def _is_copy(ctx: RequestContext, proposal: Proposal, view: RepositoryView | None) -> bool:
     """Whether the refs come from elsewhere or from the past, so the caller chose no name."""
-    verified, view = proposal.verified, proposal.verified.target.view
-    is_first = not (view and view.refs) or is_temporary(proposal.reservation.path)
-    return is_first or verified.is_restore or bool(ctx.identity.mirror)
+    return _is_first(proposal, view) or proposal.verified.is_restore or bool(ctx.identity.mirror)
 
 
 def _as_expected(view: RepositoryView, changes: Sequence[RefChange]) -> RepositoryView:

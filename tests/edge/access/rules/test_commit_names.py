@@ -24,6 +24,10 @@ def test_a_protecting_rule_keeps_commit_ids_free(admin, writer, app, work, push,
     assert push(f"other:refs/{kind}/{pin.upper()}")
     with pytest.raises(PermissionDenied, match=REFUSAL):
         writer.operations.create_tag(app, pin, "other")
+    with pytest.raises(PermissionDenied, match=REFUSAL):
+        writer.refs.update(
+            app, [RefUpdate(name, work.git("rev-parse", "other").stdout.strip(), "")]
+        )
     assert not push(f"other:refs/{kind}/build/{pin}", f"other:refs/{kind}/{'a' * 40}")
     work.git("tag", "-am", "annotated", "same")
     assert not push(f"{'same' if kind == 'tags' else 'main'}:{name}")

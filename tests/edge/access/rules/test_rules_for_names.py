@@ -107,11 +107,13 @@ def test_only_pushers_replace_objects(admin, writer, team, app, work, push, user
     assert push(f":{name}") == {}
 
 
-def test_a_replacement_counts_as_a_force(admin, team, app, work, user, create):
+def test_a_replacement_counts_as_a_force(admin, writer, team, app, work, user, create):
     name = f"replace/{'1' * 40}"
     admin.rules.set(team, "main", no_force=True)
     admin.rules.set(app, "refs/replace/*", pushers=user.user)  # as the creator could
     assert create(name) == []
+    with pytest.raises(PermissionDenied, match="replacing objects"):
+        writer.refs.update(app, [RefUpdate(f"refs/{name}", work.head(), "")])
     assert create("heads/main", name, path=f"{team}new") == ["heads/main", name]
     admin.rules.set(team, "refs/replace/*", pushers=user.user)
     assert create(name) == [name]
