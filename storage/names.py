@@ -6,6 +6,7 @@ Owns the rules; a path is a name in the directory, never a path on disk. Knows n
 from __future__ import annotations
 
 import functools
+import shlex
 import unicodedata
 
 from quorepo.storage.errors import InvalidArgument
@@ -82,3 +83,8 @@ def invisible_part(component: str) -> str:
         if character in _BLANKS + _JOINERS or unicodedata.category(character) == "Cf":
             return f"the invisible character U+{ord(character):04X}"
     return ""
+
+
+def last_argument(path: str) -> str:
+    """Quotes a path for the end of a command that users paste. It never reads as an option."""
+    return ("-- " if path.startswith("-") else "") + shlex.quote(path)

@@ -64,10 +64,10 @@ def was_undeleted(storage: Connection, repository_id: str, tombstone: int) -> bo
 
 
 def last_released(directory: Connection, path: str) -> list[str]:
-    """Returns the id that gave up a path last, if the history has one."""
+    """Returns the id that gave up a path last, by rename or deletion, if the history has one."""
     rows = directory.execute(
         "SELECT scope FROM access_history WHERE action IN ('rename', 'release') AND detail = ?"
-        " AND +action = 'release' ORDER BY log_index DESC LIMIT 1",
+        " ORDER BY log_index DESC LIMIT 1",
         (FORMER_PATH_PREFIX + path,),
     )
     return [scope for (scope,) in rows]
@@ -81,3 +81,13 @@ def last_undeletable(storage: Connection, path: str) -> list[str]:
         (path,),
     )
     return [repository_id for (repository_id,) in rows]
+
+
+def is_retained(storage: Connection, repository_id: str) -> bool:
+    """Returns whether a repository is alive, or can still be undeleted."""
+    rows = storage.execute(
+        "SELECT 1 FROM repositories WHERE repository_id = ?"
+        " AND (deleted_ms IS NULL OR purge_ms > (SELECT log_time_ms FROM position))",
+        (repository_id,),
+    )
+    return bool(rows.fetchall())

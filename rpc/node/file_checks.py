@@ -15,7 +15,7 @@ from quorepo.rpc.common.client_tls import client_context
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.commit_keys import ServerKeys
 from quorepo.rpc.edge.access.tls import listener_certificates, load_listener_cas, trusted_by
-from quorepo.rpc.edge.access.users_file import ignored_users, load_users
+from quorepo.rpc.edge.access.users_file import ignored_users, load_ssh_keys, load_tokens
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.ssh.algorithms import check_algorithms
 from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
@@ -67,7 +67,7 @@ def _loaders(config: NodeConfig) -> Iterator[Callable[[], object]]:
     joins = is_new and not cluster.makes_its_certificate and token is not None
     awaits_ca = is_new and ca_key is not None and not ca_key.exists()
     if not joins or config.auth.tokens_file.exists():
-        yield partial(load_users, config.auth.tokens_file)
+        yield lambda: (load_tokens(config.auth.tokens_file), load_ssh_keys(config.auth.tokens_file))
     yield from (config.backup.check_key, config.tier.check_key, partial(ServerKeys, config.git))
     yield partial(check_algorithms, config.ssh)
     if config.listen.ssh and not (config.ssh.needs_ca_key and awaits_ca):

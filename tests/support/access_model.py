@@ -70,6 +70,7 @@ class World:
         self.browsers = {user: Browser(api.under_test.address) for user in (*self.users, STRANGER)}
         self.deleted = []  # the id, the path and the own grants
         self.moved = {}  # the present paths by former path, where no push creates a repository
+        self.left = {}  # the own grants of the repository that left a path last
         self.model = Model(self.users)
         for user in self.users:
             self.browsers[user].sign_in(self.tokens[user])
@@ -141,7 +142,7 @@ class World:
         may = self.model.may_create(user, path) and path not in self.moved
         assert access.push_tag(self.api, path, self.tokens[user])[0] == may
         if may:
-            last = {was: own for _, was, own in self.deleted}.get(path, {})
+            last = {was: own for _, was, own in self.deleted}.get(path, self.left.get(path, {}))
             self.model.add(user, path, self.model.exclusions(path, last, path))
         return may
 
@@ -158,7 +159,7 @@ class World:
         may = model.has(user, ADMIN, path) and model.may_create(user, other)
         may = may and (user == ROOT or self._public(other, own) <= self._public(path, own))
         if self.works(may, user, access.rename, self.api, path, other):
-            model.own[other] = model.own.pop(path)
+            model.own[other] = self.left[path] = model.own.pop(path)
             former = [old for old, now in self.moved.items() if now == path]
             self.moved |= dict.fromkeys([path, *former], other)
         return may
@@ -167,6 +168,7 @@ class World:
         def send(token):
             request = repository_pb2.DeleteRepositoryRequest(path=path)
             gone = self.api.call(self.api.repositories.DeleteRepository, request, token)
+            self.left[path] = self.model.own[path]
             self.deleted.append((gone.repository_id, path, self.model.own.pop(path)))
             self.moved = {old: now for old, now in self.moved.items() if path not in (old, now)}
 
@@ -181,9 +183,12 @@ class World:
         if self.works(may, user, access.undelete, self.api, gone, path):
             self.deleted.pop()
             given = model.roles(path)
-            model.own[path] = model.exclusions(was, own, path) | {
+            kept = model.exclusions(was, own, path) | {
                 name: role for name, role in own.items() if role < max(given.get(name, 0), READ)
             }
+            own.clear()  # in place, because `left` follows the repository
+            own.update(kept)
+            model.own[path] = own
         return may
 
     def compare(self, user, path):

@@ -33,6 +33,7 @@ from quorepo.rpc.cli.restore.restorer import Restorer
 from quorepo.rpc.cli.restore.restrictions import Restrictions
 from quorepo.rpc.cli.restore.selection import Selection
 from quorepo.storage.errors import QuorepoError, Rejected
+from quorepo.storage.names import last_argument
 
 _SHOWN_MAX = 50  # refs of one repository; -o json has all
 _CLOCK_SKEW_S, _CATCH_UP_S = 5.0, 30.0
@@ -61,7 +62,7 @@ class _Item:
         verb = "kept" if self.restored else "to keep, unless it is for the caller"
         notes = [f"{verb}: grant {role} for {subject}" for subject, role in self.restrictions]
         if notes:
-            notes.append(f"to lift one: quorepo access revoke NAME {shlex.quote(self.plan.path)}")
+            notes.append(f"to lift one: quorepo access revoke NAME {last_argument(self.plan.path)}")
         return notes + self.plan.notes
 
 

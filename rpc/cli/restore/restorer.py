@@ -99,7 +99,8 @@ class Restorer:
                 self._drop(left.path)
         try:
             self._fill(path, folder)
-            repositories.rename(path, self.plan.path)
+            renamed = repositories.rename(path, self.plan.path)
+            self.plan.notes += [f"warning: {warning}" for warning in renamed.warnings]
         except _BREAKS:
             self.plan.notes.append(f"the next run resumes from the partial copy at {path!r}")
             raise
@@ -117,6 +118,11 @@ class Restorer:
             default_branch=b"" if row.head_open or check_new_name(row.head) else row.head,
             object_format=former.object_format.value,
         )
+        if not live_repository(client, path):
+            raise Rejected(
+                f"this caller is not an admin of the unfinished copy {path!r}, which is left empty",
+                next_step="repeat the command as an admin of the new path's folder",
+            )
         restrict(client, self.plan, path)
         left = plan.changes
         if plan.lacking:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import shlex
 from collections.abc import Callable, Iterator
 from sqlite3 import Connection
 
@@ -29,6 +28,7 @@ from quorepo.rpc.cli.restore.archived_state import ArchivedState
 from quorepo.rpc.cli.restore.live_access import LiveAccess
 from quorepo.rpc.cli.restore.repository_plan import Plan
 from quorepo.storage.errors import Rejected, Unavailable
+from quorepo.storage.names import last_argument
 
 _NAMED_MAX = 20
 
@@ -118,7 +118,7 @@ class Restrictions:
             names.append("others")
         return (
             f"warning: the new folder gives {', '.join(names)} more access than the original did; "
-            f"see quorepo access who {shlex.quote(path)}"
+            f"see quorepo access who {last_argument(path)}"
         )
 
     def _last_known(self, plan: Plan) -> tuple[Connection, str] | None:

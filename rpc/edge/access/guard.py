@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import logging
 import re
-import shlex
 from collections.abc import Callable, Iterator
 
 from quorepo.cluster.state import access_lookups
@@ -55,7 +54,7 @@ from quorepo.storage.errors import (
 )
 from quorepo.storage.logs import fields
 from quorepo.storage.moments import split_address
-from quorepo.storage.names import AT, normalize_path
+from quorepo.storage.names import AT, last_argument, normalize_path
 
 log = logging.getLogger(__name__)
 
@@ -292,7 +291,7 @@ class Guard:
             error.metadata["renamed_to"] = new
             error.next_step = (
                 f"it was renamed to {new!r}: use that path, or create another repository at the "
-                f"old path with: quorepo repo create {shlex.quote(error.path)}"
+                f"old path with: quorepo repo create {last_argument(error.path)}"
             )
         elif isinstance(error, RepositoryNotFound) and _LIKE_A_MOMENT.search(error.path):
             error.next_step = f"for a past moment, write PATH{AT}MOMENT"

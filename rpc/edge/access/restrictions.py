@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import shlex
 from collections.abc import Sequence
 from functools import partial
 
@@ -27,6 +26,7 @@ from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.rights import ALLOWED, ANYONE, Identity, Resource, highest
 from quorepo.storage.errors import NotFound, OutcomeUnknown, PermissionDenied, Unavailable
+from quorepo.storage.names import last_argument
 
 _COMPARED_MAX = 100  # grants that only a warning needs, so that a fork's cost is bounded
 _NAMED_MAX = 20
@@ -93,7 +93,7 @@ class Restrictions:
     async def of_push(self, identity: Identity, path: str) -> Transfer | None:
         """Plans a push to a free path, which may bring back the history that was deleted there.
 
-        Returns None if there is nothing to undelete. Raises PermissionDenied, Unavailable.
+        Returns None if that repository is gone. Raises PermissionDenied, Unavailable.
         """
         if not self.directory.is_in_use:
             return None
@@ -103,6 +103,9 @@ class Restrictions:
         if released and released != deleted:  # this node may not have the deletion yet
             await self.states.confirm()
             deleted = await self.states.quickly(GROUP_STORAGE, lookup)
+            is_retained = partial(lookups.is_retained, repository_id=released[0])
+            if not deleted and await self.states.quickly(GROUP_STORAGE, is_retained):
+                deleted = released  # it was deleted after a move, or undeleted elsewhere
         if not deleted:
             return None
         own = await self._last_grants(deleted[0])
@@ -236,7 +239,7 @@ class Restrictions:
             access_lookups.grants_on, tuple(sorted(transfer.kept)), (target.repository_id,)
         )
         rows = [row for row in rows if transfer.kept[row.subject] == row.role]
-        path = shlex.quote(target.path)
+        path = last_argument(target.path)
         how = f"an admin can see them with `quorepo access list {path}`, and revoke them"
         if rows and not self.guard.administers(identity, target):
             return [f"{target.path!r} keeps the restrictions of {_source(transfer)}; {how}"]
@@ -272,7 +275,7 @@ class Restrictions:
         return [
             f"{target.path!r} {'gives' if found else 'may give'} {who} a higher role than "
             f"{_source(transfer)} did; an admin can check with "
-            f"`quorepo access who {shlex.quote(target.path)}`"
+            f"`quorepo access who {last_argument(target.path)}`"
         ]
 
 

@@ -24,7 +24,7 @@ _SEE = "; an admin of '/' can change it with `quorepo access issuer bind`"
 
 @dataclasses.dataclass
 class PathWarnings:
-    """Builds the warnings of the API calls that create, rename, delete and undelete."""
+    """Builds the warnings of the API calls that create, fork, rename, delete and undelete."""
 
     directory: Directory
     integrations: Integrations
@@ -48,7 +48,9 @@ class PathWarnings:
         """
         try:
             if not old_path or is_temporary(old_path):
-                return _bounded([_arrival(name, now) for name in self._bindings(now, [now.path])])
+                # A restored copy has content, which its folders' bindings may not have had.
+                paths = [now.path, *(now.scopes[1:-1] if old_path else ())]
+                return _bounded([_arrival(name, now) for name in self._bindings(now, paths)])
             if self.directory.resource(now.path) != now:  # a retry, whose path nobody has checked
                 return []
             own = self.own_integrations(now) if own is None else own
@@ -58,6 +60,18 @@ class PathWarnings:
             return stopped + _bounded(self._moved(now._replace(path=old_path), now))
         except Unavailable as error:  # the change itself is done
             return [f"could not check the integrations and bindings ({error.message})"]
+
+    def after_fork(self, source: Resource, fork: Resource) -> list[str]:
+        """Returns a warning for each binding that covers a fork, but not its source."""
+        try:
+            return _bounded(self._arrivals(source, fork))
+        except Unavailable as error:  # the fork itself is done
+            return [f"could not check the bindings ({error.message})"]
+
+    def _arrivals(self, old: Resource, new: Resource) -> list[str]:
+        entered = [scope for scope in new.scopes[1:] if scope not in old.scopes]
+        bindings = self._bindings(new, [new.path, *entered])
+        return [_arrival(name, new) for name, paths in bindings.items() if not _covers(paths, old)]
 
     def _moved(self, old: Resource, new: Resource) -> list[str]:
         left = [scope for scope in old.scopes if scope not in new.scopes]
@@ -69,9 +83,7 @@ class PathWarnings:
                 warnings.append(f"binding {name!r}{start} still names {old.path!r}{_PASSES}{_SEE}")
             elif not _covers(paths, new):
                 warnings.append(f"binding {name!r} {ends}{_SEE}")
-        for name, paths in self._bindings(new, [new.path, *entered]).items():
-            if not _covers(paths, old):
-                warnings.append(_arrival(name, new))
+        warnings += self._arrivals(old, new)
         for scopes, effect in (left, ends), (entered, f"now applies to {new.path!r}"):
             warnings += [f"{_named(one)} {effect}" for one in self.integrations.on(scopes)]
         return warnings

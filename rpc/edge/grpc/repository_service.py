@@ -358,7 +358,8 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             revision=revision_of(made.revision),
             source_revision=revision_of(made.source_revision),
             expire_time=timestamp(made.end_ms) if made.end_ms else None,
-            warnings=self._restrictions.warnings(caller(), transfer, made.repository_id),
+            warnings=self._restrictions.warnings(caller(), transfer, made.repository_id)
+            + self._path_warnings.after_fork(source, resource),
         )
 
     async def DeleteRepository(

@@ -99,6 +99,7 @@ from quorepo.storage.git.receive_pack import (
     push_progress,
 )
 from quorepo.storage.limits import StorageLimits
+from quorepo.storage.names import last_argument
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.verify.fsck_policy import way_out
 
@@ -279,7 +280,7 @@ class Pushes:
             )
         self.reads.check_new_path(path)
         if not self.push_config.create_on_push or self.directory.renamed_from(path):
-            next_step = f"create it with: quorepo repo create {shlex.quote(path)}"
+            next_step = f"create it with: quorepo repo create {last_argument(path)}"
             raise RepositoryNotFound(path, next_step=next_step)
 
 

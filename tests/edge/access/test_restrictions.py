@@ -7,7 +7,17 @@ from unittest import mock
 
 import pytest
 from support import cli
-from support.access import add_user, can_fetch, create, grant, listed, mint, push_tag, revoke
+from support.access import (
+    add_user,
+    can_fetch,
+    create,
+    grant,
+    listed,
+    mint,
+    push_tag,
+    revoke,
+    undelete,
+)
 from support.edge import TOKEN
 from support.grpc_api import serving_api
 from support.levels import raise_level
@@ -88,6 +98,25 @@ def test_the_printed_command_lifts_what_was_kept(api, client, run, team, app, me
     [command] = re.findall(r"keeps the role none for .*`quorepo (.*)`", said)
     run(*shlex.split(command))
     assert can_fetch(api, path, member.token)
+
+
+@pytest.mark.parametrize("how", ["moved, then deleted", "undeleted elsewhere"])
+def test_a_push_to_a_former_path_keeps_the_exclusions(api, client, team, app, member, how):
+    if how == "undeleted elsewhere":
+        undelete(api, client.repositories.delete(app).repository_id, f"{team}-other/app")
+    else:
+        client.repositories.delete(client.repositories.rename(app, f"{team}-other/app").path)
+    assert push_tag(api, app)[0]
+    assert not can_fetch(api, app, member.token)
+
+
+def test_the_printed_command_takes_no_path_for_an_option(api, client, run, team):
+    push_tag(api, path := f"-{team}/app")
+    grant(api, f"@{team}", "none", path)
+    client.repositories.delete(path)
+    [command] = re.findall(r"`quorepo (.*)`", run("repo", "undelete", "--", path))
+    run(*shlex.split(command))
+    assert own_grants(client, path) == {}
 
 
 def test_what_was_lifted_stays_lifted(api, client, team, app):
@@ -239,4 +268,8 @@ def test_commands_name_the_bindings_that_pass_to_another_repository(api, client,
     assert named("delete", app, "--yes") == ["exact"]
     assert named("undelete", app, "--to", f"{app}lication") == ["exact", "longer"]
     assert named("rename", f"{team}/old", f"{team}-other/app") == ["folder"]
+    assert named("fork", f"{team}-other/app", f"{team}/fork") == ["folder"]
+    assert named("fork", f"{team}/fork", f"{team}/fork2") == []
+    client.repositories.create(unfinished := f"{team}/.restoring-{'0' * 12}-{'0' * 12}")
+    assert named("rename", unfinished, f"{team}/restored") == ["folder"]
     assert named("create", app, token=mint(api, f"{team}/", write=True)) == []

@@ -4,7 +4,7 @@ import random
 from types import SimpleNamespace
 
 import pytest
-from support.access import add_user
+from support.access import add_user, mint
 from support.access_model import ROLES, World
 
 from quorepo import errors
@@ -63,6 +63,13 @@ def test_a_move_is_not_undone(site, app, since, monkeypatch):
     site.client.access.revoke("@anyone", app)
     assert site.restore(app, at)["action"] == "none"
     assert own_grants(site, app) == {"@dev": "read"}
+
+
+def test_a_caller_who_does_not_become_admin_is_told_what_is_left(site, path, app):
+    token = mint(site.api, f"{path}/", add_user(site.api, "write", f"{path}/").token, write=True)
+    said = site.refusal(app, site.moment(), "--as", f"{app}2", QUOREPO_TOKEN=token)
+    (left,) = site.paths(f"{path}/pub/.restoring-")
+    assert f"not an admin of the unfinished copy {left!r}" in said
 
 
 def test_a_deletion_withdraws_nothing_and_a_lowered_role_stays(site, path, app):
