@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from support.demo import Demo
-from support.git import git, refs_of
+from support.git import git, refs_of, use_ref_files
 from support.other_clients import CLIENTS, Client, Program, ten_commits
 from support.ssh import make_key, needs_openssh
 
@@ -60,6 +60,8 @@ def test_it_creates_clones_pushes_fetches_and_is_told_what_is_refused(
     run = Program(client, tmp_path / "home", cluster.key if way == "ssh" else None)
     path = f"{client.name}/{way}"
     mine, theirs = ten_commits(tmp_path / "mine"), tmp_path / "theirs"
+    if client.name != "git":  # most others know no reftable
+        use_ref_files(mine.path / ".git")
 
     # The first push creates the repository, and the next node knows it. What git is offered where
     # nothing is yet, two object formats, some of the others would refuse.

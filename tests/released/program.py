@@ -91,8 +91,8 @@ def provide(release: Release, cache: Path) -> Program:
     Skips the test where git's history does not reach back to it; where all is there, as in CI, a
     skipped test fails (tests/conftest.py).
     """
-    tree = cache / f"{release.commit}-{sys.implementation.cache_tag}"
-    environment = cache / f"{tree.name}-venv"
+    tree = cache / release.commit
+    environment = cache / f"{release.commit}-{sys.implementation.cache_tag}"
     python = Path(sys.executable)
     with (cache / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -106,18 +106,25 @@ def provide(release: Release, cache: Path) -> Program:
             if not environment.exists():
                 _make(environment, lambda part: _install(needed, part))
             python = environment / "bin/python"
-        if _needs_old_platform(release) and not (tree / "sitecustomize.py").exists():
-            shutil.copy(ROOT / "storage/tls_errors.py", tree)
-            shutil.copy(ROOT / "tests/released/old_platform.py", tree / "sitecustomize.py")
+        if ssl.OPENSSL_VERSION_INFO >= (3, 4) and Version(release.version) < Version("0.11"):
+            _isolate_tls_errors(tree)
     program = Program(tree, python)
     found = program.run("-c", "import quorepo; print(quorepo.__file__)").stdout.strip()
     assert found == str(tree / "quorepo/__init__.py")
     return program
 
 
-def _needs_old_platform(release: Release) -> bool:
-    is_new = ssl.OPENSSL_VERSION_INFO >= (3, 4) or sys.version_info >= (3, 14)
-    return is_new and Version(release.version) < Version("0.11")
+def _isolate_tls_errors(tree: Path) -> None:
+    """Gives a release the TLS sockets of today, since its Raft connections could otherwise break
+    for ever. The machine may have no Python with an older OpenSSL."""
+    if not (tree / "tls_errors.py").exists():
+        shutil.copy(ROOT / "storage/tls_errors.py", tree)
+        with (tree / "cluster/__init__.py").open("a") as package:
+            package.write(
+                "\nimport ssl, tls_errors\n"
+                "for name in ('do_handshake', 'read', 'send'):\n"
+                "    setattr(ssl.SSLSocket, name, getattr(tls_errors.IsolatedSocket, name))\n"
+            )
 
 
 def _make(folder: Path, fill: Callable[[Path], None]) -> None:
