@@ -8,6 +8,7 @@ import subprocess
 from support.demo import Demo, free_base_port
 from support.git import ENVIRONMENT, SIGNING
 from support.nodes.membership import members
+from support.suites import ROOT
 from support.waiting import PATIENCE_S, eventually
 
 
@@ -36,11 +37,20 @@ def following(text):
         yield
 
 
+def readme_steps(demo):
+    """The README's push and clone as a line of a guide, without the kill."""
+    lines = re.findall(r"(?m)^\$ ((?:export|git) .*)", (ROOT / "README.md").read_text())
+    script = " && ".join(lines).replace("demo-data/", "demo/")
+    for port, name in ((7420, "n1"), (7430, "n2")):
+        script = script.replace(f"127.0.0.1:{port}", demo.nodes[name].http.removeprefix("http://"))
+    return f"    {script} && git -C hello-again log -1\n"
+
+
 def test_the_guide_works_again_after_it_added_two_nodes(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     demo = Demo(tmp_path / "demo", base_port=free_base_port(5))
     voters = dict.fromkeys(("n1", "n2", "n3", "n4", "n5"), "voter")
-    with demo, following(first := printed_guide(demo)):
+    with demo, following(readme_steps(demo) + (first := printed_guide(demo))):
         assert "not running" not in first
         eventually(lambda: members(demo, "n1") == voters, what="five voters")
     with demo, following(second := printed_guide(demo)):
