@@ -56,8 +56,8 @@ def follow_health(site):
 def check_clone(site, name):
     copy = site.folder / "copy"
     site.git("clone", "-q", "--bare", site.machines.url(name, "app"), str(copy))
-    site.git("-C", str(copy), "fsck", "--strict")
-    assert site.git("-C", str(copy), "rev-parse", "main") == site.git("rev-parse", "main")
+    site.git("--git-dir", str(copy), "fsck", "--strict")
+    assert site.git("--git-dir", str(copy), "rev-parse", "main") == site.git("rev-parse", "main")
     shutil.rmtree(copy)
 
 
