@@ -288,7 +288,7 @@ class PeerLink:
                 self._drop_sender()
             served = self._outgoing
             if served and cause != "retry":
-                self._stability.outgoing_breaks.add()
+                self._stability.note_break("outgoing")
             if not served and cause == "unreachable":
                 self._try_announced = not self._try_announced
             self._stream_down(cause)  # reported before the channel takes its time to close

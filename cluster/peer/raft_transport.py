@@ -325,7 +325,7 @@ class PeerTransport:
         finally:
             mine.end()
             stability = self._stability[mine.replica_id]
-            stability.incoming_breaks.add()
+            stability.note_break("incoming")
             if mine.direct_loss:
                 message = "lost the direct connection from the peer"
                 stability.log(log, message, peer=mine.replica_id, detail=mine.direct_loss)

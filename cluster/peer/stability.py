@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections import Counter, defaultdict, deque
+from typing import Literal
 
 from quorepo.storage.logs import fields
 
@@ -36,8 +37,8 @@ class LinkStability:
 
     def _reset(self, boot_nonce: bytes) -> None:
         self._boot_nonce = boot_nonce
-        self.incoming_breaks = _RecentEvents(UNSTABLE_BREAKS)
-        self.outgoing_breaks = _RecentEvents(UNSTABLE_BREAKS)
+        self._unstable_until = 0.0
+        self._breaks = {way: _RecentEvents(UNSTABLE_BREAKS) for way in ("incoming", "outgoing")}
         self._lines: dict[tuple[int, str], _RecentEvents] = defaultdict(
             lambda: _RecentEvents(_LINES_MAX)
         )
@@ -47,10 +48,16 @@ class LinkStability:
         if boot_nonce != self._boot_nonce:
             self._reset(boot_nonce)
 
+    def note_break(self, direction: Literal["incoming", "outgoing"]) -> None:
+        """Counts a stream that has ended."""
+        self._breaks[direction].add()
+        if self.is_unstable or len(self._breaks[direction]) >= UNSTABLE_BREAKS:
+            self._unstable_until = time.monotonic() + WINDOW_S
+
     @property
     def is_unstable(self) -> bool:
-        """Whether the connections of either direction keep breaking."""
-        return max(len(self.incoming_breaks), len(self.outgoing_breaks)) >= UNSTABLE_BREAKS
+        """Whether the link kept breaking, and has not been calm for `WINDOW_S` since."""
+        return time.monotonic() < self._unstable_until
 
     def log(
         self, logger: logging.Logger, message: str, level: int = logging.INFO, **values: object

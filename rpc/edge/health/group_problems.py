@@ -12,7 +12,7 @@ from quorepo.cluster.members.lag import is_lagging
 from quorepo.rpc.edge.health.problem import Problem, is_member
 from quorepo.rpc.edge.health.procedures import add_new_node, go_on_alone
 from quorepo.rpc.edge.health.services import service_of
-from quorepo.rpc.edge.health.slowness import copy_text, misplaced_leader
+from quorepo.rpc.edge.health.slowness import copy_text, dead_links, misplaced_leader
 from quorepo.rpc.edge.health.tier_status import refusing_pushes
 from quorepo.v1 import cluster_pb2
 
@@ -237,6 +237,8 @@ def next_failure_text(status: cluster_pb2.GetStatusResponse) -> str:
         return f"if {' or '.join(working)} fails, pushes and up-to-date clones stop"
     if any(node.condition.unstable_peers for node in status.nodes):
         return "if a node fails, pushes could stop, because a link keeps breaking"
+    if any(one.kind == "disconnected" for one in (*group_problems(status), *dead_links(status))):
+        return "if a node fails, pushes could stop, because a link is down"
     outlook = "pushes and clones continue"
     if refusing := refusing_pushes(status.tier):
         outlook = f"clones continue, but pushes are already refused at {', '.join(refusing)}"

@@ -72,7 +72,8 @@ def unstable_links(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
             "warning",
             f"the link between {ends} keeps breaking",
             f'search the logs of {ends} for "lost the direct connection" and "peer not connected", '
-            "which give the cause; check the network between them, and the load on both",
+            "which give the cause; check the network between them, and the load on both. Do not "
+            "stop another node meanwhile",
         )
 
 

@@ -94,6 +94,27 @@ def test_a_voter_whose_disk_hangs_is_no_part_of_a_majority(disks, work):
     eventually(lambda: health(disks, "n1")[0] == 0, timeout_s=40, what="all is well again")
 
 
+def test_links_that_keep_breaking_are_reported_until_the_node_restarts(reused_cluster):
+    demo = reused_cluster
+
+    def is_connected():
+        return 'quorepo_peer_connected{peer="n3"} 1' in demo.metrics("n1")
+
+    def warns_after_a_pause():
+        with demo.frozen("n3"):
+            eventually(lambda: not is_connected(), what="a broken link")
+        eventually(is_connected, what="a new link")
+        return "link_unstable" in kinds(demo, "n1")
+
+    assert not warns_after_a_pause()
+    assert any(warns_after_a_pause() for _ in range(20))
+    eventually(lambda: "keeps breaking" in health(demo, "n1")[1]["next_failure"])
+    eventually(lambda: readyz(demo, "n3")[0] == 200, what="n3 is ready all the same")
+    demo.kill("n3")
+    demo.restart("n3")
+    eventually(lambda: health(demo, "n1")[0] == 0, what="all is well again")
+
+
 def test_a_node_that_was_paused_is_ready_only_once_it_has_caught_up(reused_cluster: Demo, work):
     """Whoever is sent there by a load balancer is served at once."""
     demo, path = reused_cluster, "health/paused"

@@ -142,6 +142,19 @@ async def test_restarts_of_a_peer_do_not_make_its_link_unstable(pair, caplog):
     assert "keeps breaking" not in caplog.text
 
 
+def test_a_link_stays_unstable_until_it_was_calm_for_a_whole_window(clock):
+    link = stability.LinkStability()
+    for _ in range(stability.UNSTABLE_BREAKS):
+        assert not link.is_unstable
+        link.note_break("outgoing")
+    for _ in range(3):
+        clock.now += stability.WINDOW_S - 1
+        assert link.is_unstable
+        link.note_break("incoming")
+    clock.now += stability.WINDOW_S + 1
+    assert not link.is_unstable
+
+
 def test_a_link_logs_at_a_bounded_rate_and_counts_the_rest(clock, caplog):
     link, logger = stability.LinkStability(), logging.getLogger("quorepo")
     for _ in range(1000):

@@ -148,7 +148,8 @@ SITUATIONS = {
         leaderless, "unavailable", {"no_leader"}, None, STOPPED, ["quorepo status -W"],
     ),
     "cut off from one": (
-        replica(2, connected=False), "degraded", {"disconnected"}, SERVED, ONE_MAY_FAIL,
+        replica(2, connected=False), "degraded", {"disconnected"}, SERVED,
+        "if a node fails, pushes could stop, because a link is down",
         ["n1 has no connection to n3", "certificates"],
     ),
     "far behind": (
@@ -442,6 +443,7 @@ def test_a_dead_link_is_named_once_both_ends_report_it():
     status.nodes[2].condition.silent_peers.append("n2")
     (problem,) = judge(status).problems
     assert problem.what == "the link between n2 and n3 is down, though both answer n1"
+    assert "may fail" not in judge(status).next_failure
 
 
 def test_unstable_links_warn_but_cost_no_vote_and_no_readiness():
