@@ -318,6 +318,16 @@ class Comparison:
         found += "\n" + git("rev-list", "--all", cwd=place).stdout
         return {("boundary", oid) for oid in found.split()}
 
+    def _with_omitted_acks(self, here, there, said_there):
+        """Completes the result of a newer git, which acknowledges no parent of an acknowledged
+        commit. A shallow client may then run out of haves, and fail."""
+        known = [oid for what, oid in there if what == "output"]
+        if "expected 'acknowledgments'" in said_there and ("failed", False) in here:
+            there = there - {("failed", True)} | {("failed", False)}
+            known = [oid for what, oid in here if what == "output"]  # the forge must have them
+        implied = self.forge.git("rev-list", *known).split() if known else ()
+        return there | (here & {("output", oid) for oid in implied})
+
     def reuse_workspaces(self, rounds):
         """Runs each step in a workspace and in its copy. Each request reaches another node."""
         rng, forge, copy = self.rng, self.forge, self.folder / "copy"
@@ -339,6 +349,8 @@ class Comparison:
                 here, bytes_here, said = self._step(place, self.balancer.address, command)
                 if lost := (there - here) & above:  # up to 2.53, git's --deepen took history away
                     there = there - lost | {one for one in here if one[0] == "objects"}
+                if kind == "negotiate":
+                    there = self._with_omitted_acks(here, there, said_there)
                 assert here == there, f"{here - there=}\n{there - here=}\n{said}\n{said_there}"
                 assert bytes_here < bytes_there + _LARGE_BYTES / 5, (bytes_here, bytes_there)
                 assert ("failed", False) in there or kind in ("unshallow", "negotiate"), said_there

@@ -11,6 +11,7 @@ import json
 import os
 import signal
 import time
+import urllib.error
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
@@ -43,8 +44,12 @@ def balancer(demo: Demo) -> Iterator[Balancer]:
     def ready(_period: float) -> list[str]:
         found = []
         for url in (node.http for node in demo.nodes.values()):
-            with contextlib.suppress(OSError), urllib.request.urlopen(f"{url}/readyz", timeout=5):
-                found.append(url.removeprefix("http://"))
+            with contextlib.suppress(OSError):
+                try:
+                    urllib.request.urlopen(f"{url}/readyz", timeout=5).close()
+                    found.append(url.removeprefix("http://"))
+                except urllib.error.HTTPError as error:
+                    error.close()
         return found
 
     with Balancer(lambda: ready(time.monotonic() // NOTICES_S)) as balancer:
