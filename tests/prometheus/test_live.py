@@ -48,7 +48,8 @@ class Prometheus:
             with urllib.request.urlopen(url, timeout=PATIENCE_S) as answer:
                 return json.loads(answer.read())["data"]
         except urllib.error.HTTPError as error:
-            raise AssertionError(f"{parameters or path}: {error.read().decode()}") from error
+            with error:
+                raise AssertionError(f"{parameters or path}: {error.read().decode()}") from error
 
     def query(self, expression):
         """(labels, value) of each series now."""

@@ -69,6 +69,7 @@ def test_every_problem_that_a_node_can_see_has_an_alert():
         "file_users_only": "quorepo_access_age_seconds > ",
         "learner_behind": "quorepo_learner_behind_seconds > ",
         "node_not_ready": "quorepo_ready == 0",
+        "link_unstable": 'max by (job) (max_over_time(quorepo_health_problems{kind="link_unstable"',
     }
     expressions = [" ".join(alert["expr"].split()) for alert in ALERTS]
     for kind in set(KINDS) - INTENDED:

@@ -117,11 +117,11 @@ def provide(release: Release, cache: Path) -> Program:
 def _isolate_tls_errors(tree: Path) -> None:
     """Gives a release the TLS sockets of today, since its Raft connections could otherwise break
     for ever. The machine may have no Python with an older OpenSSL."""
-    if not (tree / "tls_errors.py").exists():
-        shutil.copy(ROOT / "storage/tls_errors.py", tree)
+    if not (tree / "cluster/tls_errors.py").exists():
+        shutil.copy(ROOT / "storage/tls_errors.py", tree / "cluster")
         with (tree / "cluster/__init__.py").open("a") as package:
             package.write(
-                "\nimport ssl, tls_errors\n"
+                "\nimport ssl\nfrom . import tls_errors\n"
                 "for name in ('do_handshake', 'read', 'send'):\n"
                 "    setattr(ssl.SSLSocket, name, getattr(tls_errors.IsolatedSocket, name))\n"
             )

@@ -119,7 +119,7 @@ def test_no_schedule_outlives_a_cancelled_run_of_the_simulator(start, cancel):
 
 CI_STEPS = [
     *("clients", ".venv/.dev", "check", "docs", "simulate"),
-    *("test", "test-lowest", "test-evicting", "test-fronts"),
+    *("test", "test-lowest", "test-newest", "test-evicting", "test-fronts"),
 ]
 
 
@@ -130,6 +130,7 @@ def ci_with(folder, rules, script=".ci/run"):
     for name in ("support/leave_nothing.py", "support/suites.py", "suites.toml"):
         shutil.copy2(ROOT / "tests" / name, folder / "tests" / name)
     targets = [*CI_STEPS, "promtool", "seaweedfs", "browser", "kubernetes", "actionlint", "guest"]
+    targets.append("build/newest/venv/.installed")
     (folder / "Makefile").write_text(f"{' '.join(targets)}:\n{rules}\n")
     return str(folder / script)
 
@@ -156,7 +157,7 @@ def test_ci_reports_lint_first_and_sums_up_all_failures(start, tmp_path):
     _, first, *_, summary = run.log.read_text().split("== ")
     assert first.startswith("check\n")
     assert set(re.findall(r"(\w+) +FAILED", summary)) == {"check", "first", "suites", "simulator"}
-    assert set(re.findall(r"(\w+) +passed", summary)) == {"programs", "docs", "fronts"}
+    assert set(re.findall(r"(\w+) +passed", summary)) == {"programs", "docs", "newest", "fronts"}
     assert summary.endswith("failed: test_it\n")
 
 
@@ -188,7 +189,7 @@ def test_ci_runs_its_sample_one_suite_or_everything(start, tmp_path):
         return set(re.findall(r"(?m)^made (.*)", run.log.read_text()))
 
     setup, first = {".venv/.dev", "clients"}, {"check", "docs", "test"}
-    samples = {"simulate", "test-fronts", "test unit edge sample --after-first"}
+    samples = {"simulate", "test-newest", "test-fronts", "test unit edge sample --after-first"}
     assert made() == setup | first | samples
     assert made("--suite", "tier") == setup | {"test tier"}
     assert made("--after-first", "--suite", "tier") == setup | {"test tier --after-first"}
