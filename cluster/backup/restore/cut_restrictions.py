@@ -18,7 +18,12 @@ from quorepo.cluster.backup.restore.archived_access import (
 )
 from quorepo.cluster.backup.restore.draft import Draft
 from quorepo.cluster.state.history_lookups import former_paths
-from quorepo.cluster.state.restriction_lookups import last_grants, last_undeletable
+from quorepo.cluster.state.restriction_lookups import (
+    is_retained,
+    last_grants,
+    last_released,
+    last_undeletable,
+)
 from quorepo.cluster.state.role_changes import Gain, Place, gains
 
 _CLOCK_SKEW_MS = 60_000  # the groups may have different leaders
@@ -48,10 +53,15 @@ def missing_restrictions(
     else:
         query = "SELECT forked_from FROM repositories WHERE repository_id = ?"
         (forked_from,) = storage.execute(query, (key,)).fetchone()
-        source = forked_from or next(iter(last_undeletable(storage, path)), "")
-        if not source:
-            return
-        source_path = last_path(directory, source, [storage]) or path
+        if forked_from:
+            source = forked_from
+            source_path = last_path(directory, source, [storage]) or path
+        else:
+            moved = [one for one in last_released(directory, path) if is_retained(storage, one)]
+            source = next(iter(last_undeletable(storage, path) + moved), key)
+            source_path = path
+            if source == key:
+                return
     folders = folders_above(source_path)
     grants = [*grants_in(directory, folders), *last_grants(directory, source, 0)]
     for gain in gains(Place.of([source, *folders], grants), place_in(directory, key, path)):

@@ -135,10 +135,10 @@ def test_restrictions_are_completed_if_the_directory_ends_at_the_reservation(los
 
     for group in ("@barred", "@lowered"):
         lost.grant(group, "/", "write")
-    for path in ("app", "undeleted", "pushed"):
+    for path in ("app", "undeleted", "pushed", "old"):
         lost.create(path)
     fork("earlier", "app")
-    for path in ("app", "undeleted", "pushed"):
+    for path in ("app", "undeleted", "pushed", "old"):
         lost.grant("@barred", path, "none")
         lost.grant("@lowered", path, "read")
     fork("lifted", "app")
@@ -153,6 +153,10 @@ def test_restrictions_are_completed_if_the_directory_ends_at_the_reservation(los
     assert not lost.storage.rejection(log_pb2.UndeleteRepository(repository_id=id_of("undeleted")))
     lost.reserve("pushed", "again")
     lost.push("again")
+    move = log_pb2.RenamePath(path="old", new_path="moved", repository_id=id_of("old"))
+    assert not lost.directory.rejection(move)
+    lost.reserve("old", "from an old clone")
+    lost.push("from an old clone")
     lost.reserve(f".importing/{'0' * 32}-00000000", "separate")
     part = transaction(update("refs/heads/main", 1), repository_id=id_of("separate"))
     part.answer = json.dumps({"path": "separate", "source": [1, 1], "filled": True}).encode()
@@ -160,8 +164,8 @@ def test_restrictions_are_completed_if_the_directory_ends_at_the_reservation(los
     lost.save()
     node.restore()
     rows = node.rows("SELECT path, role FROM paths JOIN grants ON scope = repository_id")
-    closed = "app", "fork", "fork-of-fork", "pushed", "undeleted"
+    closed = "app", "fork", "fork-of-fork", "pushed", "undeleted", "old", "moved"
     assert set(rows) == {
         *((path, "none") for path in (*closed, f"lost-and-found/{id_of('separate')}")),
-        *((path, "read") for path in ("app", "undeleted")),
+        *((path, "read") for path in ("app", "undeleted", "moved")),
     }
