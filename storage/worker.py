@@ -28,7 +28,7 @@ from msgspec import Raw
 
 from quorepo.storage.errors import CorruptPack, FatalError, QuorepoError
 from quorepo.storage.garbage import collect_seldom, freeze_imports
-from quorepo.storage.git.fetch_jobs import forget_visible
+from quorepo.storage.git.builder.fetch_jobs import forget_visible
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import LogLevel, configure_logging
 from quorepo.storage.packs.pack_set import REMOVED_PACKS_S, configure_process_cache, process_cache

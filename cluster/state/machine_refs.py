@@ -26,7 +26,7 @@ import sqlite3
 from collections.abc import Iterator, Sequence
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.storage.git.refnames import check_ref_name
+from quorepo.storage.git.protocol.refnames import check_ref_name
 
 # Names that many refs have above them are short. All those above ten thousand long names take more
 # memory than a node may have.

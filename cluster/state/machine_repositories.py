@@ -21,7 +21,7 @@ from quorepo.cluster.state.effects import Applied, Context, next_checksum, objec
 from quorepo.cluster.state.recovery_schema import current_timeline
 from quorepo.cluster.state.repository_row import Repository
 from quorepo.internal.v1 import log_pb2
-from quorepo.storage.git.refnames import check_ref_name
+from quorepo.storage.git.protocol.refnames import check_ref_name
 
 DEFAULT_HEAD = b"refs/heads/main"
 _RETENTION_MS_MAX = 100 * 366 * 86_400_000

@@ -20,7 +20,7 @@ from quorepo.cluster.state.formats import WORK_FORMAT
 from quorepo.cluster.state.migrations import migrate
 from quorepo.cluster.state.repository_row import Repository
 from quorepo.internal.v1 import log_pb2
-from quorepo.storage.git.refnames import check_ref_name
+from quorepo.storage.git.protocol.refnames import check_ref_name
 
 DESCRIPTION_BYTES_MAX = 4096
 _HEAD = b"HEAD"

@@ -25,7 +25,7 @@ from quorepo.storage.disk.cold_folders import evict_packs, folder_of, last_uses,
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.lfs_files import lfs_folders, lfs_name, lfs_oids_in
 from quorepo.storage.errors import NO_ROOM, NotFound, QuorepoError, Unavailable
-from quorepo.storage.git.peeled_file import keep_peeled
+from quorepo.storage.git.protocol.peeled_file import keep_peeled
 from quorepo.storage.logs import fields
 from quorepo.storage.packs.pack_set import describe
 

@@ -25,7 +25,7 @@ from quorepo.rpc.cli.common.failures import (
 from quorepo.rpc.cli.common.options import resolve_settings
 from quorepo.rpc.common.git_over_ssh import Sections, parse_command, read_commands
 from quorepo.storage.errors import InvalidArgument
-from quorepo.storage.git.pktline import FLUSH
+from quorepo.storage.git.protocol.pktline import FLUSH
 
 if TYPE_CHECKING:
     from quorepo import Client

@@ -11,7 +11,14 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from quorepo.storage.errors import InvalidArgument
-from quorepo.storage.git.pktline import DELIM, FLUSH, RESPONSE_END, Marker, PktLineReader, encode
+from quorepo.storage.git.protocol.pktline import (
+    DELIM,
+    FLUSH,
+    RESPONSE_END,
+    Marker,
+    PktLineReader,
+    encode,
+)
 
 DONE = encode(b"done\n")
 TRANSFERS = ("git-upload-pack", "git-receive-pack")

@@ -12,7 +12,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
 from quorepo.cluster.config_section import AbsolutePath
 from quorepo.storage.errors import InvalidArgument
-from quorepo.storage.git.refnames import check_ref_name
+from quorepo.storage.git.protocol.refnames import check_ref_name
 from quorepo.storage.names import normalize_path
 from quorepo.storage.verify.fsck_policy import FsckPolicy
 

@@ -27,7 +27,7 @@ from quorepo.storage.disk.syncing import fsync_paths
 from quorepo.storage.objectformat import ObjectFormat
 
 _SETTINGS = ("HEAD", "config")
-_PEELED = "peeled"  # storage/git/peeled_file.py
+_PEELED = "peeled"  # storage/git/protocol/peeled_file.py
 
 
 class Fork(NamedTuple):

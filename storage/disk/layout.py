@@ -5,7 +5,7 @@
       repositories/<id>.git/                   bare repositories without refs
           objects/pack/pack-<sha256>.pack, .idx
       quarantine/<sha256>.pack, .idx           verified and durable, invisible to readers
-      quarantine/<sha256>.<kind>               what was derived from such a pack (git/derived.py)
+      quarantine/<sha256>.<kind>               what was derived from such a pack (derived.py)
       quarantine/upload-<pid>-<uuid>.tmp       a pack that is still coming in
       quarantine/spare-<uuid>.tmp              empty, for the next small pack (unsynced_packs.py)
       retired/<id>.git/                        deleted repositories
@@ -385,7 +385,7 @@ def _remove_derived(folder: Path, packs: set[str]) -> None:
 
 
 def derived_path(pack_path: Path, digest: bytes, kind: str) -> Path:
-    """Returns the path of a derived file (git/derived.py) for a pack in its repository's folder."""
+    """Returns the path of a derived file (derived.py) for a pack in its repository's folder."""
     return pack_path.parent.parent / "info" / derived_name(digest, kind)
 
 

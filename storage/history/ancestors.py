@@ -10,14 +10,14 @@ import heapq
 import threading
 from collections.abc import Callable, Iterable
 
-from quorepo.storage.git.commit_graph import Commit
+from quorepo.storage.git.tables.commit_graph import Commit
 
 
 class Ancestors:
     """Finds whether a commit is reachable from `tips`, by a resumable walk.
 
     The walk takes the highest generation number first (git's "corrected commit date", see
-    git/commit_graph.py), so it visits no commit before that commit's descendants.
+    commit_graph.py), so it visits no commit before that commit's descendants.
     """
 
     def __init__(self, tips: Iterable[bytes], get: Callable[[bytes], Commit]) -> None:

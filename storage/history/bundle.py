@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import IO
 
 from quorepo.storage.errors import InvalidArgument, LimitExceeded
-from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
-from quorepo.storage.git.pack_builder import build_pack
+from quorepo.storage.git.builder.pack_builder import build_pack
+from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.history.history_source import History
 from quorepo.storage.objectformat import ObjectFormat
 

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from msgspec import Struct
 
 from quorepo.storage.errors import CorruptPack, DamagedPack, NotFound
-from quorepo.storage.git.fork_reach import Reach, RefValues
+from quorepo.storage.git.tables.fork_reach import Reach, RefValues
 from quorepo.storage.history.history_source import History
 from quorepo.storage.packs.packfile import COMMIT, TAG, TREE, TYPE_NAMES, PackFile
 from quorepo.storage.verify.fsck import Fsck

@@ -12,7 +12,7 @@ from collections.abc import Collection
 from itertools import count
 from weakref import WeakKeyDictionary
 
-from quorepo.storage.git.pack_changes import NOTHING, PackChanges
+from quorepo.storage.git.tables.pack_changes import NOTHING, PackChanges
 from quorepo.storage.history.history_source import History
 from quorepo.storage.packs.read_budget import give_up
 

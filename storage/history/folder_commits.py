@@ -11,7 +11,7 @@ import time
 
 from msgspec import Struct
 
-from quorepo.storage.git.tree_entries import TreeEntries
+from quorepo.storage.git.objects.tree_entries import TreeEntries
 from quorepo.storage.history.history_jobs import Question
 from quorepo.storage.history.history_source import History, is_folder
 

@@ -10,10 +10,10 @@ from collections.abc import Callable, Collection, Hashable, Mapping
 from typing import Any, TypeVar
 
 from quorepo.storage.errors import InvalidArgument, NotFound
-from quorepo.storage.git.commit_graph import Commit, is_at_hand, parse_commit
-from quorepo.storage.git.commit_reader import CommitCache, CommitReader
-from quorepo.storage.git.tree_entries import named_entry, named_entry_pattern
-from quorepo.storage.git.tree_modes import KIND_OF
+from quorepo.storage.git.objects.tree_entries import named_entry, named_entry_pattern
+from quorepo.storage.git.objects.tree_modes import KIND_OF
+from quorepo.storage.git.tables.commit_graph import Commit, is_at_hand, parse_commit
+from quorepo.storage.git.tables.commit_reader import CommitCache, CommitReader
 from quorepo.storage.history.ancestors import Ancestors
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE, TYPE_NAMES

@@ -13,10 +13,10 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
-from quorepo.storage.git.commit_graph import Commit
-from quorepo.storage.git.commit_reader import CommitReader
-from quorepo.storage.git.tree_entries import TreeEntries
-from quorepo.storage.git.walk import CommitRange, commits_between
+from quorepo.storage.git.objects.tree_entries import TreeEntries
+from quorepo.storage.git.tables.commit_graph import Commit
+from quorepo.storage.git.tables.commit_reader import CommitReader
+from quorepo.storage.git.tables.walk import CommitRange, commits_between
 from quorepo.storage.history.history_source import History, is_folder
 from quorepo.storage.history.merge_base import merge_bases
 from quorepo.storage.history.rule_jobs import NewPack, changed_blobs, open_with_new

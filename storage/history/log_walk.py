@@ -14,8 +14,8 @@ import re
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass
 
-from quorepo.storage.git.pack_changes import PackChanges, pack_changes, path_hash
-from quorepo.storage.git.walk import commits_between
+from quorepo.storage.git.tables.pack_changes import PackChanges, pack_changes, path_hash
+from quorepo.storage.git.tables.walk import commits_between
 from quorepo.storage.history.first_parents import FirstParents
 from quorepo.storage.history.history_source import History, is_folder
 from quorepo.storage.history.letter_case import find_in_any_case

@@ -8,8 +8,8 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
-from quorepo.storage.git.commit_reader import CommitReader
-from quorepo.storage.git.walk import commits_between
+from quorepo.storage.git.tables.commit_reader import CommitReader
+from quorepo.storage.git.tables.walk import commits_between
 from quorepo.storage.history.rule_jobs import NewPack, open_with_new
 from quorepo.storage.packs.packfile import COMMIT
 from quorepo.storage.workers.jobs import Job, JobContext

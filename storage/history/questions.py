@@ -14,7 +14,7 @@ from typing import Generic, TypeVar
 from msgspec import Struct
 
 from quorepo.storage.errors import LimitExceeded
-from quorepo.storage.git.fork_reach import RefValues
+from quorepo.storage.git.tables.fork_reach import RefValues
 from quorepo.storage.history import log_walk, merge_base
 from quorepo.storage.history.attributes import Attributes
 from quorepo.storage.history.changed_paths import Change, PathFilter, changed_paths

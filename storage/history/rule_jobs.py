@@ -11,11 +11,11 @@ from collections.abc import Iterator, Sequence
 
 from msgspec import Struct
 
-from quorepo.storage.git.commit_graph import scan_in_memory
-from quorepo.storage.git.commit_reader import CommitReader
-from quorepo.storage.git.tree_entries import TreeEntries
-from quorepo.storage.git.tree_modes import KIND_OF
-from quorepo.storage.git.walk import commits_between
+from quorepo.storage.git.objects.tree_entries import TreeEntries
+from quorepo.storage.git.objects.tree_modes import KIND_OF
+from quorepo.storage.git.tables.commit_graph import scan_in_memory
+from quorepo.storage.git.tables.commit_reader import CommitReader
+from quorepo.storage.git.tables.walk import commits_between
 from quorepo.storage.history.ancestors import Ancestors
 from quorepo.storage.packs.pack_set import PackSet, PackSetDescription
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE, PackFile

@@ -17,8 +17,8 @@ from collections.abc import Mapping, Sequence
 from msgspec import Struct
 
 from quorepo.storage.errors import Unavailable
-from quorepo.storage.git.commit_signatures import split_commit, with_signature
-from quorepo.storage.git.signature_formats import (
+from quorepo.storage.git.signatures.commit_signatures import split_commit, with_signature
+from quorepo.storage.git.signatures.signature_formats import (
     is_openpgp,
     sign,
     signer_of,
@@ -26,7 +26,7 @@ from quorepo.storage.git.signature_formats import (
     verifies,
     why_ended,
 )
-from quorepo.storage.git.walk import commits_between
+from quorepo.storage.git.tables.walk import commits_between
 from quorepo.storage.history.rule_jobs import NewPack, open_with_new
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.workers.jobs import Job, JobContext

@@ -6,7 +6,7 @@ table. Must not know lines.
 
 from __future__ import annotations
 
-from quorepo.storage.git.pack_changes import NOTHING, PackChanges, pack_changes, path_hash
+from quorepo.storage.git.tables.pack_changes import NOTHING, PackChanges, pack_changes, path_hash
 from quorepo.storage.history.history_source import History
 from quorepo.storage.packs.packfile import PackFile
 

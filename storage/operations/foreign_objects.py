@@ -13,12 +13,12 @@ from typing import BinaryIO
 
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import StorageFull
-from quorepo.storage.git.commit_graph import parse_commit
-from quorepo.storage.git.commit_reader import tree_entry_pattern
-from quorepo.storage.git.pack_output import HEADER_BYTES
-from quorepo.storage.git.pack_writer import write_pack
-from quorepo.storage.git.tree_changes import Selection
-from quorepo.storage.git.tree_modes import KIND_OF
+from quorepo.storage.git.builder.pack_output import HEADER_BYTES
+from quorepo.storage.git.builder.pack_writer import write_pack
+from quorepo.storage.git.builder.tree_changes import Selection
+from quorepo.storage.git.objects.tree_modes import KIND_OF
+from quorepo.storage.git.tables.commit_graph import parse_commit
+from quorepo.storage.git.tables.commit_reader import tree_entry_pattern
 from quorepo.storage.limits import StorageLimits, exceeded
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.packs.pack_set import PackSet

@@ -16,9 +16,9 @@ from pathlib import Path
 from msgspec import Struct
 
 from quorepo.storage.errors import CorruptPack, LimitExceeded, Rejected
-from quorepo.storage.git.commit_reader import CommitReader, tree_entry_pattern
-from quorepo.storage.git.pack_entries import deflate, encode_header
-from quorepo.storage.git.tree_modes import KIND_OF
+from quorepo.storage.git.objects.pack_entries import deflate, encode_header
+from quorepo.storage.git.objects.tree_modes import KIND_OF
+from quorepo.storage.git.tables.commit_reader import CommitReader, tree_entry_pattern
 from quorepo.storage.history.ancestors import Ancestors
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.merge_base import merge_bases

@@ -8,9 +8,9 @@ from collections.abc import Mapping, Sequence
 from typing import IO
 
 from quorepo.storage.errors import NotFound
-from quorepo.storage.git.commit_graph import parse_commit
-from quorepo.storage.git.pack_entries import deflate, encode_header
-from quorepo.storage.git.tree_modes import KIND_OF
+from quorepo.storage.git.objects.pack_entries import deflate, encode_header
+from quorepo.storage.git.objects.tree_modes import KIND_OF
+from quorepo.storage.git.tables.commit_graph import parse_commit
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.signed_commits import Signer
 from quorepo.storage.packs.pack_set import PackSet

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import CorruptPack, LimitExceeded, Rejected
-from quorepo.storage.git.fork_reach import RefValues, Without, reached_in_worker
+from quorepo.storage.git.tables.fork_reach import RefValues, Without, reached_in_worker
 from quorepo.storage.history.history_source import Caches, History
 from quorepo.storage.history.merge_base import merge_bases
 from quorepo.storage.history.signed_commits import Signer

@@ -17,8 +17,8 @@ from typing import Final
 
 from msgspec import Struct
 
-from quorepo.storage.git.deltas import DELTA_OBJECT_BYTES_MAX
-from quorepo.storage.git.entry_types import entry_types
+from quorepo.storage.git.objects.deltas import DELTA_OBJECT_BYTES_MAX
+from quorepo.storage.git.tables.entry_types import entry_types
 from quorepo.storage.packs.packfile import BLOB, COMMIT, PackFile
 from quorepo.storage.upkeep.merger import (
     CHAIN_DEPTH_MAX,

@@ -20,14 +20,14 @@ from collections.abc import Callable, Container, Iterable
 from itertools import compress
 from typing import IO, Final
 
-from quorepo.storage.git.deltas import (
+from quorepo.storage.git.objects.deltas import (
     DELTA_OBJECT_BYTES_MAX,
     make_delta,
     may_be_similar,
     reverse_delta,
 )
-from quorepo.storage.git.entry_types import entry_types
-from quorepo.storage.git.pack_entries import deflate, encode_distance, encode_header
+from quorepo.storage.git.objects.pack_entries import deflate, encode_distance, encode_header
+from quorepo.storage.git.tables.entry_types import entry_types
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import OFS_DELTA, TYPE_NAMES, EntryHeader, PackFile
 

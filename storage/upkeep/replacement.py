@@ -26,7 +26,7 @@ from typing import Final
 
 from quorepo.storage.disk.layout import GroupLayout, pack_copies
 from quorepo.storage.errors import CorruptPack, NotFound
-from quorepo.storage.git.deltas import DELTA_OBJECT_BYTES_MAX
+from quorepo.storage.git.objects.deltas import DELTA_OBJECT_BYTES_MAX
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import PackCache, PackSet, PackSetDescription

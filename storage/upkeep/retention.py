@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection, Container, Iterable, Iterator
 
 from quorepo.storage.errors import DamagedPack
-from quorepo.storage.git.commit_reader import tree_entry_pattern
-from quorepo.storage.git.tree_modes import KIND_OF
+from quorepo.storage.git.objects.tree_modes import KIND_OF
+from quorepo.storage.git.tables.commit_reader import tree_entry_pattern
 from quorepo.storage.lfs_pointer import POINTER_BYTES, parse_pointer
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TAG, TREE, PackFile

@@ -10,7 +10,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from quorepo.storage.disk.layout import SEARCHED_KIND, GroupLayout, derived_path
-from quorepo.storage.git.derived import stage_derived, write_derived
+from quorepo.storage.git.tables.derived import stage_derived, write_derived
 from quorepo.storage.packs.packfile import PackFile
 
 _PACK_BYTES_MIN = 32 * 1024  # a smaller pack is searched faster than one more file is replicated

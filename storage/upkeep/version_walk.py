@@ -10,9 +10,9 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from quorepo.storage.git.commit_graph import Commit, scan_commits
-from quorepo.storage.git.tree_entries import TreeEntries
-from quorepo.storage.git.tree_modes import KIND_OF
+from quorepo.storage.git.objects.tree_entries import TreeEntries
+from quorepo.storage.git.objects.tree_modes import KIND_OF
+from quorepo.storage.git.tables.commit_graph import Commit, scan_commits
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import BLOB, TREE, PackFile
 

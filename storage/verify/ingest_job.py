@@ -9,7 +9,7 @@ from pathlib import Path
 from msgspec import Struct, structs
 
 from quorepo.storage.errors import QuorepoError
-from quorepo.storage.git.fork_reach import RefValues, Without, reached_in_worker
+from quorepo.storage.git.tables.fork_reach import RefValues, Without, reached_in_worker
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.verify.connectivity import Tip
 from quorepo.storage.verify.fsck_policy import FsckPolicy

@@ -19,7 +19,7 @@ import zlib
 from bisect import bisect_left
 from pathlib import Path
 
-from quorepo.storage.git.pack_entries import encode_distance, encode_header
+from quorepo.storage.git.objects.pack_entries import encode_distance, encode_header
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import BLOB, COMMIT, OFS_DELTA, TAG, TREE, TYPE_NAMES, PackFile

@@ -33,7 +33,7 @@ from bench.raw_fetch import (
 )
 from bench.streaming_peer import StreamingPeer
 from quorepo.storage.disk.layout import CHANGES_KIND, derived_path
-from quorepo.storage.git.pack_changes import CHANGES_OBJECTS_MIN
+from quorepo.storage.git.tables.pack_changes import CHANGES_OBJECTS_MIN
 
 _DERIVED_WAIT_S = 300.0
 _IDLE_LOOK_S = 0.5

@@ -17,7 +17,7 @@ import atheris
 ROOT = Path(__file__).parents[2]
 # The code whose coverage guides the mutations. Instrumenting all would take a minute.
 GUIDING = (
-    "storage/git/*.py",
+    "storage/git/*/*.py",
     "storage/verify/*.py",
     "storage/packs/*.py",
     "storage/operations/patch*.py",

@@ -24,11 +24,11 @@ from support.repositories import packing
 from quorepo.rpc.edge.access.users_file import ssh_key
 from quorepo.rpc.edge.grpc import read_messages
 from quorepo.storage import errors
-from quorepo.storage.git import signature_formats
-from quorepo.storage.git.bundle_header import BundleHeaderParser
-from quorepo.storage.git.commit_signatures import with_signature
-from quorepo.storage.git.pktline import PACKET_BYTES_MAX, encode
-from quorepo.storage.git.receive_pack import ReceivePackParser
+from quorepo.storage.git.protocol.bundle_header import BundleHeaderParser
+from quorepo.storage.git.protocol.pktline import PACKET_BYTES_MAX, encode
+from quorepo.storage.git.protocol.receive_pack import ReceivePackParser
+from quorepo.storage.git.signatures import signature_formats
+from quorepo.storage.git.signatures.commit_signatures import with_signature
 from quorepo.storage.history.commit_fields import fields_of, trailers
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.signed_commits import signature_problem

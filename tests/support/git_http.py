@@ -22,8 +22,10 @@ from typing import Any
 
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import QuorepoError
-from quorepo.storage.git import (
-    base_bundle,
+from quorepo.storage.git.builder import base_bundle
+from quorepo.storage.git.builder.fetch_jobs import BuildPack, Negotiate, ObjectSizes
+from quorepo.storage.git.builder.negotiation import negotiate_at_once
+from quorepo.storage.git.protocol import (
     fetch_answer,
     fetch_parser,
     fetch_request,
@@ -31,15 +33,13 @@ from quorepo.storage.git import (
     receive_pack,
     upload_pack,
 )
-from quorepo.storage.git.advertise import (
+from quorepo.storage.git.protocol.advertise import (
     RefsView,
     advertise_capabilities_v2,
     advertise_receive_pack,
     advertise_upload_pack_v0,
 )
-from quorepo.storage.git.fetch_jobs import BuildPack, Negotiate, ObjectSizes
-from quorepo.storage.git.negotiation import negotiate_at_once
-from quorepo.storage.git.pktline import FLUSH, encode, error_packet
+from quorepo.storage.git.protocol.pktline import FLUSH, encode, error_packet
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import PackSet, PackSetDescription, describe
 from quorepo.storage.workers.jobs import Job

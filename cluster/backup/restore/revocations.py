@@ -25,7 +25,7 @@ from quorepo.cluster.state.recovery_schema import FIRST_TIMELINE, group_cut
 from quorepo.cluster.state.role_changes import Place, gains
 from quorepo.internal.v1 import access_pb2
 from quorepo.storage.errors import Rejected
-from quorepo.storage.git.signature_formats import with_revocations
+from quorepo.storage.git.signatures.signature_formats import with_revocations
 
 _Changes = Iterator[tuple[str, Message | None]]  # for people, and for the state machine
 

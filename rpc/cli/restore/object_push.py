@@ -12,13 +12,13 @@ from quorepo.rpc.cli.restore.live_repository import lacking_objects
 from quorepo.rpc.cli.restore.repository_plan import Plan
 from quorepo.rpc.edge.writes.push_checks import ATOMIC_FAILURE, DELETE_CURRENT, HIDDEN_REF
 from quorepo.storage.errors import OutcomeUnknown, Rejected
-from quorepo.storage.git.commit_reader import CommitReader
-from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
-from quorepo.storage.git.pack_builder import select_contents
-from quorepo.storage.git.pack_entries import encode_header
-from quorepo.storage.git.pack_writer import write_pack
-from quorepo.storage.git.pktline import FLUSH, encode, read_all
-from quorepo.storage.git.walk import commits_between
+from quorepo.storage.git.builder.pack_builder import select_contents
+from quorepo.storage.git.builder.pack_writer import write_pack
+from quorepo.storage.git.objects.pack_entries import encode_header
+from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
+from quorepo.storage.git.protocol.pktline import FLUSH, encode, read_all
+from quorepo.storage.git.tables.commit_reader import CommitReader
+from quorepo.storage.git.tables.walk import commits_between
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import BLOB, PackFile

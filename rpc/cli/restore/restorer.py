@@ -31,8 +31,8 @@ from quorepo.rpc.cli.restore.repository_plan import Plan, compare
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.lfs_files import lfs_oid
 from quorepo.storage.errors import Rejected, Unavailable
-from quorepo.storage.git.commit_reader import CommitReader
-from quorepo.storage.git.refnames import check_new_name
+from quorepo.storage.git.protocol.refnames import check_new_name
+from quorepo.storage.git.tables.commit_reader import CommitReader
 from quorepo.storage.history.misnamed_refs import misnamed, misnamed_warning
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import PackFile

@@ -19,7 +19,7 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.rights import Proof, Resource
 from quorepo.storage.errors import ConfigError, Rejected
-from quorepo.storage.git.signature_formats import (
+from quorepo.storage.git.signatures.signature_formats import (
     expiry_of,
     is_openpgp,
     public_key_of,

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.edge.access.foreign_patterns import translated
 from quorepo.storage.errors import InvalidArgument
-from quorepo.storage.git.refnames import check_ref_name
+from quorepo.storage.git.protocol.refnames import check_ref_name
 
 _PATTERN_BYTES_MAX = 255
 _PATTERNS_MAX = 100

@@ -3,7 +3,7 @@
 Owns what a view without them is, and the refusal to change them. Must not know any service. A
 hidden ref is not there for others: not by its name, not in a list, not in a count and not as HEAD.
 What only such a ref reaches is still an object of the repository, which the API shows by its id;
-git clients do not get it (`storage/git/reachability.py`).
+git clients do not get it (`storage/git/builder/reachability.py`).
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.reads.repository_view import DerivedView, RepositoryView
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.storage.errors import PermissionDenied
-from quorepo.storage.git.advertise import RefsView
-from quorepo.storage.git.ref_table import RefMap
+from quorepo.storage.git.protocol.advertise import RefsView
+from quorepo.storage.git.protocol.ref_table import RefMap
 
 
 class VisibleRefs:

@@ -18,8 +18,8 @@ from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.slots import RequestSlots
 from quorepo.rpc.edge.shared_calls import Tell
 from quorepo.storage.disk.disk_space import DiskReserve
-from quorepo.storage.git.fetch_jobs import BuildPack, BuiltPack, Negotiate
-from quorepo.storage.git.fetch_request import Negotiation
+from quorepo.storage.git.builder.fetch_jobs import BuildPack, BuiltPack, Negotiate
+from quorepo.storage.git.protocol.fetch_request import Negotiation
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import PackSetDescription

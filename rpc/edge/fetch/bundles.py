@@ -39,9 +39,9 @@ from quorepo.storage.errors import (
     Unauthenticated,
     Unavailable,
 )
-from quorepo.storage.git.base_bundle import Bundle
-from quorepo.storage.git.fetch_jobs import BuildPack, FindBundle
-from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
+from quorepo.storage.git.builder.base_bundle import Bundle
+from quorepo.storage.git.builder.fetch_jobs import BuildPack, FindBundle
+from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
 
 SUFFIX = ".bundle"
 _PIECE_BYTES = 1024 * 1024

@@ -64,15 +64,17 @@ from quorepo.storage.errors import (
     Unauthenticated,
     Unavailable,
 )
-from quorepo.storage.git.advertise import (
+from quorepo.storage.git.builder.base_bundle import bundle_uri_answer
+from quorepo.storage.git.builder.fetch_jobs import BuildPack, Negotiate, ObjectSizes
+from quorepo.storage.git.builder.negotiation import negotiate_at_once
+from quorepo.storage.git.builder.small_fetch import small_pack
+from quorepo.storage.git.protocol.advertise import (
     CAPABILITY_KEEPALIVE,
     RefsView,
     advertise_capabilities_v2,
     advertise_upload_pack_v0,
 )
-from quorepo.storage.git.base_bundle import bundle_uri_answer
-from quorepo.storage.git.commit_reader import existing
-from quorepo.storage.git.fetch_answer import (
+from quorepo.storage.git.protocol.fetch_answer import (
     EARLY_KEEPALIVE,
     KEEPALIVE,
     error_frames,
@@ -84,9 +86,8 @@ from quorepo.storage.git.fetch_answer import (
     sends_pack,
     warning_frames,
 )
-from quorepo.storage.git.fetch_jobs import BuildPack, Negotiate, ObjectSizes
-from quorepo.storage.git.fetch_parser import parse_v0_request, parse_v2_request
-from quorepo.storage.git.fetch_request import (
+from quorepo.storage.git.protocol.fetch_parser import parse_v0_request, parse_v2_request
+from quorepo.storage.git.protocol.fetch_request import (
     BundleUriRequest,
     FetchRequest,
     LsRefsRequest,
@@ -94,16 +95,15 @@ from quorepo.storage.git.fetch_request import (
     ObjectInfoRequest,
     V2Request,
 )
-from quorepo.storage.git.negotiation import negotiate_at_once
-from quorepo.storage.git.object_info import object_info_answer
-from quorepo.storage.git.pktline import FLUSH, error_packet
-from quorepo.storage.git.small_fetch import small_pack
-from quorepo.storage.git.upload_pack import (
+from quorepo.storage.git.protocol.object_info import object_info_answer
+from quorepo.storage.git.protocol.pktline import FLUSH, error_packet
+from quorepo.storage.git.protocol.upload_pack import (
     excluded_tips,
     included_tags,
     ls_refs,
     resolve_wanted_refs,
 )
+from quorepo.storage.git.tables.commit_reader import existing
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import fields
 from quorepo.storage.moments import path_of

@@ -28,10 +28,10 @@ from quorepo.rpc.edge.shared_calls import SharedCalls, Tell
 from quorepo.storage.caches import sized_cache
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import DamagedPack, StorageFull, Unavailable
-from quorepo.storage.git.fetch_jobs import (
+from quorepo.storage.git.builder.fetch_jobs import (
     BuiltPack,
 )
-from quorepo.storage.git.fetch_request import Negotiation
+from quorepo.storage.git.protocol.fetch_request import Negotiation
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.tasks import log_failure, shielded
 

@@ -11,9 +11,9 @@ import hashlib
 from collections.abc import Iterable
 
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.storage.git.advertise import RefsView
-from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
-from quorepo.storage.git.upload_pack import included_tags
+from quorepo.storage.git.protocol.advertise import RefsView
+from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
+from quorepo.storage.git.protocol.upload_pack import included_tags
 from quorepo.storage.packs.pack_set import healed_ns
 from quorepo.storage.workers.jobs import encode
 

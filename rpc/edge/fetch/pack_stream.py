@@ -14,9 +14,9 @@ from quorepo.rpc.edge.fetch.fetch_cache import Answer
 from quorepo.rpc.edge.fetch.read_ahead import read_ahead
 from quorepo.rpc.edge.request.reply import Bytes, FilePart, FileReply, Reply, too_short
 from quorepo.storage.errors import DamagedPack, Unavailable
-from quorepo.storage.git.fetch_answer import BAND_PACK, fetch_epilogue, pack_frames
-from quorepo.storage.git.fetch_request import FetchRequest
-from quorepo.storage.git.pktline import PACKET_BYTES_MAX
+from quorepo.storage.git.protocol.fetch_answer import BAND_PACK, fetch_epilogue, pack_frames
+from quorepo.storage.git.protocol.fetch_request import FetchRequest
+from quorepo.storage.git.protocol.pktline import PACKET_BYTES_MAX
 
 _HEADER_BYTES = 5
 _PAYLOAD_BYTES = PACKET_BYTES_MAX - _HEADER_BYTES

@@ -10,7 +10,7 @@ from __future__ import annotations
 import dataclasses
 
 from quorepo.storage.caches import BytesCache
-from quorepo.storage.git.fetch_request import FetchRequest
+from quorepo.storage.git.protocol.fetch_request import FetchRequest
 
 Key = tuple[bytes, int, bytes]  # digest of what may be seen, version of the protocol, request
 

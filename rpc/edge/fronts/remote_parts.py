@@ -29,8 +29,8 @@ from quorepo.rpc.edge.request.read_slots import ReadKind, ReadSlots
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.shared_calls import Tell
 from quorepo.storage.errors import QuorepoError, Unavailable
-from quorepo.storage.git.fetch_jobs import Negotiate
-from quorepo.storage.git.fetch_request import Negotiation
+from quorepo.storage.git.builder.fetch_jobs import Negotiate
+from quorepo.storage.git.protocol.fetch_request import Negotiation
 from quorepo.storage.history.streams import WriteStream
 from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.workers.jobs import Job, Order, encode

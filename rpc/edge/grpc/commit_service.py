@@ -38,7 +38,7 @@ from quorepo.rpc.edge.reads.history import HistoryReads, commit_named, resolve, 
 from quorepo.rpc.edge.reads.preview_ends import AFTER, BEFORE, preview_ends
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
-from quorepo.storage.git.commit_signatures import split_commit, split_tag
+from quorepo.storage.git.signatures.commit_signatures import split_commit, split_tag
 from quorepo.storage.history import questions, streams
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.log_walk import LogQuery

@@ -14,7 +14,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument
-from quorepo.storage.git.refnames import check_ref_name
+from quorepo.storage.git.protocol.refnames import check_ref_name
 from quorepo.storage.limits import StorageLimits, exceeded_by_name
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.v1 import common_pb2

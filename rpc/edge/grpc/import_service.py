@@ -33,7 +33,7 @@ from quorepo.rpc.edge.request.uploads import Incoming, Upload
 from quorepo.rpc.edge.writes.new_repositories import Content, Made, NewRepositories
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import InvalidArgument
-from quorepo.storage.git.bundle_header import BundleHeaderParser
+from quorepo.storage.git.protocol.bundle_header import BundleHeaderParser
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.names import normalize_path
 from quorepo.v1 import common_pb2, import_pb2, import_pb2_grpc

@@ -20,7 +20,7 @@ from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.history import tree_of
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, LimitExceeded
-from quorepo.storage.git.commit_signatures import split_tag
+from quorepo.storage.git.signatures.commit_signatures import split_tag
 from quorepo.storage.history.changed_paths import Change
 from quorepo.storage.history.commit_text import commit_text, person_and_date, zone_minutes
 from quorepo.storage.history.history_source import History

@@ -12,8 +12,8 @@ from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.recovery_schema import repository_cut
 from quorepo.rpc.edge.grpc.read_messages import fitting
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.storage.git.commit_graph import parse_commit
-from quorepo.storage.git.ref_table import Block
+from quorepo.storage.git.protocol.ref_table import Block
+from quorepo.storage.git.tables.commit_graph import parse_commit
 from quorepo.storage.history.history_source import History
 from quorepo.storage.packs.packfile import COMMIT
 from quorepo.v1 import ref_pb2

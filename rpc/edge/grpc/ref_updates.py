@@ -49,7 +49,7 @@ from quorepo.storage.errors import (
     RepositoryNotFound,
     Unavailable,
 )
-from quorepo.storage.git.refnames import check_ref_name
+from quorepo.storage.git.protocol.refnames import check_ref_name
 from quorepo.storage.limits import StorageLimits, exceeded_by_name
 from quorepo.storage.logs import work_for
 from quorepo.storage.names import normalize_path

@@ -54,7 +54,7 @@ from quorepo.storage.errors import (
     NotFound,
     Rejected,
 )
-from quorepo.storage.git.signature_formats import (
+from quorepo.storage.git.signatures.signature_formats import (
     merged,
     read_certificate,
     revoked_keys,

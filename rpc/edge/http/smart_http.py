@@ -57,7 +57,7 @@ from quorepo.storage.errors import (
     Unauthenticated,
     Unavailable,
 )
-from quorepo.storage.git.pktline import FLUSH, encode, error_packet
+from quorepo.storage.git.protocol.pktline import FLUSH, encode, error_packet
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.moments import normalize_address
 from quorepo.storage.names import normalize_path

@@ -31,9 +31,9 @@ from quorepo.rpc.edge.imports.source_common import (
     refusal,
 )
 from quorepo.storage.errors import InvalidArgument, NotFound
-from quorepo.storage.git.advertise import RefsView
-from quorepo.storage.git.fetch_request import INFINITE_DEPTH
-from quorepo.storage.git.pktline import DELIM, FLUSH, Marker, PktLineReader, encode
+from quorepo.storage.git.protocol.advertise import RefsView
+from quorepo.storage.git.protocol.fetch_request import INFINITE_DEPTH
+from quorepo.storage.git.protocol.pktline import DELIM, FLUSH, Marker, PktLineReader, encode
 from quorepo.storage.objectformat import ObjectFormat
 
 _Body = bytes | Iterator[bytes] | None

@@ -11,7 +11,7 @@ from typing import Any
 
 from quorepo.rpc.edge.imports.source_client import SourceClient
 from quorepo.rpc.edge.imports.source_common import Failed, connections, in_one_line
-from quorepo.storage.git.pktline import FLUSH, encode, read_all
+from quorepo.storage.git.protocol.pktline import FLUSH, encode, read_all
 
 _REPORT_BYTES_MAX = 8 * 1024 * 1024
 _PIECE_BYTES = 256 * 1024

@@ -60,8 +60,8 @@ from quorepo.storage.errors import (
     StorageFull,
     Unavailable,
 )
-from quorepo.storage.git.commit_reader import existing
-from quorepo.storage.git.fetch_jobs import ObjectSizes
+from quorepo.storage.git.builder.fetch_jobs import ObjectSizes
+from quorepo.storage.git.tables.commit_reader import existing
 from quorepo.storage.logs import fields
 from quorepo.storage.tasks import shielded
 from quorepo.storage.workers.shares import Shares, Slots, admitted

@@ -50,11 +50,11 @@ from quorepo.storage.errors import (
     Unauthenticated,
     Unavailable,
 )
-from quorepo.storage.git.advertise import RefsView
-from quorepo.storage.git.fetch_answer import sends_pack
-from quorepo.storage.git.fetch_request import INFINITE_DEPTH, FetchRequest, Negotiation
-from quorepo.storage.git.ref_table import RefRow
-from quorepo.storage.git.upload_pack import full_names
+from quorepo.storage.git.protocol.advertise import RefsView
+from quorepo.storage.git.protocol.fetch_answer import sends_pack
+from quorepo.storage.git.protocol.fetch_request import INFINITE_DEPTH, FetchRequest, Negotiation
+from quorepo.storage.git.protocol.ref_table import RefRow
+from quorepo.storage.git.protocol.upload_pack import full_names
 from quorepo.storage.workers.shares import user_of
 
 _TAGS = b"refs/tags/"

@@ -37,7 +37,7 @@ from quorepo.rpc.edge.request.request_context import current_request
 from quorepo.rpc.edge.shared_calls import Tell
 from quorepo.rpc.edge.shared_rounds import Rounds
 from quorepo.storage.errors import QuorepoError, Rejected, Unavailable
-from quorepo.storage.git.fetch_request import FetchRequest
+from quorepo.storage.git.protocol.fetch_request import FetchRequest
 
 _POLL_S, _PROGRESS_S = 0.05, 2.0
 _MISSING_WAIT_S = 60.0  # at least: the last state is of no use to a reader of something new

@@ -17,8 +17,13 @@ from typing import TYPE_CHECKING
 from quorepo.rpc.edge.imports.fetching import TRY_LATER, SourceFailed
 from quorepo.rpc.edge.mirrors.forge_sessions import ForgeSessions
 from quorepo.rpc.edge.mirrors.records import Mirror
-from quorepo.storage.git.fetch_answer import KEEPALIVE, pack_frames, progress_frames, sends_pack
-from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
+from quorepo.storage.git.protocol.fetch_answer import (
+    KEEPALIVE,
+    pack_frames,
+    progress_frames,
+    sends_pack,
+)
+from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
 
 if TYPE_CHECKING:
     from quorepo.rpc.edge.imports.source_client import Remote, SourceClient

@@ -29,8 +29,8 @@ from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import Unavailable
-from quorepo.storage.git.fetch_jobs import BuildPack, Negotiate
-from quorepo.storage.git.fetch_request import FetchRequest
+from quorepo.storage.git.builder.fetch_jobs import BuildPack, Negotiate
+from quorepo.storage.git.protocol.fetch_request import FetchRequest
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.lfs_jobs import FindPointers
 from quorepo.storage.history.merge_base import is_ancestor

@@ -6,7 +6,7 @@ import re
 from collections.abc import Collection
 
 from quorepo.rpc.edge.mirrors.records import HEAD, State
-from quorepo.storage.git.pktline import FLUSH, encode
+from quorepo.storage.git.protocol.pktline import FLUSH, encode
 
 _NAMED_MAX = 3
 

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Mapping, Sequence
 
 from quorepo.rpc.edge.imports.fetching import SourceFailed
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.storage.git.walk import commits_between
+from quorepo.storage.git.tables.walk import commits_between
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.revisions import peel
 from quorepo.storage.limits import MIB

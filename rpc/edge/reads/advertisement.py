@@ -12,7 +12,7 @@ from typing import NamedTuple
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.phases import Phase
-from quorepo.storage.git.advertise import PushClient, RefsView
+from quorepo.storage.git.protocol.advertise import PushClient, RefsView
 from quorepo.storage.objectformat import ObjectFormat
 
 UPLOAD_PACK = "git-upload-pack"

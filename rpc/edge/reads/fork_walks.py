@@ -12,7 +12,7 @@ from quorepo.rpc.edge.reads.forks import NeedsLongWalk
 from quorepo.rpc.edge.reads.question_workers import Questions
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.storage.git.fork_reach import FindReached
+from quorepo.storage.git.tables.fork_reach import FindReached
 from quorepo.storage.packs.packfile import BLOB, TREE
 from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, at_once, charge
 

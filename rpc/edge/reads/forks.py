@@ -3,7 +3,7 @@
 A view with `since_ms` counts as a fork that was made at that time.
 
 Owns this process's short walks, and the answers of workers to questions that needed a long walk.
-`storage/git/fork_reach.py` has the walk. Must not know gRPC.
+`storage/git/tables/fork_reach.py` has the walk. Must not know gRPC.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from quorepo.cluster.state.reader import StateReader
 from quorepo.rpc.edge.memory_caches import MemoryCaches
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.caches import trim
-from quorepo.storage.git.commit_graph import is_at_hand
-from quorepo.storage.git.commit_reader import CommitReader
-from quorepo.storage.git.fork_reach import Reach, RefValues
+from quorepo.storage.git.tables.commit_graph import is_at_hand
+from quorepo.storage.git.tables.commit_reader import CommitReader
+from quorepo.storage.git.tables.fork_reach import Reach, RefValues
 from quorepo.storage.packs.packfile import BLOB, TREE
 from quorepo.storage.packs.read_budget import TooMuchWork, charge, give_up, is_limited
 

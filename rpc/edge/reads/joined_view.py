@@ -7,7 +7,7 @@ Must not know who may read the source.
 from __future__ import annotations
 
 from quorepo.rpc.edge.reads.repository_view import Foreign, RepositoryView
-from quorepo.storage.git.advertise import RefsView
+from quorepo.storage.git.protocol.advertise import RefsView
 from quorepo.storage.packs.pack_set import PackSet
 
 

@@ -38,7 +38,7 @@ from quorepo.storage.errors import (
     QuorepoError,
     RepositoryNotFound,
 )
-from quorepo.storage.git.small_fetch import open_graph
+from quorepo.storage.git.builder.small_fetch import open_graph
 from quorepo.storage.moments import Moment, split_address
 from quorepo.storage.names import AT, invisible_part
 from quorepo.storage.packs.open_packs import open_newest

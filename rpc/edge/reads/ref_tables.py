@@ -17,9 +17,9 @@ from cachetools import LRUCache
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import KnownPacks, PackRow, RepositoryChanges, RepositoryRow
 from quorepo.storage.disk.layout import GroupLayout
-from quorepo.storage.git.peeled_file import BRANCHES, Peeled, peel_without_load
-from quorepo.storage.git.ref_table import RefTable
-from quorepo.storage.git.ref_table_file import RefsOrigin, read_ref_table, write_ref_table
+from quorepo.storage.git.protocol.peeled_file import BRANCHES, Peeled, peel_without_load
+from quorepo.storage.git.protocol.ref_table import RefTable
+from quorepo.storage.git.protocol.ref_table_file import RefsOrigin, read_ref_table, write_ref_table
 from quorepo.storage.packs.pack_set import PackCache, PackSetDescription, describe
 
 # With fewer refs reading all of them takes no longer than finding out what changed.

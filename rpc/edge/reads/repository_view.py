@@ -26,10 +26,10 @@ from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.edge.reads.loads import Loads, NeedsLoad
 from quorepo.rpc.edge.reads.ref_tables import RefTables, StoredTable
 from quorepo.storage.disk.layout import GroupLayout
-from quorepo.storage.git.advertise import RefsView
-from quorepo.storage.git.peeled_file import BRANCHES, Peeled, peel
-from quorepo.storage.git.ref_table import RefMap, RefRow, RefTable
-from quorepo.storage.git.ref_table_file import RefsOrigin
+from quorepo.storage.git.protocol.advertise import RefsView
+from quorepo.storage.git.protocol.peeled_file import BRANCHES, Peeled, peel
+from quorepo.storage.git.protocol.ref_table import RefMap, RefRow, RefTable
+from quorepo.storage.git.protocol.ref_table_file import RefsOrigin
 from quorepo.storage.moments import Moment
 from quorepo.storage.names import AT
 from quorepo.storage.objectformat import ObjectFormat

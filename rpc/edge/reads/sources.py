@@ -8,8 +8,8 @@ from typing import Literal, Protocol
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.shared_calls import Tell
 from quorepo.storage.errors import QuorepoError, Rejected
-from quorepo.storage.git.advertise import RefsView
-from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
+from quorepo.storage.git.protocol.advertise import RefsView
+from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
 
 # What a reader needs: that the repository exists, its present refs, an object or LFS file that it
 # lacks, or only what it has already. A listing needs the refs, and passes through `corrected`.

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from quorepo.rpc.common.git_over_ssh import DONE
 from quorepo.rpc.edge.request.reply import Bytes, Reply
 from quorepo.rpc.edge.ssh.ssh_client import Client
-from quorepo.storage.git.pktline import FLUSH, read_all
+from quorepo.storage.git.protocol.pktline import FLUSH, read_all
 
 _Answer = Callable[[bytes, Reply], Awaitable[object]]
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.storage.errors import InvalidArgument
-from quorepo.storage.git.pktline import DELIM, FLUSH, Marker, Packet, PktLineReader, encode
+from quorepo.storage.git.protocol.pktline import DELIM, FLUSH, Marker, Packet, PktLineReader, encode
 
 _TEXT_BYTES_MAX = 1024 * 1024  # of one request: 10,000 files of a batch
 _DATA_BYTES = 32 * 1024  # git-lfs's own packets; git's largest is a byte too long for this protocol

@@ -29,7 +29,7 @@ from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.rpc.edge.ssh.lfs_messages import Request, Requests, answer, data, text
 from quorepo.rpc.edge.ssh.ssh_client import SshReply, Streams, pieces
 from quorepo.storage.errors import InvalidArgument, QuorepoError, Unavailable
-from quorepo.storage.git.pktline import DELIM, FLUSH
+from quorepo.storage.git.protocol.pktline import DELIM, FLUSH
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.moments import normalize_address, path_of
 

@@ -29,8 +29,8 @@ from quorepo.rpc.edge.ssh.ssh_client import Client, SshReply, Streams, whole
 from quorepo.rpc.edge.ssh.upload_archive import send_archive
 from quorepo.rpc.edge.writes.push import Pushes
 from quorepo.storage.errors import QuorepoError
-from quorepo.storage.git.advertise import PushClient
-from quorepo.storage.git.pktline import FLUSH, error_packet
+from quorepo.storage.git.protocol.advertise import PushClient
+from quorepo.storage.git.protocol.pktline import FLUSH, error_packet
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.moments import normalize_address
 from quorepo.storage.names import normalize_path

@@ -19,8 +19,8 @@ from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.reply import Reply
 from quorepo.storage.errors import InvalidArgument, NotFound
-from quorepo.storage.git.fetch_answer import sideband
-from quorepo.storage.git.pktline import FLUSH, PktLineReader, encode
+from quorepo.storage.git.protocol.fetch_answer import sideband
+from quorepo.storage.git.protocol.pktline import FLUSH, PktLineReader, encode
 from quorepo.storage.history import streams
 from quorepo.storage.history.archive import FORMATS
 

@@ -36,8 +36,8 @@ from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.disk.layout import CHANGES_KIND, ENTRIES_KIND, derived_name
 from quorepo.storage.errors import QuorepoError, Unavailable
-from quorepo.storage.git.fetch_jobs import Derive
-from quorepo.storage.git.pack_changes import CHANGES_OBJECTS_MIN, SMALL_CHANGES_OBJECTS_MIN
+from quorepo.storage.git.builder.fetch_jobs import Derive
+from quorepo.storage.git.tables.pack_changes import CHANGES_OBJECTS_MIN, SMALL_CHANGES_OBJECTS_MIN
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import fields
 from quorepo.storage.packs.entry_table import TABLE_OBJECTS_MIN

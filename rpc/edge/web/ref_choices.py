@@ -8,7 +8,7 @@ import re
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.reads.visible_commits import spelling
-from quorepo.storage.git.advertise import RefsView
+from quorepo.storage.git.protocol.advertise import RefsView
 from quorepo.storage.packs.packfile import COMMIT
 
 _SHOWN_MAX = 15  # of each kind; the chooser links to the whole lists

@@ -21,7 +21,7 @@ from quorepo.rpc.edge.reads.visible_commits import spelling
 from quorepo.rpc.edge.web.commit_summaries import Summary, summary_of, tag_subject
 from quorepo.rpc.edge.web.page import RepositoryPage, Route
 from quorepo.rpc.edge.web.ref_choices import version_key
-from quorepo.storage.git.ref_table import RefRow, RefTable
+from quorepo.storage.git.protocol.ref_table import RefRow, RefTable
 from quorepo.storage.history.history_source import History
 from quorepo.storage.packs.packfile import COMMIT
 

@@ -10,7 +10,7 @@ import contextlib
 from datetime import UTC, datetime
 from typing import Any
 
-from quorepo.storage.git.walk import commits_between
+from quorepo.storage.git.tables.walk import commits_between
 from quorepo.storage.history.changed_paths import changed_paths
 from quorepo.storage.history.commit_fields import fields_of
 from quorepo.storage.history.history_source import History

@@ -80,15 +80,14 @@ from quorepo.storage.errors import (
     StorageFull,
     Unavailable,
 )
-from quorepo.storage.git.advertise import (
+from quorepo.storage.git.protocol.advertise import (
     PushClient,
     RefsView,
     advertise_receive_pack,
     advertise_unborn,
     with_haves,
 )
-from quorepo.storage.git.pack_changes import CHANGES_OBJECTS_MIN
-from quorepo.storage.git.receive_pack import (
+from quorepo.storage.git.protocol.receive_pack import (
     KEEPALIVE,
     Ng,
     Ok,
@@ -98,6 +97,7 @@ from quorepo.storage.git.receive_pack import (
     push_error,
     push_progress,
 )
+from quorepo.storage.git.tables.pack_changes import CHANGES_OBJECTS_MIN
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.names import last_argument
 from quorepo.storage.objectformat import ObjectFormat

@@ -14,8 +14,8 @@ from itertools import takewhile
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.storage.errors import InvalidArgument
-from quorepo.storage.git.ref_table import RefMap
-from quorepo.storage.git.refnames import check_new_name, check_ref_name
+from quorepo.storage.git.protocol.ref_table import RefMap
+from quorepo.storage.git.protocol.refnames import check_new_name, check_ref_name
 from quorepo.storage.limits import StorageLimits, exceeded_by_name
 from quorepo.storage.objectformat import ObjectFormat
 

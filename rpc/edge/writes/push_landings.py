@@ -19,7 +19,7 @@ from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.writes.landing import LandingRefused, Landings, Receipt, no_branch
 from quorepo.rpc.edge.writes.push_outcome import Outcome
 from quorepo.rpc.edge.writes.verification import Target, Verification, Verified
-from quorepo.storage.git.receive_pack import Ng, Ok
+from quorepo.storage.git.protocol.receive_pack import Ng, Ok
 
 _BRANCHES = b"refs/heads"
 _TOO_OLD = (

@@ -12,7 +12,7 @@ from quorepo.rpc.edge.callbacks.callback_sender import CallbackFailed
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.request.slots import NotAcceptingWork
 from quorepo.storage.errors import DamagedPack, QuorepoError, StorageFull, Unavailable
-from quorepo.storage.git.receive_pack import (
+from quorepo.storage.git.protocol.receive_pack import (
     Ok,
     PushCapabilities,
     PushReport,

@@ -31,7 +31,7 @@ from quorepo.storage.errors import (
     Rejected,
     StorageFull,
 )
-from quorepo.storage.git.receive_pack import Ng, Ok
+from quorepo.storage.git.protocol.receive_pack import Ng, Ok
 from quorepo.storage.objectformat import ObjectFormat
 
 _NOT_TRIED = "not tried, because the outcome of earlier refs is unknown; push again"

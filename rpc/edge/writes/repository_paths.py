@@ -28,7 +28,7 @@ from quorepo.storage.errors import (
     RepositoryNotFound,
     Unavailable,
 )
-from quorepo.storage.git.refnames import check_ref_name
+from quorepo.storage.git.protocol.refnames import check_ref_name
 from quorepo.storage.names import normalize_path
 from quorepo.storage.objectformat import ObjectFormat
 

@@ -24,7 +24,7 @@ from quorepo.rpc.edge.writes.batching import Batches
 from quorepo.storage.disk.layout import new_repository_id
 from quorepo.storage.disk.links import CopyFailed, share
 from quorepo.storage.errors import QuorepoError, Unavailable
-from quorepo.storage.git.fork_reach import Without
+from quorepo.storage.git.tables.fork_reach import Without
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import PackSet, PackSetDescription, describe

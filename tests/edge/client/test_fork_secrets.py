@@ -18,7 +18,7 @@ from support.levels import raise_level
 import quorepo
 from quorepo import errors
 from quorepo.rpc.edge.reads import forks
-from quorepo.storage.git.pack_entries import encode_header
+from quorepo.storage.git.objects.pack_entries import encode_header
 from quorepo.storage.packs.packfile import COMMIT, REF_DELTA, TAG, TREE, TYPE_NAMES
 from quorepo.types import FileAction, RefUpdate, Signature
 from quorepo.v1 import commit_pb2

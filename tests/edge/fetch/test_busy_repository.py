@@ -11,7 +11,7 @@ from support.grpc_api import serving_api
 from support.raw_http import FETCH_TYPE, packet, request
 from support.waiting import eventually
 
-from quorepo.storage.git.fetch_jobs import Derive
+from quorepo.storage.git.builder.fetch_jobs import Derive
 from quorepo.types import RefUpdate
 
 V2 = {"Content-Type": FETCH_TYPE, "Git-Protocol": "version=2"}

@@ -21,10 +21,10 @@ from quorepo.rpc.edge.fetch.pack_stream import send_pack, small_reply
 from quorepo.rpc.edge.fetch.small_replies import SmallReplies
 from quorepo.rpc.edge.shared_calls import SharedCalls, Tell
 from quorepo.storage.errors import DamagedPack, StorageFull, Unavailable
-from quorepo.storage.git.fetch_jobs import BuiltPack
-from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
-from quorepo.storage.git.filters import ObjectFilter
-from quorepo.storage.git.pktline import Marker, read_all
+from quorepo.storage.git.builder.fetch_jobs import BuiltPack
+from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
+from quorepo.storage.git.protocol.filters import ObjectFilter
+from quorepo.storage.git.protocol.pktline import Marker, read_all
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.workers.jobs import Job
 

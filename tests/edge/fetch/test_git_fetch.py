@@ -15,7 +15,7 @@ from support.waiting import PATIENCE_S, eventually
 
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.storage.errors import NotFound, Unavailable
-from quorepo.storage.git.advertise import RefsView, advertise_upload_pack_v0
+from quorepo.storage.git.protocol.advertise import RefsView, advertise_upload_pack_v0
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.workers.jobs import Job
 

@@ -20,8 +20,8 @@ from quorepo.rpc.edge.fetch.pack_stream import send_pack
 from quorepo.rpc.edge.http import sendfile
 from quorepo.rpc.edge.http.smart_http import HttpReply
 from quorepo.storage.errors import Unavailable
-from quorepo.storage.git.fetch_request import FetchRequest
-from quorepo.storage.git.pktline import Marker, read_all
+from quorepo.storage.git.protocol.fetch_request import FetchRequest
+from quorepo.storage.git.protocol.pktline import Marker, read_all
 from quorepo.storage.objectformat import ObjectFormat
 
 REQUEST = FetchRequest(2, (b"x" * 20,), side_band=65520)

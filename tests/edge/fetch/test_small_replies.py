@@ -15,8 +15,8 @@ from quorepo.rpc.edge.fetch.fetch import _Fetch
 from quorepo.rpc.edge.fetch.small_replies import SmallReplies, SmallReply
 from quorepo.rpc.edge.shared_calls import Tell
 from quorepo.storage.errors import DamagedPack
-from quorepo.storage.git.fetch_request import FetchRequest
-from quorepo.storage.git.small_fetch import small_pack
+from quorepo.storage.git.builder.small_fetch import small_pack
+from quorepo.storage.git.protocol.fetch_request import FetchRequest
 from quorepo.storage.packs.read_budget import TooMuchWork
 from quorepo.storage.workers.jobs import Job
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from support.grpc_api import Api
 
-from quorepo.storage.git.ref_table import Block
+from quorepo.storage.git.protocol.ref_table import Block
 from quorepo.v1 import blob_pb2, commit_pb2, common_pb2, diff_pb2, ref_pb2, repository_pb2
 
 DIGEST_BYTES = 8  # of the question, before what a token holds

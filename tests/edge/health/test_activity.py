@@ -36,7 +36,7 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.fetch.fetch_cache import Answer, FetchCache
 from quorepo.rpc.edge.health.activity import SIGN_IN_SCHEME
 from quorepo.rpc.edge.request import request_context
-from quorepo.storage.git.receive_pack import ReceivePackParser
+from quorepo.storage.git.protocol.receive_pack import ReceivePackParser
 from quorepo.v1 import event_pb2, observation_pb2, observation_pb2_grpc, repository_pb2
 
 TOLD = "the admin 'admin' cancelled this request; nothing was changed"

@@ -14,7 +14,7 @@ from support.raw_http import FETCH_TYPE, packet, request
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.edge.access import visible_refs
 from quorepo.rpc.edge.fetch import fetch
-from quorepo.storage.git.ref_table import RefMap, RefRow, RefTable
+from quorepo.storage.git.protocol.ref_table import RefMap, RefRow, RefTable
 from quorepo.storage.objectformat import ObjectFormat
 
 

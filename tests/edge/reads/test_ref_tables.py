@@ -10,7 +10,7 @@ from support.edge import EdgeUnderTest, edge_config, running_edge
 from support.git import WorkTree, git
 
 from quorepo.rpc.edge.reads import ref_tables
-from quorepo.storage.git import peeled_file
+from quorepo.storage.git.protocol import peeled_file
 from quorepo.storage.packs.pack_set import PackSet
 
 

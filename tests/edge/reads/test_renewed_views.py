@@ -8,7 +8,7 @@ from support.grpc_api import Api
 from support.upkeep import run_upkeep
 
 from quorepo.cluster.state import lookups
-from quorepo.storage.git.ref_table import Block
+from quorepo.storage.git.protocol.ref_table import Block
 from quorepo.v1 import ref_pb2
 
 

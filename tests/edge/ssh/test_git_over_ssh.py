@@ -15,7 +15,7 @@ from support.ssh import SshUnderTest, needs_openssh, running_ssh, ssh_command, w
 
 from quorepo.rpc.edge.fetch.fetch import _Fetch
 from quorepo.storage.errors import QuorepoError, Unavailable
-from quorepo.storage.git.pktline import DELIM, FLUSH, encode
+from quorepo.storage.git.protocol.pktline import DELIM, FLUSH, encode
 
 pytestmark = needs_openssh
 VERSIONS = ("0", "1", "2")

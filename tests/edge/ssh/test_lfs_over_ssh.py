@@ -9,7 +9,7 @@ from support.lfs_http import Lfs
 from support.lfs_pointers import oid
 from support.ssh import needs_openssh, running_ssh, ssh_command
 
-from quorepo.storage.git.pktline import DELIM, FLUSH, Marker, encode, read_all
+from quorepo.storage.git.protocol.pktline import DELIM, FLUSH, Marker, encode, read_all
 
 pytestmark = needs_openssh
 

@@ -12,9 +12,9 @@ from bench.raw_fetch import WrongAnswer, objects_sent, pack_of
 from bench.serving_bench import Bench, Results, objects_of
 from support.git import ENVIRONMENT, WorkTree
 
-from quorepo.storage.git.fetch_answer import pack_frames
-from quorepo.storage.git.fetch_request import FetchRequest
-from quorepo.storage.git.pktline import PACKET_BYTES_MAX, encode
+from quorepo.storage.git.protocol.fetch_answer import pack_frames
+from quorepo.storage.git.protocol.fetch_request import FetchRequest
+from quorepo.storage.git.protocol.pktline import PACKET_BYTES_MAX, encode
 
 
 @dataclass

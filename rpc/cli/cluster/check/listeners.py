@@ -20,7 +20,7 @@ from quorepo.rpc.client.cluster_types import NodeStatus
 from quorepo.rpc.client.options import ClientOptions
 from quorepo.rpc.common.client_tls import client_context
 from quorepo.rpc.common.loopback import is_loopback, stays_here
-from quorepo.storage.git import pktline
+from quorepo.storage.git.protocol import pktline
 
 Service = Literal["git-upload-pack", "git-receive-pack"]
 # The advertised refs, and a function that sends one request and returns its answer.

@@ -19,7 +19,7 @@ from dulwich.objects import Blob, Commit, ObjectID, ShaFile, Tree
 from dulwich.pack import PackData, PackInflater, write_pack_header, write_pack_object
 
 from quorepo.storage.errors import InvalidArgument
-from quorepo.storage.git import pktline
+from quorepo.storage.git.protocol import pktline
 
 _FILE_BYTES_MAX = 500_000  # below the usual rules for a file's size
 # dulwich reports some kinds of damage with AssertionError.

@@ -30,7 +30,7 @@ from quorepo.rpc.cli.doctor.secret_checks import check_secret_files
 from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.edge.access.commit_keys import ServerKeys
 from quorepo.storage.errors import ConfigError
-from quorepo.storage.git import signature_formats
+from quorepo.storage.git.signatures import signature_formats
 from quorepo.types import FileAction, RefUpdate, Resolution, Resolved
 from quorepo.v1 import rule_pb2
 

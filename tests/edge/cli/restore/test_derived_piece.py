@@ -9,8 +9,8 @@ from support.git import clone
 
 from quorepo.cluster.backup.archive.upkeep.archive_purge import purge
 from quorepo.cluster.backup.restore import installing
-from quorepo.storage.git import pack_builder, whole_pack
-from quorepo.storage.git.commit_graph import GRAPH_OBJECTS_MIN
+from quorepo.storage.git.builder import pack_builder, whole_pack
+from quorepo.storage.git.tables.commit_graph import GRAPH_OBJECTS_MIN
 
 
 @pytest.fixture

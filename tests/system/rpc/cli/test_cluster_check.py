@@ -15,7 +15,7 @@ from support.demo import Demo
 from support.mock_server import MockServer
 
 import quorepo
-from quorepo.storage.git.pktline import FLUSH, encode
+from quorepo.storage.git.protocol.pktline import FLUSH, encode
 
 ONLY_URL = ("--skip=http", "--skip=grpc")
 

@@ -31,14 +31,14 @@ OUTSIDE = (
     "quorepo.internal.v1.",
     "quorepo.storage.disk.lfs_files.lfs_name.",
     "quorepo.storage.errors.",
-    "quorepo.storage.git.refnames.",
+    "quorepo.storage.git.protocol.refnames.",
     "quorepo.storage.objectformat.",
     "quorepo.v1.",
 )
 # `hash` and `id` differ between processes; `repr` of a str depends on Python's Unicode tables.
 CALLS = {"set", "frozenset", "hash", "id", "repr", "open", "input", "globals", "vars", "print"}
 SQL_WORDS = ("current_time", "current_date", "datetime(", "strftime(", "random(", "randomblob(")
-PURE_MODULES_ELSEWHERE = [FOLDER.parent.parent / "storage" / "git" / "refnames.py"]
+PURE_MODULES_ELSEWHERE = [FOLDER.parent.parent / "storage/git/protocol/refnames.py"]
 
 
 def imported(node: ast.AST) -> list[str]:

@@ -9,7 +9,7 @@ from quorepo.rpc.cli.cluster.check.ledger import Branch, Outage, StaleReads, Tal
 from quorepo.rpc.cli.cluster.check.listeners import Listener, choose_listeners
 from quorepo.rpc.cli.cluster.check.report import make_report, print_report
 from quorepo.rpc.cli.cluster.check.workload import Workload
-from quorepo.storage.git.pktline import FLUSH, encode
+from quorepo.storage.git.protocol.pktline import FLUSH, encode
 
 
 def test_a_missing_push_is_stale_only_once_it_is_known_to_be_stored():

@@ -10,10 +10,10 @@ import pytest
 from support.git import git
 from support.git_http import StoredRepository
 
-from quorepo.storage.git import commit_graph, commit_reader
-from quorepo.storage.git.commit_graph import Commit, commit_graphs
-from quorepo.storage.git.commit_reader import CommitReader
-from quorepo.storage.git.walk import ancestors, commits_between
+from quorepo.storage.git.tables import commit_graph, commit_reader
+from quorepo.storage.git.tables.commit_graph import Commit, commit_graphs
+from quorepo.storage.git.tables.commit_reader import CommitReader
+from quorepo.storage.git.tables.walk import ancestors, commits_between
 from quorepo.storage.packs.pack_set import PackCache, PackSet
 
 

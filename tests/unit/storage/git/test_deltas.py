@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from support.repositories.contents import SHAPES
 from support.repositories.packing import PackWriter, git_bytes, object_id
 
-from quorepo.storage.git.deltas import make_delta, reverse_delta
+from quorepo.storage.git.objects.deltas import make_delta, reverse_delta
 from quorepo.storage.packs.packfile import BLOB
 
 LINES = st.lists(st.sampled_from([b"one\n", b"two\n", b"three\r\n", b"", b"\n", b"four " * 40]))

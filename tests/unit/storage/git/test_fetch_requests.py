@@ -8,21 +8,21 @@ from hypothesis import strategies as st
 from support.jobs import sent
 
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound, QuorepoError
-from quorepo.storage.git import (
-    base_bundle,
+from quorepo.storage.git.builder import base_bundle
+from quorepo.storage.git.protocol import (
     fetch_answer,
     fetch_parser,
     fetch_request,
     object_info,
     upload_pack,
 )
-from quorepo.storage.git.advertise import (
+from quorepo.storage.git.protocol.advertise import (
     RefsView,
     advertise_capabilities_v2,
     advertise_receive_pack,
     advertise_upload_pack_v0,
 )
-from quorepo.storage.git.fetch_request import (
+from quorepo.storage.git.protocol.fetch_request import (
     INFINITE_DEPTH,
     BundleUriRequest,
     FetchRequest,
@@ -30,8 +30,8 @@ from quorepo.storage.git.fetch_request import (
     Negotiation,
     ObjectInfoRequest,
 )
-from quorepo.storage.git.filters import ObjectFilter, parse_filter
-from quorepo.storage.git.pktline import DELIM, FLUSH, Marker, Packet, encode, read_all
+from quorepo.storage.git.protocol.filters import ObjectFilter, parse_filter
+from quorepo.storage.git.protocol.pktline import DELIM, FLUSH, Marker, Packet, encode, read_all
 from quorepo.storage.objectformat import ObjectFormat
 
 A, B, C = (bytes([n]) * 20 for n in (0xA0, 0xB0, 0xC0))

@@ -10,13 +10,14 @@ from support.repositories.contents import SHAPES
 from support.repositories.merging import pushed_in_steps, switch
 from support.repositories.packing import PackStore, PackWriter, commit, git_bytes, object_id, tree
 
-from quorepo.storage.git import delta_plan, pack_changes, pack_part, pack_writer, part_copy
-from quorepo.storage.git.commit_reader import CommitReader
-from quorepo.storage.git.deltas import make_delta
-from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
-from quorepo.storage.git.negotiation import negotiate
-from quorepo.storage.git.pack_builder import build_pack
-from quorepo.storage.git.pack_changes_build import write_pack_changes
+from quorepo.storage.git.builder import delta_plan, pack_part, pack_writer, part_copy
+from quorepo.storage.git.builder.negotiation import negotiate
+from quorepo.storage.git.builder.pack_builder import build_pack
+from quorepo.storage.git.objects.deltas import make_delta
+from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
+from quorepo.storage.git.tables import pack_changes
+from quorepo.storage.git.tables.commit_reader import CommitReader
+from quorepo.storage.git.tables.pack_changes_build import write_pack_changes
 from quorepo.storage.packs.pack_set import PackCache
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
 from quorepo.storage.upkeep.delta_search import SearchOptions

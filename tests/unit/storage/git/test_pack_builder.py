@@ -17,14 +17,14 @@ from support.git import git
 from support.git_http import StoredRepository
 
 from quorepo.storage.errors import StorageFull
-from quorepo.storage.git import upload_pack
-from quorepo.storage.git.commit_reader import CommitReader
-from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
-from quorepo.storage.git.negotiation import negotiate
-from quorepo.storage.git.pack_builder import build_pack
-from quorepo.storage.git.pack_entries import encode_distance, encode_header
-from quorepo.storage.git.pack_writer import write_pack
-from quorepo.storage.git.tree_changes import Selection
+from quorepo.storage.git.builder.negotiation import negotiate
+from quorepo.storage.git.builder.pack_builder import build_pack
+from quorepo.storage.git.builder.pack_writer import write_pack
+from quorepo.storage.git.builder.tree_changes import Selection
+from quorepo.storage.git.objects.pack_entries import encode_distance, encode_header
+from quorepo.storage.git.protocol import upload_pack
+from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
+from quorepo.storage.git.tables.commit_reader import CommitReader
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import OFS_DELTA, PackFile, parse_entry_header

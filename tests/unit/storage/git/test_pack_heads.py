@@ -10,10 +10,10 @@ import pytest
 from support.repositories.packing import PackStore, git_bytes
 from support.repositories.stored_histories import StoredHistory
 
-from quorepo.storage.git.pack_heads import head_of
-from quorepo.storage.git.pack_writer import write_pack
-from quorepo.storage.git.tree_changes import Selection
-from quorepo.storage.git.whole_pack import WholePack
+from quorepo.storage.git.builder.pack_heads import head_of
+from quorepo.storage.git.builder.pack_writer import write_pack
+from quorepo.storage.git.builder.tree_changes import Selection
+from quorepo.storage.git.builder.whole_pack import WholePack
 from quorepo.storage.packs.packfile import PackFile
 
 PUSHES = 12

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorepo.storage.errors import InvalidArgument
-from quorepo.storage.git.fetch_answer import sideband
-from quorepo.storage.git.pktline import (
+from quorepo.storage.git.protocol.fetch_answer import sideband
+from quorepo.storage.git.protocol.pktline import (
     LINE_BYTES_MAX,
     Marker,
     Packet,

@@ -7,11 +7,11 @@ from support.git import git
 from support.git_http import StoredRepository
 
 from quorepo.storage.errors import NotFound
-from quorepo.storage.git.commit_reader import CommitReader
-from quorepo.storage.git.fetch_jobs import Negotiate
-from quorepo.storage.git.fetch_request import FetchRequest
-from quorepo.storage.git.negotiation import negotiate
-from quorepo.storage.git.reachability import VisibleObjects, check_wants
+from quorepo.storage.git.builder.fetch_jobs import Negotiate
+from quorepo.storage.git.builder.negotiation import negotiate
+from quorepo.storage.git.builder.reachability import VisibleObjects, check_wants
+from quorepo.storage.git.protocol.fetch_request import FetchRequest
+from quorepo.storage.git.tables.commit_reader import CommitReader
 
 
 def ids(stored: StoredRepository, *revisions: str) -> list[bytes]:

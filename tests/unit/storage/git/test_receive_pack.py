@@ -13,8 +13,8 @@ from support.git import WorkTree, git, use_ref_files
 from support.git_http import StoredRepository, serve
 
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, QuorepoError
-from quorepo.storage.git.pktline import FLUSH, Marker, encode, read_all
-from quorepo.storage.git.receive_pack import (
+from quorepo.storage.git.protocol.pktline import FLUSH, Marker, encode, read_all
+from quorepo.storage.git.protocol.receive_pack import (
     Ng,
     Ok,
     PushCapabilities,

@@ -9,17 +9,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorepo.storage.git import ref_table
-from quorepo.storage.git.advertise import (
+from quorepo.storage.git.protocol import ref_table
+from quorepo.storage.git.protocol.advertise import (
     RefsView,
     advertise_receive_pack,
     advertise_upload_pack_v0,
 )
-from quorepo.storage.git.fetch_request import LsRefsRequest
-from quorepo.storage.git.pktline import FLUSH, encode
-from quorepo.storage.git.ref_table import Block, RefMap, RefRow, RefTable
-from quorepo.storage.git.ref_table_file import RefsOrigin, read_ref_table, write_ref_table
-from quorepo.storage.git.upload_pack import ls_refs
+from quorepo.storage.git.protocol.fetch_request import LsRefsRequest
+from quorepo.storage.git.protocol.pktline import FLUSH, encode
+from quorepo.storage.git.protocol.ref_table import Block, RefMap, RefRow, RefTable
+from quorepo.storage.git.protocol.ref_table_file import RefsOrigin, read_ref_table, write_ref_table
+from quorepo.storage.git.protocol.upload_pack import ls_refs
 from quorepo.storage.objectformat import ObjectFormat
 
 NAMES = st.lists(st.sampled_from([b"a", b"b", b"\xff", b"ab", b"/x"]), min_size=1, max_size=4).map(

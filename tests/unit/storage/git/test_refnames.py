@@ -9,7 +9,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from support.git import ENVIRONMENT
 
-from quorepo.storage.git.refnames import check_ref_name
+from quorepo.storage.git.protocol.refnames import check_ref_name
 
 # Pieces that the rules are about, far more likely here than in random bytes.
 RULES = b"a / / . .. .lock lock @ { @{ * \\ ~ ^ : ? [ ] - heads HEAD \x7f \x01 \xff \xc3\xa9"

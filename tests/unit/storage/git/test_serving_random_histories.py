@@ -19,16 +19,10 @@ from hypothesis import strategies as st
 from support.git import BARE, ENVIRONMENT, git
 from support.git_http import StoredRepository
 
-from quorepo.storage.git import (
-    delta_plan,
-    pack_changes,
-    pack_part,
-    pack_splice,
-    pack_writer,
-    whole_pack,
-)
-from quorepo.storage.git.pack_changes_build import write_pack_changes
-from quorepo.storage.git.pktline import FLUSH, Marker, PktLineReader, encode
+from quorepo.storage.git.builder import delta_plan, pack_part, pack_splice, pack_writer, whole_pack
+from quorepo.storage.git.protocol.pktline import FLUSH, Marker, PktLineReader, encode
+from quorepo.storage.git.tables import pack_changes
+from quorepo.storage.git.tables.pack_changes_build import write_pack_changes
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.packfile import OFS_DELTA, REF_DELTA, PackFile
 

@@ -13,7 +13,7 @@ import pysequoia
 import pytest
 from pysequoia.packet import PacketPile
 
-from quorepo.storage.git import signature_formats
+from quorepo.storage.git.signatures import signature_formats
 
 DAY_S = 86400
 NOW_S = int(time.time())

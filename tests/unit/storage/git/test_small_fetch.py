@@ -8,8 +8,8 @@ import pytest
 from support.git import git
 from support.git_http import StoredRepository
 
-from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
-from quorepo.storage.git.small_fetch import open_graph, small_pack
+from quorepo.storage.git.builder.small_fetch import open_graph, small_pack
+from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, at_once
 

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.repositories.packing import tree
 
-from quorepo.storage.git.tree_entries import TreeEntries, named_entry, named_entry_pattern
+from quorepo.storage.git.objects.tree_entries import TreeEntries, named_entry, named_entry_pattern
 from quorepo.storage.objectformat import ObjectFormat
 
 NAMES = [b"Makefile", b"a", b"a-b", b"a.b", b"a0", b"lib", b"lib0", b"z"]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorepo.storage.git.tree_modes import KIND_OF
+from quorepo.storage.git.objects.tree_modes import KIND_OF
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
 
 

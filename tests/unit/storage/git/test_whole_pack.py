@@ -13,13 +13,13 @@ from msgspec.structs import asdict
 from support.git import git
 from support.git_http import StoredRepository
 
-from quorepo.storage.git import pack_output, pack_writer, whole_pack
-from quorepo.storage.git.commit_reader import CommitReader
-from quorepo.storage.git.fetch_jobs import BuildPack, Negotiate
-from quorepo.storage.git.fetch_request import FetchRequest
-from quorepo.storage.git.filters import parse_filter
-from quorepo.storage.git.upload_pack import included_tags
-from quorepo.storage.git.whole_pack import first_inside, pack_roots
+from quorepo.storage.git.builder import pack_output, pack_writer, whole_pack
+from quorepo.storage.git.builder.fetch_jobs import BuildPack, Negotiate
+from quorepo.storage.git.builder.whole_pack import first_inside, pack_roots
+from quorepo.storage.git.protocol.fetch_request import FetchRequest
+from quorepo.storage.git.protocol.filters import parse_filter
+from quorepo.storage.git.protocol.upload_pack import included_tags
+from quorepo.storage.git.tables.commit_reader import CommitReader
 from quorepo.storage.packs.pack_roots import PackRoots
 from quorepo.storage.packs.pack_set import PackCache
 

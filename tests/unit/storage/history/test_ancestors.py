@@ -7,7 +7,7 @@ from support.jobs import run_job
 from support.repositories.merging import three_commits
 from support.repositories.packing import PackStore
 
-from quorepo.storage.git.commit_graph import Commit
+from quorepo.storage.git.tables.commit_graph import Commit
 from quorepo.storage.history.ancestors import Ancestors
 from quorepo.storage.history.rule_jobs import FindForced, NewPack
 from quorepo.storage.packs.read_budget import TooMuchWork

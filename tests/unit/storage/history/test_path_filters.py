@@ -11,8 +11,8 @@ from support.git_http import StoredRepository
 from support.repositories import stored_histories
 from support.repositories.packing import PackStore
 
-from quorepo.storage.git import pack_changes
-from quorepo.storage.git.pack_changes_build import write_pack_changes
+from quorepo.storage.git.tables import pack_changes
+from quorepo.storage.git.tables.pack_changes_build import write_pack_changes
 from quorepo.storage.history import first_parents, log_walk
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.log_walk import LogQuery, commits_of

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from support.repositories.stored_histories import StoredHistory
 
 from quorepo.storage.errors import InvalidArgument, NotFound
-from quorepo.storage.git import pack_changes
-from quorepo.storage.git.pack_changes_build import write_pack_changes
+from quorepo.storage.git.tables import pack_changes
+from quorepo.storage.git.tables.pack_changes_build import write_pack_changes
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.log_walk import LogQuery, commits_of, count_commits, count_diverging
 from quorepo.storage.history.merge_base import containing, is_ancestor, merge_bases

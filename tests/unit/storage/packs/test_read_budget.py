@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from support.repositories.packing import PackStore, PackWriter, copy, delta
 
-from quorepo.storage.git.commit_graph import commit_graphs
+from quorepo.storage.git.tables.commit_graph import commit_graphs
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import BLOB

@@ -8,10 +8,10 @@ from support.repositories.contents import SHAPES
 from support.repositories.merging import ids, merge, nothing, pushed_in_steps, switch
 from support.repositories.packing import PackStore, PackWriter, commit, git_bytes, object_id, tree
 
-from quorepo.storage.git.commit_reader import CommitReader
-from quorepo.storage.git.deltas import make_delta
-from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
-from quorepo.storage.git.pack_builder import build_pack
+from quorepo.storage.git.builder.pack_builder import build_pack
+from quorepo.storage.git.objects.deltas import make_delta
+from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
+from quorepo.storage.git.tables.commit_reader import CommitReader
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE

@@ -8,8 +8,13 @@ from hypothesis import strategies as st
 from support.repositories.packing import tree
 
 from quorepo.storage.errors import CorruptPack
-from quorepo.storage.git.deltas import make_delta
-from quorepo.storage.git.tree_deltas import Origin, TreeEnds, replaced_entries, replaced_ranges
+from quorepo.storage.git.objects.deltas import make_delta
+from quorepo.storage.git.objects.tree_deltas import (
+    Origin,
+    TreeEnds,
+    replaced_entries,
+    replaced_ranges,
+)
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.verify.fsck import Fsck
 from quorepo.storage.verify.fsck_policy import FsckPolicy

@@ -28,9 +28,9 @@ from quorepo.storage.errors import (
     Unavailable,
     WorkerBug,
 )
-from quorepo.storage.git.fetch_jobs import BuildPack, Negotiate
-from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
-from quorepo.storage.git.filters import parse_filter
+from quorepo.storage.git.builder.fetch_jobs import BuildPack, Negotiate
+from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
+from quorepo.storage.git.protocol.filters import parse_filter
 from quorepo.storage.history.questions import IsAncestor
 from quorepo.storage.history.streams import Bundle, WriteStream
 from quorepo.storage.limits import StorageLimits

@@ -1,0 +1,1 @@
+"""Negotiates a fetch and builds its pack."""

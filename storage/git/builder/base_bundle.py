@@ -1,0 +1,66 @@
+"""A bundle of a repository's base pack: what a client downloads before it fetches the rest.
+
+Owns which pack is offered, the bundle's header (gitformat-bundle.txt) and the answer to the v2
+command `bundle-uri`. It offers only a closed pack, without what the client may not see
+(`whole_pack.py`). Must not know transports or permissions.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+
+from msgspec import Struct
+
+from quorepo.storage.git.builder.whole_pack import closed_pack, pack_roots, reached_of
+from quorepo.storage.git.protocol.pktline import FLUSH, encode
+from quorepo.storage.git.tables.commit_reader import CommitReader
+from quorepo.storage.objectformat import ObjectFormat
+
+
+class Bundle(Struct):
+    """Describes a git bundle that a client can download before it fetches the rest.
+
+    The file is `header`, then the pack of a clone of `wants`. `digest` names that content.
+    """
+
+    digest: bytes
+    header: bytes
+    wants: tuple[bytes, ...]
+
+
+def base_bundle(reader: CommitReader, tips: Sequence[bytes]) -> Bundle | None:
+    """Describes a bundle of what `tips` reach in the closed pack; None if there is no such pack.
+
+    The names of its refs are made up, since branches move and the bundle stays the same: git keeps
+    them as refs/bundles/base-1 and so on, and only uses them to tell what it has.
+    """
+    pack = closed_pack(reader.objects)
+    found = None if pack is None else reached_of(reader, pack, reader.roots(tips))
+    if pack is None or found is None:
+        return None
+    if found.left_out:  # then without tags, so that the deletion of one changes nothing more
+        commits = wants = tuple(found.commits)
+        digest = hashlib.sha256(b"".join((pack.digest, *commits))).digest()
+    else:
+        roots = pack_roots(reader.objects, pack)
+        commits, wants, digest = roots.commits, roots.commits + roots.tags, pack.digest
+    if not commits:
+        return None
+    lines = [
+        b"%s refs/heads/base-%d\n" % (oid.hex().encode("ascii"), number)
+        for number, oid in enumerate(commits, 1)
+    ]
+    if pack.object_format is ObjectFormat.SHA1:
+        signature = b"# v2 git bundle\n"
+    else:
+        signature = b"# v3 git bundle\n@object-format=%s\n" % pack.object_format.name_bytes
+    return Bundle(digest, signature + b"".join(lines) + b"\n", wants)
+
+
+def bundle_uri_answer(uri: str | None) -> bytes:
+    """The whole answer to `bundle-uri`; an empty list when there is no bundle."""
+    if uri is None:
+        return FLUSH
+    pairs = ("bundle.version=1", "bundle.mode=all", f"bundle.base.uri={uri}")
+    return b"".join(encode(pair.encode("ascii") + b"\n") for pair in pairs) + FLUSH

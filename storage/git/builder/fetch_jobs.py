@@ -1,0 +1,183 @@
+"""The worker jobs of upload-pack, and the job that makes a pack's derived files.
+
+A fetch runs `Negotiate` first, which refuses wants that no visible tip reaches. `BuildPack` follows
+if `upload_pack.sends_pack` says so.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from cachetools import LRUCache
+from msgspec import Struct
+
+from quorepo.storage.errors import DamagedPack, QuorepoError
+from quorepo.storage.git.builder import negotiation as negotiation_module
+from quorepo.storage.git.builder import pack_builder
+from quorepo.storage.git.builder.base_bundle import Bundle, base_bundle
+from quorepo.storage.git.builder.reachability import VisibleObjects
+from quorepo.storage.git.builder.whole_pack import pack_roots
+from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
+from quorepo.storage.git.protocol.object_info import visible_sizes
+from quorepo.storage.git.tables.commit_graph import commit_graphs
+from quorepo.storage.git.tables.commit_reader import CommitCache, CommitReader
+from quorepo.storage.git.tables.entry_types import write_entry_table
+from quorepo.storage.git.tables.pack_changes import pack_changes
+from quorepo.storage.git.tables.pack_changes_build import write_pack_changes
+from quorepo.storage.packs.pack_roots import ROOTS_OBJECTS_MIN
+from quorepo.storage.packs.pack_set import PackSetDescription
+from quorepo.storage.workers.jobs import Job, JobContext
+
+# A worker keeps the parsed commits of the repositories it served last, about 400 bytes each.
+_REPOSITORIES_CACHED_MAX = 4
+
+# A client of a partial clone asks for one object after the other. About 100 bytes per object.
+_VISIBLE_CACHED_MAX = 1_000_000
+
+_visible: dict[tuple[object, ...], VisibleObjects] = {}
+_commit_caches: LRUCache[tuple[Path, int, str], CommitCache] = LRUCache(_REPOSITORIES_CACHED_MAX)
+
+
+class Negotiate(Job[Negotiation]):
+    """The job that negotiates a fetch: finds the common commits, whether they suffice, and where a
+    shallow history ends."""
+
+    name = "negotiate"
+    request: FetchRequest
+    tips: list[bytes]
+    deepen_not: list[bytes]
+
+    def run(self, context: JobContext) -> Negotiation:
+        reader, request, tips = _reader(context.repository), self.request, self.tips
+        visible = None
+        goes_on = request.deepens and request.client_shallow
+        if goes_on or not set(tips).issuperset(request.wants):
+            visible = _visible_objects(context.repository, reader, tips)
+        try:
+            result = negotiation_module.negotiate(reader, request, tips, self.deepen_not, visible)
+        except QuorepoError:
+            # A walk that failed half way must not be continued.
+            _visible.clear()
+            raise
+        if visible is not None and len(visible) > _VISIBLE_CACHED_MAX:
+            _visible.clear()
+        return result
+
+
+class BuiltPack(Struct):
+    """The pack that a worker built for a fetch: a `PackResult` whose parts are (file, start, end).
+
+    `packs` are the digests of the stored packs among these files.
+    """
+
+    pack_bytes: int
+    objects: int
+    parts: tuple[tuple[Path, int, int], ...]
+    is_sealed: bool
+    packs: frozenset[bytes] = frozenset()
+    exceeds_wants: bool = False
+
+
+class BuildPack(Job[BuiltPack]):
+    """The job that writes the pack for a fetch to the new file `out`.
+
+    With `by_reference`, the result may name byte ranges of stored packs instead of copying them.
+    """
+
+    name = "build_pack"
+    request: FetchRequest
+    negotiation: Negotiation
+    tips: list[bytes]
+    tags: list[tuple[bytes, bytes]]
+    out: Path
+    by_reference: bool = False
+
+    def run(self, context: JobContext) -> BuiltPack:
+        result = pack_builder.build_pack(
+            _reader(context.repository),
+            self.request,
+            self.negotiation,
+            self.tags,
+            self.out,
+            context.progress,
+            tips=self.tips,
+            by_reference=self.by_reference,
+        )
+        parts = tuple(
+            (part.pack.path if part.pack else self.out, part.start, part.end)
+            for part in result.parts
+        )
+        packs = frozenset(part.pack.digest for part in result.parts if part.pack)
+        return BuiltPack(
+            result.pack_bytes, result.objects, parts, result.is_sealed, packs, result.exceeds_wants
+        )
+
+    def abandoned_files(self) -> list[Path]:
+        return [self.out]
+
+
+class ObjectSizes(Job[list[int | None]]):
+    """The job that returns the sizes of objects; None for any that no visible ref reaches."""
+
+    name = "object_info"
+    oids: tuple[bytes, ...]
+    tips: list[bytes]
+
+    def run(self, context: JobContext) -> list[int | None]:
+        reader = _reader(context.repository)
+        visible = _visible_objects(context.repository, reader, self.tips)
+        try:
+            return visible_sizes(reader.objects, self.oids, visible)
+        except QuorepoError:
+            _visible.clear()
+            raise
+
+
+class FindBundle(Job[Bundle | None]):
+    """The job that finds the bundle to offer to a cloning client (git's bundle-uri)."""
+
+    name = "bundle"
+    tips: list[bytes]
+
+    def run(self, context: JobContext) -> Bundle | None:
+        return base_bundle(_reader(context.repository), self.tips)
+
+
+class Derive(Job[None]):
+    """The job that builds a pack's derived files, such as its commit graph, unless they exist."""
+
+    name = "derive"
+    digest: bytes
+
+    def run(self, context: JobContext) -> None:
+        objects = context.repository.open()
+        for pack in objects.packs:
+            if pack.digest == self.digest:
+                if not pack.is_sound():  # none of the long work would be stored
+                    raise DamagedPack(f"pack {pack.path.name!r} or its index is damaged")
+                write_entry_table(objects, pack)
+                commit_graphs(objects)
+                if pack.object_count >= ROOTS_OBJECTS_MIN:
+                    pack_roots(objects, pack)
+                if pack_changes(objects, pack) is None:
+                    write_pack_changes(objects, pack, context.progress)
+
+
+def forget_visible() -> None:
+    """Drops the kept walk, which holds its repository's packs open."""
+    _visible.clear()
+
+
+def _visible_objects(
+    repository: PackSetDescription, reader: CommitReader, tips: list[bytes]
+) -> VisibleObjects:
+    """Returns the objects that `tips` reach; reuses the last walk if repository and tips match."""
+    key = (repository.key, *tips)
+    if key not in _visible:
+        _visible.clear()
+        _visible[key] = VisibleObjects(reader, tips)
+    return _visible[key]
+
+
+def _reader(repository: PackSetDescription) -> CommitReader:
+    return CommitReader(repository.open(), _commit_caches.setdefault(repository.key, CommitCache()))

@@ -1,0 +1,97 @@
+"""The negotiation of a fetch: which haves are common, whether they suffice, where history is cut.
+
+Reads objects, writes nothing, knows no wire format. The wants are checked against the visible
+tips here, so nothing may be sent for a request that did not pass through `negotiate`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import islice
+
+from quorepo.storage.git.builder.reachability import VisibleObjects, check_wants
+from quorepo.storage.git.builder.shallow import client_shallow, plan_shallow, reached_above
+from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
+from quorepo.storage.git.tables.commit_graph import is_at_hand
+from quorepo.storage.git.tables.commit_reader import CommitReader, existing
+from quorepo.storage.git.tables.walk import ancestors, wants_reach_common
+from quorepo.storage.packs.pack_set import PackSet
+
+# What is looked for in how many packs: beyond it a worker does it.
+_LOOKUPS_MAX = 20_000
+# A want this far behind the newest commits of so many tips is found in less time than a worker is
+# asked.
+_STEPS_BEHIND_MAX = 100
+_TIPS_MAX = 100
+_HAVES_OF_A_ROUND = 16  # at least, while git has more (fetch-pack.c, INITIAL_FLUSH)
+
+
+def negotiate(
+    reader: CommitReader,
+    request: FetchRequest,
+    tips: Sequence[bytes],
+    deepen_not: Sequence[bytes] = (),
+    visible: VisibleObjects | None = None,
+) -> Negotiation:
+    """Finds a fetch's common objects and shallow boundary, and whether the server is ready.
+
+    `visible` reuses an earlier walk from the same tips. Raises NotFound for a want that no tip
+    reaches, InvalidArgument for an impossible depth.
+    """
+    check_wants(reader, request.wants, tips, visible)
+    wants = reader.roots(request.wants)
+    excluded = reader.roots(deepen_not).commits
+    common = existing(reader.objects, request.haves)
+    # Before protocol 2 the client gets its boundary before it names any have, and every later
+    # round must compute the same boundary.
+    uses_haves = request.deepen_relative and request.version == 2
+    had = reader.roots(common).commits if uses_haves else []
+    plan = plan_shallow(
+        reader, request, wants, lambda: visible or VisibleObjects(reader, tips), excluded, had
+    )
+    ready = False
+    if common and request.wants and not request.done and not request.wait_for_done:
+        ends = client_shallow(reader, request)
+        grafts = {*ends, *plan.shallow}
+        common_commits = reader.roots(common).commits
+        ready = wants_reach_common(reader, wants.commits, common_commits, grafts)
+        if request.version == 2 and len(request.haves) < _HAVES_OF_A_ROUND:
+            # The client has no more to name. Like git, look past the ends, and save it a request.
+            ready = ready or wants_reach_common(reader, wants.commits, common_commits)
+        elif ready and uses_haves and len(ends) > 1:
+            # A branch that the client has not named yet may run through the new boundary.
+            ready = not reached_above(reader, reader.roots(tips).commits, ends, plan.shallow)
+    return Negotiation(tuple(common), ready, plan.shallow, plan.unshallow)
+
+
+def negotiate_at_once(
+    objects: PackSet, request: FetchRequest, tips: Sequence[bytes]
+) -> Negotiation | None:
+    """Returns the result of `negotiate` if it takes only a few steps; else None.
+
+    This covers most clones, and clients that sent `done`. All wants must be `tips` or just behind
+    them, and the client must not be shallow, though it may ask for depth 1.
+    """
+    if request.client_shallow or not (request.done or not request.haves):
+        return None
+    if request.deepens and (request.depth != 1 or request.deepen_relative or request.deepen_not):
+        return None
+    lookups = len(request.wants) + len(request.haves)
+    if lookups * len(objects.packs) > _LOOKUPS_MAX:
+        return None
+    if any(want not in objects for want in request.wants):
+        return None
+    others = set(request.wants).difference(tips)
+    if others and not _are_just_behind(objects, others, tips):
+        return None
+    shallow = CommitReader(objects).roots(request.wants).commits if request.deepens else []
+    return Negotiation(tuple(existing(objects, request.haves)), shallow=tuple(shallow))
+
+
+def _are_just_behind(objects: PackSet, commits: set[bytes], tips: Sequence[bytes]) -> bool:
+    """Whether a short walk from `tips` meets all these commits. False proves nothing."""
+    if len(tips) > _TIPS_MAX or not is_at_hand(objects):
+        return False
+    reader = CommitReader(objects)
+    walk = islice(ancestors(reader, reader.roots(tips).commits), _STEPS_BEHIND_MAX)
+    return any(not commits for _ in map(commits.discard, walk))

@@ -1,0 +1,92 @@
+"""Builds the pack of a small fetch in the serving process.
+
+Most fetches bring a commit or two. Their pack takes a millisecond to build, and a round trip to a
+worker takes two. This module gives up when a pack is not open or the fetch turns out larger
+(`storage/packs/read_budget.py`). It selects and writes objects with the same code as a worker.
+"""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Sequence
+from weakref import WeakKeyDictionary
+
+from quorepo.storage.git.builder.pack_builder import may_be_thin
+from quorepo.storage.git.builder.pack_writer import write_pack
+from quorepo.storage.git.builder.selection import select_objects
+from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
+from quorepo.storage.git.tables.commit_graph import (
+    Commit,
+    commit_graphs,
+    is_at_hand,
+    is_nearly_read,
+)
+from quorepo.storage.git.tables.commit_reader import CommitCache, CommitReader
+from quorepo.storage.packs.open_packs import may_open, open_newest, open_packs
+from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.read_budget import charge, give_up
+
+_SELECTED_MAX = 60  # commits, and objects; above that a worker is worth its turns
+
+_commits: WeakKeyDictionary[PackSet, CommitCache] = WeakKeyDictionary()
+
+
+def open_graph(objects: PackSet, sizes: Sequence[int] | None = None) -> bool:
+    """Loads what `small_pack` needs. In a thread it loads everything; given the packs' `sizes` in
+    bytes, it loads only what the few newest small packs need. False: that would take long."""
+    if objects in _commits:
+        return True
+    if sizes is None:
+        if not (may_open(objects) and is_at_hand(objects)):
+            return False
+        open_packs(objects)
+    elif not open_newest(objects, sizes) or not is_nearly_read(objects):
+        return False
+    commit_graphs(objects)
+    _commits[objects] = CommitCache()
+    return True
+
+
+def small_pack(
+    objects: PackSet,
+    request: FetchRequest,
+    negotiation: Negotiation,
+    tags: Sequence[tuple[bytes, bytes]],
+) -> bytes:
+    """Builds a small fetch's pack in memory, like `pack_builder.build_pack` but without copying
+    ranges of stored packs. Call it inside `read_budget.at_once`.
+
+    Raises TooMuchWork if the fetch is too large, or `objects` are not open.
+    """
+    commits = _commits.get(objects)
+    if commits is None:
+        give_up()
+    reader = _CountingReader(objects, commits)
+    selection = select_objects(reader, request, negotiation, tags, _stay_small)
+    for oid in selection.chosen:
+        if (located := objects.locate(oid)) is not None:
+            pack, offset = located
+            charge(pack.end_of(offset) - offset)
+    file = io.BytesIO()
+    write_pack(
+        file,
+        objects,
+        selection,
+        ofs_delta=request.ofs_delta,
+        thin=may_be_thin(request, negotiation),
+    )
+    return file.getvalue()
+
+
+def _stay_small(count: int) -> None:
+    """Raises TooMuchWork if `count` commits or objects are too many for a small fetch."""
+    if count > _SELECTED_MAX:
+        give_up()
+
+
+class _CountingReader(CommitReader):
+    """A commit reader that charges each read to the budget of a small fetch, to stop long walks."""
+
+    def get(self, oid: bytes) -> Commit:
+        charge(0)
+        return super().get(oid)

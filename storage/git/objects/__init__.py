@@ -1,0 +1,1 @@
+"""The contents of trees, deltas and pack entries."""

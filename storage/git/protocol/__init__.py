@@ -1,0 +1,1 @@
+"""git's wire protocol: parsers and encoders, without sockets."""

@@ -1,0 +1,383 @@
+"""Commits of a pack in a form that walks can read quickly: tree, parents, date, generation.
+
+Owns the content of the derived file `objects/info/quorepo-<digest of the pack>.commits`
+(`derived.py`). It is never asked whether an object exists: it belongs to one pack, by digest, and
+carries a checksum; what is not exactly as expected is made anew from the pack. Packs of few objects
+get no file, they are scanned when first needed.
+
+The generation is git's "corrected commit date" (gitformat-commit-graph(5)): the committer date, or
+one more than the largest generation of a parent. So it grows from parent to child however
+committers' clocks were set, and it does not depend on which packs hold the commits.
+
+    magic 8, hash bytes u16, pack digest 32, commits u32, parents in all u32, SHA-256 of the rest 32
+    256 × u32: how many ids begin with this byte or a smaller one
+    ids, sorted; per commit: tree, date u64, generation u64, first and end of its parents u32, u32
+    parents, as ids
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import mmap
+import struct
+from array import array
+from binascii import Error as HexError
+from binascii import unhexlify
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from typing import NamedTuple
+from weakref import WeakKeyDictionary
+
+from quorepo.storage.disk.layout import COMMITS_KIND
+from quorepo.storage.errors import CorruptPack
+from quorepo.storage.git.tables.derived import has_derived, read_derived, write_derived
+from quorepo.storage.git.tables.entry_types import entry_types
+from quorepo.storage.logs import fields
+from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.packfile import COMMIT, PackFile
+from quorepo.storage.packs.read_budget import give_up
+
+log = logging.getLogger(__name__)
+
+_MAGIC = b"QUOCOM\0\1"
+_HEADER = struct.Struct(">8sH32sLL32s")
+_FANOUT = struct.Struct(">256L")
+# Packs of fewer objects are scanned by every process that reads them.
+GRAPH_OBJECTS_MIN = 2000
+_SCANNED_AT_ONCE_MAX = 100
+_SCANNED_IDS_MAX = 128  # a search in so many bytes takes as long as one step of a bisection
+_GENERATION_MAX = (1 << 64) - 1
+
+
+class Commit(NamedTuple):
+    """A commit's tree, parents, committer date in seconds since 1970, and generation number."""
+
+    tree: bytes
+    parents: tuple[bytes, ...]
+    date: int
+    generation: int = 0
+
+
+class CommitGraph:
+    """A table of one pack's commits for fast history walks, like git's commit-graph.
+
+    Immutable; `get` is all that walks need.
+    """
+
+    def __init__(self, commits: Mapping[bytes, Commit]) -> None:
+        self.get: Callable[[bytes], Commit | None] = commits.get
+        self.count = len(commits)
+        self._commits: Mapping[bytes, Commit] | _MappedCommits = commits
+        self._sorted: list[bytes] | None = None
+
+    @classmethod
+    def from_file(cls, contents: bytes | mmap.mmap, pack: PackFile) -> CommitGraph | None:
+        """Reads a graph from its file; None if the file is damaged or belongs to another pack."""
+        width = pack.object_format.hash_bytes
+        if len(contents) < _HEADER.size + _FANOUT.size:
+            return None
+        magic, hash_bytes, digest, count, parents, checksum = _HEADER.unpack_from(contents)
+        record = _record(width)
+        size = _HEADER.size + _FANOUT.size + count * (width + record.size) + parents * width
+        if (magic, hash_bytes, digest, size) != (_MAGIC, width, pack.digest, len(contents)):
+            return None
+        with memoryview(contents) as view:
+            if hashlib.sha256(view[_HEADER.size :]).digest() != checksum:
+                return None
+        graph = cls({})
+        graph.count = count
+        graph._commits = mapped = _MappedCommits(contents, width, count)
+        graph.get = mapped.get
+        return graph
+
+    def oids(self) -> list[bytes]:
+        """Returns the sorted ids of all commits."""
+        commits = self._commits
+        return commits.oids() if isinstance(commits, _MappedCommits) else sorted(commits)
+
+    def parent_count(self) -> int:
+        """Parents of all commits together, wherever they lie."""
+        commits = self._commits
+        if isinstance(commits, _MappedCommits):
+            return commits.parent_count
+        return sum(len(commit.parents) for commit in commits.values())
+
+    def oid_at(self, position: int) -> bytes:
+        """The commit at a place among `oids`."""
+        commits = self._commits
+        if isinstance(commits, _MappedCommits):
+            return commits._id_at(position)
+        if self._sorted is None:
+            self._sorted = self.oids()
+        return self._sorted[position]
+
+    def position(self, oid: bytes) -> int | None:
+        """The place of a commit among `oids`; None when it is not here."""
+        commits = self._commits
+        if isinstance(commits, _MappedCommits):
+            return commits.find(oid)
+        if oid not in commits:
+            return None
+        if self._sorted is None:
+            self._sorted = self.oids()
+        return bisect_left(self._sorted, oid)
+
+    def positions(self, oids: Set[bytes]) -> dict[bytes, int]:
+        """Maps those of these commits that are here to their `position`."""
+        commits = self._commits
+        if isinstance(commits, _MappedCommits):
+            return {oid: place for oid in oids if (place := commits.find(oid)) is not None}
+        here = commits.keys() & oids
+        if here and self._sorted is None:
+            self._sorted = self.oids()
+        return {oid: bisect_left(self._sorted or (), oid) for oid in here}
+
+
+class _MappedCommits:
+    def __init__(self, contents: bytes | mmap.mmap, width: int, count: int) -> None:
+        self._contents = contents
+        self._width = width
+        self._fanout = _FANOUT.unpack_from(contents, _HEADER.size)
+        self._ids = _HEADER.size + _FANOUT.size
+        self._record = _record(width)
+        self._records = self._ids + count * width
+        self._parents = self._records + count * self._record.size
+        self._positions = range(count)
+        self.parent_count = (len(contents) - self._parents) // width
+
+    def find(self, oid: bytes) -> int | None:
+        first = oid[0]
+        low = self._fanout[first - 1] if first else 0
+        high = self._fanout[first]
+        while high - low > _SCANNED_IDS_MAX:
+            middle = (low + high) // 2
+            low, high = (low, middle) if oid < self._id_at(middle) else (middle, high)
+        ids, width = self._ids, self._width
+        place = self._contents.find(oid, ids + low * width, ids + high * width)
+        while place >= 0 and (place - ids) % width:
+            place = self._contents.find(oid, place + 1, ids + high * width)
+        return None if place < 0 else (place - ids) // width
+
+    def oids(self) -> list[bytes]:
+        return [self._id_at(position) for position in self._positions]
+
+    def get(self, oid: bytes) -> Commit | None:
+        position = self.find(oid)
+        if position is None:
+            return None
+        tree, date, generation, first, end = self._record.unpack_from(
+            self._contents, self._records + position * self._record.size
+        )
+        width, start = self._width, self._parents
+        parents = [
+            self._contents[start + number * width : start + (number + 1) * width]
+            for number in range(first, end)
+        ]
+        return Commit(tree, tuple(parents), date, generation)
+
+    def _id_at(self, position: int) -> bytes:
+        start = self._ids + position * self._width
+        return self._contents[start : start + self._width]
+
+
+_graphs: WeakKeyDictionary[PackFile, CommitGraph] = WeakKeyDictionary()
+
+
+def commit_graph_of(objects: PackSet, pack: PackFile) -> CommitGraph:
+    """Returns the commit graph of one pack of `objects`, loading or building it if needed."""
+    if pack not in _graphs:
+        commit_graphs(objects)
+    return _graphs[pack]
+
+
+def commit_graphs(objects: PackSet) -> list[CommitGraph]:
+    """Returns the graph of each pack that holds commits, loading or building it if needed."""
+    missing = [pack for pack in objects.packs if pack not in _graphs]
+    if missing:
+        _provide(objects, missing)
+    graphs = [_graphs[pack] for pack in objects.packs]
+    return [graph for graph in graphs if graph.count]
+
+
+def scan_in_memory(stored: PackSet, objects: PackSet) -> None:
+    """Makes the graphs of the packs that `objects` has behind those of `stored`. It writes no files
+    for them, because they belong to no repository yet."""
+    found = {pack: scan_commits(objects, pack) for pack in objects.packs[len(stored.packs) :]}
+    _assign_generations(list(found.values()), [graph.get for graph in commit_graphs(stored)])
+    _graphs.update({pack: CommitGraph(commits) for pack, commits in found.items()})
+
+
+def is_at_hand(objects: PackSet) -> bool:
+    """Returns whether `commit_graphs` takes milliseconds, because all large packs have a graph."""
+    return all(
+        pack in _graphs or pack.object_count < GRAPH_OBJECTS_MIN or has_derived(pack, COMMITS_KIND)
+        for pack in objects.packs
+    )
+
+
+def is_nearly_read(objects: PackSet) -> bool:
+    """Returns whether `commit_graphs` takes about a millisecond, because nearly all is cached."""
+    missing = [pack for pack in objects.packs if pack not in _graphs]
+    return sum(pack.object_count for pack in missing) <= _SCANNED_AT_ONCE_MAX
+
+
+def _provide(objects: PackSet, missing: Sequence[PackFile]) -> None:
+    give_up()
+    known = [_graphs[pack].get for pack in objects.packs if pack in _graphs]
+    unread = []
+    for pack in missing:
+        graph = None
+        if pack.object_count >= GRAPH_OBJECTS_MIN:
+            graph = _read(pack)
+        if graph is None:
+            unread.append(pack)
+        else:
+            _graphs[pack] = graph
+            known.append(graph.get)
+    found = {pack: scan_commits(objects, pack) for pack in unread}
+    _assign_generations(list(found.values()), known)
+    width = objects.object_format.hash_bytes
+    large = [pack for pack in found if pack.object_count >= GRAPH_OBJECTS_MIN]
+    if large and are_sources_sound(objects, large):
+        for pack in large:
+            write_derived(pack, COMMITS_KIND, _encode(pack.digest, width, found[pack]))
+    _graphs.update({pack: CommitGraph(commits) for pack, commits in found.items()})
+
+
+def are_sources_sound(objects: PackSet, packs: Sequence[PackFile]) -> bool:
+    """Verifies the checksums of `packs`, and of all packs without a stored commit graph.
+
+    The latter may hold the parents of the commits in `packs`.
+    """
+    sources = (one for one in objects.packs if one in packs or not has_derived(one, COMMITS_KIND))
+    return all(pack.is_sound() for pack in sources)
+
+
+def scan_commits(objects: PackSet, pack: PackFile) -> dict[bytes, Commit]:
+    """All commits of a pack, generations still 0."""
+    width = pack.object_format.hash_bytes
+    commits: dict[bytes, Commit] = {}
+    for offset, kind in zip(pack.iter_offsets(), entry_types(objects, pack), strict=True):
+        if kind == COMMIT:
+            oid = pack.oid_at(offset)
+            commits[oid] = parse_commit(objects.get_at(pack, offset)[1], oid, width)
+    return commits
+
+
+def _assign_generations(
+    found: Sequence[dict[bytes, Commit]], known: Sequence[Callable[[bytes], Commit | None]]
+) -> None:
+    """Give every commit in `found` its generation; parents may lie in any of them or in `known`."""
+    generations: dict[bytes, int] = {}
+    unknown: dict[bytes, Commit] = {}
+    for commits in found:
+        unknown.update(commits)
+
+    def generation_of(oid: bytes) -> int:
+        for get in known:
+            commit = get(oid)
+            if commit is not None:
+                return commit.generation
+        return 0  # beyond the border of a shallow history
+
+    for start in unknown:
+        pending = [start]
+        while pending:
+            oid = pending[-1]
+            if oid in generations:
+                pending.pop()
+                continue
+            commit = unknown[oid]
+            first = [p for p in commit.parents if p in unknown and p not in generations]
+            if first:
+                pending += first
+                continue
+            highest = max(
+                (generations[p] if p in unknown else generation_of(p) for p in commit.parents),
+                default=-1,
+            )
+            generations[oid] = min(max(commit.date, highest + 1), _GENERATION_MAX)
+            pending.pop()
+    for commits in found:
+        for oid, commit in commits.items():
+            commits[oid] = Commit(commit.tree, commit.parents, commit.date, generations[oid])
+
+
+def parse_commit(content: bytes, oid: bytes, hash_bytes: int) -> Commit:
+    """The commit `oid` with this content, generation 0. Raises CorruptPack when it is no commit."""
+    width = 2 * hash_bytes
+    if not content.startswith(b"tree "):
+        raise CorruptPack(f"object {oid.hex()} is not a commit")
+    try:
+        tree = unhexlify(content[5 : 5 + width])
+        position = 6 + width
+        parents = []
+        while content.startswith(b"parent ", position):
+            parents.append(unhexlify(content[position + 7 : position + 7 + width]))
+            position += 8 + width
+    except HexError:
+        raise CorruptPack(f"object {oid.hex()} refers to a malformed object id") from None
+    return Commit(tree, tuple(parents), _committer_date(content, position))
+
+
+def _committer_date(content: bytes, position: int) -> int:
+    """Returns the committer's Unix time; 0 if it is unreadable, which fsck may allow."""
+    start = content.find(b"\ncommitter ", position - 1)
+    if start < 0:
+        return 0
+    end = content.find(b"\n", start + 1)
+    line = content[start : end if end >= 0 else len(content)]
+    words = line[line.rfind(b">") + 1 :].split()
+    if not words or not words[0].isdigit() or len(words[0]) > 18:
+        return 0
+    return int(words[0])
+
+
+def _record(width: int) -> struct.Struct:
+    return struct.Struct(f">{width}sQQLL")
+
+
+def _read(pack: PackFile) -> CommitGraph | None:
+    contents = read_derived(pack, COMMITS_KIND)
+    if contents is None:
+        return None
+    graph = CommitGraph.from_file(contents, pack)
+    if graph is None:
+        log.warning("commit graph is damaged; rebuilding it", extra=fields(pack=pack.path.name))
+    return graph
+
+
+def encode_closed_graph(digest: bytes, width: int, commits: dict[bytes, Commit]) -> bytes:
+    """The file of a pack that holds all parents of its `commits`; sets their generations."""
+    _assign_generations([commits], ())
+    return _encode(digest, width, commits)
+
+
+def _encode(digest: bytes, width: int, commits: Mapping[bytes, Commit]) -> bytes:
+    record = _record(width)
+    oids = sorted(commits)
+    records: list[bytes] = []
+    parents: list[bytes] = []
+    for oid in oids:
+        commit = commits[oid]
+        first = len(parents)
+        parents += commit.parents
+        records.append(
+            record.pack(commit.tree, commit.date, commit.generation, first, len(parents))
+        )
+    fanout = _FANOUT.pack(*_cumulated(oids))
+    body = b"".join([fanout, *oids, *records, *parents])
+    checksum = hashlib.sha256(body).digest()
+    header = _HEADER.pack(_MAGIC, width, digest, len(oids), len(parents), checksum)
+    return header + body
+
+
+def _cumulated(oids: Iterable[bytes]) -> Iterable[int]:
+    counts = array("L", bytes(256 * array("L").itemsize))
+    for oid in oids:
+        counts[oid[0]] += 1
+    total = 0
+    for count in counts:
+        total += count
+        yield total

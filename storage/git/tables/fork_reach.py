@@ -1,0 +1,167 @@
+"""Finds which objects the refs of a fork reach, or once reached.
+
+A fork shares its source's packs, and these also hold objects that no ref of the fork ever reached.
+Owns the walk that tells the two apart. Between two prunes the reached objects only become more, so
+one walk serves all revisions. Must not know where the values of refs come from.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections import deque
+from collections.abc import Callable, Iterable
+
+from cachetools import LRUCache
+from msgspec import Struct
+
+from quorepo.storage.caches import trim
+from quorepo.storage.errors import CorruptPack, NotFound
+from quorepo.storage.git.objects.tree_modes import KIND_OF
+from quorepo.storage.git.tables.commit_reader import CommitReader, tree_entry_pattern
+from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.packfile import BLOB, COMMIT, TAG, TREE, PackFile
+from quorepo.storage.workers.jobs import Job, JobContext
+
+_WALKS_CACHED_MAX = 64
+_OBJECTS_CACHED_MAX = 2_000_000  # of all walks of a worker together; about 120 bytes each
+
+
+class RefValues(Struct):
+    """The object ids that a fork's refs have or had. Within one `epoch` the list only grows."""
+
+    epoch: tuple[int, ...]
+    oids: list[bytes]
+
+
+class Reach:
+    """Finds whether a fork's refs reach an object, by a walk with the newest commits first.
+
+    Each call of `has` resumes the walk. An instance is valid for one `RefValues.epoch`, and is not
+    thread-safe.
+    """
+
+    def __init__(self) -> None:
+        self.found: set[bytes] = set()
+        self._unread: list[bytes] = []  # found; the walk has yet to look at them
+        self._commits: list[tuple[int, tuple[bytes, ...]]] = []  # heap of (-generation, parents)
+        self._trees: deque[bytes] = deque()
+        self._entered: set[bytes] = set()
+        # Pruned, or newer than the revision that was asked. Other packs may have them.
+        self._absent: list[bytes] = []
+        self._absent_from: list[bytes] = []  # digests
+
+    def add(self, oids: Iterable[bytes]) -> None:
+        """Marks these objects as reachable, and queues the new ones for the walk."""
+        new = set(oids) - self.found
+        self._unread += new
+        self.found |= new
+
+    def has(
+        self, reader: CommitReader, oid: bytes, spend: Callable[[], None] = lambda: None
+    ) -> bool:
+        """Whether the stored object `oid` is reached. Only a tree or a blob makes the walk read
+        trees. `spend` is called before each step; if it raises, the next question goes on there.
+        """
+        if oid in self.found:
+            return True
+        kind = reader.objects.object_type(oid)
+        is_content = kind in (TREE, BLOB)
+        # No commit reaches a tag, or a commit of its own or a higher generation.
+        floor = reader.get(oid).generation if kind == COMMIT else -1 if is_content else math.inf
+        if (digests := [pack.digest for pack in reader.objects.packs]) != self._absent_from:
+            self._unread += self._absent
+            self._absent, self._absent_from = [], digests
+        while oid not in self.found:
+            if self._unread:
+                spend()
+                following = self._read(reader, self._unread[-1])
+                self._unread.pop()
+                self.add(following)
+            elif is_content and self._trees:
+                spend()
+                self._enter(reader.objects)
+            elif self._commits and -self._commits[0][0] > floor:
+                self.add(heapq.heappop(self._commits)[1])
+            else:
+                return False
+        return True
+
+    def _read(self, reader: CommitReader, oid: bytes) -> list[bytes]:
+        """Queues an object by its type. Returns the target of a tag."""
+        try:
+            commit = reader.get(oid)
+        except NotFound:
+            self._absent.append(oid)
+        except CorruptPack:  # it is no commit
+            kind = reader.objects.object_type(oid)
+            if kind == TAG:
+                return [reader.tag_target(oid)]
+            if kind == COMMIT:
+                raise
+            if kind == TREE:
+                self._trees.append(oid)
+        else:
+            heapq.heappush(self._commits, (-commit.generation, commit.parents))
+            self._trees.append(commit.tree)
+        return []
+
+    def _enter(self, objects: PackSet) -> None:
+        """Reads the next tree. A gitlink names a commit of another repository: it reaches none."""
+        tree = self._trees[0]
+        entries = []
+        if tree not in objects:
+            self._absent.append(tree)
+        elif tree not in self._entered:
+            pattern = tree_entry_pattern(objects.object_format.hash_bytes)
+            entries = pattern.findall(objects.get(tree)[1])
+            self._entered.add(tree)
+        self.found.add(self._trees.popleft())
+        for mode, oid in entries:
+            if oid not in self.found and KIND_OF[mode] != COMMIT:
+                self.found.add(oid)
+                if KIND_OF[mode] == TREE:
+                    self._trees.appendleft(oid)
+
+
+class Without(PackSet):
+    """A view of the pack set `whole` that hides commits and tags if `is_reached` returns False."""
+
+    def __init__(self, whole: PackSet, is_reached: Callable[[bytes], bool]) -> None:
+        super().__init__((), whole.object_format, whole._cache)
+        self._whole = whole
+        self._is_reached = is_reached
+
+    def locate(self, oid: bytes) -> tuple[PackFile, int] | None:
+        located = self._whole.locate(oid)
+        if located is None or self.type_at(*located) in (TREE, BLOB) or self._is_reached(oid):
+            return located
+        return None
+
+
+_walks: LRUCache[tuple[object, ...], Reach] = LRUCache(_WALKS_CACHED_MAX)
+
+
+def reached_in_worker(
+    context: JobContext, objects: PackSet, values: RefValues
+) -> Callable[[bytes], bool]:
+    """Tells whether `values` reach a stored object. Resumes the walk of this worker's last job."""
+    key = (context.repository.key, values.epoch)
+    reach = _walks.pop(key, None) or Reach()
+    trim(_walks, _OBJECTS_CACHED_MAX, lambda walk: len(walk.found))
+    _walks[key] = reach
+    reach.add(values.oids)
+    reader = CommitReader(objects)
+    return lambda oid: reach.has(reader, oid)
+
+
+class FindReached(Job[set[bytes]]):
+    """The job that finds which of the stored objects `oids` a fork's ref `values` reach."""
+
+    name = "reached"
+    values: RefValues
+    oids: list[bytes]
+
+    def run(self, context: JobContext) -> set[bytes]:
+        is_reached = reached_in_worker(context, context.repository.open(), self.values)
+        return set(filter(is_reached, self.oids))

@@ -1,0 +1,311 @@
+"""A table of the objects that each commit of a pack changed, by the numbers of their entries.
+
+Owns the derived file `objects/info/quorepo-<digest of the pack>.changes4` (`derived.py`): for each
+commit its own entry and those of the trees and files that none of its parents has at the same path,
+each with what stood there before. With it a fetch of a thousand commits is a union of a thousand
+short lists, and no tree is read; a blame finds the versions of a file by it. The file also has the
+hashes of the paths that differ from a commit's first parent, for the history of a path, and the
+offset and base of each entry, for a clone with gaps. `pack_changes_build.py` makes it; without it
+all is answered from the trees.
+
+The *number* of an entry is its place in the order of the file. The *rank* of a commit is its place
+in the order of generation, so parents come first. A commit is *complete* when all that it changed
+is in the pack; nothing is known here of one that is not. Must not know requests.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import mmap
+import struct
+import sys
+import zlib
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import groupby
+from weakref import WeakKeyDictionary
+
+from quorepo.storage.disk.layout import CHANGES_KIND
+from quorepo.storage.git.tables.commit_graph import CommitGraph, commit_graph_of
+from quorepo.storage.git.tables.derived import read_derived, remove_derived
+from quorepo.storage.logs import fields
+from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.packfile import PackFile
+from quorepo.storage.packs.read_budget import give_up
+
+log = logging.getLogger(__name__)
+
+# A smaller pack gets a table only in a larger repository, where a fetch may span many such packs.
+CHANGES_OBJECTS_MIN = 2000
+SMALL_CHANGES_OBJECTS_MIN = 64
+NOTHING = 0xFFFFFFFF
+ANY_PATH = 0  # in the place of the hashes of too many paths
+
+_MAGIC = b"QUOCHG\0\4"
+# Magic, pack digest, checksum, byte order, then counts: commits, entries, items, extras, paths.
+_HEADER = struct.Struct("=8s32s32sLLLLLL")
+_BYTE_ORDER = 0x01020304
+_NUMBER_BYTES = 4
+_ANCHOR_RANKS, _ANCHORS_MAX = 1024, 4
+
+
+@dataclass
+class ChangeTables:
+    """The arrays that record what each commit of a pack changed; `array("I")` unless noted."""
+
+    ranks: array[int] = field(default_factory=lambda: array("I"))  # by position in the graph
+    starts: array[int] = field(default_factory=lambda: array("I"))  # by rank, and one more
+    parents: array[int] = field(default_factory=lambda: array("I"))  # first parent's rank, by rank
+    extras: array[int] = field(default_factory=lambda: array("I"))  # rank, rank of another parent
+    entries: array[int] = field(default_factory=lambda: array("I"))  # numbers, by item
+    earlier: array[int] = field(default_factory=lambda: array("I"))  # numbers or NOTHING, by item
+    first: array[int] = field(default_factory=lambda: array("I"))  # rank or NOTHING, by number
+    bases: array[int] = field(default_factory=lambda: array("I"))  # number or NOTHING, by number
+    path_starts: array[int] = field(default_factory=lambda: array("I"))  # by rank, and one more
+    paths: array[int] = field(default_factory=lambda: array("I"))  # each `path_hash`, or ANY_PATH
+    offsets: array[int] = field(default_factory=lambda: array("Q"))  # by number, and the end
+    complete: bytearray = field(default_factory=bytearray)  # 0 or 1 by rank
+    types: bytearray = field(default_factory=bytearray)  # by number
+
+
+def path_hash(path: bytes) -> int:
+    """Hashes a path for the table of changed paths. Two paths may have the same hash."""
+    return zlib.crc32(path)
+
+
+class PackChanges:
+    """An immutable index of the trees and blobs that each commit of one pack changed."""
+
+    def __init__(self, contents: mmap.mmap, graph: CommitGraph) -> None:
+        """Reads the tables in place from a mapped file, which must have passed `_checked`."""
+        *_, commits, entries, items, extras, paths = _HEADER.unpack_from(contents)
+        self.graph = graph
+        self._contents = contents
+        self._position = _HEADER.size
+        self.ranks = self._table(commits)  # by position in the graph
+        self._starts = self._table(commits + 1)
+        self._parents = self._table(commits)
+        pairs = self._table(2 * extras).tolist()
+        self._items = self._position
+        self._entries = self._table(items)
+        self._earlier = self._table(items)
+        self._firsts = self._position
+        self._first = self._table(entries)
+        self.bases = self._table(entries)  # by number: that of a delta's base, or NOTHING
+        self._path_starts = self._table(commits + 1)
+        self._hashes = self._position
+        self._paths = self._table(paths)
+        self.offsets = self._table(2 * (entries + 1)).cast("B").cast("Q")  # the last is the end
+        view = memoryview(contents)
+        self._complete = view[self._position : self._position + commits]
+        self.types = view[self._position + commits : self._position + commits + entries]
+        self._extras: dict[int, list[int]] = {}
+        for rank, parent in zip(pairs[::2], pairs[1::2], strict=True):
+            self._extras.setdefault(rank, []).append(parent)
+        self.commit_count: int = commits
+        self._anchors: dict[int, bytes] = {}  # never changed in place, because threads share it
+        # Whether all that its commits have is in it: their parents, trees and files.
+        inside = commits - self._parents.tolist().count(NOTHING) + extras
+        self.is_closed = bytes(self._complete).count(0) == 0 and inside == graph.parent_count()
+
+    def rank(self, oid: bytes) -> int | None:
+        """The rank of a commit of the pack."""
+        position = self.graph.position(oid)
+        return None if position is None else self.ranks[position]
+
+    def is_complete(self, rank: int) -> bool:
+        """Whether all that the commit changed is in the pack."""
+        return bool(self._complete[rank])
+
+    def changed(self, ranks: Iterable[int]) -> dict[int, int]:
+        """Maps the entry numbers of these commits, and of the objects that they changed, to the
+        number of the previous object at the same path, or to NOTHING."""
+        found: dict[int, int] = {}
+        starts, entries, earlier = self._starts, self._entries, self._earlier
+        # Consecutive ranks are one slice. It is read backwards, so that the oldest commit decides.
+        for _, run in groupby(enumerate(sorted(ranks, reverse=True)), key=sum):
+            steps = list(run)
+            items = slice(starts[steps[-1][1]], starts[steps[0][1] + 1])
+            found.update(
+                zip(entries[items].tolist()[::-1], earlier[items].tolist()[::-1], strict=True)
+            )
+        return found
+
+    def ancestors(self, ranks: Sequence[int]) -> bytearray:
+        """Returns a byte for each rank: 1 for these commits and what they reach inside the pack."""
+        if not ranks:
+            return bytearray(self.commit_count)
+        # Most of the walk is the same for all fetches, so it is kept for a few commits far apart.
+        anchor, parents = max(ranks), self._parents
+        below = anchor - anchor % _ANCHOR_RANKS
+        while anchor > below and parents[anchor] != NOTHING:
+            anchor = parents[anchor]
+        marks = self._anchors.get(anchor)
+        if marks is None:
+            marks = bytes(self._marked(bytearray(self.commit_count), [anchor]))
+            self._anchors = dict([*self._anchors.items(), (anchor, marks)][-_ANCHORS_MAX:])
+        return self._marked(bytearray(marks), ranks)
+
+    def _marked(self, marks: bytearray, ranks: Iterable[int]) -> bytearray:
+        """Marks these commits and their ancestors. All ancestors of a marked commit are marked."""
+        parents, extras = self._parents, self._extras
+        pending = list(ranks)
+        while pending:
+            rank = pending.pop()
+            while rank != NOTHING and not marks[rank]:
+                marks[rank] = 1
+                if rank in extras:
+                    pending += extras[rank]
+                rank = parents[rank]
+        return marks
+
+    def not_brought_by(self, numbers: Iterable[int], marks: bytearray) -> list[int]:
+        """Filters entries that `changed` has returned: keeps those whose `first` is not marked."""
+        first = self._first
+        return [number for number in numbers if not marks[first[number]]]
+
+    def unreached(self, marks: bytearray) -> set[int]:
+        """Returns the numbers of the entries that no marked commit reaches, all tags included.
+
+        `marks` come from `ancestors`, and the table must be closed.
+        """
+        others = [rank for rank, mark in enumerate(marks) if not mark]
+        found = {number for number in self.changed(others) if not marks[self._first[number]]}
+        starts, low = self._starts, min(others, default=self.commit_count)
+        for high in (*others, self.commit_count):  # a later commit may have brought the same
+            found.difference_update(self._entries[starts[low] : starts[high]])
+            low = high + 1
+        found.update(self._places(NOTHING, self._firsts, 0, len(self._first)))
+        return found
+
+    def number_at(self, offset: int) -> int:
+        """Returns the number of the entry at an offset. Unlike `PackFile.number_at`, it need not
+        first sort the offsets of a pack without `.entries`."""
+        return bisect_left(self.offsets, offset)
+
+    def may_change(self, rank: int, hashes: frozenset[int]) -> bool:
+        """Whether the commit may differ from its first parent at the paths with these hashes."""
+        paths = self._paths[self._path_starts[rank] : self._path_starts[rank + 1]]
+        return ANY_PATH in paths or not hashes.isdisjoint(paths)
+
+    def last_with(self, hashes: Iterable[int], low: int, high: int) -> int:
+        """Returns the highest rank from `low` to `high` that may have one of these path hashes, or
+        else `low - 1`. It does not look for ANY_PATH."""
+        starts, table = self._path_starts, self._hashes
+        start, end = table + starts[low] * _NUMBER_BYTES, table + starts[high + 1] * _NUMBER_BYTES
+        found = -1
+        for value in hashes:
+            wanted = value.to_bytes(_NUMBER_BYTES, sys.byteorder)
+            found = max(found, self._contents.rfind(wanted, max(start, found), end))
+        if found < 0:
+            return low - 1
+        return bisect_right(starts, (found - table) // _NUMBER_BYTES, low, high + 1) - 1
+
+    def first(self, number: int) -> int:
+        """Returns the rank of a commit that introduced the entry with this number, or NOTHING."""
+        return self._first[number]
+
+    def brought_by(self, number: int, rank: int) -> list[int]:
+        """Returns the ranks, up to `rank`, of the commits that introduced an entry."""
+        first = self._first[number]
+        if first > rank:
+            return []
+        # In the order of ranks: a walk back through a history passes every item once.
+        items = self._places(number, self._items, self._starts[first + 1], self._starts[rank + 1])
+        return [first, *(bisect_right(self._starts, item) - 1 for item in items)]
+
+    def back_to(self, ranks: Collection[int], rank: int) -> int:
+        """Follows parents to one of `ranks`, a merge or a root, and returns that commit's rank."""
+        parents, merges = self._parents, self._extras
+        while rank not in ranks and rank not in merges and parents[rank] != NOTHING:
+            rank = parents[rank]
+        return rank
+
+    def parents(self, rank: int) -> list[int]:
+        """The ranks of all parents that are in the pack."""
+        first = self._parents[rank]
+        return [] if first == NOTHING else [first, *self._extras.get(rank, ())]
+
+    def number(self, rank: int) -> int:
+        """Returns the entry number of the commit with this rank, which must be complete."""
+        return int(self._entries[self._starts[rank]])
+
+    def before(self, rank: int, number: int) -> int:
+        """Returns the entry number of the previous version of a file that a commit introduced.
+        NOTHING if there was none, or if the commit introduced the file at several paths."""
+        low, high = self._starts[rank], self._starts[rank + 1]
+        items = self._entries[low:high].tolist()
+        return int(self._earlier[low + items.index(number)])
+
+    def _places(self, value: int, table: int, low: int, high: int) -> Iterator[int]:
+        """Yields each index from `low` to `high` where the table at offset `table` has `value`."""
+        wanted = value.to_bytes(_NUMBER_BYTES, sys.byteorder)
+        position, end = table + low * _NUMBER_BYTES, table + high * _NUMBER_BYTES
+        while (position := self._contents.find(wanted, position, end)) >= 0:
+            place, rest = divmod(position - table, _NUMBER_BYTES)
+            if not rest:
+                yield place
+            position += 1
+
+    def _table(self, count: int) -> memoryview:
+        start = self._position
+        self._position += count * _NUMBER_BYTES
+        return memoryview(self._contents)[start : self._position].cast("I")
+
+
+_changes: WeakKeyDictionary[PackFile, PackChanges] = WeakKeyDictionary()
+
+
+def pack_changes(objects: PackSet, pack: PackFile) -> PackChanges | None:
+    """The table of a pack of `objects`; None until its file exists."""
+    changes = _changes.get(pack)
+    if changes is None and pack.object_count >= min(CHANGES_OBJECTS_MIN, SMALL_CHANGES_OBJECTS_MIN):
+        contents = read_derived(pack, CHANGES_KIND)
+        if contents is None:
+            return None
+        give_up()
+        graph = commit_graph_of(objects, pack)
+        if not _checked(contents, pack, graph):
+            log.warning(
+                "a pack's cached table of changes is damaged", extra=fields(pack=pack.path.name)
+            )
+            remove_derived(pack, CHANGES_KIND)
+            return None
+        changes = _changes[pack] = PackChanges(contents, graph)
+    return changes
+
+
+def _checked(contents: mmap.mmap, pack: PackFile, graph: CommitGraph) -> bool:
+    """Whether the file is complete, belongs to this pack, and has this machine's byte order."""
+    if len(contents) < _HEADER.size:
+        return False
+    magic, digest, checksum, order, *counts = _HEADER.unpack_from(contents)
+    commits, entries, items, extras, paths = counts
+    numbers = 4 * (commits + entries + 1) + 2 * (extras + items) + paths
+    size = _HEADER.size + numbers * _NUMBER_BYTES + commits + entries
+    if (magic, digest, order, size) != (_MAGIC, pack.digest, _BYTE_ORDER, len(contents)):
+        return False
+    if (commits, entries) != (graph.count, pack.object_count):
+        return False
+    with memoryview(contents) as view:
+        return bool(hashlib.sha256(view[_HEADER.size :]).digest() == checksum)
+
+
+def encode_changes(pack: PackFile, tables: ChangeTables) -> bytes:
+    """Encodes a pack's tables of changes as the content of their derived file."""
+    body = b"".join(
+        bytes(table)
+        for table in (
+            *(tables.ranks, tables.starts, tables.parents, tables.extras, tables.entries),
+            *(tables.earlier, tables.first, tables.bases, tables.path_starts, tables.paths),
+            *(tables.offsets, tables.complete, tables.types),
+        )
+    )
+    counts = (len(tables.ranks), len(tables.first), len(tables.entries), len(tables.extras) // 2)
+    checksum = hashlib.sha256(body).digest()
+    return (
+        _HEADER.pack(_MAGIC, pack.digest, checksum, _BYTE_ORDER, *counts, len(tables.paths)) + body
+    )
