@@ -9,11 +9,14 @@ from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
 from quorepo.storage.upkeep.consolidate import merge_packs
+from quorepo.storage.upkeep.delta_search import SearchOptions
 from quorepo.storage.upkeep.upkeep_jobs import (
+    Consolidate,
     Prune,
     Retain,
 )
 from quorepo.storage.verify.ingest import IngestResult
+from quorepo.storage.workers.jobs import JobContext
 from support.repositories.histories import random_repository
 from support.repositories.packing import PackStore, PackWriter, commit, git_bytes, object_id, tree
 
@@ -39,6 +42,15 @@ def switch(store: PackStore, result: IngestResult, removed: list[bytes]) -> None
     promote_pack(store.layout, store.repository_id, result.digest)
     retire_packs(store.layout, [(store.repository_id, digest) for digest in removed])
     store.digests = [d for d in store.digests if d not in removed] + [result.digest]
+
+
+def consolidate(store, digests, search=True, head=None):
+    """Replaces these packs with one, as maintenance does. With `search`, it finds new deltas."""
+    options = SearchOptions(head) if search else SearchOptions(cpu_s_max=0)
+    job = Consolidate(frozenset(digests), store.layout.new_upload(), options)
+    made = job.run(JobContext(store.description()))
+    if made and made.digest not in digests:
+        switch(store, made, digests)
 
 
 def pushed_in_steps(

@@ -7,27 +7,24 @@ from unittest import mock
 import pytest
 from bench.generated import generate
 from support.repositories.contents import SHAPES
-from support.repositories.merging import pushed_in_steps, switch
+from support.repositories.merging import consolidate
 from support.repositories.packing import PackStore, PackWriter, commit, git_bytes, object_id, tree
+from support.repositories.thresholds import set_thresholds
 
-from quorepo.storage.git.builder import delta_plan, pack_part, pack_writer, part_copy
+from quorepo.storage.git.builder import pack_writer
 from quorepo.storage.git.builder.negotiation import negotiate
 from quorepo.storage.git.builder.pack_builder import build_pack
 from quorepo.storage.git.objects.deltas import make_delta
 from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
-from quorepo.storage.git.tables import pack_changes
 from quorepo.storage.git.tables.commit_reader import CommitReader
 from quorepo.storage.git.tables.pack_changes_build import write_pack_changes
 from quorepo.storage.packs.pack_set import PackCache
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
-from quorepo.storage.upkeep.delta_search import SearchOptions
-from quorepo.storage.upkeep.upkeep_jobs import Consolidate
-from quorepo.storage.workers.jobs import JobContext
 
 
 @pytest.fixture(autouse=True)
 def _small_packs_have_tables(monkeypatch):
-    monkeypatch.setattr(pack_changes, "CHANGES_OBJECTS_MIN", 0)
+    set_thresholds(monkeypatch, table_objects_min=0)
 
 
 def packed(source, *revisions, options=()):
@@ -35,23 +32,15 @@ def packed(source, *revisions, options=()):
     return git_bytes("pack-objects", *arguments, cwd=source, stdin=b"\n".join(revisions) + b"\n")
 
 
-def merge(store, digests, search=True):
-    options = SearchOptions() if search else SearchOptions(cpu_s_max=0)
-    job = Consolidate(frozenset(digests), store.layout.new_upload(), options)
-    made = job.run(JobContext(store.description()))
-    if made and made.digest not in digests:
-        switch(store, made, digests)
-
-
-def derive(store, wanted=lambda pack: True):
+def derive(store):
     objects = store.packs
-    for pack in filter(wanted, objects.packs):
+    for pack in objects.packs:
         write_pack_changes(objects, pack)
 
 
-def fetch(store, want, have, folder, thin=True, objects=None):
+def fetch(store, want, have, folder, objects=None):
     """Returns the answer, and its number of objects."""
-    request = FetchRequest(version=2, wants=(want,), done=True, ofs_delta=True, thin_pack=thin)
+    request = FetchRequest(version=2, wants=(want,), done=True, ofs_delta=True, thin_pack=True)
     out = folder / "answer.pack"
     out.unlink(missing_ok=True)
     result = build_pack(CommitReader(objects or store.packs), request, Negotiation(have), [], out)
@@ -84,7 +73,7 @@ def test_the_work_of_a_fetch_is_in_proportion_to_its_answer(source, tmp_path, ar
         store.add(packed(source, line[end - 1], *had, options=["--no-use-bitmap-index"]))
     if arrival == "merged":  # each pack then has the newest version of its files whole
         for digests in list(zip(store.digests[::2], store.digests[1::2], strict=True)):
-            merge(store, digests)
+            consolidate(store, digests)
     derive(store)
     want = bytes.fromhex(line[-1].decode())
     for commits in (60, 180):
@@ -152,41 +141,13 @@ def test_small_changes_of_many_large_files_arrive_as_small_deltas(tmp_path, stor
     for name in [name for name in files if name != b"noise"] * 2:
         push(**{name.decode(): edited(files[name])})
     if storage != "pushes":
-        merge(store, store.digests[storage != "all searched" :], search=storage != "copied")
+        consolidate(store, store.digests[storage != "all searched" :], search=storage != "copied")
     derive(store)
     answer, _ = fetch(store, heads[-1], (heads[0],), tmp_path)
     assert len(answer) < 60_000 + 8_000
     assert_complete(store.path, answer, heads[-1], heads[:1], tmp_path / "client")
     size = fetch_shallow(store, store.path, heads[-1], heads[0], 1, tmp_path / "shallow")
     assert size < 60_000 + 8_000
-
-
-@pytest.mark.parametrize("seed", range(3))
-def test_a_fetch_across_any_mix_of_packs_and_tables_is_complete(tmp_path, monkeypatch, seed):
-    for module, name in (
-        (pack_part, "_COMMITS_MIN"),
-        (delta_plan, "DELTA_ENTRY_BYTES_MIN"),
-        (pack_writer, "DELTA_ENTRY_BYTES_MIN"),
-        (pack_writer, "_FIRST_FLIGHT_BYTES"),
-    ):
-        monkeypatch.setattr(module, name, 1)
-    monkeypatch.setattr(pack_changes, "_ANCHOR_RANKS", 4)
-    monkeypatch.setattr(part_copy, "_SLICE_BYTES_MAX", 300)
-    chance = random.Random(seed)
-    store, source = pushed_in_steps(tmp_path, seed, 12)
-    for search in (False, True):
-        merge(store, chance.sample(store.digests, 3), search)
-    derive(store, lambda pack: chance.random() < 0.8)
-    commits = [
-        bytes.fromhex(oid.decode()) for oid in git_bytes("rev-list", "--all", cwd=source).split()
-    ]
-    for number in range(6):
-        want, haves = chance.choice(commits[:10]), chance.sample(commits[10:], 1 + number % 2)
-        answer, _ = fetch(store, want, tuple(haves), tmp_path, thin=number > 0)
-        assert_complete(source, answer, want, haves, tmp_path / f"client-{number}")
-    for number, depth in enumerate((0, 0, 1, 8, 30)):
-        want, have = chance.choice(commits[:10]), chance.choice(commits[10:])
-        fetch_shallow(store, source, want, have, depth, tmp_path / f"shallow-{number}")
 
 
 def fetch_shallow(store, source, want, have, depth, folder):

@@ -1,6 +1,7 @@
-"""For any history and any request: what C git sends, or what completes the client; no more.
+"""Depths and filters give exactly what git's server sends, and some rare packs are served right.
 
 The oracle is `git upload-pack --stateless-rpc` on the same repository, given the same bytes.
+`test_any_fetch.py` covers haves, hidden refs and the ways in which packs are stored.
 """
 
 from __future__ import annotations
@@ -9,19 +10,17 @@ import os
 import subprocess
 import tempfile
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from unittest import mock
 
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from support.git import BARE, ENVIRONMENT, git
 from support.git_http import StoredRepository
+from support.repositories.thresholds import TINY, set_thresholds
 
-from quorepo.storage.git.builder import delta_plan, pack_part, pack_splice, pack_writer, whole_pack
 from quorepo.storage.git.protocol.pktline import FLUSH, Marker, PktLineReader, encode
-from quorepo.storage.git.tables import pack_changes
 from quorepo.storage.git.tables.pack_changes_build import write_pack_changes
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.packfile import OFS_DELTA, REF_DELTA, PackFile
@@ -94,31 +93,12 @@ def make(changes: list[Change], tagged: list[int], folder: Path) -> list[str]:
 
 @contextmanager
 def stored(
-    changes: list[Change], tagged: list[int], hidden: tuple[bytes, ...] = ()
+    changes: list[Change], tagged: list[int]
 ) -> Iterator[tuple[StoredRepository, list[str]]]:
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         commits = make(changes, tagged, folder / "source")
-        yield StoredRepository(folder / "source", folder / "data", hidden), commits
-
-
-@contextmanager
-def tables_of_changes(repository: StoredRepository) -> Iterator[None]:
-    """Tables of what commits changed are there, for packs of any size, and used for any range."""
-    with ExitStack() as stack:
-        for module, name, value in (
-            (pack_changes, "CHANGES_OBJECTS_MIN", 0),
-            (pack_part, "_COMMITS_MIN", 1),
-            (pack_part, "_MANY_COMMITS", 1),
-            (delta_plan, "DELTA_ENTRY_BYTES_MIN", 0),
-            (pack_writer, "DELTA_ENTRY_BYTES_MIN", 0),
-            (pack_writer, "_FIRST_FLIGHT_BYTES", 0),
-        ):
-            stack.enter_context(mock.patch.object(module, name, value))
-        objects = repository.objects()
-        for pack in objects.packs:
-            write_pack_changes(objects, pack)
-        yield
+        yield StoredRepository(folder / "source", folder / "data"), commits
 
 
 def ask(lines: list[str], haves: list[str]) -> bytes:
@@ -184,150 +164,6 @@ HISTORY = settings(
 )
 
 
-@given(changes=histories(), data=st.data())
-@HISTORY
-def test_wants_and_haves(changes: list[Change], data: st.DataObject) -> None:
-    number = st.integers(0, len(changes) - 1)
-    tagged = data.draw(st.lists(number, unique=True, max_size=2), label="tagged")
-    with ExitStack() as stack, stored(changes, tagged) as (repository, commits):
-        if data.draw(st.booleans(), label="one pack"):
-            git("repack", "-adq", "--depth=20", cwd=repository.source)
-            repository.refresh()
-        if data.draw(st.booleans(), label="tables"):
-            stack.enter_context(tables_of_changes(repository))
-        wants = [
-            commits[n] for n in data.draw(st.lists(number, min_size=1, max_size=3), label="wants")
-        ]
-        haves = [commits[n] for n in data.draw(st.lists(number, max_size=3), label="haves")]
-        ofs = data.draw(st.sampled_from(["", " ofs-delta"]), label="capabilities")
-        wanted = [f"want {oid}" for oid in wants]
-        wanted[0] += " multi_ack_detailed" + ofs
-        sent = oids_of(split(repository.answer(0, ask(wanted, haves)))[1], repository.out_folder)
-        needed = closure(repository, wants)
-        had = closure(repository, haves) if haves else set()
-        assert needed - had <= sent <= needed
-        wanted[0] += " thin-pack"
-        thin = split(repository.answer(0, ask(wanted, haves)))[1]
-        client = repository.out_folder / "client"
-        git("init", "--quiet", "--bare", str(client))
-        packed = pack_of(repository, sorted(had))
-        for pack in (packed, thin):
-            subprocess.run(
-                ["git", "index-pack", "--strict", "--stdin", "--fix-thin"], input=pack,
-                cwd=client, env=ENVIRONMENT | BARE, capture_output=True, check=True,
-            )  # fmt: skip
-        git("rev-list", "--objects", *wants, cwd=client)
-
-
-@given(changes=histories(), data=st.data())
-@HISTORY
-def test_a_partial_clone_is_never_sent_a_delta_of_what_it_lacks(
-    changes: list[Change], data: st.DataObject
-) -> None:
-    number = st.integers(0, len(changes) - 1)
-    with ExitStack() as stack, stored(changes, []) as (repository, commits):
-        if data.draw(st.booleans(), label="one pack"):
-            git("repack", "-adq", "--depth=20", cwd=repository.source)
-            repository.refresh()
-        if data.draw(st.booleans(), label="tables"):
-            stack.enter_context(tables_of_changes(repository))
-        wants = [
-            commits[n] for n in data.draw(st.lists(number, min_size=1, max_size=3), label="wants")
-        ]
-        haves = [
-            commits[n] for n in data.draw(st.lists(number, min_size=1, max_size=3), label="haves")
-        ]
-        lines = [f"want {oid}" for oid in [*wants, "filter blob:none"]]
-        lines[-1] = lines[-1].removeprefix("want ")
-        lines[0] += " multi_ack_detailed ofs-delta thin-pack filter"
-        sent = split(repository.answer(0, ask(lines, haves)))[1]
-        had, needed = (without_blobs(repository, tips) for tips in (haves, wants))
-        client = repository.out_folder / "client"
-        git("init", "--quiet", "--bare", str(client))
-        packed = pack_of(repository, sorted(had))
-        for pack in (packed, sent):
-            subprocess.run(
-                ["git", "index-pack", "--stdin", "--fix-thin"], input=pack,
-                cwd=client, env=ENVIRONMENT | BARE, capture_output=True, check=True,
-            )  # fmt: skip
-        listing = git(
-            "cat-file", "--batch-all-objects", "--batch-check=%(objectname)", cwd=client
-        ).stdout.split()
-        assert set(listing) == had | needed
-
-
-def without_blobs(stored: StoredRepository, tips: list[str]) -> set[str]:
-    """What `tips` reach, without files."""
-    checked = git(
-        "cat-file", "--batch-check=%(objectname) %(objecttype)", cwd=stored.source,
-        stdin="\n".join(sorted(closure(stored, tips))).encode(),
-    ).stdout  # fmt: skip
-    return {line.split()[0] for line in checked.splitlines() if not line.endswith("blob")}
-
-
-@given(changes=histories(), data=st.data())
-@HISTORY
-def test_packs_sent_whole_show_nothing_hidden(changes: list[Change], data: st.DataObject) -> None:
-    number = st.integers(0, len(changes) - 1)
-    tagged = data.draw(st.lists(number, unique=True, max_size=2), label="tagged")
-    hidden = data.draw(st.lists(number, unique=True, max_size=len(changes) - 1), label="hidden")
-    names = tuple(f"refs/heads/b{n}".encode() for n in hidden)
-    with ExitStack() as stack, stored(changes, tagged, names) as (repository, _commits):
-        for name, value in (("_OBJECTS_MIN", 1), ("_SHARE_MIN", 0), ("_WANTED_MIN", 0)):
-            stack.enter_context(mock.patch.object(whole_pack, name, value))
-        stack.enter_context(mock.patch.object(pack_writer, "_REFERENCE_BYTES_MIN", 0))
-        if data.draw(st.booleans(), label="one pack"):
-            git("repack", "-adq", cwd=repository.source)
-            repository.refresh()
-        tips = [oid.hex() for oid in repository.view().tips()]
-        wants = data.draw(st.lists(st.sampled_from(tips), min_size=1, max_size=3), label="wants")
-        lines = [f"want {oid}" for oid in wants]
-        lines[0] += " ofs-delta" + data.draw(st.sampled_from(["", " include-tag"]), label="tags")
-        pack = split(repository.answer(0, ask(lines, [])))[1]
-        sent = oids_of(pack, repository.out_folder)
-        assert int.from_bytes(pack[8:12], "big") == len(sent)
-        assert closure(repository, wants) <= sent <= closure(repository, tips)
-        theirs = split(answer_of_git(repository, ask(lines, [])))[1]
-        assert oids_of(theirs, repository.out_folder) <= sent | closure(repository, wants)
-
-
-@given(changes=histories(), data=st.data())
-@HISTORY
-def test_a_pack_is_sent_without_what_is_not_wanted(changes, data) -> None:
-    """The oldest commits lie in the closed pack, and the others in later packs."""
-    number = st.integers(0, len(changes) - 1)
-    tagged = data.draw(st.lists(number, unique=True, max_size=2), label="tagged")
-    with ExitStack() as stack, stored(changes, tagged) as (repository, commits):
-        source = repository.source
-        for name, value in (("_OBJECTS_MIN", 1), ("_SHARE_MIN", 0)):
-            stack.enter_context(mock.patch.object(whole_pack, name, value))
-        stack.enter_context(mock.patch.object(pack_splice, "_BLOCK_ENTRIES", 2))
-        git("tag", "-m", "a tree", "tree", "b0^{tree}", cwd=source)
-        tags = git("rev-parse", "tree", *(f"t{n}" for n in tagged), cwd=source).stdout.split()
-        old = [*commits[: data.draw(number, label="old") + 1], *tags[: data.draw(number)]]
-        deltas = data.draw(st.sampled_from([(), ("--delta-base-offset",)]), label="deltas")
-        first = closure(repository, old)
-        later = closure(repository, commits + tags) - first
-        packs = [pack_of(repository, sorted(oids), *deltas) for oids in (first, later) if oids]
-        for file in (source / "objects").glob("*/*"):
-            file.unlink()
-        for pack in packs:
-            git("index-pack", "--stdin", cwd=source, stdin=pack)
-        repository.refresh()
-        stack.enter_context(tables_of_changes(repository))
-        wants = data.draw(st.lists(st.sampled_from(commits + tags), min_size=1, max_size=3))
-        lines = [f"want {oid}" for oid in wants]
-        lines[0] += " ofs-delta filter" + data.draw(st.sampled_from(["", " include-tag"]))
-        lines += data.draw(st.sampled_from([[], [], ["filter blob:none"], ["filter tree:0"]]))
-        ours = split(repository.answer(0, ask(lines, [])))[1]
-        theirs = split(answer_of_git(repository, ask(lines, [])))[1]
-        sent = oids_of(ours, repository.out_folder)
-        assert int.from_bytes(ours[8:12], "big") == len(sent)
-        # With a filter, git leaves out a tagged tree that a commit also has.
-        tree = git("rev-parse", "tree^{}", cwd=source).stdout.split() if tags[0] in wants else []
-        assert sent == oids_of(theirs, repository.out_folder).union(tree)
-
-
 DEEPEN = st.one_of(
     st.integers(1, 5).map(lambda depth: [f"deepen {depth}"]),
     st.integers(-3, 12).map(lambda step: [f"deepen-since {1_700_000_000 + step * 100}"]),
@@ -375,37 +211,6 @@ def test_depths_and_filters_give_what_git_gives(changes: list[Change], data: st.
         assert our_shallow == {one for one in their_shallow if one[8:].decode() in reached}
 
 
-@given(changes=histories(), data=st.data())
-@HISTORY
-def test_haves_filters_and_depths_together(changes: list[Change], data: st.DataObject) -> None:
-    """A client that has something and wants a part: all of that part that it lacks, and nothing but
-    that part. What the part is git says, to a client that has nothing."""
-    number = st.integers(0, len(changes) - 1)
-    with ExitStack() as stack, stored(changes, []) as (repository, commits):
-        if data.draw(st.booleans(), label="one pack"):
-            git("repack", "-adq", "--depth=20", cwd=repository.source)
-            repository.refresh()
-        if data.draw(st.booleans(), label="tables"):
-            stack.enter_context(tables_of_changes(repository))
-        wants = [
-            commits[n] for n in data.draw(st.lists(number, min_size=1, max_size=3), label="wants")
-        ]
-        haves = [
-            commits[n] for n in data.draw(st.lists(number, min_size=1, max_size=3), label="haves")
-        ]
-        depth = data.draw(st.one_of(st.just([]), st.integers(1, 5).map(lambda d: [f"deepen {d}"])))
-        filters = data.draw(st.one_of(st.just([]), FILTERS.map(lambda f: [f"filter {f}"])))
-        lines = [f"want {oid}" for oid in wants]
-        lines[0] += " multi_ack_detailed ofs-delta filter"
-        part = split(answer_of_git(repository, ask([*lines, *depth, *filters], [])))[1]
-        whole = oids_of(part, repository.out_folder)
-        body = ask([*lines, *depth, *filters], haves)
-        for answer in (repository.answer(0, body), answer_of_git(repository, body)):
-            pack = split(answer)[1]
-            sent = oids_of(pack, repository.out_folder)
-            assert whole - closure(repository, haves) <= sent <= whole
-
-
 def test_client_without_ofs_delta_gets_none() -> None:
     """And one without thin-pack gets no delta whose base it would have to have."""
     changes = [
@@ -427,38 +232,11 @@ def test_client_without_ofs_delta_gets_none() -> None:
         assert {OFS_DELTA} <= kinds[" ofs-delta"]
 
 
-@given(changes=histories(), data=st.data())
-@HISTORY
-def test_a_clone_without_files_is_all_but_them_and_shows_nothing_hidden(
-    changes: list[Change], data: st.DataObject
-) -> None:
-    number = st.integers(0, len(changes) - 1)
-    hidden = data.draw(st.lists(number, unique=True, max_size=len(changes) - 1), label="hidden")
-    names = tuple(f"refs/heads/b{n}".encode() for n in hidden)
-    with stored(changes, [], names) as (repository, _commits):
-        if data.draw(st.booleans(), label="one pack"):
-            git("repack", "-adq", cwd=repository.source)
-            repository.refresh()
-        tips = [oid.hex() for oid in repository.view().tips()]
-        wants = data.draw(st.lists(st.sampled_from(tips), min_size=1, max_size=3), label="wants")
-        lines = [f"want {oid}" for oid in [*wants, "filter blob:none"]]
-        lines[-1] = lines[-1].removeprefix("want ")
-        lines[0] += " ofs-delta filter"
-        with ExitStack() as stack:
-            stack.enter_context(tables_of_changes(repository))
-            for name, value in (("_OBJECTS_MIN", 1), ("_SHARE_MIN", 0), ("_WANTED_MIN", 0)):
-                stack.enter_context(mock.patch.object(whole_pack, name, value))
-            pack = split(repository.answer(0, ask(lines, [])))[1]
-        sent = oids_of(pack, repository.out_folder)
-        assert int.from_bytes(pack[8:12], "big") == len(sent)
-        assert without_blobs(repository, wants) <= sent <= without_blobs(repository, tips)
-
-
 def line_of_commits(count: int) -> list[Change]:
     return [Change((n - 1,) if n else (), 1_700_000_000 + n, (("a", n),)) for n in range(count)]
 
 
-def test_a_part_of_a_pack_gets_new_deltas_and_no_object_is_sent_twice() -> None:
+def test_a_part_of_a_pack_gets_new_deltas_and_no_object_is_sent_twice(monkeypatch) -> None:
     with stored(line_of_commits(5), []) as (repository, commits):
         source = repository.source
         git("repack", "-adfq", "--window=0", cwd=source)
@@ -467,11 +245,14 @@ def test_a_part_of_a_pack_gets_new_deltas_and_no_object_is_sent_twice() -> None:
         git("branch", "revert", revert, cwd=source)
         git("repack", "-dq", cwd=source)
         repository.refresh()
-        with tables_of_changes(repository):
-            whole, thin = (
-                split(repository.answer(0, ask([f"want {revert} {more}"], commits[:1])))[1]
-                for more in ("ofs-delta", "ofs-delta thin-pack")
-            )
+        set_thresholds(monkeypatch, **TINY)
+        objects = repository.objects()
+        for pack in objects.packs:
+            write_pack_changes(objects, pack)
+        whole, thin = (
+            split(repository.answer(0, ask([f"want {revert} {more}"], commits[:1])))[1]
+            for more in ("ofs-delta", "ofs-delta thin-pack")
+        )
         had = closure(repository, commits[:1])
         lacking = closure(repository, [revert]) - had
         assert int.from_bytes(thin[8:12], "big") == len(lacking)

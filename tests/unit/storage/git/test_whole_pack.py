@@ -12,8 +12,9 @@ import pytest
 from msgspec.structs import asdict
 from support.git import git
 from support.git_http import StoredRepository
+from support.repositories.thresholds import set_thresholds
 
-from quorepo.storage.git.builder import pack_output, pack_writer, whole_pack
+from quorepo.storage.git.builder import whole_pack
 from quorepo.storage.git.builder.fetch_jobs import BuildPack, Negotiate
 from quorepo.storage.git.builder.whole_pack import first_inside, pack_roots
 from quorepo.storage.git.protocol.fetch_request import FetchRequest
@@ -27,8 +28,7 @@ from quorepo.storage.packs.pack_set import PackCache
 @pytest.fixture
 def source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """30 commits on main in one pack, and two branches off it."""
-    monkeypatch.setattr(whole_pack, "_OBJECTS_MIN", 1)
-    monkeypatch.setattr(pack_writer, "_REFERENCE_BYTES_MIN", 0)
+    set_thresholds(monkeypatch, whole_objects_min=1, reference_bytes_min=0)
     folder = tmp_path / "source.git"
     git("init", "--quiet", "--bare", "--initial-branch=main", str(folder))
     add(folder, "main", range(30))
@@ -133,8 +133,7 @@ def test_a_clone_without_files_or_folders_is_all_the_rest_of_the_pack(
 def test_packs_that_are_named_one_after_the_other_are_hashed_here_or_where_they_are_sent(
     source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hashed_bytes_max: int
 ) -> None:
-    monkeypatch.setattr(whole_pack, "_OBJECTS_MIN", 1 << 20)
-    monkeypatch.setattr(pack_output, "_HASHED_BYTES_MAX", hashed_bytes_max)
+    set_thresholds(monkeypatch, whole_objects_min=1 << 20, hashed_bytes_max=hashed_bytes_max)
     add(source, "later", range(40, 45))
     git("repack", "-dq", cwd=source)
     answer = clone(StoredRepository(source, tmp_path / "data"))
@@ -148,8 +147,7 @@ def test_a_large_pack_behind_a_small_one_of_more_objects(
     source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A push of a few small files and one of a large file: every clone was broken off."""
-    monkeypatch.setattr(whole_pack, "_OBJECTS_MIN", 1 << 20)
-    monkeypatch.setattr(pack_writer, "_REFERENCE_BYTES_MIN", 20_000)
+    set_thresholds(monkeypatch, whole_objects_min=1 << 20, reference_bytes_min=20_000)
     add(source, "large", range(1), random.Random(1).randbytes(20_000).hex())
     answer = clone(StoredRepository(source, tmp_path / "data"))
     named = [not Path(path).name.startswith("answer") for path, _, _ in answer["parts"]]
