@@ -26,10 +26,9 @@ from support.waiting import eventually
 
 from bench.api_reads import PATH, Node
 from bench.raw_fetch import cpu_seconds, family
-from bench.serving_bench import Idleness, lines_of
+from bench.serving_bench import NO_CACHE, Idleness, lines_of
 from quorepo.rpc.client.options import CHANNEL_OPTIONS
 
-_NO_CACHE = "--set=limits.fetch_cache_bytes_max=0", "--set=limits.fetch_replies_bytes_max=0"
 _CLONES, _FILES, _BLAMES = 5, 200, 10
 
 
@@ -37,7 +36,7 @@ class Quorepo:
     """One node, which caches no answers."""
 
     def __init__(self, stack, folder, program):
-        self._demo = demo = stack.enter_context(MixedDemo(folder, program, *_NO_CACHE, nodes=1))
+        self._demo = demo = stack.enter_context(MixedDemo(folder, program, *NO_CACHE, nodes=1))
         self._node, self._stack = demo.nodes["n1"], stack
         self.url, self.folder = demo.url("n1", PATH), self._node.data_dir / "groups/1/repositories"
         self.maintenance_s = 0.0

@@ -20,22 +20,14 @@ from pathlib import Path
 from released.mixed import MixedDemo
 from released.program import OURS, RELEASES, provide
 from support.git import ENVIRONMENT, git
-from support.waiting import eventually
 
-from bench.raw_fetch import Target, cpu_seconds, family, fetch_request, objects_sent, pack_of
-from bench.serving_bench import Idleness, lines_of, objects_of
+from bench.raw_fetch import Target, exact_cpu_seconds, fetch_request, objects_sent, pack_of
+from bench.serving_bench import lines_of, objects_of, settle
 
 ARRIVALS = "pushed", "optimized", "grown"
 _ROWS = {10: 4, 100: 2, 1000: 1}  # commits, and the number of tips; short rows are noisy
 _FETCHES = 8  # for each tip
 _GROWN_COMMITS = 1300
-_SETTLE_S = 5
-
-
-def cpu_s(pid):
-    """The CPU of a node, by its processes' clocks (clock_getcpuclockid(3)): ticks are coarse."""
-    pids = family(pid)
-    return sum(time.clock_gettime(~one << 3 | 2) for one in pids) + cpu_seconds(pids, own=False)
 
 
 def behind(peer, line, commits):
@@ -58,19 +50,9 @@ def publish(demo, peer, arrival):
             client.repositories.optimize(arrival)
 
 
-def settle(pid):
-    """Waits for the node's background work, and returns the CPU that it uses per idle second."""
-    while True:
-        eventually(Idleness(pid), timeout_s=3600, what="an idle node")
-        before = cpu_s(pid)
-        time.sleep(_SETTLE_S)
-        if 0 <= (rate := (cpu_s(pid) - before) / _SETTLE_S) < 0.08:
-            return rate
-
-
 def measure(url, pid, peer, folder):
     """Returns a cell for each row: our CPU, and the ratios of CPU and bytes."""
-    node = Target("quorepo", url, lambda: cpu_s(pid))
+    node = Target("quorepo", url, lambda: exact_cpu_seconds(pid))
     line = lines_of(peer, "rev-list", "--first-parent", "HEAD")
     for more in (0, 1):  # the first read makes the node build its tables
         node.post(fetch_request(line[5:6], [line[behind(peer, line, 300) + more]]))
@@ -80,9 +62,9 @@ def measure(url, pid, peer, folder):
         firsts = {tip: tip + behind(peer, line[tip:], commits) for tip in range(tips)}
         pairs = [(line[tip], line[firsts[tip] + n]) for tip in firsts for n in range(_FETCHES)]
         bodies = [fetch_request([want], [have]) for want, have in pairs]
-        our_s, began = -cpu_s(pid), time.monotonic()
+        our_s, began = -exact_cpu_seconds(pid), time.monotonic()
         our_bytes = sum(map(node.post, bodies))
-        our_s += cpu_s(pid) - idle * (time.monotonic() - began)
+        our_s += exact_cpu_seconds(pid) - idle * (time.monotonic() - began)
         their_s = -sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
         their_bytes = sum(len(_answer_of_git(peer, body)) for body in bodies)
         their_s += sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import hashlib
 import http.client
 import io
@@ -170,7 +171,11 @@ def _copy(answer: BufferedReader, out: BinaryIO, buffer: memoryview, size: int |
 
 def pack_of(answer: Path) -> bytes:
     """The pack in the side-bands of a kept answer."""
-    data = answer.read_bytes()
+    return pack_in(answer.read_bytes())
+
+
+def pack_in(data: bytes) -> bytes:
+    """The pack in the side-bands of an answer."""
     pack, position = bytearray(), data.index(b"packfile\n") + len(b"packfile\n")
     while position < len(data):
         size = int(data[position : position + 4], 16)
@@ -271,6 +276,16 @@ def cpu_seconds(pids: Sequence[int], *, own: bool = True) -> float:
             continue
         ticks += sum(int(value) for value in fields[11 if own else 13 : 15])
     return ticks / _TICKS_PER_S
+
+
+def exact_cpu_seconds(pid: int) -> float:
+    """The CPU of a node, by its processes' clocks (clock_getcpuclockid(3)): ticks are coarse."""
+    pids = family(pid)
+    total_s = 0.0
+    for one in pids:
+        with contextlib.suppress(OSError):  # it has ended, and now counts for its parent
+            total_s += time.clock_gettime(~one << 3 | 2)
+    return total_s + cpu_seconds(pids, own=False)
 
 
 def anonymous_bytes(pids: Sequence[int]) -> int:

@@ -32,13 +32,13 @@ from support.git import git
 
 from bench.generated import COMMITS, LARGE_FILES, generated
 from bench.serving_bench import Bench, Results, lines_of
-from bench.serving_reads import crowd, fetches, full_clone, partial, tails
+from bench.serving_reads import crowd, fetches, full_clone, partial
 from bench.serving_refs import many_refs
 from bench.serving_writes import ingests, one_commit_pushes
 from bench.streaming_peer import StreamingPeer
 
-_READING = {"clone", "crowd", "fetch", "partial", "tails"}
-ROWS = ("clone", "crowd", "fetch", "partial", "tails", "refs", "push", "ingest")
+_READING = {"clone", "crowd", "fetch", "partial"}
+ROWS = ("clone", "crowd", "fetch", "partial", "refs", "push", "ingest")
 _CROWD_OBJECTS_MIN = 20_000
 
 
@@ -72,8 +72,6 @@ def repository(bench: Bench, source: Path, name: str, rows: set[str]) -> None:
         fetches(bench, source, name)
     if "partial" in rows:
         partial(bench, source, name)
-    if "tails" in rows:
-        tails(bench, source, name)
 
 
 def writes(bench: Bench, sources: dict[str, Path], pairs: int) -> None:
@@ -130,7 +128,7 @@ def run(root: Path, arguments: argparse.Namespace) -> int:
             bench = Bench(root, demo, peer, pairs, results)
             if rows & _READING:
                 for name, source in sources.reads.items():
-                    copy = root / f"{name}-source.git"  # the tails are pushed into it too
+                    copy = root / f"{name}-source.git"  # has packed refs, for git at its best
                     git("clone", "--quiet", "--mirror", str(source), str(copy), timeout_s=600)
                     repository(bench, copy, name, rows)
             for count in plan.refs if "refs" in rows else ():

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import math
+import os
 import shutil
 import statistics
 import sys
@@ -26,6 +28,7 @@ from bench.raw_fetch import (
     WrongAnswer,
     anonymous_bytes,
     cpu_seconds,
+    exact_cpu_seconds,
     family,
     measure,
     objects_sent,
@@ -37,6 +40,8 @@ from quorepo.storage.git.tables.pack_changes import CHANGES_OBJECTS_MIN
 
 _DERIVED_WAIT_S = 300.0
 _IDLE_LOOK_S = 0.5
+_SETTLE_S = 5
+NO_CACHE = "--set=limits.fetch_cache_bytes_max=0", "--set=limits.fetch_replies_bytes_max=0"
 
 Work = Callable[[Target], int]
 
@@ -236,6 +241,24 @@ class Idleness:
         used_s = cpu_seconds(family(self._pid)) - self._cpu_s
         self._begin()
         return used_s < elapsed_s / 5
+
+
+def settle(pid: int) -> float:
+    """Waits for the node's background work, and returns the CPU that it uses per idle second."""
+    while True:
+        before = exact_cpu_seconds(pid)
+        time.sleep(_SETTLE_S)
+        rate = (exact_cpu_seconds(pid) - before) / _SETTLE_S
+        if 0 <= rate < 0.08 and not any(map(_works_in_background, family(pid))):
+            return rate
+
+
+def _works_in_background(pid: int) -> bool:
+    """Whether a process has low priority and wants to run. On a busy machine it gets little CPU."""
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+        return fields[0] in "RD" and int(fields[16]) > os.nice(0)
+    return False
 
 
 def underived(data_dir: Path) -> list[Path]:

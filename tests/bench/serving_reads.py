@@ -7,13 +7,10 @@ import itertools
 import tempfile
 from pathlib import Path
 
-from support.git import git
-
 from bench.raw_fetch import at_once, fetch_request
 from bench.serving_bench import Bench, Work, lines_of, objects_of, post, tags_of
 
 CROWD = 50
-TAIL_PUSHES = 30
 FETCHES = 1, 100, 1000  # commits
 
 
@@ -111,28 +108,3 @@ def fewer_and_fewer(bench: Bench, source: Path) -> list[list[str]]:
     head = lines_of(source, "rev-parse", "HEAD")[0]
     others = [tip for tip in tips_of(source) if tip != head]
     return [sorted({*others[number + 1 :], head}) for number in range(bench.pairs)]
-
-
-def tails(bench: Bench, source: Path, name: str) -> None:
-    """30 pushes of one to five commits after the first one, then clones."""
-    with tempfile.TemporaryDirectory(dir=bench.root) as folder:
-        work = Path(folder) / "work"
-        git("clone", "--quiet", str(source), str(work), timeout_s=600)
-        branch = lines_of(work, "symbolic-ref", "--short", "HEAD")[0]
-        urls = [bench.targets(name)[0].url]
-        urls += [str(bench.peer_path(f"{name}{suffix}")) for suffix in ("", "-plain")]
-        for push in range(TAIL_PUSHES):
-            for commit in range(push % 5 + 1):
-                (work / f"tail{commit}.txt").write_text(f"push {push}\n" * 50 + f"{commit}\n")
-                git("add", "-A", cwd=work)
-                git("commit", "--quiet", "-m", f"push {push}.{commit}", cwd=work)
-            for url in urls:
-                git("push", "--quiet", url, f"HEAD:refs/heads/{branch}", cwd=work)
-        git("push", "--quiet", str(source), f"HEAD:refs/heads/{branch}", cwd=work)
-    tips = tips_of(source)
-    everything = set(objects_of(source, *tips))
-    bench.check(name, fetch_request(tips), source, everything, everything)
-    bench.settle()
-    # Other wants every time, so that nothing comes from the cache.
-    works = (post(fetch_request(wants)) for wants in fewer_and_fewer(bench, source))
-    bench.row(f"clone with {TAIL_PUSHES} tail packs, not cached", name, works)
