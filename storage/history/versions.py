@@ -56,7 +56,7 @@ class Versions:
 
     def _since_by_table(self, table: _Table, rank: int, path: bytes, blob: bytes) -> bytes:
         changes = table.changes
-        bringing = changes.brought_by(table.number(blob), rank)
+        bringing = list(changes.brought_by(table.number(blob), rank))
         if len(bringing) == 1:
             return table.commit(bringing[0])  # every way leads to it
         hashes = frozenset([path_hash(path)])

@@ -13,9 +13,9 @@ from typing import BinaryIO
 
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import StorageFull
-from quorepo.storage.git.builder.pack_output import HEADER_BYTES
+from quorepo.storage.git.builder.pack_output import HEADER_BYTES, PackForm
 from quorepo.storage.git.builder.pack_writer import write_pack
-from quorepo.storage.git.builder.tree_changes import Selection
+from quorepo.storage.git.builder.selection import Selection
 from quorepo.storage.git.objects.tree_modes import KIND_OF
 from quorepo.storage.git.tables.commit_graph import parse_commit
 from quorepo.storage.git.tables.commit_reader import tree_entry_pattern
@@ -45,7 +45,7 @@ def write_needed(
     selection, new = _needed(objects, tip, had, limits), io.BytesIO()
     count = len(selection) + objects.write_pack(new)
     try:
-        write_pack(file, objects.packs, selection, ofs_delta=True, thin=False, written=check_size)
+        write_pack(file, selection, PackForm(), check_size)
         if count > len(selection):
             _append(file, new.getvalue(), count, objects.packs)
         file.flush()
@@ -61,8 +61,7 @@ def _needed(objects: NewObjects, tip: bytes, had: PackSet, limits: StorageLimits
     the target's objects, because the target has all that they reach."""
     stored, width = objects.packs, had.object_format.hash_bytes
     entries = tree_entry_pattern(width).findall
-    commits: list[bytes] = []
-    others: list[bytes] = []
+    needed: list[bytes] = []
     seen: set[bytes] = set()
     seen_entries: set[tuple[bytes, bytes]] = set()
     pending = [(tip, stored.object_type(tip) if tip in stored else COMMIT)]
@@ -74,8 +73,8 @@ def _needed(objects: NewObjects, tip: bytes, had: PackSet, limits: StorageLimits
         if oid in had:
             continue
         if oid in stored:
-            (commits if kind == COMMIT else others).append(oid)
-        if len(commits) + len(others) > limits.push_objects_max:
+            needed.append(oid)
+        if len(needed) > limits.push_objects_max:
             raise exceeded(limits, "push_objects_max", "the revision needs more objects")
         content = b"" if kind == BLOB else objects.get(oid)[1]
         if kind == COMMIT:
@@ -89,7 +88,9 @@ def _needed(objects: NewObjects, tip: bytes, had: PackSet, limits: StorageLimits
         elif kind == TAG:
             target = bytes.fromhex(content[7 : 7 + 2 * width].decode())
             pending.append((target, stored.object_type(target)))
-    return Selection(dict.fromkeys((*commits, *others), 0), commit_count=len(commits))
+    selection = Selection(stored)
+    selection.add(needed)
+    return selection
 
 
 def _append(file: BinaryIO, pack: bytes, count: int, packs: PackSet) -> None:

@@ -2,7 +2,7 @@
 
 A pack is *closed* when it holds every object that its objects refer to. Its *roots* are the objects
 that nothing in it refers to; they reach all of a closed pack. Finding them means reading the whole
-pack, which `storage/verify/ingest.py` and `storage/git/builder/whole_pack.py` do. Must not know
+pack, which `storage/verify/ingest.py` and `storage/git/tables/roots.py` do. Must not know
 permissions.
 """
 

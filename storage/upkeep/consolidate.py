@@ -17,7 +17,6 @@ from typing import IO, Final
 from quorepo.storage.disk.layout import COMMITS_KIND, ROOTS_KIND, GroupLayout, fsync_dir
 from quorepo.storage.errors import StorageFull
 from quorepo.storage.failpoints import failpoint
-from quorepo.storage.git.builder.whole_pack import find_roots, merged_roots
 from quorepo.storage.git.tables.commit_graph import (
     GRAPH_OBJECTS_MIN,
     encode_closed_graph,
@@ -25,6 +24,7 @@ from quorepo.storage.git.tables.commit_graph import (
 )
 from quorepo.storage.git.tables.derived import stage_derived
 from quorepo.storage.git.tables.entry_types import entry_types, stage_entry_table
+from quorepo.storage.git.tables.roots import find_roots, merged_roots
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_roots import ROOTS_OBJECTS_MIN, PackRoots, encode_roots
 from quorepo.storage.packs.pack_set import PackSet

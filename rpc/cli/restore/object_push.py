@@ -12,8 +12,9 @@ from quorepo.rpc.cli.restore.live_repository import lacking_objects
 from quorepo.rpc.cli.restore.repository_plan import Plan
 from quorepo.rpc.edge.writes.push_checks import ATOMIC_FAILURE, DELETE_CURRENT, HIDDEN_REF
 from quorepo.storage.errors import OutcomeUnknown, Rejected
-from quorepo.storage.git.builder.pack_builder import select_contents
+from quorepo.storage.git.builder.pack_output import PackForm
 from quorepo.storage.git.builder.pack_writer import write_pack
+from quorepo.storage.git.builder.selector import select_objects
 from quorepo.storage.git.objects.pack_entries import encode_header
 from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.git.protocol.pktline import FLUSH, encode, read_all
@@ -99,7 +100,7 @@ class ObjectPush:
         options += " atomic" if atomic else ""
         request = FetchRequest(version=2, wants=wants, done=True, ofs_delta=True)
         had = Negotiation(common=self._common)
-        selection = select_contents(CommitReader(objects), request, had, tags=(), tips=wants)
+        selection = select_objects(CommitReader(objects), request, had)
         with self._body.open("wb") as file:
             for change in changes:
                 ids = f"{change.old_oid or zero} {change.new_oid or zero} "
@@ -107,7 +108,7 @@ class ObjectPush:
                 options = ""
             file.write(FLUSH)
             file.flush()
-            write_pack(file, objects, selection, ofs_delta=True, thin=bool(self._common))
+            write_pack(file, selection, PackForm(is_thin=bool(self._common)))
         transfers = self._client.transfers
         report = transfers.receive_pack(self._plan.path, self._body, timeout_s=_TIMEOUT_S)
         return _accepted(b"".join(report), len(changes))

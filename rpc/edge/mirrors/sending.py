@@ -274,7 +274,7 @@ class _Transfer:
         )
         pack = view.layout.new_upload()
         try:
-            await run(BuildPack(fetch, found, tips, [], pack), packs, timeout_s)
+            await run(BuildPack(fetch, found, tips, [], pack, is_push=True), packs, timeout_s)
             if not self._sizes.may_try(size := pack.stat().st_size, can_shrink):
                 return None
             pointers = await run(FindPointers([], tips, found.common), packs, timeout_s)

@@ -2,7 +2,7 @@
 
 Owns which pack is offered, the bundle's header (gitformat-bundle.txt) and the answer to the v2
 command `bundle-uri`. It offers only a closed pack, without what the client may not see
-(`whole_pack.py`). Must not know transports or permissions.
+(`closed_pack.py`). Must not know transports or permissions.
 """
 
 from __future__ import annotations
@@ -12,10 +12,16 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from quorepo.storage.git.builder.whole_pack import closed_pack, pack_roots, reached_of
+from quorepo.storage.git.builder.closed_pack import Reach, closed_pack
 from quorepo.storage.git.protocol.pktline import FLUSH, encode
 from quorepo.storage.git.tables.commit_reader import CommitReader
+from quorepo.storage.git.tables.pack_changes import PackChanges, pack_changes
+from quorepo.storage.git.tables.roots import pack_roots
 from quorepo.storage.objectformat import ObjectFormat
+
+# Change this when the builder makes other bytes of a pack with gaps: a download may resume at a
+# node of another version.
+_ENCODING = b"2"
 
 
 class Bundle(Struct):
@@ -36,15 +42,15 @@ def base_bundle(reader: CommitReader, tips: Sequence[bytes]) -> Bundle | None:
     them as refs/bundles/base-1 and so on, and only uses them to tell what it has.
     """
     pack = closed_pack(reader.objects)
-    found = None if pack is None else reached_of(reader, pack, reader.roots(tips))
-    if pack is None or found is None:
+    if pack is None:
         return None
-    if found.left_out:  # then without tags, so that the deletion of one changes nothing more
-        commits = wants = tuple(found.commits)
-        digest = hashlib.sha256(b"".join((pack.digest, *commits))).digest()
-    else:
+    reach = Reach(reader, pack, reader.roots(tips))
+    if reach.has_all:
         roots = pack_roots(reader.objects, pack)
         commits, wants, digest = roots.commits, roots.commits + roots.tags, pack.digest
+    else:  # then without tags, so that the deletion of one changes nothing more
+        commits = wants = _newest(pack_changes(reader.objects, pack), reach.inside)
+        digest = hashlib.sha256(b"".join((_ENCODING, pack.digest, *commits))).digest()
     if not commits:
         return None
     lines = [
@@ -56,6 +62,16 @@ def base_bundle(reader: CommitReader, tips: Sequence[bytes]) -> Bundle | None:
     else:
         signature = b"# v3 git bundle\n@object-format=%s\n" % pack.object_format.name_bytes
     return Bundle(digest, signature + b"".join(lines) + b"\n", wants)
+
+
+def _newest(changes: PackChanges | None, commits: Sequence[bytes]) -> tuple[bytes, ...]:
+    """Returns the commits that the others do not reach; none if all reach under half the pack."""
+    if changes is None or not changes.is_closed:
+        return ()
+    ranks = changes.ranked(commits)
+    marks = changes.ancestors([parent for rank in ranks for parent in changes.parents(rank)])
+    newest = tuple(sorted(oid for rank, oid in ranks.items() if not marks[rank]))
+    return newest if 2 * (marks.count(1) + len(newest)) >= len(marks) else ()
 
 
 def bundle_uri_answer(uri: str | None) -> bytes:

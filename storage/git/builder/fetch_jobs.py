@@ -16,7 +16,6 @@ from quorepo.storage.git.builder import negotiation as negotiation_module
 from quorepo.storage.git.builder import pack_builder
 from quorepo.storage.git.builder.base_bundle import Bundle, base_bundle
 from quorepo.storage.git.builder.reachability import VisibleObjects
-from quorepo.storage.git.builder.whole_pack import pack_roots
 from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.git.protocol.object_info import visible_sizes
 from quorepo.storage.git.tables.commit_graph import commit_graphs
@@ -24,6 +23,7 @@ from quorepo.storage.git.tables.commit_reader import CommitCache, CommitReader
 from quorepo.storage.git.tables.entry_types import write_entry_table
 from quorepo.storage.git.tables.pack_changes import pack_changes
 from quorepo.storage.git.tables.pack_changes_build import write_pack_changes
+from quorepo.storage.git.tables.roots import pack_roots
 from quorepo.storage.packs.pack_roots import ROOTS_OBJECTS_MIN
 from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.workers.jobs import Job, JobContext
@@ -82,6 +82,8 @@ class BuildPack(Job[BuiltPack]):
     """The job that writes the pack for a fetch to the new file `out`.
 
     With `by_reference`, the result may name byte ranges of stored packs instead of copying them.
+    With `is_push`, the pack relies only on the trees of the receiver's boundary commits, as git's
+    pushes do. Gerrit refuses a pack that relies on older ones.
     """
 
     name = "build_pack"
@@ -91,6 +93,7 @@ class BuildPack(Job[BuiltPack]):
     tags: list[tuple[bytes, bytes]]
     out: Path
     by_reference: bool = False
+    is_push: bool = False
 
     def run(self, context: JobContext) -> BuiltPack:
         result = pack_builder.build_pack(
@@ -102,6 +105,7 @@ class BuildPack(Job[BuiltPack]):
             context.progress,
             tips=self.tips,
             by_reference=self.by_reference,
+            uses_tables=not (self.is_push and self.negotiation.common),
         )
         parts = tuple(
             (part.pack.path if part.pack else self.out, part.start, part.end)

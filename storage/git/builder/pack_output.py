@@ -5,21 +5,46 @@ A part can refer to a stored pack instead of copying it. Must not know objects.
 
 from __future__ import annotations
 
-from typing import BinaryIO
+from collections.abc import Callable
+from typing import BinaryIO, NamedTuple
 
 from quorepo.storage.git.builder.pack_result import PackResult, Part
+from quorepo.storage.git.objects.pack_entries import encode_distance
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.packs.packfile import PackFile
+from quorepo.storage.packs.packfile import OFS_DELTA, REF_DELTA, PackFile
 
 HEADER_BYTES = 12
 _BUFFER_BYTES = 1 << 20
 _HASHED_BYTES_MAX = 1 << 20  # a larger pack is hashed while it is sent
+_REFERENCE_BYTES_MIN = 1 << 18  # fewer are copied, because each part has a cost when it is sent
+
+
+class PackForm(NamedTuple):
+    """What the receiver of a pack can read."""
+
+    is_thin: bool = False  # a delta's base may be at the client
+    ofs_delta: bool = True
+    copies_deltas: bool = True  # either kind of delta may stay as stored; needs `ofs_delta`
+    by_reference: bool = False  # the result may name byte ranges of stored packs
 
 
 class PackOutput:
     """Buffers, hashes and writes an outgoing pack. `position` is the offset of its next byte."""
 
-    def __init__(self, file: BinaryIO, object_format: ObjectFormat) -> None:
+    def __init__(
+        self,
+        file: BinaryIO,
+        object_format: ObjectFormat,
+        form: PackForm,
+        total: int,
+        written: Callable[[int, int], None],
+    ) -> None:
+        """Starts a pack of `total` entries. `written` gets `passed` and `total` after writes."""
+        self.form = form
+        self.total = total
+        self.passed = 0  # the entries of the runs that are finished
+        self.depths: dict[int, int] = {}  # of the deltas from `reference`, by position
+        self._written = written
         self._file = file
         self._hash_bytes = object_format.hash_bytes
         self._hash = object_format.new_hash()
@@ -41,8 +66,22 @@ class PackOutput:
         if self._buffered >= _BUFFER_BYTES:
             self._flush()
 
-    def name(self, pack: PackFile, start: int, end: int) -> None:
-        """Appends a byte range of a stored pack by reference, without copying it."""
+    def reference(self, base: bytes, position: int) -> tuple[int, bytes]:
+        """Returns the type and the base reference for a delta that is written next. `position` is
+        that of the base, or 0 if it is at the client."""
+        self.depths[self.position] = self.depths.get(position, 0) + 1
+        if position and self.form.ofs_delta:
+            return OFS_DELTA, encode_distance(self.position - position)
+        return REF_DELTA, base
+
+    def copy(self, pack: PackFile, start: int, end: int, *, may_refer: bool) -> None:
+        """Appends a byte range of a stored pack. With `may_refer`, a long one is only named."""
+        if not (end - start > _REFERENCE_BYTES_MIN and may_refer and self.form.by_reference):
+            while end - start > _BUFFER_BYTES:
+                self.emit(pack.slice(start, start + _BUFFER_BYTES))
+                start += _BUFFER_BYTES
+            self.emit(pack.slice(start, end))
+            return
         self._flush()
         self._end_part()
         self._hash_named()
@@ -50,8 +89,11 @@ class PackOutput:
         self._parts.append(self._named)
         self.position += end - start
 
-    def finish(self, objects: int, reused: int) -> PackResult:
+    def finish(self, encoded: int) -> PackResult:
         """Ends the pack and returns its parts, with the trailing hash if that is known."""
+        if self.passed != self.total:
+            raise AssertionError(f"wrote {self.passed} objects of {self.total}")
+        objects, reused = self.total, self.total - encoded
         pack_bytes = self.position + self._hash_bytes
         pack = self._named and self._named.pack
         is_all = self._named == (pack, HEADER_BYTES, self.position)
@@ -76,7 +118,8 @@ class PackOutput:
         data = b"".join(self._buffer)
         if data:
             self._hash_named()
-        self._hash.update(data)
+        if self._is_hashed:
+            self._hash.update(data)
         view = memoryview(data)
         while view:
             # An unbuffered file may write less than it was given.
@@ -84,6 +127,7 @@ class PackOutput:
         self._file_position += len(data)
         self._buffer.clear()
         self._buffered = 0
+        self._written(self.passed, self.total)
 
     def _hash_named(self) -> None:
         part, self._named = self._named, None

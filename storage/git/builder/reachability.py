@@ -6,79 +6,154 @@ deleted or hidden ref reaches passes, and a refusal does not tell whether the ob
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain
 
 from quorepo.storage.errors import NotFound
 from quorepo.storage.git.objects.tree_modes import KIND_OF
+from quorepo.storage.git.tables.commit_graph import commit_graph_of
 from quorepo.storage.git.tables.commit_reader import CommitReader, tree_entry_pattern
+from quorepo.storage.git.tables.pack_changes import CHANGES_OBJECTS_MIN, pack_changes
 from quorepo.storage.git.tables.walk import ancestors
-from quorepo.storage.packs.packfile import BLOB, COMMIT, TAG, TREE
+from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.packfile import COMMIT, TAG, TREE, PackFile
+
+
+class _VisibleCommits:
+    """The commits that some tips reach, computed lazily from the newest ones backwards.
+
+    In the largest pack, if that is closed and has a table, it marks ranks instead of walking.
+    """
+
+    def __init__(self, reader: CommitReader, tips: Sequence[bytes]) -> None:
+        self.found = set(tips)
+        pack = max(reader.objects.packs, key=lambda pack: pack.object_count)
+        changes = pack_changes(reader.objects, pack)
+        self._closed = changes if changes and changes.is_closed else None
+        self._marks = bytearray()
+        self._inside: set[bytes] = set()
+        self._walk = ancestors(reader, tips, grafts=self._inside)
+
+    def __contains__(self, oid: bytes) -> bool:
+        closed = self._closed
+        wanted = closed.rank(oid) if closed else None
+        while not (
+            oid in self.found or (wanted is not None and self._marks and self._marks[wanted])
+        ):
+            if not self._step():
+                return False
+        return True
+
+    def _step(self) -> bool:
+        """Visits the next commit. Returns False if there is none."""
+        if (oid := next(self._walk, None)) is None:
+            return False
+        self.found.add(oid)
+        if self._closed and (rank := self._closed.rank(oid)) is not None:
+            self._inside.add(oid)
+            if self._marks:
+                self._closed.mark_ancestors(self._marks, [rank])
+            else:
+                self._marks = self._closed.ancestors([rank])
+        return True
 
 
 class VisibleObjects:
-    """The set of objects that `tips` reach, computed lazily from the newest commits backwards.
+    """The set of objects that `tips` reach, computed lazily.
 
-    A partial clone fetches objects often, and usually from the newest trees, so reusing an instance
-    makes later lookups cheap. The set takes about 100 bytes for each object found.
+    A tree or file is visible if a visible commit has it. The packs that hold it suggest such
+    commits. If none of those is visible, it reads all visible trees before it says no. A reused
+    instance continues its walks, and takes about 100 bytes for each object found.
     """
 
     def __init__(self, reader: CommitReader, tips: Sequence[bytes]) -> None:
         self._reader = reader
-        self._entries = tree_entry_pattern(reader.objects.object_format.hash_bytes)
-        self._roots = reader.roots(tips)
-        roots = self._roots
+        self._roots = roots = reader.roots(tips)
         self._found = {*roots.tags, *roots.commits, *roots.trees, *roots.blobs}
-        self._trees = self._root_trees()
-        self._commits = ancestors(reader, roots.commits)
+        self._commits: _VisibleCommits | None = None
+        self._pack_walks: dict[PackFile, Iterator[list[bytes]]] = {}
+        trees = (reader.get(oid).tree for oid in ancestors(reader, roots.commits))
+        self._full_walk = _contents(reader.objects, chain(roots.trees, trees), bool)
+        self._has_all_trees = False
 
     def __len__(self) -> int:
-        return len(self._found)
+        return len(self._found) + len(self._commits.found if self._commits else ())
 
     def __contains__(self, oid: object) -> bool:
         """Whether a tip reaches the object. It may be newer than this walk's packs."""
+        objects = self._reader.objects
         if oid in self._found:
             return True
-        if not isinstance(oid, bytes) or oid not in self._reader.objects:
+        if not isinstance(oid, bytes) or oid not in objects:
             return False
-        kind = self._reader.objects.object_type(oid)
-        if kind == TAG:
-            return False  # only refs and tags lead to one, and those were followed
-        if kind == COMMIT:
-            # Walked on their own: no tree is read for them.
-            return self._found_in(oid, ((commit,) for commit in self._commits))
-        return self._found_in(oid, self._trees)
+        commits = self._commits = self._commits or _VisibleCommits(
+            self._reader, self._roots.commits
+        )
+        holders = []
+        for pack in () if self._has_all_trees else objects.packs:
+            if (offset := pack.find(oid)) is not None:
+                if any(one in commits for one in _brought_by(objects, pack, offset)):
+                    return True
+                holders.append(pack)
+        kind = objects.object_type(oid)
+        if kind in (COMMIT, TAG):  # only refs and tags lead to a tag, and those were followed
+            return kind == COMMIT and oid in commits
+        for pack in holders:
+            if pack not in self._pack_walks:
+                trees = _trees_without_table(self._reader, pack, commits)
+                self._pack_walks[pack] = _contents(objects, trees, pack.find)
+            if self._is_found_by(self._pack_walks[pack], oid):
+                return True
+        self._has_all_trees = not self._is_found_by(self._full_walk, oid)
+        return not self._has_all_trees
 
-    def _found_in(self, oid: bytes, steps: Iterator[Sequence[bytes]]) -> bool:
-        for step in steps:
+    def _is_found_by(self, walk: Iterator[list[bytes]], oid: bytes) -> bool:
+        for step in walk:
             self._found.update(step)
             if oid in self._found:
                 return True
         return False
 
-    def _root_trees(self) -> Iterator[list[bytes]]:
-        """Yields, for each reachable root tree, the objects that the walk newly finds in it."""
-        entered: set[bytes] = set()
-        for root in self._roots.trees:
-            yield self._tree(root, entered)
-        for commit in ancestors(self._reader, self._roots.commits):
-            yield self._tree(self._reader.get(commit).tree, entered)
 
-    def _tree(self, root: bytes, entered: set[bytes]) -> list[bytes]:
-        found: list[bytes] = []
-        pending = [root]
+def _brought_by(objects: PackSet, pack: PackFile, offset: int) -> Iterator[bytes]:
+    """Yields the commits that introduced an entry, as far as its pack's table knows."""
+    if changes := pack_changes(objects, pack):
+        for rank in changes.brought_by(changes.number_at(offset), changes.commit_count - 1):
+            yield pack.oid_numbered(changes.number(rank))
+
+
+def _trees_without_table(
+    reader: CommitReader, pack: PackFile, visible: _VisibleCommits
+) -> Iterator[bytes]:
+    """Yields the root trees of a pack's visible commits that no table knows completely."""
+    changes, graph = pack_changes(reader.objects, pack), commit_graph_of(reader.objects, pack)
+    # In a large pack whose table is not built yet, the newest commits are a better guess.
+    if changes.is_closed if changes else pack.object_count >= CHANGES_OBJECTS_MIN:
+        return
+    for position, oid in enumerate(graph.oids()):
+        if not (changes and changes.is_complete(changes.ranks[position])) and oid in visible:
+            yield reader.get(oid).tree
+
+
+def _contents(
+    objects: PackSet, roots: Iterable[bytes], enters: Callable[[bytes], object]
+) -> Iterator[list[bytes]]:
+    """Yields, for each root tree, the objects that are new below it. It reads only the trees that
+    `enters` accepts."""
+    entries = tree_entry_pattern(objects.object_format.hash_bytes).findall
+    seen: set[bytes] = set()
+    for root in roots:
+        found, pending = [root], [root]
         while pending:
-            tree = pending.pop()
-            if tree in entered:
+            if not enters(tree := pending.pop()):
                 continue
-            entered.add(tree)
-            found.append(tree)
-            for mode, oid in self._entries.findall(self._reader.objects.get(tree)[1]):
-                kind = KIND_OF[mode]
-                if kind == TREE:
-                    pending.append(oid)
-                elif kind == BLOB and oid not in self._found:
+            for mode, oid in entries(objects.get(tree)[1]):
+                if oid not in seen and KIND_OF[mode] != COMMIT:
+                    seen.add(oid)
                     found.append(oid)
-        return found
+                    if KIND_OF[mode] == TREE:
+                        pending.append(oid)
+        yield found
 
 
 def check_wants(

@@ -1,284 +1,254 @@
-"""Selects the objects that a fetch sends: all that its wants reach, minus what the client has.
+"""The result of selecting for a fetch: for each stored pack, the set of entries to send.
 
-Owns the enumeration: commits by a walk, then the trees and blobs of the new commits without those
-of the boundary, with filters. `storage/git/builder/pack_writer.py` writes the objects.
-Iterative, and bounded by about 200 bytes per object selected.
+Invariant: no object is selected in two packs. An entry's *number* is its place in the order of its
+pack file. Must not know requests, nor how an entry is written.
 """
 
 from __future__ import annotations
 
-import dataclasses
-from collections.abc import Callable, Container, Iterable, Sequence
+import weakref
+from collections.abc import Collection, Iterable, Iterator, Sequence, Set
+from functools import cached_property
+from itertools import chain, repeat, starmap
 
-from quorepo.storage.git.builder.pack_part import RangePart, parts_of_range
-from quorepo.storage.git.builder.shallow import client_shallow
-from quorepo.storage.git.builder.tree_changes import Selection, TreeChanges
-from quorepo.storage.git.objects.tree_modes import KIND_OF
-from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
-from quorepo.storage.git.protocol.filters import ObjectFilter
-from quorepo.storage.git.tables.commit_reader import CommitReader, Roots, tree_entry_pattern
-from quorepo.storage.git.tables.walk import CommitRange, commits_between
-from quorepo.storage.packs.packfile import BLOB, COMMIT, TAG, TREE
+from quorepo.storage.errors import DamagedPack
+from quorepo.storage.git.tables.pack_changes import NOTHING, PackChanges, loaded_changes, runs_of
+from quorepo.storage.packs.pack_set import LISTED_PER_LOOKUP, PackSet, find_all
+from quorepo.storage.packs.packfile import PackFile
 
-_HAVES_LOOKED_INTO_MAX = 16
-
-Count = Callable[[int], None]
+_STEPS_MAX = 1000  # from an entry to earlier versions
+_LOOKUPS_PER_OBJECT = 40  # of those versions by id, on average
+_CACHED_BASES_MAX = 500  # objects of a pack; most fetches read the same few pushes
 
 
-def select_objects(
-    reader: CommitReader,
-    request: FetchRequest,
-    negotiation: Negotiation,
-    tags: Sequence[tuple[bytes, bytes]] = (),
-    count: Count | None = None,
-    *,
-    by_parts: bool = False,
-) -> Selection:
-    """Selects the objects that a fetch must send.
+class _HeaderBases(dict[int, int]):
+    """Reads the number of each entry's delta base from its header, for a pack without a table."""
 
-    `tags` are (tag object, peeled) for `include-tag`; `count` hears of progress. `by_parts`:
-    tables of changes may select entries.
+    def __init__(self, pack: PackFile) -> None:
+        self._pack: PackFile = weakref.proxy(pack)
+        self._offsets = pack.entry_table().offsets
+
+    def __missing__(self, number: int) -> int:
+        pack, offset, base = self._pack, self._offsets[number], NOTHING
+        if pack.whole_type(offset) is None:
+            _, _, base_offset, oid, _ = pack.header(offset)
+            try:
+                base = pack.number_at(base_offset or (oid and pack.find(oid)) or 0)
+            except KeyError:
+                raise pack.damaged(offset, "delta without a base") from None
+        if len(self) < _CACHED_BASES_MAX:
+            self[number] = base
+        return base
+
+
+_header_bases: weakref.WeakKeyDictionary[PackFile, _HeaderBases] = weakref.WeakKeyDictionary()
+
+
+class PackPart:
+    """The selected entries of one stored pack.
+
+    Attributes:
+        marks: a byte for each entry, 1 if it is selected. `count` counts those.
+        age: parts are written in this order, because a push has deltas against earlier pushes.
+        is_base: a closed pack from which a clone takes the history. Its deltas stay as stored.
+        changes: the table that has selected entries, if any did.
+        before: maps what the new commits changed to its previous version, or to NOTHING.
+        had: a byte for each of the table's commits, 1 if the client has it.
     """
-    wants = reader.roots(request.wants)
-    haves = reader.roots(negotiation.common)
-    grafts = {*client_shallow(reader, request), *negotiation.shallow}
-    # The client names its shallow commits because it has them; of those that it shall have the
-    # parents of now, the walk goes on at the parents (upload-pack.c, send_unshallow).
-    deeper = [p for oid in negotiation.unshallow for p in reader.get(oid).parents]
-    # What is in them it has: most of what is in their parents.
-    ends = [reader.get(oid).tree for oid in negotiation.unshallow]
-    commits = commits_between(
-        reader,
-        [*wants.commits, *deeper],
-        [*haves.commits, *negotiation.unshallow],
-        grafts,
-        count,
-    )
-    newest = haves.commits[:_HAVES_LOOKED_INTO_MAX]  # a client names its newest commits first
-    if grafts and _may_share_files(reader, commits, newest, grafts):
-        ends += [reader.get(oid).tree for oid in newest]
-    object_filter = request.filter or ObjectFilter()
-    parts: list[RangePart] = []
-    is_named = wants.trees or wants.blobs or haves.trees or haves.blobs
-    if by_parts and is_plain(object_filter) and not is_named and (commits.had or not grafts):
-        keeps_blobs = object_filter == ObjectFilter()
-        parts, left = parts_of_range(reader.objects, commits, grafts, keeps_blobs)
-        commits = dataclasses.replace(commits, new=left)
-    enumeration = _Enumeration(reader, object_filter, count)
-    enumeration.take_commits(commits, {*wants.commits, *deeper}, haves)
-    enumeration.take_named(wants, haves)
-    enumeration.take_trees(commits, wants, haves, ends, grafts, compares=bool(parts))
-    enumeration.selection.take(parts)
-    enumeration.selection.is_clone = not negotiation.common
-    enumeration.selection.is_shallow = bool(grafts)
-    if request.include_tag:
-        enumeration.take_tags_of(tags)
-    return enumeration.selection
+
+    def __init__(self, pack: PackFile, changes: PackChanges | None = None) -> None:
+        self.pack = pack
+        self.marks = bytearray(pack.object_count)
+        self.count = 0
+        self.age = 0
+        self.is_base = False
+        self.changes = changes
+        self.before: dict[int, int] = {}
+        self.had = bytearray()
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether all entries of the pack are selected."""
+        return self.count == len(self.marks)
+
+    @cached_property
+    def bases(self) -> Sequence[int] | _HeaderBases:
+        """The number of each entry's delta base, or NOTHING."""
+        if changes := loaded_changes(self.pack):
+            return changes.bases
+        return _header_bases.get(self.pack) or _header_bases.setdefault(
+            self.pack, _HeaderBases(self.pack)
+        )
+
+    @cached_property
+    def replaced(self) -> set[int]:
+        """The previous versions of what the new commits changed."""
+        return set(self.before.values())
+
+    def mark(self, numbers: Collection[int], value: bool = True) -> None:
+        """Selects entries that are not selected, or the reverse."""
+        marks = self.marks
+        for number in numbers:
+            marks[number] = value
+        self.count += len(numbers) if value else -len(numbers)
+
+    def runs(self) -> Iterator[tuple[int, int]]:
+        """Yields the start and the stop of each run of selected numbers."""
+        return runs_of(self.marks)
+
+    def numbers(self) -> Iterator[int]:
+        """Yields the selected numbers in ascending order."""
+        return chain.from_iterable(starmap(range, self.runs()))
+
+    def at_least(self, size: int) -> list[int]:
+        """Returns the entries that the table has selected and that take so many bytes or more."""
+        offsets, ends, _, _ = self.pack.entry_table()
+        return [n for n in self.before if ends[n] - offsets[n] >= size and self.marks[n]]
+
+    def number_of(self, oid: bytes) -> int | None:
+        """Returns the number of an object's entry, selected or not."""
+        offset = self.pack.find(oid)
+        return None if offset is None else self.pack.number_at(offset)
+
+    def among(self, oids: Set[bytes]) -> Set[bytes]:
+        """Returns those of these objects that are selected here."""
+        if len(oids) * LISTED_PER_LOOKUP > self.count:
+            return set(filter(oids.__contains__, self.pack.oids_numbered(self.numbers())))
+        if self.is_whole:  # numbers would need the pack's offsets sorted
+            return set(filter(self.pack.find, oids))
+        return {oid for oid in oids if (n := self.number_of(oid)) is not None and self.marks[n]}
+
+    def client_has(self, number: int) -> bool:
+        """Whether the table shows that the client has an object that no part sends."""
+        if self.changes is None or not self.had:
+            return False
+        first = self.changes.first(number)
+        if first != NOTHING and self.had[first]:
+            return True
+        return number in self.before or number in self.replaced
 
 
-def _may_share_files(
-    reader: CommitReader, commits: CommitRange, haves: Sequence[bytes], grafts: Container[bytes]
-) -> bool:
-    """Whether a shallow client may have files of the new commits that their parents do not show.
+Place = tuple[PackPart, int]  # a selected entry, by its number
 
-    It does not when it only continues its branches, and reading all its trees would be slow.
+
+class Selection:
+    """The entries that a fetch sends, and what is known of the client's objects.
+
+    Attributes:
+        parts: by pack, in the order of writing.
+        known: objects that the client has unless they are sent. Only those that a walk has seen.
+        earlier: maps an object to a good base for a new delta, usually its previous version.
+        is_clone: the client has nothing yet.
+        is_shallow: its history is cut off somewhere, now or after this fetch.
+        exceeds_wants: visible refs reach all selected objects, but the wants do not.
     """
-    if not commits.new:
-        return False
-    if not all(reader.parents(oid, grafts) for oid in commits.new):
-        return True
-    behind = {parent for oid in haves for parent in reader.parents(oid, grafts)}
-    return not behind.union(commits.boundary).issuperset(haves)
 
+    def __init__(self, objects: PackSet, parts: Sequence[PackPart] = ()) -> None:
+        """Starts with `parts`, and removes the repeated objects from all but the largest."""
+        self.objects = objects
+        self.parts = {part.pack: part for part in parts}
+        self.known: set[bytes] = set()
+        self.earlier: dict[bytes, bytes] = {}
+        self.is_clone = True
+        self.is_shallow = False
+        self.exceeds_wants = False
+        self._lookups_left = _LOOKUPS_PER_OBJECT * len(self)
+        self._tabled = [part for part in parts if part.before]
+        # Its ids are not listed, because most answers hardly need them.
+        self._largest = max(parts, key=lambda part: (part.is_base, part.count), default=None)
+        self._listed: dict[bytes, Place] = {}
+        for part in reversed(parts):
+            if part is not self._largest:
+                numbers = list(part.numbers())
+                places = zip(repeat(part), numbers)
+                listed = dict(zip(part.pack.oids_numbered(numbers), places, strict=True))
+                self.remove(listed.keys() & self._listed.keys())
+                self._listed.update(listed)
+        if self._largest:
+            self.remove(self._largest.among(self._listed.keys()))
 
-def is_plain(object_filter: ObjectFilter) -> bool:
-    """Whether the filter keeps all objects, or all but blobs."""
-    return object_filter in (ObjectFilter(), ObjectFilter(blob_bytes_limit=0))
+    def __len__(self) -> int:
+        return sum(part.count for part in self.parts.values())
 
+    def place_of(self, oid: bytes, not_in: PackPart | None = None) -> Place | None:
+        """Returns the entry that is selected for an object. `not_in` may save a lookup."""
+        place, part = self._listed.get(oid), self._largest
+        if place or not part or part is not_in or (number := part.number_of(oid)) is None:
+            return place
+        return (part, number) if part.marks[number] else None
 
-class _Enumeration:
-    def __init__(
-        self,
-        reader: CommitReader,
-        object_filter: ObjectFilter,
-        count: Count | None,
-    ) -> None:
-        self._reader = reader
-        self._filter = object_filter
-        self._count = count or (lambda _: None)
-        self._entries = tree_entry_pattern(reader.objects.object_format.hash_bytes)
-        self.selection = Selection()
+    def among(self, oids: Set[bytes]) -> set[bytes]:
+        """Returns those of these objects that are selected."""
+        listed = self._listed.keys() & oids
+        return listed.union(self._largest.among(oids)) if self._largest else listed
 
-    def take_commits(self, commits: CommitRange, named: Container[bytes], haves: Roots) -> None:
-        """Selects the new commits. The filter does not apply to those that are `named`."""
-        selection = self.selection
-        new: Iterable[bytes] = commits.new
-        if not self._filter.keeps_type(COMMIT):
-            new = (oid for oid in commits.new if oid in named)
-        selection.chosen.update(dict.fromkeys(new, 0))
-        selection.commit_count = len(selection.chosen)
-        selection.known.update(commits.had, haves.tags, haves.blobs)
+    def add(self, oids: Iterable[bytes]) -> None:
+        """Selects objects by id. Raises DamagedPack if one is missing.
 
-    def take_named(self, wants: Roots, haves: Roots) -> None:
-        """Selects the tags, trees and blobs that the client wants by id, whatever the filter
-        says."""
-        had_tags = set(haves.tags)
-        for oid in (
-            *(tag for tag in wants.tags if tag not in had_tags),
-            *wants.trees,
-            *wants.blobs,
-        ):
-            self.selection.chosen[oid] = 0
-            self.selection.known.discard(oid)
-
-    def take_trees(
-        self,
-        commits: CommitRange,
-        wants: Roots,
-        haves: Roots,
-        ends: Sequence[bytes],
-        grafts: Container[bytes],
-        *,
-        compares: bool,
-    ) -> None:
-        """Selects the trees and blobs of the new commits and of the trees that the client named.
-
-        `ends`: root trees that it has, although no commit of them is a parent of a new one.
-        `compares`: the trees of all parents are sent or had, also where there is no boundary.
+        It prefers the earliest part: a later pack may have the object whole, as the base that
+        completed a thin pack.
         """
-        reader = self._reader
-        bound = self._filter
-        if bound.tree_depth == 0 or not (bound.keeps_type(TREE) or bound.keeps_type(BLOB)):
-            return
-        keeps_blobs = bound == ObjectFilter()
-        # Each pack has a whole copy of the files that it changes, and a comparison finds its base.
-        if len(reader.objects.packs) > 1 and any(oid not in grafts for oid in commits.new):
-            compares = True
-        if is_plain(bound) and (commits.boundary or compares or ends):
-            if keeps_blobs:
-                self._mark_known(haves.trees)
-            self._mark_known(ends, keeps_blobs)
-            self._walk((), wants.trees, keeps_blobs)
-            changes = TreeChanges(reader, self.selection, commits, grafts, keeps_blobs)
-            changes.take_all(self._count, ends[:1])
-            return
-        roots = [reader.get(oid).tree for oid in commits.new]
-        if roots or wants.trees:
-            self._mark_known([reader.get(oid).tree for oid in commits.boundary] + haves.trees)
-            self._mark_known(ends, keeps_blobs or not is_plain(bound))
-        if is_plain(bound):
-            self._walk(roots, wants.trees, keeps_blobs)
-        else:
-            self._walk_filtered(roots, wants.trees)
+        left = set(oids)
+        left -= self.among(left)
+        for pack in dict.fromkeys([*self.parts, *self.objects.packs]) if left else ():
+            if entries := find_all(pack, left):
+                part = self.parts.get(pack) or self.parts.setdefault(pack, PackPart(pack))
+                found = {oid: pack.number_at(offset) for offset, oid in entries}
+                self.put(part, found)
+                left.difference_update(found)
+                if not left:
+                    return
+        if left:
+            raise DamagedPack(f"object {min(left).hex()} is in no pack of its repository")
 
-    def take_tags_of(self, tags: Sequence[tuple[bytes, bytes]]) -> None:
-        """Selects the annotated tags that lead to sent objects, including nested tags."""
-        selection = self.selection
-        for tag, peeled in tags:
-            oid = tag
-            while peeled in selection and oid != peeled and oid not in selection.known:
-                if self._reader.objects.object_type(oid) != TAG:
-                    break
-                if oid not in selection:
-                    selection.chosen[oid] = 0
-                oid = self._reader.tag_target(oid)
+    def put(self, part: PackPart, numbers: dict[bytes, int]) -> None:
+        """Selects these entries for objects that are not selected."""
+        part.mark(numbers.values())
+        self._lookups_left += _LOOKUPS_PER_OBJECT * len(numbers)
+        self._listed.update(zip(numbers, zip(repeat(part), numbers.values()), strict=True))
 
-    def _mark_known(self, roots: Iterable[bytes], has_blobs: bool = True) -> None:
-        """Records that the client has these trees and their subtrees; with `has_blobs`, files
-        too."""
-        known = self.selection.known
-        chosen = self.selection.chosen
-        get = self._reader.objects.get
-        findall = self._entries.findall
-        pending = []
-        for root in roots:
-            if root not in known and root not in chosen:
-                known.add(root)
-                pending.append(root)
-        while pending:
-            for mode, oid in findall(get(pending.pop())[1]):
-                # The commit of a submodule may lie in this repository; having the link is not
-                # having the commit.
-                if oid in known or oid in chosen or KIND_OF[mode] == COMMIT:
+    def remove(self, oids: Iterable[bytes]) -> None:
+        """Deselects objects."""
+        for oid in oids:
+            if place := self._listed.pop(oid, None) or self.place_of(oid):
+                place[0].mark(place[1:], False)
+
+    def sort(self) -> None:
+        """Orders the parts for writing, and renumbers their ages from 1."""
+        parts = sorted(self.parts.values(), key=lambda part: (not part.is_base, part.age))
+        self.parts = {part.pack: part for part in parts}
+        for age, part in enumerate(parts, 1):
+            part.age = age
+
+    def client_has(self, oid: bytes) -> bool:
+        """Whether the client is known to have an object that is not sent."""
+        return oid in self.known or any(
+            (number := part.number_of(oid)) is not None and part.client_has(number)
+            for part in self._tabled
+        )
+
+    def earlier_versions(self, place: Place) -> Iterator[tuple[bytes, Place | None, int]]:
+        """Yields an entry's earlier versions that are written before it, and then one that is not
+        sent. With each come its place, and how many versions earlier it is."""
+        own, own_number = part, number = place
+        steps, seen = 0, set()
+        while steps < _STEPS_MAX:
+            steps += 1
+            if (before := part.before.get(number, NOTHING)) != NOTHING:
+                if part.marks[before] and (part.age, before) > (own.age, own_number):
+                    number = before
                     continue
-                if KIND_OF[mode] == TREE:
-                    pending.append(oid)
-                elif not has_blobs:
-                    continue
-                known.add(oid)
-
-    def _walk(self, roots: Iterable[bytes], named: Iterable[bytes], keeps_blobs: bool) -> None:
-        """Selects the contents of the `named` trees and then of `roots`, depth first, each once."""
-        chosen = self.selection.chosen
-        known = self.selection.known
-        self._descend(list(named), keeps_blobs)
-        for root in roots:
-            if root not in chosen and root not in known:
-                chosen[root] = 0
-                self._descend([root], keeps_blobs)
-
-    def _descend(self, pending: list[bytes], keeps_blobs: bool) -> None:
-        """Selects everything below these trees, which are selected already."""
-        chosen = self.selection.chosen
-        known = self.selection.known
-        get = self._reader.objects.get
-        findall = self._entries.findall
-        while pending:
-            for mode, oid in findall(get(pending.pop())[1]):
-                if oid in chosen or oid in known:
-                    continue
-                kind = KIND_OF[mode]
-                if kind == TREE:
-                    pending.append(oid)
-                elif not keeps_blobs or kind == COMMIT:
-                    continue
-                chosen[oid] = 0
-        self._count(len(chosen))
-
-    def _walk_filtered(self, roots: Iterable[bytes], named: Iterable[bytes]) -> None:
-        """Selects the trees and blobs that the filter keeps. Rewalks a tree met nearer a root."""
-        chosen = self.selection.chosen
-        bound = self._filter
-        depth_max = bound.tree_depth
-        keeps_trees = bound.keeps_type(TREE)
-        keeps_blobs = bound.keeps_type(BLOB) and bound.blob_bytes_limit != 0
-        depths: dict[bytes, int] = {}
-        get = self._reader.objects.get
-        for tree, depth in _with_depth(named, roots):
-            pending = [(tree, depth)]
-            while pending:
-                tree, depth = pending.pop()
-                if tree in self.selection.known or depths.get(tree, depth + 1) <= depth:
-                    continue
-                depths[tree] = depth
-                if depth_max is not None and depth >= depth_max:
-                    continue
-                # The depth of a named tree is -1: it is chosen, and its entries count from 0.
-                if keeps_trees and depth >= 0:
-                    chosen.setdefault(tree, 0)
-                for mode, oid in self._entries.findall(get(tree)[1]):
-                    kind = KIND_OF[mode]
-                    if kind == TREE:
-                        pending.append((oid, depth + 1))
-                    elif keeps_blobs and kind == BLOB and self._keeps_blob(oid, depth + 1):
-                        chosen[oid] = 0
-            self._count(len(chosen))
-
-    def _keeps_blob(self, oid: bytes, depth: int) -> bool:
-        bound = self._filter
-        if oid in self.selection.chosen or oid in self.selection.known:
-            return False
-        if bound.tree_depth is not None and depth >= bound.tree_depth:
-            return False
-        limit = bound.blob_bytes_limit
-        return limit is None or self._reader.objects.object_size(oid) < limit
-
-
-def _with_depth(
-    named: Iterable[bytes],
-    roots: Iterable[bytes],
-) -> Iterable[tuple[bytes, int]]:
-    for tree in named:
-        yield tree, -1
-    for tree in roots:
-        yield tree, 0
+                oid = part.pack.oid_numbered(before)
+            else:
+                oid = self.earlier.get(part.pack.oid_numbered(number), b"")
+            self._lookups_left -= 1
+            if not oid or oid in seen or (seen and self._lookups_left < 0):
+                return
+            seen.add(oid)
+            found = self.place_of(oid)
+            if found is None:
+                yield oid, None, steps
+                return
+            part, number = found
+            if (part.age, number) < (own.age, own_number):
+                yield oid, found, steps

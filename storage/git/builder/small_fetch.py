@@ -11,9 +11,9 @@ import io
 from collections.abc import Sequence
 from weakref import WeakKeyDictionary
 
-from quorepo.storage.git.builder.pack_builder import may_be_thin
+from quorepo.storage.git.builder.pack_builder import form_for
 from quorepo.storage.git.builder.pack_writer import write_pack
-from quorepo.storage.git.builder.selection import select_objects
+from quorepo.storage.git.builder.selector import select_objects
 from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.git.tables.commit_graph import (
     Commit,
@@ -62,19 +62,13 @@ def small_pack(
     if commits is None:
         give_up()
     reader = _CountingReader(objects, commits)
-    selection = select_objects(reader, request, negotiation, tags, _stay_small)
-    for oid in selection.chosen:
-        if (located := objects.locate(oid)) is not None:
-            pack, offset = located
-            charge(pack.end_of(offset) - offset)
+    selection = select_objects(reader, request, negotiation, tags, _stay_small, uses_tables=False)
+    for pack, part in selection.parts.items():
+        offsets, ends, _, _ = pack.entry_table()
+        for number in part.numbers():
+            charge(ends[number] - offsets[number])
     file = io.BytesIO()
-    write_pack(
-        file,
-        objects,
-        selection,
-        ofs_delta=request.ofs_delta,
-        thin=may_be_thin(request, negotiation),
-    )
+    write_pack(file, selection, form_for(request, negotiation))
     return file.getvalue()
 
 

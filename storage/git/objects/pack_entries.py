@@ -13,27 +13,16 @@ _SMALL_WINDOW_BITS = 12
 _SMALL_WINDOW_BYTES = 1 << _SMALL_WINDOW_BITS
 
 
-def split_ofs_delta(data: bytes) -> tuple[int, int, int]:
-    """Parses an OFS_DELTA: (length of type and size, distance to the base, start of zlib data)."""
-    position = 0
-    while data[position] & 0x80:
-        position += 1
-    header_bytes = position = position + 1
-    byte = data[position]
-    distance = byte & 0x7F
-    while byte & 0x80:
-        position += 1
-        byte = data[position]
-        distance = (distance + 1) << 7 | byte & 0x7F
-    return header_bytes, distance, position + 1
-
-
 def with_base(data: bytes, type_num: int, reference: bytes, hash_bytes: int) -> bytes:
     """Returns the entry of a delta with another type, and another reference to its base."""
     place = 0
     while data[place] & 0x80:
         place += 1
-    body = split_ofs_delta(data)[2] if data[0] >> 4 & 7 == OFS_DELTA else place + 1 + hash_bytes
+    body = place + 1 + hash_bytes
+    if data[0] >> 4 & 7 == OFS_DELTA:
+        body = place + 2
+        while data[body - 1] & 0x80:  # the distance
+            body += 1
     first = data[0] & 0x8F | type_num << 4
     return b"%c%b%b%b" % (first, data[1 : place + 1], reference, data[body:])
 

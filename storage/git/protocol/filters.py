@@ -45,15 +45,12 @@ class ObjectFilter:
             only_type,
         )
 
-    def types_kept(self) -> frozenset[int] | None:
-        """Returns the object types that `blob:none` or `tree:0` keeps; None for other filters."""
-        if self == ObjectFilter(blob_bytes_limit=0):
-            return frozenset({COMMIT, TREE, TAG})
-        return frozenset({COMMIT, TAG}) if self == ObjectFilter(tree_depth=0) else None
-
-    def keeps_type(self, type_number: int) -> bool:
-        """Whether objects of this type may be sent at all."""
-        return self.only_type is None or self.only_type == type_number
+    def types_kept(self) -> set[int]:
+        """Returns the types of which it may keep some objects."""
+        kinds = {COMMIT, TAG} if self.tree_depth == 0 else {COMMIT, TAG, TREE, BLOB}
+        if self.blob_bytes_limit == 0:
+            kinds.discard(BLOB)
+        return kinds if self.only_type is None else kinds & {self.only_type}
 
 
 def parse_filter(specification: bytes, combined_max: int = FILTERS_COMBINED_MAX) -> ObjectFilter:

@@ -25,7 +25,7 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import groupby
+from itertools import chain, groupby
 from weakref import WeakKeyDictionary
 
 from quorepo.storage.disk.layout import CHANGES_KIND
@@ -76,6 +76,15 @@ def path_hash(path: bytes) -> int:
     return zlib.crc32(path)
 
 
+def runs_of(marks: bytearray, low: int = 0) -> Iterator[tuple[int, int]]:
+    """Yields the start and the stop of each run of ones, from index `low` on."""
+    find = marks.find
+    while (start := find(1, low)) >= 0:
+        if (low := find(0, start)) < 0:
+            low = len(marks)
+        yield start, low
+
+
 class PackChanges:
     """An immutable index of the trees and blobs that each commit of one pack changed."""
 
@@ -92,7 +101,6 @@ class PackChanges:
         self._items = self._position
         self._entries = self._table(items)
         self._earlier = self._table(items)
-        self._firsts = self._position
         self._first = self._table(entries)
         self.bases = self._table(entries)  # by number: that of a delta's base, or NOTHING
         self._path_starts = self._table(commits + 1)
@@ -115,6 +123,10 @@ class PackChanges:
         """The rank of a commit of the pack."""
         position = self.graph.position(oid)
         return None if position is None else self.ranks[position]
+
+    def ranked(self, oids: Iterable[bytes]) -> dict[int, bytes]:
+        """Returns those of these commits that are in the pack, by rank."""
+        return {self.ranks[at]: oid for oid, at in self.graph.positions(set(oids)).items()}
 
     def is_complete(self, rank: int) -> bool:
         """Whether all that the commit changed is in the pack."""
@@ -145,11 +157,11 @@ class PackChanges:
             anchor = parents[anchor]
         marks = self._anchors.get(anchor)
         if marks is None:
-            marks = bytes(self._marked(bytearray(self.commit_count), [anchor]))
+            marks = bytes(self.mark_ancestors(bytearray(self.commit_count), [anchor]))
             self._anchors = dict([*self._anchors.items(), (anchor, marks)][-_ANCHORS_MAX:])
-        return self._marked(bytearray(marks), ranks)
+        return self.mark_ancestors(bytearray(marks), ranks)
 
-    def _marked(self, marks: bytearray, ranks: Iterable[int]) -> bytearray:
+    def mark_ancestors(self, marks: bytearray, ranks: Iterable[int]) -> bytearray:
         """Marks these commits and their ancestors. All ancestors of a marked commit are marked."""
         parents, extras = self._parents, self._extras
         pending = list(ranks)
@@ -167,19 +179,11 @@ class PackChanges:
         first = self._first
         return [number for number in numbers if not marks[first[number]]]
 
-    def unreached(self, marks: bytearray) -> set[int]:
-        """Returns the numbers of the entries that no marked commit reaches, all tags included.
-
-        `marks` come from `ancestors`, and the table must be closed.
-        """
-        others = [rank for rank, mark in enumerate(marks) if not mark]
-        found = {number for number in self.changed(others) if not marks[self._first[number]]}
-        starts, low = self._starts, min(others, default=self.commit_count)
-        for high in (*others, self.commit_count):  # a later commit may have brought the same
-            found.difference_update(self._entries[starts[low] : starts[high]])
-            low = high + 1
-        found.update(self._places(NOTHING, self._firsts, 0, len(self._first)))
-        return found
+    def entries_of(self, marks: bytearray, low: int = 0) -> Iterator[int]:
+        """Yields the entries of the marked commits from rank `low` on, and all that they changed.
+        An entry may come more than once."""
+        entries, starts = self._entries, self._starts
+        return chain.from_iterable(entries[starts[a] : starts[b]] for a, b in runs_of(marks, low))
 
     def number_at(self, offset: int) -> int:
         """Returns the number of the entry at an offset. Unlike `PackFile.number_at`, it need not
@@ -208,14 +212,14 @@ class PackChanges:
         """Returns the rank of a commit that introduced the entry with this number, or NOTHING."""
         return self._first[number]
 
-    def brought_by(self, number: int, rank: int) -> list[int]:
-        """Returns the ranks, up to `rank`, of the commits that introduced an entry."""
-        first = self._first[number]
-        if first > rank:
-            return []
-        # In the order of ranks: a walk back through a history passes every item once.
-        items = self._places(number, self._items, self._starts[first + 1], self._starts[rank + 1])
-        return [first, *(bisect_right(self._starts, item) - 1 for item in items)]
+    def brought_by(self, number: int, rank: int) -> Iterator[int]:
+        """Yields the ranks, up to `rank`, of the commits that introduced an entry."""
+        first, starts = self._first[number], self._starts
+        if first <= rank:
+            yield first
+            # In the order of ranks: a walk back through a history passes every item once.
+            for item in self._places(number, self._items, starts[first + 1], starts[rank + 1]):
+                yield bisect_right(starts, item) - 1
 
     def back_to(self, ranks: Collection[int], rank: int) -> int:
         """Follows parents to one of `ranks`, a merge or a root, and returns that commit's rank."""
@@ -257,6 +261,11 @@ class PackChanges:
 
 
 _changes: WeakKeyDictionary[PackFile, PackChanges] = WeakKeyDictionary()
+
+
+def loaded_changes(pack: PackFile) -> PackChanges | None:
+    """Returns a pack's table if this process has opened it already."""
+    return _changes.get(pack)
 
 
 def pack_changes(objects: PackSet, pack: PackFile) -> PackChanges | None:

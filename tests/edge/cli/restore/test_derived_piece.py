@@ -9,7 +9,8 @@ from support.git import clone
 
 from quorepo.cluster.backup.archive.upkeep.archive_purge import purge
 from quorepo.cluster.backup.restore import installing
-from quorepo.storage.git.builder import pack_builder, whole_pack
+from quorepo.storage.git.builder.tree_selection import TreeSelection
+from quorepo.storage.git.tables import roots
 from quorepo.storage.git.tables.commit_graph import GRAPH_OBJECTS_MIN
 
 
@@ -66,8 +67,8 @@ def test_a_restore_does_without_them(site, path, tips, node, harm):
 
 def test_a_copy_sends_the_pack_without_reading_its_trees(site, path, tips, tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.delattr(whole_pack, "find_roots")
-        patch.delattr(pack_builder, "select_objects")
+        patch.delattr(roots, "find_roots")
+        patch.delattr(TreeSelection, "_descend")
         site.restore(path, site.moment(), "--as", f"{path}-copy")
     assert site.picture(f"{path}-copy") == site.picture(path)
     clone(site.url(f"{path}-copy"), tmp_path / "clone", "--mirror")

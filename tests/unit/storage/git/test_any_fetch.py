@@ -27,9 +27,6 @@ from quorepo.storage.packs.packfile import BLOB, OFS_DELTA, TREE, PackFile
 from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, at_once
 from quorepo.storage.workers.jobs import JobContext
 
-CHECKS_GITOXIDE = False
-CHECKS_PUSHES = False
-
 STORAGES = ("first_push", "first_push_ref_deltas", "grown", "merged", "optimized", "fork")
 TABLE_SHARES = {"all_tables": 1, "some_tables": 0.6, "no_tables": 0}
 QUICK = {
@@ -191,7 +188,7 @@ class Git:
         assert len(sent) == int.from_bytes(answer[8:12], "big"), "an object is sent twice"
         if not request.ofs_delta:
             assert OFS_DELTA not in {header.type_num for header in sent.values()}
-        elif CHECKS_GITOXIDE and request.agent == GITOXIDE:
+        elif request.agent == GITOXIDE:
             bases = {header.base_oid for header in sent.values()}
             assert not names(bases & sent.keys()), "gitoxide finds no base by id in the same pack"
         return set(sent)
@@ -379,10 +376,7 @@ class Trial:
         others = git.named(tips) - parents.keys()
         tags = others & self.history.targets.keys()
         needed = git.reached(new | (others - tags), shallow=parents) | tags
-        options = {"is_push": True}
-        if not CHECKS_PUSHES:
-            usable, options = remote.objects, {}
-        answer, _ = self.build(BuildPack(request, found, tips, [], self.out, **options))
+        answer, _ = self.build(BuildPack(request, found, tips, [], self.out, is_push=True))
         sent = git.receive(answer, request, usable)
         assert not names(needed - usable - sent), "missing"
         assert not names(sent - needed), "not asked for"

@@ -11,14 +11,15 @@ from support.repositories.merging import consolidate
 from support.repositories.packing import PackStore, PackWriter, commit, git_bytes, object_id, tree
 from support.repositories.thresholds import set_thresholds
 
-from quorepo.storage.git.builder import pack_writer
+from quorepo.storage.git.builder import encoder
 from quorepo.storage.git.builder.negotiation import negotiate
 from quorepo.storage.git.builder.pack_builder import build_pack
 from quorepo.storage.git.objects.deltas import make_delta
 from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
+from quorepo.storage.git.protocol.filters import parse_filter
 from quorepo.storage.git.tables.commit_reader import CommitReader
 from quorepo.storage.git.tables.pack_changes_build import write_pack_changes
-from quorepo.storage.packs.pack_set import PackCache
+from quorepo.storage.packs.pack_set import PackCache, PackSet
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
 
 
@@ -80,7 +81,7 @@ def test_the_work_of_a_fetch_is_in_proportion_to_its_answer(source, tmp_path, ar
         have = bytes.fromhex(line[-1 - commits].decode())
         fetch(store, want, (have,), tmp_path)  # opens the tables
         calls = iter(range(sys.maxsize))
-        with mock.patch.object(pack_writer, "make_delta", wraps=make_delta) as compared:
+        with mock.patch.object(encoder, "make_delta", wraps=make_delta) as compared:
             sys.setprofile(lambda _frame, event, _arg, calls=calls: "call" in event and next(calls))
             try:
                 answer, objects = fetch(store, want, (have,), tmp_path)
@@ -93,6 +94,57 @@ def test_the_work_of_a_fetch_is_in_proportion_to_its_answer(source, tmp_path, ar
         assert_complete(source, answer, want, [have], tmp_path / f"client-{commits}")
         cold = store.description().open(PackCache())
         assert fetch(store, want, (have,), tmp_path, objects=cold)[0] == answer
+
+
+@pytest.fixture(scope="module")
+def grown(source, tmp_path_factory):
+    """A first push, two packs with tables, and pushes without. Also returns the commits."""
+    line = git_bytes("rev-list", "--first-parent", "--reverse", "main", cwd=source).split()
+    store, had = PackStore(tmp_path_factory.mktemp("grown")), []
+    for end in (130, 160, -4, -3, -2, -1):
+        store.add(packed(source, line[end], *had, options=["--no-use-bitmap-index"]))
+        had = [b"^" + line[end]]
+        if end == -4:
+            derive(store)
+    return store, [bytes.fromhex(oid.decode()) for oid in line]
+
+
+def answer_and_reads(store, tip, folder, wants, **fields):
+    """Negotiates and builds an answer. Returns it, and how many objects were read by id."""
+    request, reader = FetchRequest(2, wants, ofs_delta=True, **fields), CommitReader(store.packs)
+    with mock.patch.object(PackSet, "get", autospec=True, side_effect=PackSet.get) as get:
+        found = negotiate(reader, request, [tip])
+        result = build_pack(reader, request, found, [], folder / "answer", tips=[tip])
+    (folder / "answer").unlink()
+    return result, get.call_count
+
+
+@pytest.mark.parametrize("spec", [None, b"blob:none", b"blob:limit=1k", b"object:type=blob"])
+def test_a_clone_reads_only_the_trees_that_no_table_knows(grown, tmp_path, spec):
+    store, line = grown
+    kept = spec and parse_filter(spec)
+    assert answer_and_reads(store, line[-1], tmp_path, (line[-1],), filter=kept)[1] < 80
+
+
+@pytest.mark.parametrize("age", [5, 140, -3])
+def test_an_old_file_is_found_visible_without_the_newer_trees(source, grown, tmp_path, age):
+    store, line = grown
+    changed = git_bytes("diff-tree", "-r", line[age - 1].hex(), line[age].hex(), cwd=source)
+    wants = (bytes.fromhex(changed.split()[3].decode()),)
+    assert answer_and_reads(store, line[-1], tmp_path, wants)[1] < 15
+
+
+def test_two_versions_that_are_wanted_by_id_share_their_content(tmp_path):
+    store, writer = PackStore(tmp_path / "data"), PackWriter()
+    base = random.Random(1).randbytes(30_000)
+    versions = [base + b"one", base + b"two"]
+    writer.whole(BLOB, base)
+    for content in versions:
+        writer.ref_delta(object_id(BLOB, base), make_delta(base, content))
+    wants = tuple(object_id(BLOB, content) for content in versions)
+    writer.whole(TREE, root := tree(("100644", b"a", wants[0]), ("100644", b"b", wants[1])))
+    store.add(writer.finish())
+    assert answer_and_reads(store, object_id(TREE, root), tmp_path, wants)[0].pack_bytes < 31_000
 
 
 @pytest.mark.parametrize(

@@ -19,8 +19,9 @@ from support.git_http import StoredRepository
 from quorepo.storage.errors import StorageFull
 from quorepo.storage.git.builder.negotiation import negotiate
 from quorepo.storage.git.builder.pack_builder import build_pack
+from quorepo.storage.git.builder.pack_output import PackForm
 from quorepo.storage.git.builder.pack_writer import write_pack
-from quorepo.storage.git.builder.tree_changes import Selection
+from quorepo.storage.git.builder.selection import PackPart, Selection
 from quorepo.storage.git.objects.pack_entries import encode_distance, encode_header
 from quorepo.storage.git.protocol import upload_pack
 from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
@@ -66,23 +67,17 @@ def test_deltas_of_each_other_in_two_packs_are_no_trap(tmp_path: Path, ofs_delta
     x, y, z, w = b"x" * 40 + b"1\n", b"x" * 40 + b"22\n", b"only in b\n", b"only in a\n"
     packs = [pack_of(tmp_path, "a", y, x, w), pack_of(tmp_path, "b", x, y, z)]
     oids = [SHA1.object_id(b"blob", content) for content in (x, y, z)]
-    for number, order in enumerate(itertools.permutations(oids)):
-        # Looking up z makes pack b the first to be searched, so the order of lookups matters.
-        for pair in itertools.permutations(packs):
-            out = tmp_path / f"out-{number}.pack"
-            with out.open("wb") as file:
-                chosen = dict.fromkeys(order, 0)
-                result = write_pack(
-                    file,
-                    PackSet(pair, SHA1),
-                    Selection(chosen),
-                    ofs_delta=ofs_delta,
-                    thin=False,
-                )
-            assert result.pack_bytes == out.stat().st_size
-            git("index-pack", "-o", str(out.with_suffix(".idx")), str(out), cwd=tmp_path)
-            sent = PackFile(out, out.with_suffix(".idx"), b"", SHA1)
-            assert set(sent.iter_oids()) == set(oids)
+    for pair in itertools.permutations(packs):
+        parts = [PackPart(pack) for pack in pair]
+        for part in parts:
+            part.mark([1])  # the delta
+        selection, out = Selection(PackSet(pair, SHA1), parts), tmp_path / "out.pack"
+        selection.add(oids)
+        with out.open("wb") as file:
+            result = write_pack(file, selection, PackForm(False, ofs_delta, ofs_delta))
+        assert (result.pack_bytes, result.reused) == (out.stat().st_size, 2)
+        git("index-pack", "-o", str(out.with_suffix(".idx")), str(out), cwd=tmp_path)
+        assert set(PackFile(out, out.with_suffix(".idx"), b"", SHA1).iter_oids()) == set(oids)
 
 
 def test_progress_is_told_at_most_every_half_second(
@@ -163,7 +158,7 @@ def test_whole_packs_are_copied_verbatim(history: Path, tmp_path: Path) -> None:
 
 def test_nothing_to_send_is_an_empty_pack(stored: StoredRepository) -> None:
     file = io.BytesIO()
-    result = write_pack(file, stored.objects(), Selection(), ofs_delta=True, thin=True)
+    result = write_pack(file, Selection(stored.objects()), PackForm(is_thin=True))
     assert (result.objects, result.pack_bytes) == (0, len(file.getvalue()))
     assert file.getvalue()[:12] == b"PACK\0\0\0\2\0\0\0\0"
 

@@ -14,13 +14,12 @@ from support.git import git
 from support.git_http import StoredRepository
 from support.repositories.thresholds import set_thresholds
 
-from quorepo.storage.git.builder import whole_pack
+from quorepo.storage.git.builder import closed_pack
 from quorepo.storage.git.builder.fetch_jobs import BuildPack, Negotiate
-from quorepo.storage.git.builder.whole_pack import first_inside, pack_roots
 from quorepo.storage.git.protocol.fetch_request import FetchRequest
 from quorepo.storage.git.protocol.filters import parse_filter
 from quorepo.storage.git.protocol.upload_pack import included_tags
-from quorepo.storage.git.tables.commit_reader import CommitReader
+from quorepo.storage.git.tables.roots import pack_roots
 from quorepo.storage.packs.pack_roots import PackRoots
 from quorepo.storage.packs.pack_set import PackCache
 
@@ -103,7 +102,8 @@ def test_what_came_later_follows_the_whole_pack(source: Path, tmp_path: Path) ->
     git("repack", "-dq", cwd=source)
     repository = StoredRepository(source, tmp_path / "data")
     answer = clone(repository, include_tag=True)
-    assert [Path(path).name.startswith("answer") for path, _, _ in answer["parts"]] == [1, 0, 1]
+    first = repository.objects().packs[0]
+    assert answer["parts"][1] == (first.path, 12, first.entries_end)
     assert answer["oids"] == reached(source, "--all")
     later = bytes.fromhex(git("rev-parse", "later", cwd=source).stdout.strip())
     tag = git("rev-parse", "v1", cwd=source).stdout.strip()
@@ -120,7 +120,7 @@ def test_a_clone_without_files_or_folders_is_all_the_rest_of_the_pack(
     repository = StoredRepository(source, tmp_path / "data")
     wanted = reached(source, f"--filter={spec}", "--all")
     fetched = parse_filter(spec.encode())
-    monkeypatch.setattr(whole_pack, "pack_roots", look := Mock(wraps=pack_roots))
+    monkeypatch.setattr(closed_pack, "pack_roots", look := Mock(wraps=pack_roots))
     assert clone(repository, filter=fetched)["oids"] == wanted
     assert look.called == (spec == "blob:none")  # that would look at all trees
     clone(repository)
@@ -214,17 +214,6 @@ def test_a_pack_that_refers_to_another_is_not_closed(source: Path, tmp_path: Pat
     objects = repository.objects()
     usable = [pack_roots(objects, pack).is_usable for pack in objects.packs]
     assert sorted(usable) == [False, True]
-
-
-def test_a_history_enters_the_pack_where_it_leaves_the_later_ones(source, tmp_path) -> None:
-    add(source, "later", range(40, 45))
-    reader = CommitReader(StoredRepository(source, tmp_path / "data").objects())
-    pack = max(reader.objects.packs, key=lambda pack: pack.object_count)
-    line = [bytes.fromhex(oid) for oid in git("rev-list", "later", cwd=source).stdout.split()]
-    assert first_inside(reader, pack, line[:2]) == [line[5]]
-    assert set(first_inside(reader, pack, [line[0], line[9]])) == {line[5], line[9]}
-    assert first_inside(reader, pack, [line[9]]) == [line[9]]
-    assert first_inside(reader, pack, []) == []
 
 
 def test_a_fetch_job_names_the_file_that_it_writes(source: Path, tmp_path: Path) -> None:

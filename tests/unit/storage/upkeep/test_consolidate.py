@@ -46,7 +46,7 @@ from quorepo.storage.disk.layout import (
     retire_repository,
 )
 from quorepo.storage.errors import CorruptPack, NotFound, QuorepoError
-from quorepo.storage.git.builder.whole_pack import pack_roots
+from quorepo.storage.git.tables.roots import pack_roots
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_roots import decode_roots

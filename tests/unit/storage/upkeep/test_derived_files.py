@@ -11,9 +11,9 @@ from support.repositories.packing import PackStore, PackWriter, commit, git_byte
 from quorepo.storage.disk.layout import CHANGES_KIND, ENTRIES_KIND, derived_path
 from quorepo.storage.disk.unreadable_packs import take_unreadable
 from quorepo.storage.errors import DamagedPack
-from quorepo.storage.git.builder.whole_pack import pack_roots
 from quorepo.storage.git.tables import commit_graph, entry_types, pack_changes
 from quorepo.storage.git.tables.pack_changes_build import write_pack_changes
+from quorepo.storage.git.tables.roots import pack_roots
 from quorepo.storage.history.history_jobs import cached_history
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs import packfile

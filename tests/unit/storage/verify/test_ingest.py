@@ -28,7 +28,7 @@ from support.repositories.packing import (
 from quorepo.storage import failpoints
 from quorepo.storage.disk.layout import ROOTS_KIND, derived_path
 from quorepo.storage.errors import CorruptPack, StorageFull
-from quorepo.storage.git.builder.whole_pack import pack_roots
+from quorepo.storage.git.tables.roots import pack_roots
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_roots import decode_roots

@@ -1,0 +1,122 @@
+"""Step 3 of the pack builder: encodes the entries that are not copied.
+
+Those are the entries that `delta_plan.py` picks, and the deltas whose base is neither sent nor at
+the client. Invariant: a new delta's base is written already or at the client, so no cycle can form.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable
+
+from quorepo.storage.git.builder.delta_plan import FIRST_FLIGHT_BYTES, probes_for
+from quorepo.storage.git.builder.pack_output import PackOutput
+from quorepo.storage.git.builder.selection import Place, Selection
+from quorepo.storage.git.objects.deltas import (
+    DELTA_ENTRY_BYTES_MIN,
+    DELTA_OBJECT_BYTES_MAX,
+    make_delta,
+    may_be_similar,
+)
+from quorepo.storage.git.objects.pack_entries import encode_header
+from quorepo.storage.git.tables.pack_changes import NOTHING
+
+_COMPRESSION_LEVEL = 3  # level 6 takes three times as long, for 5 % fewer bytes
+_SMALL_DELTA_LEVEL = 6
+_SMALL_DELTA_BYTES_MAX = 4096  # compressing a larger one is most of its cost
+_DEPTH_MAX = 50  # git's pack.depth: longer chains are slow to read at the client
+
+_Base = tuple[bytes, int]  # an id, and its position in the answer; 0 if it is at the client
+
+
+class Encoder:
+    """Makes the next entry of `out` from an object's content. `count` counts those entries."""
+
+    def __init__(
+        self, selection: Selection, out: PackOutput, position_of: Callable[[Place], int]
+    ) -> None:
+        """`position_of` tells where an entry lies in the answer, or 0 if it is not written yet."""
+        self.count = 0
+        self._selection = selection
+        self._objects = selection.objects
+        self._out = out
+        self._position_of = position_of
+        self._substitutes: dict[Place, int] = {}  # for an unsent base, a written delta of it
+
+    def shrink(self, place: Place, stored_bytes: int) -> bytes | None:
+        """Returns a delta against an earlier version, if that is smaller than the stored entry."""
+        if not self._is_worth_a_delta(stored_bytes) or not (base := self._earlier(place)):
+            return None
+        try:
+            return self._delta(*self._read(place), base, stored_bytes)
+        except MemoryError:  # a small worker can still copy the stored entry
+            return None
+
+    def encode(self, place: Place) -> bytes:
+        """Returns a new delta, or else the whole object, for a delta that has lost its base."""
+        kind, content = self._read(place)
+        if DELTA_ENTRY_BYTES_MIN <= len(content) <= DELTA_OBJECT_BYTES_MAX:
+            relative = self._relative(place)
+            base = self._is_worth_a_delta(len(content)) and (self._earlier(place) or relative)
+            try:
+                if base and (entry := self._delta(kind, content, base, None)):
+                    return entry
+            except MemoryError:
+                pass  # the whole object needs no base in memory
+        self.count += 1
+        return encode_header(kind, len(content)) + zlib.compress(content, _COMPRESSION_LEVEL)
+
+    def _read(self, place: Place) -> tuple[int, bytes]:
+        pack = place[0].pack
+        return self._objects.get_at(pack, pack.entry_table().offsets[place[1]])
+
+    def _is_worth_a_delta(self, size: int) -> bool:
+        return self._out.position + size > FIRST_FLIGHT_BYTES
+
+    def _may_build_on(self, position: int) -> bool:
+        return position > 0 and self._out.depths.get(position, 0) < _DEPTH_MAX
+
+    def _earlier(self, place: Place) -> _Base | None:
+        """Finds the nearest earlier version that can be a base."""
+        for oid, sent, _ in self._selection.earlier_versions(place):
+            if sent is None:
+                is_usable = self._out.form.is_thin and self._selection.client_has(oid)
+                return (oid, 0) if is_usable else None
+            if self._may_build_on(position := self._position_of(sent)):
+                return oid, position
+        return None
+
+    def _relative(self, place: Place) -> _Base | None:
+        """Follows an entry's stored bases to one that is written, or that a written entry also
+        descends from. Such entries are similar, even if no path is known for them."""
+        part, number = place
+        base = part.bases[number]
+        for _ in range(_DEPTH_MAX):
+            found = base if part.marks[base] else self._substitutes.get((part, base))
+            self._substitutes[part, base] = number
+            if found is not None and self._may_build_on(at := self._position_of((part, found))):
+                return part.pack.oid_numbered(found), at
+            if (base := part.bases[base]) == NOTHING:
+                break
+        return None
+
+    def _delta(
+        self, kind: int, content: bytes, base: _Base, stored_bytes: int | None
+    ) -> bytes | None:
+        """Returns the entry of a delta against `base`; None if that saves too little."""
+        pack, offset = self._objects.located(base[0])
+        if self._objects.size_at(pack, offset) > DELTA_OBJECT_BYTES_MAX:
+            return None
+        base_kind, base_content = self._objects.get_at(pack, offset)
+        if base_kind != kind or not may_be_similar(base_content, content):
+            return None
+        delta = make_delta(base_content, content, probes_for(len(content)))
+        is_small = len(delta) <= _SMALL_DELTA_BYTES_MAX
+        if stored_bytes and not is_small and len(delta) > len(content) // 3:
+            return None
+        compressed = zlib.compress(delta, _SMALL_DELTA_LEVEL if is_small else _COMPRESSION_LEVEL)
+        if len(compressed) + len(base[0]) >= (stored_bytes or len(content) // 2):
+            return None
+        self.count += 1
+        type_num, reference = self._out.reference(*base)
+        return encode_header(type_num, len(delta)) + reference + compressed

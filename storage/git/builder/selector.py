@@ -1,0 +1,210 @@
+"""Step 1 of the pack builder: selects the entries that a fetch sends.
+
+Invariant: the selection has every want, and all that the wants reach, the filter keeps and the
+client lacks. It has nothing that the wants do not reach, unless it says so (`exceeds_wants`).
+
+Each new commit's objects come from the first source that knows them: a clone's closed pack, a table
+of changes, or the commit's trees. A filter then removes entries.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+
+from quorepo.storage.git.builder.closed_pack import Reach, closed_pack
+from quorepo.storage.git.builder.selection import PackPart, Selection
+from quorepo.storage.git.builder.shallow import client_shallow
+from quorepo.storage.git.builder.table_selection import (
+    parts_of_range,
+    prefer_deltas,
+    with_large_new_files,
+)
+from quorepo.storage.git.builder.tree_selection import TreeSelection
+from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
+from quorepo.storage.git.protocol.filters import ObjectFilter
+from quorepo.storage.git.tables.commit_reader import CommitReader
+from quorepo.storage.git.tables.entry_types import entry_types
+from quorepo.storage.git.tables.pack_changes import loaded_changes
+from quorepo.storage.git.tables.walk import CommitRange, commits_between
+from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
+
+_HAVES_LOOKED_INTO_MAX = 16
+
+
+def select_objects(
+    reader: CommitReader,
+    request: FetchRequest,
+    negotiation: Negotiation,
+    tags: Sequence[tuple[bytes, bytes]] = (),
+    count: Callable[[int], None] = lambda count: None,
+    *,
+    tips: Sequence[bytes] = (),
+    uses_tables: bool = True,
+) -> Selection:
+    """Selects what a fetch must send.
+
+    `tags` are (tag object, peeled) for `include-tag`, and `count` hears of progress. A clone may
+    get a little more than it wants, if the visible `tips` reach that. Without `uses_tables`, only
+    the trees of the client's newest commits count as had.
+    """
+    selection = _Selector(reader, request, negotiation, count).select(tips, uses_tables)
+    if request.include_tag:
+        sent = selection.among({peeled for _, peeled in tags})
+        nested = reader.roots(tag for tag, peeled in tags if peeled in sent).tags
+        selection.add(oid for oid in nested if oid not in selection.known)
+    return selection
+
+
+class _Selector:
+    def __init__(
+        self,
+        reader: CommitReader,
+        request: FetchRequest,
+        negotiation: Negotiation,
+        count: Callable[[int], None],
+    ) -> None:
+        self._reader = reader
+        self._count = count
+        self._wants = reader.roots(request.wants)
+        self._haves = reader.roots(negotiation.common)
+        self._is_clone = not (negotiation.common or negotiation.unshallow)
+        self._grafts = {*client_shallow(reader, request), *negotiation.shallow}
+        # The client has these commits, and now gets their parents (upload-pack.c, send_unshallow).
+        self._unshallow = negotiation.unshallow
+        self._wants.commits += (p for oid in self._unshallow for p in reader.get(oid).parents)
+        self._filter = request.filter or ObjectFilter()
+        self._kinds = self._filter.types_kept()
+        self._needs_trees = TREE in self._kinds or BLOB in self._kinds
+        self._exceeds_wants = False
+
+    def select(self, tips: Sequence[bytes], uses_tables: bool) -> Selection:
+        reader, wants, haves, grafts = self._reader, self._wants, self._haves, self._grafts
+        # A table knows no depths. And a client that names a tree or file may lack what its own
+        # commits brought.
+        is_named = not self._is_clone and (wants.trees or wants.blobs or haves.trees or haves.blobs)
+        uses_tables = uses_tables and not self._filter.tree_depth and not is_named
+        closed, commits = (self._in_closed_pack(tips) if uses_tables else None) or self._walk()
+        parts: list[PackPart] = []
+        left = set(commits.new)
+        if uses_tables and self._needs_trees:
+            parts, left = parts_of_range(reader, commits, grafts)
+        for part in closed + parts:
+            self._filter_part(part)
+            left.update(with_large_new_files(part, commits, bool(grafts)))
+        compared = [oid for oid in commits.new if oid in left]
+        trees = self._read_trees(commits, compared, compares=bool(closed or parts))
+
+        selection = Selection(reader.objects, closed + parts)
+        selection.remove(selection.among(trees.known))
+        selection.add(compared if COMMIT in self._kinds else ())
+        if len(selection.parts) > 1:
+            for oid in compared:
+                if place := selection.place_of(oid):
+                    place[0].age = max(place[0].age, reader.get(oid).generation)
+            selection.sort()
+        named = set(wants.commits).union(wants.tags).difference(commits.had, haves.tags)
+        selection.add(named.union(wants.trees, wants.blobs, self._filtered(trees.chosen)))
+        selection.earlier = trees.earlier | trees.renamed
+        # An earlier version lies in a parent's tree, so the client has it unless it is sent.
+        if not self._is_clone:
+            had = commits.had if uses_tables else commits.boundary + haves.commits
+            selection.known = trees.known.union(had, haves.tags, selection.earlier.values())
+        prefer_deltas(selection, parts)
+        selection.is_clone = self._is_clone
+        selection.is_shallow = bool(grafts)
+        selection.exceeds_wants = self._exceeds_wants
+        return selection
+
+    def _in_closed_pack(self, tips: Sequence[bytes]) -> tuple[list[PackPart], CommitRange] | None:
+        """Returns a clone's part of the closed pack, and its other commits."""
+        reader = self._reader
+        if not self._is_clone or self._grafts or not self._wants.commits:
+            return None
+        if not (pack := closed_pack(reader.objects, may_read_trees=self._needs_trees)):
+            return None
+        reach = Reach(reader, pack, self._wants)
+        if not (part := reach.part()):
+            # Until the table is built, a few commits too many cost less than reading all trees.
+            if not (part := reach.nearly_all(tips)):
+                return None
+            self._exceeds_wants = True
+        newest_first = sorted(reach.outside, key=lambda oid: (-reader.get(oid).generation, oid))
+        return [part], CommitRange(newest_first)
+
+    def _walk(self) -> tuple[list[PackPart], CommitRange]:
+        wants, had = self._wants.commits, [*self._haves.commits, *self._unshallow]
+        return [], commits_between(self._reader, wants, had, self._grafts, self._count)
+
+    def _read_trees(
+        self, commits: CommitRange, new: Sequence[bytes], *, compares: bool
+    ) -> TreeSelection:
+        """Finds the trees and files of the commits `new`, and of the trees that the client named.
+
+        `compares`: the other new commits are selected already.
+        """
+        reader, grafts, report = self._reader, self._grafts, self._count
+        trees = TreeSelection(
+            reader, lambda count: report(len(commits.new) + count), keeps_blobs=BLOB in self._kinds
+        )
+        if not self._needs_trees or not (commits.new or self._wants.trees):
+            return trees
+        ends = [reader.get(oid).tree for oid in (*self._unshallow, *self._similar_haves(commits))]
+        boundary = [reader.get(oid).tree for oid in commits.boundary]
+        roots = (reader.get(oid).tree for oid in new)
+        trees.known.update(self._haves.blobs)
+        if depth_max := self._filter.tree_depth:
+            # The entries of a named tree count from 0.
+            trees.take_to_depth(((tree, -1) for tree in self._wants.trees), depth_max)
+            trees.know_all(boundary + self._haves.trees + ends)
+            trees.take_to_depth(((tree, 0) for tree in roots), depth_max)
+            return trees
+        # The client may lack what it names, although it has a commit with it.
+        trees.know_all(set(self._haves.trees).difference(self._wants.trees))
+        trees.take_all(self._wants.trees)
+        named = set(trees.chosen)
+        trees.know_all(ends)
+        trees.known.update(boundary)
+        # Each pack has a whole copy of the files that it changes, and a comparison finds its base.
+        if compares or boundary or ends or len(reader.objects.packs) > 1:
+            trees.take_changes(new, grafts, ends[:1])
+        else:
+            trees.take_all(roots)
+        if boundary:
+            trees.drop_moved(boundary, named)
+        return trees
+
+    def _similar_haves(self, commits: CommitRange) -> Sequence[bytes]:
+        """Returns a shallow client's newest commits, if they may have files of the new commits that
+        the parents do not show. That is not so when it only continues its branches."""
+        reader, grafts = self._reader, self._grafts
+        haves = self._haves.commits[:_HAVES_LOOKED_INTO_MAX] if grafts else []
+        if not haves or not all(reader.parents(oid, grafts) for oid in commits.new):
+            return haves
+        behind = {parent for oid in haves for parent in reader.parents(oid, grafts)}
+        return () if behind.union(commits.boundary).issuperset(haves) else haves
+
+    def _filter_part(self, part: PackPart) -> None:
+        objects, pack, limit = self._reader.objects, part.pack, self._filter.blob_bytes_limit
+        if self._filter == ObjectFilter():
+            return
+        changes = loaded_changes(pack)
+        types = changes.types if changes else entry_types(objects, pack)
+        is_kept = bytes(kind in self._kinds for kind in range(256))
+        for start, stop in part.runs():
+            part.marks[start:stop] = kept = bytes(types[start:stop]).translate(is_kept)
+            part.count -= kept.count(0)
+        if limit:
+            offsets = pack.entry_table().offsets
+            blobs = (number for number in part.numbers() if types[number] == BLOB)
+            part.mark([n for n in blobs if objects.size_at(pack, offsets[n]) >= limit], False)
+
+    def _filtered(self, oids: set[bytes]) -> Iterator[bytes]:
+        """Yields those of these trees and files that the filter keeps."""
+        objects, limit = self._reader.objects, self._filter.blob_bytes_limit
+        kept = iter(oids)
+        if TREE not in self._kinds:
+            kept = (oid for oid in kept if objects.object_type(oid) == BLOB)
+        if limit:
+            size, kind = objects.object_size, objects.object_type
+            kept = (oid for oid in kept if size(oid) < limit or kind(oid) != BLOB)
+        return kept

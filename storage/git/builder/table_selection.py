@@ -1,0 +1,101 @@
+"""Selects the objects of commits from the tables of changes (`pack_changes.py`), without trees.
+
+A commit's tree holds only what the commit changed, and what its parents' trees hold. So the changes
+of all new commits complete a client that has their other parents.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence, Set
+
+from quorepo.storage.git.builder.selection import PackPart, Selection
+from quorepo.storage.git.objects.deltas import LARGE_ENTRY_BYTES_MIN
+from quorepo.storage.git.tables.commit_graph import commit_graph_of
+from quorepo.storage.git.tables.commit_reader import CommitReader
+from quorepo.storage.git.tables.pack_changes import NOTHING, PackChanges, pack_changes
+from quorepo.storage.git.tables.walk import CommitRange
+
+# With fewer commits, comparing their trees takes less than opening a large table.
+_COMMITS_MIN = 4
+_MANY_COMMITS = 16
+_HAD_PER_NEW_MAX = 20  # commits of the client that are searched for the new commits' objects
+
+
+def parts_of_range(
+    reader: CommitReader, commits: CommitRange, grafts: Set[bytes]
+) -> tuple[list[PackPart], set[bytes]]:
+    """Returns what the tables select for the new commits, oldest part first, and the commits that
+    no table knows completely. The client gets no parents of `grafts`, so those are among them."""
+    objects, parts = reader.objects, []
+    left = set(commits.new).difference(grafts)
+    for pack in reversed(objects.packs):  # most new commits are in the newest packs
+        if len(left) < _COMMITS_MIN:
+            break
+        positions = commit_graph_of(objects, pack).positions(left)
+        if len(positions) < _COMMITS_MIN or not (changes := pack_changes(objects, pack)):
+            continue
+        ranks = {changes.ranks[position]: oid for oid, position in positions.items()}
+        if complete := list(filter(changes.is_complete, ranks)):
+            part = PackPart(pack, changes)
+            part.age = reader.get(ranks[max(complete)]).generation
+            part.had = _had(changes, commits.had, is_shallow=bool(grafts))
+            part.before = changes.changed(complete)
+            part.mark(_lacked(part, changes, complete))
+            parts.append(part)
+            left.difference_update(map(ranks.get, complete))
+    return sorted(parts, key=lambda part: part.age), left.union(grafts)
+
+
+def _had(changes: PackChanges, commits: Set[bytes], *, is_shallow: bool) -> bytearray:
+    """Marks, by rank, the commits of a client that has these. A shallow one may lack ancestors."""
+    ranks = list(changes.ranked(commits))
+    if not is_shallow:
+        return changes.ancestors(ranks)
+    marks = bytearray(changes.commit_count)
+    for rank in ranks:
+        marks[rank] = 1
+    return marks
+
+
+def _lacked(part: PackPart, changes: PackChanges, ranks: Collection[int]) -> Collection[int]:
+    """Returns what the commits `ranks` changed, without what the client got with other commits."""
+    numbers = changes.not_brought_by(part.before, part.had)
+    # After a squash, the first commit to bring a file is that of its pull request.
+    if not 0 < part.had.count(1, min(ranks)) <= _HAD_PER_NEW_MAX * len(ranks):
+        return numbers
+    return set(numbers).difference(changes.entries_of(part.had, min(ranks)))
+
+
+def with_large_new_files(part: PackPart, commits: CommitRange, is_shallow: bool) -> Iterator[bytes]:
+    """Yields the commits that first brought a large file, as far as the table knows. Their trees
+    may show that it was moved or renamed, or has an earlier version in another pack."""
+    changes, before, seen = part.changes, part.before, set()
+    if not changes or (changes.is_closed and not is_shallow and len(commits.new) >= _MANY_COMMITS):
+        return
+    for number in part.at_least(LARGE_ENTRY_BYTES_MIN):
+        oldest = number
+        while oldest not in seen and before.get(oldest, NOTHING) != NOTHING:
+            seen.add(oldest)
+            oldest = before[oldest]
+        if before.get(oldest) == NOTHING:
+            yield part.pack.oid_numbered(changes.number(changes.first(oldest)))
+
+
+def prefer_deltas(selection: Selection, parts: Sequence[PackPart]) -> None:
+    """Moves an object that one of `parts` would send whole to a later one that has it as a delta.
+
+    A merged pack has the newest version of each file whole. The next merged pack has it too, as a
+    delta of a later version. With that copy an answer has each file whole only once.
+    """
+    for index, part in enumerate(parts[1:], 1):
+        bases, marks = part.bases, part.marks
+        others = part.replaced.difference(part.before, [NOTHING])
+        deltas = [n for n in others if bases[n] in part.before and marks[bases[n]]]
+        for oid, number in zip(part.pack.oids_numbered(deltas), deltas, strict=True):
+            older, stored = selection.place_of(oid) or (part, number)
+            if older in parts[:index] and older.bases[stored] == NOTHING:
+                selection.remove([oid])
+                selection.put(part, {oid: number})
+                part.age = -index  # it now has bases of the older parts
+                if (before := older.before.get(stored, NOTHING)) != NOTHING:
+                    selection.earlier.setdefault(oid, older.pack.oid_numbered(before))
