@@ -6,8 +6,10 @@ deleted or hidden ref reaches passes, and a refusal does not tell whether the ob
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import chain
+from functools import cached_property
+from itertools import chain, islice
 
 from quorepo.storage.errors import NotFound
 from quorepo.storage.git.objects.tree_modes import KIND_OF
@@ -17,6 +19,9 @@ from quorepo.storage.git.tables.pack_changes import CHANGES_OBJECTS_MIN, pack_ch
 from quorepo.storage.git.tables.walk import ancestors
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import COMMIT, TAG, TREE, PackFile
+
+_COMMITS_AT_ONCE = 16
+_CHECKOUT_OBJECTS_MIN = 16
 
 
 class _VisibleCommits:
@@ -30,32 +35,48 @@ class _VisibleCommits:
         pack = max(reader.objects.packs, key=lambda pack: pack.object_count)
         changes = pack_changes(reader.objects, pack)
         self._closed = changes if changes and changes.is_closed else None
-        self._marks = bytearray()
+        self._reader = reader
+        self._tips = tips
         self._inside: set[bytes] = set()
         self._walk = ancestors(reader, tips, grafts=self._inside)
 
-    def __contains__(self, oid: bytes) -> bool:
-        closed = self._closed
-        wanted = closed.rank(oid) if closed else None
-        while not (
-            oid in self.found or (wanted is not None and self._marks and self._marks[wanted])
-        ):
-            if not self._step():
-                return False
-        return True
+    def has_any(self, commits: Iterable[bytes]) -> bool:
+        """Whether a tip reaches one of these commits. It walks only if none is known to be."""
+        oids, ranks = set(), []
+        for oid in commits:
+            if oid in self.found:
+                return True
+            oids.add(oid)
+            if self._closed and (rank := self._closed.rank(oid)) is not None:
+                ranks.append(rank)
+                if self._marks[rank]:
+                    return True
+        while oids and self._advance():
+            if not self.found.isdisjoint(oids) or any(self._marks[rank] for rank in ranks):
+                return True
+        return False
 
-    def _step(self) -> bool:
-        """Visits the next commit. Returns False if there is none."""
-        if (oid := next(self._walk, None)) is None:
-            return False
-        self.found.add(oid)
-        if self._closed and (rank := self._closed.rank(oid)) is not None:
-            self._inside.add(oid)
-            if self._marks:
+    @cached_property
+    def _marks(self) -> bytearray:
+        """The ranks that are known to be reached. They start with the first parents of the newest
+        tip, which lead to most of the history without a visit to each pull request."""
+        assert self._closed
+        get = self._reader.get
+        line = heapq.nlargest(1, self._tips, key=lambda oid: get(oid).generation)
+        while line and self._closed.rank(line[0]) is None:
+            self.found.add(line[0])
+            line = list(get(line[0]).parents[:1])
+        return self._closed.ancestors(list(self._closed.ranked(line)))
+
+    def _advance(self) -> bool:
+        """Visits the next few commits. Returns False if there are none."""
+        oid = None
+        for oid in islice(self._walk, _COMMITS_AT_ONCE):
+            self.found.add(oid)
+            if self._closed and (rank := self._closed.rank(oid)) is not None:
+                self._inside.add(oid)
                 self._closed.mark_ancestors(self._marks, [rank])
-            else:
-                self._marks = self._closed.ancestors([rank])
-        return True
+        return oid is not None
 
 
 class VisibleObjects:
@@ -75,6 +96,7 @@ class VisibleObjects:
         trees = (reader.get(oid).tree for oid in ancestors(reader, roots.commits))
         self._full_walk = _contents(reader.objects, chain(roots.trees, trees), bool)
         self._has_all_trees = False
+        self._lookups = 0
 
     def __len__(self) -> int:
         return len(self._found) + len(self._commits.found if self._commits else ())
@@ -82,6 +104,9 @@ class VisibleObjects:
     def __contains__(self, oid: object) -> bool:
         """Whether a tip reaches the object. It may be newer than this walk's packs."""
         objects = self._reader.objects
+        self._lookups += 1
+        if self._lookups == _CHECKOUT_OBJECTS_MIN:  # most of a checkout is in the newest tree
+            self._found.update(next(self._full_walk, ()))
         if oid in self._found:
             return True
         if not isinstance(oid, bytes) or oid not in objects:
@@ -92,12 +117,12 @@ class VisibleObjects:
         holders = []
         for pack in () if self._has_all_trees else objects.packs:
             if (offset := pack.find(oid)) is not None:
-                if any(one in commits for one in _brought_by(objects, pack, offset)):
+                if commits.has_any(_brought_by(objects, pack, offset)):
                     return True
                 holders.append(pack)
         kind = objects.object_type(oid)
         if kind in (COMMIT, TAG):  # only refs and tags lead to a tag, and those were followed
-            return kind == COMMIT and oid in commits
+            return kind == COMMIT and commits.has_any([oid])
         for pack in holders:
             if pack not in self._pack_walks:
                 trees = _trees_without_table(self._reader, pack, commits)
@@ -131,7 +156,8 @@ def _trees_without_table(
     if changes.is_closed if changes else pack.object_count >= CHANGES_OBJECTS_MIN:
         return
     for position, oid in enumerate(graph.oids()):
-        if not (changes and changes.is_complete(changes.ranks[position])) and oid in visible:
+        is_known = changes and changes.is_complete(changes.ranks[position])
+        if not is_known and visible.has_any([oid]):
             yield reader.get(oid).tree
 
 

@@ -231,9 +231,8 @@ class Selection:
         """Yields an entry's earlier versions that are written before it, and then one that is not
         sent. With each come its place, and how many versions earlier it is."""
         own, own_number = part, number = place
-        steps, seen = 0, set()
-        while steps < _STEPS_MAX:
-            steps += 1
+        seen: set[bytes] = set()
+        for steps in range(1, _STEPS_MAX + 1):
             if (before := part.before.get(number, NOTHING)) != NOTHING:
                 if part.marks[before] and (part.age, before) > (own.age, own_number):
                     number = before
