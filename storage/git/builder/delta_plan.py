@@ -8,7 +8,7 @@ packs give the same answer. Must not know how an entry is written.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import repeat
 from operator import itemgetter
 from typing import Final
@@ -48,6 +48,7 @@ _LARGE_BUDGET_FREE: Final = 128 << 20
 _LARGE_BUDGET_PER_STORED_BYTE: Final = 64
 _SMALL_CHANGE_PART: Final = 32  # of the stored bytes
 _GROWTH_PART_MAX: Final = 4  # of the size; a file that changed more is sent as it is stored
+_PAIRED_GROWTH_PART_MAX: Final = 8
 _PROBES_MIN: Final = 32
 _BYTES_PER_PROBE: Final = 1024
 
@@ -60,11 +61,11 @@ def probes_for(size: int) -> int:
 def plan_deltas(selection: Selection, thin: bool) -> set[Place]:
     """Returns the entries for which a new delta is tried. With `thin`, a base may be at the
     client. The selection must be sorted."""
-    if sum(pack.pack_bytes for pack in selection.parts) <= FIRST_FLIGHT_BYTES:
-        return set()
     objects = selection.objects
     by_size = sorted(set(_candidates(selection)), key=itemgetter(0, 1, 2), reverse=True)
     stored_bytes = sum(map(itemgetter(0), by_size))
+    if stored_bytes <= FIRST_FLIGHT_BYTES:
+        return set()
     earned = min(_BUDGET_PER_STORED_BYTE * stored_bytes, _BUDGET_LEVEL + stored_bytes // 2)
     if selection.is_shallow or selection.is_clone:
         earned *= _THOROUGH_FACTOR
@@ -102,6 +103,20 @@ def plan_deltas(selection: Selection, thin: bool) -> set[Place]:
             planned.add(place)
             budget -= work
     return planned
+
+
+def pair_by_size(selection: Selection, blobs: Sequence[bytes]) -> None:
+    """Guesses earlier versions among files that are wanted by id, and so have no paths. A partial
+    clone that shows a commit asks for two versions of each file."""
+    places = {place: oid for oid in blobs if (place := selection.place_of(oid))}
+    selection.sort()
+    written: dict[int, bytes] = {}  # by size
+    for place in sorted(places, key=lambda place: (place[0].age, place[1])):
+        size = selection.objects.object_size(oid := places[place])
+        distance, nearest = min(((abs(one - size), one) for one in written), default=(size, 0))
+        if distance < size // _PAIRED_GROWTH_PART_MAX:
+            selection.earlier.setdefault(oid, written[nearest])
+        written[size] = oid
 
 
 def _candidates(selection: Selection) -> Iterator[tuple[int, int, int, PackPart]]:

@@ -45,7 +45,7 @@ class Encoder:
 
     def shrink(self, place: Place, stored_bytes: int) -> bytes | None:
         """Returns a delta against an earlier version, if that is smaller than the stored entry."""
-        if not self._is_worth_a_delta(stored_bytes) or not (base := self._earlier(place)):
+        if not (base := self._earlier(place)):
             return None
         try:
             return self._delta(*self._read(place), base, stored_bytes)
@@ -56,8 +56,11 @@ class Encoder:
         """Returns a new delta, or else the whole object, for a delta that has lost its base."""
         kind, content = self._read(place)
         if DELTA_ENTRY_BYTES_MIN <= len(content) <= DELTA_OBJECT_BYTES_MAX:
-            relative = self._relative(place)
-            base = self._is_worth_a_delta(len(content)) and (self._earlier(place) or relative)
+            base = self._relative(place)
+            if self._out.position + len(content) <= FIRST_FLIGHT_BYTES:
+                base = None
+            elif not (base and self._selection.is_clone):  # there, `earlier` may be a guess
+                base = self._earlier(place) or base
             try:
                 if base and (entry := self._delta(kind, content, base, None)):
                     return entry
@@ -69,9 +72,6 @@ class Encoder:
     def _read(self, place: Place) -> tuple[int, bytes]:
         pack = place[0].pack
         return self._objects.get_at(pack, pack.entry_table().offsets[place[1]])
-
-    def _is_worth_a_delta(self, size: int) -> bool:
-        return self._out.position + size > FIRST_FLIGHT_BYTES
 
     def _may_build_on(self, position: int) -> bool:
         return position > 0 and self._out.depths.get(position, 0) < _DEPTH_MAX

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 
 from quorepo.storage.git.builder.closed_pack import Reach, closed_pack
+from quorepo.storage.git.builder.delta_plan import pair_by_size
 from quorepo.storage.git.builder.selection import PackPart, Selection
 from quorepo.storage.git.builder.shallow import client_shallow
 from quorepo.storage.git.builder.table_selection import (
@@ -29,6 +30,7 @@ from quorepo.storage.git.tables.walk import CommitRange, commits_between
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
 
 _HAVES_LOOKED_INTO_MAX = 16
+_PAIRED_FILES_MAX = 64  # more are mostly a checkout, with one version of each
 
 
 def select_objects(
@@ -110,6 +112,8 @@ class _Selector:
             had = commits.had if uses_tables else commits.boundary + haves.commits
             selection.known = trees.known.union(had, haves.tags, selection.earlier.values())
         prefer_deltas(selection, parts)
+        if 1 < len(wants.blobs) <= _PAIRED_FILES_MAX:
+            pair_by_size(selection, wants.blobs)
         selection.is_clone = self._is_clone
         selection.is_shallow = bool(grafts)
         selection.exceeds_wants = self._exceeds_wants

@@ -134,13 +134,17 @@ def test_an_old_file_is_found_visible_without_the_newer_trees(source, grown, tmp
     assert answer_and_reads(store, line[-1], tmp_path, wants)[1] < 15
 
 
-def test_two_versions_that_are_wanted_by_id_share_their_content(tmp_path):
+@pytest.mark.parametrize("are_whole", [False, True])
+def test_two_versions_that_are_wanted_by_id_share_their_content(tmp_path, are_whole):
     store, writer = PackStore(tmp_path / "data"), PackWriter()
     base = random.Random(1).randbytes(30_000)
     versions = [base + b"one", base + b"two"]
     writer.whole(BLOB, base)
     for content in versions:
-        writer.ref_delta(object_id(BLOB, base), make_delta(base, content))
+        if are_whole:
+            writer.whole(BLOB, content)
+        else:
+            writer.ref_delta(object_id(BLOB, base), make_delta(base, content))
     wants = tuple(object_id(BLOB, content) for content in versions)
     writer.whole(TREE, root := tree(("100644", b"a", wants[0]), ("100644", b"b", wants[1])))
     store.add(writer.finish())
