@@ -465,7 +465,8 @@ class EdgeMetrics:
     def _declare_upkeep(self) -> None:
         self.upkeep_runs = self._counter(
             "quorepo_upkeep_runs",
-            "Consolidations, repacks and prunes by result: done, nothing (to do), failed.",
+            "Maintenance runs (consolidate, repack, untangle, prune) by result: done,"
+            " nothing (to do), failed.",
             "kind",
             "result",
         )

@@ -37,6 +37,7 @@ from quorepo.storage.packs.packfile import (
 )
 from quorepo.storage.packs.packindex import write_index
 from quorepo.storage.upkeep.delta_search import DeltaSearch, SearchOptions
+from quorepo.storage.upkeep.islands import Islands
 from quorepo.storage.upkeep.merger import Merger, SourcePacks
 from quorepo.storage.upkeep.search_marks import mark_searched, stage_searched
 from quorepo.storage.verify.ingest import IngestResult, index_in_progress
@@ -51,6 +52,7 @@ def merge_packs(
     progress: Callable[[str], None],
     keep: Container[bytes] | None = None,
     options: SearchOptions | None = None,
+    islands: Islands | None = None,
 ) -> IngestResult | None:
     """Merges all packs of `packs`, written to `upload` and moved into the group's quarantine.
 
@@ -64,8 +66,8 @@ def merge_packs(
     old_bytes = sum(pack.pack_bytes for pack in packs.packs)
     try:
         with upload.open("x+b", buffering=_BUFFER_BYTES) as file:
-            merger = Merger(file, packs, keep, progress)
-            is_searched = _write_entries(merger, packs, options)
+            merger = Merger(file, packs, keep, progress, islands)
+            is_searched = _write_entries(merger, packs, options, islands)
             if not merger.numbers:
                 return None
             if options and options.gain_min and file.tell() > (1 - options.gain_min) * old_bytes:
@@ -87,9 +89,11 @@ def merge_packs(
         upload.unlink(missing_ok=True)
 
 
-def _write_entries(merger: Merger, packs: SourcePacks, options: SearchOptions | None) -> bool:
+def _write_entries(
+    merger: Merger, packs: SourcePacks, options: SearchOptions | None, islands: Islands | None
+) -> bool:
     """Writes all objects by type; returns whether a search for deltas ran and finished in time."""
-    search = DeltaSearch(merger, packs, options) if options and options.cpu_s_max else None
+    search = DeltaSearch(merger, packs, options, islands) if options and options.cpu_s_max else None
     for kind in (COMMIT, TAG, TREE, BLOB):  # git's order: a partial clone is the start of the pack
         if search is not None:
             search.write(kind)

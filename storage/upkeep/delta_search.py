@@ -11,7 +11,7 @@ import time
 import zlib
 from bisect import bisect_left, insort
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from heapq import nsmallest
 from typing import Final
 
@@ -20,6 +20,7 @@ from msgspec import Struct
 from quorepo.storage.git.objects.deltas import DELTA_OBJECT_BYTES_MAX
 from quorepo.storage.git.tables.entry_types import entry_types
 from quorepo.storage.packs.packfile import BLOB, COMMIT, PackFile
+from quorepo.storage.upkeep.islands import OTHERS, Islands
 from quorepo.storage.upkeep.merger import (
     CHAIN_DEPTH_MAX,
     STORED_DEPTH_MAX,
@@ -46,22 +47,30 @@ class SearchOptions(Struct, frozen=True):
     head: bytes | None = None  # the default branch's commit, whose files are read most
     cpu_s_max: float = 300.0  # afterwards, objects keep their stored form
     gain_min: float = 0.0  # the part of the old packs' bytes that the new pack must save
+    # The values of all branches and tags. If given, the merge keeps islands apart, and its job
+    # needs all packs of the repository.
+    branches: Sequence[bytes] | None = None
 
 
 class DeltaSearch:
     """Writes the trees and blobs of a merge, lineage by lineage."""
 
-    def __init__(self, merger: Merger, packs: SourcePacks, options: SearchOptions) -> None:
+    def __init__(
+        self, merger: Merger, packs: SourcePacks, options: SearchOptions, islands: Islands | None
+    ) -> None:
         self.is_out_of_time = False
         self._merger = merger
         self._packs = packs
+        self._islands = islands
         marks = {pack: searched_bytes(pack.path, pack.digest) for pack in packs.packs}
         self._searched = {pack for pack, mark in marks.items() if mark}
         unmarked = (pack for pack, mark in marks.items() if mark is None)
         self._bulk = self._searched | set(filter(self._is_bulk, unmarked))
         self._by_sketch: dict[int, bytes] = {}
-        self._walk = VersionWalk(packs)
+        self._walk = VersionWalk(packs, islands.of_commit if islands else {})
         largest = packs.largest_first[0]
+        if islands and islands.is_tangled:  # an earlier search had other islands, or none
+            self._searched.discard(largest)
         done = largest if largest in self._searched else None
         self._share_s = options.cpu_s_max / 3  # each for the walk, the trees and the blobs
         self._deadline_s = time.thread_time() + self._share_s
@@ -115,20 +124,28 @@ class DeltaSearch:
         if not _OBJECT_BYTES_MIN <= size <= DELTA_OBJECT_BYTES_MAX:
             return
         base = base_of(pack, offset, header)
+        is_forbidden = base is not None and not merger.allows(oid, base)
         is_delta = base is not None and (header.size < size / 2 or pack in self._searched)
+        is_delta = is_delta and not is_forbidden
+        islands = self._islands
+        # An object that waits for its base can be no base for the neighbours that lost theirs.
+        is_needed = islands is not None and islands.is_tangled and islands.of(oid) != OTHERS
+        may_wait = pack in self._bulk and not is_needed
         # Any other delta is a client's, against an older version, and is turned round.
-        may_stay = is_delta and (base in merger.numbers or pack in self._bulk)
+        may_stay = is_delta and (base in merger.numbers or may_wait)
         if may_stay and (header.size < _GOOD_DELTA_BYTES + size / 8 or pack in self._searched):
             if base in merger.numbers:  # else it is copied when its base has had its turn
                 merger.copy(oid, pack, offset, pack.end_of(offset))
             return
         sketch = self._sketch(oid) if kind == BLOB and not by_size else []
         bases = self._similar(sketch) if sketch else self._nearest(version, size, by_size)
-        if pack in self._searched:  # these pairs were tried before
+        if pack in self._searched and not is_forbidden:  # these pairs were tried before
             bases = [one for one in bases if pack.find(one) is None]
-        depth_max = _CARRIER_DEPTH_MAX if pack in self._bulk else CHAIN_DEPTH_MAX
+        depth_max = _CARRIER_DEPTH_MAX if may_wait else CHAIN_DEPTH_MAX
         if bases and merger.write_delta(oid, bases, depth_max, header.size if may_stay else size):
             return
+        if is_forbidden and by_size and not is_needed:
+            return  # the merger finds a base in its stored chain, once that is written
         if may_stay or (is_delta and by_size):
             merger.copy(oid, pack, offset, pack.end_of(offset))
         else:

@@ -6,6 +6,9 @@ or history.
 A delta names only a base that is written already. So all deltas become OFS_DELTA, and no cycle can
 form, even if two packs hold two objects as deltas of each other.
 
+With islands (islands.py), a stored delta whose base they forbid is replaced. That needs no search,
+so it also holds for the objects that a search had no time for.
+
 A chain that is too long goes on with a *shortcut*: a delta against its last shortcut, or else its
 whole object. A file then needs a whole copy about every 1,200 versions, instead of every 50.
 """
@@ -30,6 +33,7 @@ from quorepo.storage.git.objects.pack_entries import deflate, encode_distance, e
 from quorepo.storage.git.tables.entry_types import entry_types
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import OFS_DELTA, TYPE_NAMES, EntryHeader, PackFile
+from quorepo.storage.upkeep.islands import Islands
 
 CHAIN_DEPTH_MAX: Final = 50  # git's pack.depth
 # A stored chain grows when its whole object becomes a delta, and cutting it costs bytes.
@@ -40,6 +44,7 @@ _BETTER_HITS_MIN: Final = 4  # samples of a delta that a base must have to promi
 _REVERSED_BYTES_MAX: Final = 1 << 20  # each instruction takes memory
 _TRUSTED_BYTES_MAX: Final = 2048  # a larger reversed delta may insert what the base has elsewhere
 _DELTA_PART_MAX: Final = 0.75  # of the entry that it replaces
+_RELATIVES_MAX: Final = 3
 _LISTED_OBJECTS_MAX: Final = 250_000
 _PROGRESS_EVERY_OBJECTS: Final = 20_000
 _PACK_HEADER: Final = struct.Struct(">4sLL")
@@ -106,6 +111,7 @@ class Merger:
         packs: SourcePacks,
         keep: Container[bytes] | None,
         progress: Callable[[str], None],
+        islands: Islands | None = None,
     ) -> None:
         self.object_format = packs.object_format
         self.numbers: dict[bytes, int] = {}  # raw id -> number of its entry
@@ -116,12 +122,18 @@ class Merger:
         self._file = file
         self._packs = packs
         self._keep = keep
+        self._islands = islands
+        self._substitutes: dict[bytes, bytes] = {}  # by forbidden base: a former delta of it
         self._progress = progress
         self._position = file.write(_PACK_HEADER.pack(b"PACK", 2, 0))
 
     def depth_of(self, oid: bytes) -> int:
         """Returns the number of deltas between a written object and a whole one."""
         return self._depths[self.numbers[oid]]
+
+    def allows(self, oid: bytes, base: bytes) -> bool:
+        """Tells whether an object may be a delta of `base`."""
+        return self._islands is None or self._islands.allows(oid, base)
 
     def copy_all(self, kind: int) -> None:
         """Copies the objects of one type that are not written yet."""
@@ -154,6 +166,8 @@ class Merger:
                 base = base_of(pack, offset, header)
             if base is None:
                 self._put(oid, pack.slice(offset, end))
+            elif not self.allows(oid, base):
+                self._replace_delta(oid, pack, offset)
             elif base in self.numbers:
                 self._copy_delta(oid, base, header, pack.slice(header.body, end))
             elif base in waiting or not self._keeps(base):
@@ -165,6 +179,22 @@ class Merger:
                 chain.append((base, pack, base_offset, pack.end_of(base_offset)))
                 continue
             chain.pop()
+
+    def _replace_delta(self, oid: bytes, pack: PackFile, offset: int) -> None:
+        """Writes an object against the nearest allowed relatives in its stored chain, or whole."""
+        bases: dict[bytes, None] = {}
+        for _ in range(STORED_DEPTH_MAX):
+            base = base_of(pack, offset, pack.header(offset))
+            if base is None or len(bases) >= _RELATIVES_MAX:
+                break
+            for relative in (base, self._substitutes.get(base, base)):
+                if relative in self.numbers and self.allows(oid, relative):
+                    bases[relative] = None
+            if base not in bases:
+                self._substitutes[base] = oid
+            pack, offset = self._packs.located(base)
+        if not self.write_delta(oid, bases, CHAIN_DEPTH_MAX, self._packs.object_size(oid)):
+            self.write_whole(oid)
 
     def _copy_delta(self, oid: bytes, base: bytes, header: EntryHeader, stream: bytes) -> None:
         is_thin = header.base_offset is None  # so it continues the chain of another pack
@@ -215,7 +245,7 @@ class Merger:
             is_shortcut = self.depth_of(wanted) >= depth_max
             base = self._shortcuts[self.numbers[wanted]] if is_shortcut else wanted
             is_large = packs.object_size(base) > DELTA_OBJECT_BYTES_MAX
-            if is_large or self.depth_of(base) >= CHAIN_DEPTH_MAX:
+            if is_large or self.depth_of(base) >= CHAIN_DEPTH_MAX or not self.allows(oid, base):
                 continue
             if best is None and (delta := self._reversed(base, oid, content)):
                 best = delta, base, is_shortcut

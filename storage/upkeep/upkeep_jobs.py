@@ -18,6 +18,7 @@ from quorepo.storage.logs import fields
 from quorepo.storage.packs.pack_set import PackSet, PackSetDescription
 from quorepo.storage.upkeep.consolidate import merge_packs
 from quorepo.storage.upkeep.delta_search import SearchOptions
+from quorepo.storage.upkeep.islands import Islands
 from quorepo.storage.upkeep.replacement import NewPack, check_replacement, new_pack_file
 from quorepo.storage.upkeep.retention import dead_bytes, needed_again, pointers_to, retained_objects
 from quorepo.storage.upkeep.search_marks import searched_bytes
@@ -29,20 +30,22 @@ log = logging.getLogger(__name__)
 
 
 class Consolidate(Job[IngestResult | None]):
-    """The job that merges packs into one new pack in quarantine."""
+    """The job that merges packs into one new pack in quarantine.
+
+    If the largest pack is tangled (islands.py), the new pack need not save any bytes.
+    """
 
     name = "consolidate"
     old: frozenset[bytes]
     upload: Path
     options: SearchOptions = SearchOptions()
+    only_if_tangled: bool = False
 
     def run(self, context: JobContext) -> IngestResult | None:
-        merged = _subset(_open_with(context.repository, self.old), lambda d: d in self.old)
-        layout, (first, *others) = context.repository.layout, merged.packs
-        if not others and searched_bytes(first.path, first.digest):
-            return None
+        objects = _open_with(context.repository, self.old)
+        merged = _subset(objects, lambda digest: digest in self.old)
         try:
-            return merge_packs(merged, self.upload, layout, context.progress, options=self.options)
+            return self._merge_with_deltas(context, objects, merged)
         except MemoryError:
             if self.options.gain_min:
                 raise
@@ -50,7 +53,24 @@ class Consolidate(Job[IngestResult | None]):
         log.warning(
             "no memory for deltas", extra=fields(repository=context.repository.repository_id)
         )
-        return merge_packs(merged, self.upload, layout, context.progress)
+        return merge_packs(merged, self.upload, context.repository.layout, context.progress)
+
+    def _merge_with_deltas(
+        self, context: JobContext, objects: PackSet, merged: PackSet
+    ) -> IngestResult | None:
+        options = self.options
+        first, *others = merged.packs
+        islands = None
+        if options.branches is not None:
+            islands = Islands(
+                objects, merged.packs, options.head, options.branches, options.cpu_s_max
+            )
+        if islands and islands.is_tangled:
+            options = replace(options, gain_min=0.0)
+        elif self.only_if_tangled or (not others and searched_bytes(first.path, first.digest)):
+            return None
+        layout = context.repository.layout
+        return merge_packs(merged, self.upload, layout, context.progress, None, options, islands)
 
     def abandoned_files(self) -> list[Path]:
         return [self.upload, index_in_progress(self.upload)]

@@ -32,12 +32,13 @@ class VersionWalk:
     `lineages` has them by object type. The first `tip_count` of them begin in the first commit.
     """
 
-    def __init__(self, packs: PackSet) -> None:
+    def __init__(self, packs: PackSet, islands: Mapping[bytes, int]) -> None:
         self.lineages: dict[int, list[list[Version]]] = {TREE: [], BLOB: []}
         self.tip_count: dict[int, int] = {}
         self.lineage_of: dict[bytes, list[Version]] = {}
         self._at_path: dict[tuple[int, int], list[Version]] = {}  # by type and the path's hash
         self._packs = packs
+        self._islands = islands  # by commit; empty if they are unknown
         self._trees = TreeEntries(packs)
 
     def run(self, head: bytes | None, done: PackFile | None, must_stop: Callable[[], bool]) -> None:
@@ -52,7 +53,7 @@ class VersionWalk:
                 commits |= scan_commits(self._packs, pack)
         if done is not None:
             commits = _borders(scan_commits(self._packs, done), commits, head) | commits
-        for oid, neighbour in _with_neighbours(commits, head):
+        for oid, neighbour in _with_neighbours(commits, head, self._islands):
             pending = [(commits[oid].tree, commits[neighbour].tree if neighbour else None, 0)]
             while pending:
                 if len(self.lineage_of) >= _OBJECTS_MAX or must_stop():
@@ -108,18 +109,23 @@ def _borders(
 
 
 def _with_neighbours(
-    commits: Mapping[bytes, Commit], head: bytes | None
+    commits: Mapping[bytes, Commit], head: bytes | None, islands: Mapping[bytes, int]
 ) -> Iterator[tuple[bytes, bytes | None]]:
     """Yields each commit once, with a similar commit that was yielded before.
 
-    Each line of first parents comes newest first, and all that `head` reaches before the rest. So
-    the default branch needs no base from a branch that may be hidden or deleted.
+    Each line of first parents comes newest first, and a lower island before a higher one. So an
+    object's neighbour is a base that the islands allow.
     """
-    parents = _parents(commits)
+    parents = {
+        parent
+        for oid, commit in commits.items()
+        for parent in commit.parents
+        if islands.get(parent) == islands.get(oid)
+    }
     tips = [oid for oid in reversed(list(commits)) if oid not in parents or oid == head]
     seen: set[bytes] = set()
     last = None
-    for tip in sorted(tips, key=lambda oid: (oid != head, -commits[oid].date)):
+    for tip in sorted(tips, key=lambda oid: (islands.get(oid, 0), oid != head, -commits[oid].date)):
         starts: deque[tuple[bytes, bytes | None]] = deque([(tip, None)])
         while starts:
             oid, merge = starts.popleft()

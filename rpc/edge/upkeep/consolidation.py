@@ -51,11 +51,13 @@ from quorepo.rpc.edge.writes.repository_paths import object_format_message
 from quorepo.rpc.edge.writes.verification import pack_addition
 from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.errors import QuorepoError, Unavailable
+from quorepo.storage.git.protocol.ref_table import RefMap
 from quorepo.storage.logs import fields
 from quorepo.storage.packs.pack_set import describe
 from quorepo.storage.upkeep.delta_search import SearchOptions
 from quorepo.storage.upkeep.upkeep_jobs import Consolidate
 from quorepo.storage.upkeep.upkeep_plan import (
+    RUN_PACKS_MAX,
     SHORT,
     Bound,
     Choose,
@@ -81,11 +83,18 @@ _LOOK_INTERVAL_S_MIN = 0.05
 _SHORT_MERGES_MAX = 8  # at a time; they mostly wait for the replicas
 _FAILURE_PAUSE_S_MAX = 3600.0
 _SHORT_SEARCH_S_MAX = 3.0  # for deltas; the short merges of other repositories wait meanwhile
+_SHORT_REFS_MAX = 20_000  # with more, listing the branches would hold up a short merge
 _BURST_MS = 600_000
 _GAIN_MIN = 0.1  # a new pack costs each replica a check, and the tier and the backup an upload
 
-_Kind = Literal["short", "long", "repack", "prune"]
-_FAILURE_PAUSES_S: dict[_Kind, float] = {"short": 1.0, "long": 30.0, "repack": 30.0, "prune": 30.0}
+_Kind = Literal["short", "long", "repack", "untangle", "prune"]
+_FAILURE_PAUSES_S: dict[_Kind, float] = {
+    "short": 1.0,
+    "long": 30.0,
+    "repack": 30.0,
+    "untangle": 30.0,
+    "prune": 30.0,
+}
 
 
 class Maintenance:
@@ -147,7 +156,7 @@ class Maintenance:
     ) -> Outcome:
         """Merges all packs of a repository into one; `incremental`: only the small ones of them.
 
-        A single pack is replaced if deltas make it a tenth smaller.
+        A single pack is replaced if deltas make it a tenth smaller, or if it is tangled.
 
         Raises:
             NotFound, Unavailable, OutcomeUnknown, StorageFull, DamagedPack
@@ -292,17 +301,48 @@ class Maintenance:
                 await self._run_with_backoff(repository_id, "long", merge)
 
     async def _repack_next(self) -> None:
-        """Runs the first repack that is due."""
+        """Runs the first repack that is due, then looks for tangled packs."""
         waiting = self._due.to_repack
-        if waiting and not await self._leads():
+        if (waiting or self._due.to_untangle) and not await self._leads():
             waiting.clear()
+            self._due.to_untangle.clear()
         for repository_id in list(waiting):
             has_turn = waiting.pop(repository_id)
             if await self._repacks.due(repository_id, has_turn=has_turn):
                 repack = functools.partial(self._repack, repository_id, has_turn)
                 with self._repack_pace.timed():
                     await self._run_with_backoff(repository_id, "repack", repack)
-                return
+                break
+        await self._untangle_next()
+
+    async def _untangle_next(self) -> None:
+        """Checks the waiting repositories for tangled packs, until the pace asks for a pause."""
+        waiting = self._due.to_untangle
+        for repository_id in list(waiting):
+            if self._due.to_repack.get(repository_id):
+                continue  # the repack of its turn comes first, and may save a second copy
+            has_turn = waiting.pop(repository_id)
+            if due := await self._repacks.maybe_tangled(repository_id, has_turn=has_turn):
+                untangle = functools.partial(self._untangle, due, has_turn)
+                with self._repack_pace.timed():
+                    await self._run_with_backoff(repository_id, "untangle", untangle)
+                if self._repack_pace.pause_s() or not await self._leads():
+                    return
+
+    async def _untangle(self, due: list[bytes], has_turn: bool, path: str, origin: Origin) -> None:
+        """Rewrites the first tangled pack among `due`, and queues the repository for the rest."""
+        view = await self._reads.open(path)
+        for digest in due:
+            if await self._repacks.awaits_table(view, digest):
+                break
+            choose = functools.partial(_with_digest, digest)
+            outcome = await self._repeat(path, origin, choose, silent, "untangle")
+            self._repacks.note_checked(view, digest)
+            if outcome.packs_removed and digest != due[-1]:
+                break
+        else:
+            return
+        self._due.untangle_later(view.repository_id, has_turn=has_turn)
 
     async def _repack(self, repository_id: str, has_turn: bool, path: str, origin: Origin) -> None:
         async with self._pack_switch.turn(path):  # a short merge may be replacing some packs
@@ -437,7 +477,7 @@ class Maintenance:
     ) -> Outcome:
         """Merges the chosen packs, and retries with backoff if the packs change meanwhile."""
         with self._pack_switch.counted(
-            "repack" if kind == "repack" else "consolidate", path
+            "consolidate" if kind in ("short", "long") else kind, path
         ) as run:
             for number in range(_ATTEMPTS_MAX):
                 try:
@@ -479,16 +519,30 @@ class Maintenance:
         if is_short:  # under many pushes, a later repack makes the deltas
             search_s = 0.0 if pace.pause_s() or _is_thin_burst(chosen) else _SHORT_SEARCH_S_MAX
         gain_min = _GAIN_MIN if kind == "repack" or len(chosen) == 1 else 0.0
-        options = SearchOptions(view.resolve(b"HEAD"), search_s, gain_min)
         digests = [pack.digest for pack in chosen]
         with pace.timed() if is_short and search_s else contextlib.nullcontext():
+            repository = describe(view.layout, view.repository_id, digests, view.object_format)
+            branches = None
+            if search_s and await self._can_find_islands(view, is_short):
+                repository = view.describe()
+                branches = await asyncio.to_thread(_branches_and_tags, view)
+            options = SearchOptions(view.resolve(b"HEAD"), search_s, gain_min, branches)
+            upload = view.layout.new_upload()
             return await self._pack_switch.build(
-                Consolidate(frozenset(digests), view.layout.new_upload(), options),
-                describe(view.layout, view.repository_id, digests, view.object_format),
+                Consolidate(
+                    frozenset(digests), upload, options, only_if_tangled=kind == "untangle"
+                ),
+                repository,
                 sum(pack.pack_bytes for pack in chosen),
                 progress,
                 is_short=is_short,
             )
+
+    async def _can_find_islands(self, view: RepositoryView, is_short: bool) -> bool:
+        """Tells whether a merge can afford to open all packs, and to list branches and tags."""
+        if len(view.pack_rows) > RUN_PACKS_MAX or (is_short and len(view.refs) > _SHORT_REFS_MAX):
+            return False
+        return await self._pack_switch.is_here(view.repository_id)
 
     async def _merge(
         self,
@@ -518,6 +572,20 @@ class Maintenance:
         return self._pack_switch.switched(
             command, applied, view.pack_rows, digests, result, repeated
         )
+
+
+def _with_digest(digest: bytes, packs: Sequence[PackSize]) -> list[PackSize]:
+    return [pack for pack in packs if pack.digest == digest]
+
+
+def _branches_and_tags(view: RepositoryView) -> list[bytes]:
+    """Returns the values of the refs that a clone takes. Reads no pack."""
+    refs, prefixes = view.refs, (b"refs/heads/", b"refs/tags/")
+    if isinstance(refs, RefMap):
+        names = [name for prefix in prefixes for name in refs.starting_with(prefix)]
+    else:
+        names = [name for name in refs if name.startswith(prefixes)]
+    return list(filter(None, map(view.resolve, names)))
 
 
 def _is_thin_burst(packs: Sequence[PackRow]) -> bool:

@@ -38,6 +38,8 @@ class DueRepositories:
         self.to_merge: dict[str, PackUse] = {}  # by repository id
         # The repositories that a repack may shrink, the first found first. True: it has its turn.
         self.to_repack: dict[str, bool] = {}
+        self.to_untangle: dict[str, bool] = {}  # likewise, those that may have a tangled pack
+        self._is_first_round = False  # since this node leads
         self._turns_s = math.inf, math.inf  # the Unix times between which this round's turns began
         self._followed_index: int | None = None  # log index
         self._after = ""  # the repository id that the round has come to
@@ -87,8 +89,14 @@ class DueRepositories:
                 self.to_merge.pop(repository_id, None)
             for use in uses:
                 self._note(use)
-                if use.pack_count >= PACKS_MIN and self._may_repack(use):
-                    self.to_repack.setdefault(use.repository_id, False)
+                if self._may_repack(use):
+                    self.untangle_later(use.repository_id)
+                    if use.pack_count >= PACKS_MIN:
+                        self.to_repack.setdefault(use.repository_id, False)
+
+    def untangle_later(self, repository_id: str, *, has_turn: bool = False) -> None:
+        """Adds a repository to `to_untangle`. If it already waits, it keeps its place and turn."""
+        self.to_untangle[repository_id] = has_turn or self.to_untangle.get(repository_id, False)
 
     @property
     def is_between_rounds(self) -> bool:
@@ -98,13 +106,14 @@ class DueRepositories:
     def restart(self, since_s: float) -> None:
         """Makes the next search start a round that covers all turns since a Unix time."""
         self._after, self._turns_s = "", (since_s, since_s)
+        self._is_first_round = True
 
     async def search(
         self, forget: Callable[[Container[str]], None], now_s: float
     ) -> AsyncIterator[PackUse]:
         """Scans the next repositories of the round, and yields those with a pack old enough to
-        prune; updates `to_merge` and `to_repack`. When the round ends, `forget` gets the ids that
-        still exist.
+        prune; updates `to_merge`, `to_repack` and `to_untangle`. When the round ends, `forget`
+        gets the ids that still exist.
 
         A search takes so many repositories that a round lasts half of storage.prune_interval_s at
         most.
@@ -120,6 +129,10 @@ class DueRepositories:
                 self._note(use)
                 if self._may_repack(use) and self._has_turn(use):
                     self.to_repack[use.repository_id] = True
+                    self.untangle_later(use.repository_id, has_turn=True)
+                elif self._is_first_round and self._may_repack(use) and self._is_new(use):
+                    # It may have been waiting in the former leader's queue.
+                    self.untangle_later(use.repository_id)
             for use in page:
                 self._seen.add(use.repository_id)
                 self._after = use.repository_id
@@ -129,6 +142,7 @@ class DueRepositories:
                 self._searched_max = max(_SEARCHED_MIN, self._share_of(len(self._seen)))
                 forget(self._seen)
                 self._after, self._seen = "", set()
+                self._is_first_round = False
                 return
             searched += len(page)
 
@@ -145,7 +159,10 @@ class DueRepositories:
         """
         interval_s = self._storage_config.prune_interval_s
         first, last = (turn_of(use.repository_id, time_s, interval_s) for time_s in self._turns_s)
-        return first < last and use.oldest_ms / 1000 < self._turns_s[1] - interval_s
+        return first < last and not self._is_new(use)
+
+    def _is_new(self, use: PackUse) -> bool:
+        return use.oldest_ms / 1000 >= self._turns_s[1] - self._storage_config.prune_interval_s
 
     def _note(self, use: PackUse) -> None:
         settings = self._storage_config

@@ -55,7 +55,8 @@ class Upkeep(Outbound):
             metrics=self.metrics,
             storage_config=config.storage,
         )
-        repacks = Repacks(self.pack_switch, self.states, self.disk, config.storage)
+        self.derivation = Derivation(self.reads, self.metrics, config.limits)
+        repacks = Repacks(self.pack_switch, self.derivation, self.states, self.disk, config.storage)
         self.maintenance = Maintenance(
             core=self.core,
             pack_switch=self.pack_switch,
@@ -69,7 +70,6 @@ class Upkeep(Outbound):
             node=config.node,
             storage_config=config.storage,
         )
-        self.derivation = Derivation(self.reads, self.metrics, config.limits)
         self.expiry = Expiry(
             core=self.core,
             directory=self.directory,

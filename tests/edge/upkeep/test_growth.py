@@ -11,9 +11,12 @@ import pytest
 from support.git import WorkTree, clone, git
 from support.grpc_api import serving_api
 from support.load.operators import ADA
+from support.repositories.merging import missing_bases, tangled_pack
+from support.repositories.packing import git_bytes
 
 from quorepo.rpc.edge.upkeep import consolidation, pace
 from quorepo.storage.upkeep.delta_search import SearchOptions
+from quorepo.storage.upkeep.search_marks import mark_searched
 from quorepo.types import FileAction
 
 SIZE, PACKS_MAX, DAY_S = 200_000, 10, 86_400
@@ -46,7 +49,7 @@ class Repositories:
         self.write("clock", "now", random.randbytes(9))  # all other packs are old by log time
         self.server.do(self.upkeep._due.changed())
         self.server.do(self.upkeep._search())
-        while self.upkeep._due.to_repack:
+        while self.upkeep._due.to_repack or self.upkeep._due.to_untangle:
             self.server.do(self.upkeep._repack_next())
 
     def maintain_days_later(self):
@@ -234,3 +237,90 @@ def test_an_automatic_prune_copies_no_pack_that_a_fork_shares(repos, path):
     assert size_after_a_prune() == repos.size(path, fork) > 2 * SIZE
     repos.client.repositories.delete(path)
     assert size_after_a_prune() < 1.1 * SIZE
+
+
+def push_mirror(repos, path, folder, crossing):
+    """Pushes main, a tag and a pull request; returns a function that counts the missing bases."""
+    pack, (_, *tips) = tangled_pack(520, crossing)
+    git("init", "--bare", "--object-format=sha1", cwd=folder)
+    git_bytes("index-pack", "--stdin", cwd=folder, stdin=pack)
+    for name, oid in zip(("heads/main", "tags/next", "pull/1/head"), tips, strict=True):
+        git("update-ref", f"refs/{name}", oid.hex(), cwd=folder)
+    repos.client.repositories.create(path, default_branch="main")
+    git("-c", "pack.window=0", "push", "--mirror", repos.server.url(path), cwd=folder)
+    return lambda: sum(missing_bases(repos.view(path).packs, folder, tip) for tip in tips[:2])
+
+
+def forget_as_after_a_restart(repos):
+    repos.server.do(repos.upkeep._due.changed())
+    repos.upkeep._due.to_untangle.clear()
+    repos.upkeep._repacks._checked.clear()
+    repos.upkeep._turns_since_s = None
+
+
+@pytest.mark.parametrize("event", ["none", "restart", "upgrade"])
+def test_a_tangled_pack_is_rewritten_once_and_not_in_forks(repos, path, tmp_path, event):
+    missing = push_mirror(repos, path, tmp_path, 520)
+    pushed, fork = repos.packs(path), f"{path}-fork"
+    repos.client.repositories.fork(path, fork)
+    repos.edit(fork, 3)
+    repos.write(path, "notes", b"the tip is in another pack")
+    assert missing() == 2 * 520
+    if event == "restart":
+        forget_as_after_a_restart(repos)
+    if event == "upgrade":  # the earlier release discarded its repack
+        pack = max(repos.view(path).packs.packs, key=lambda pack: pack.pack_bytes)
+        mark_searched(pack, pack.pack_bytes)
+        repos.maintain()
+        assert missing()
+        repos.maintain_days_later()
+    repos.maintain()
+    assert missing() == 0
+    assert 'runs_total{kind="untangle",result="done"}' in repos.server.edge.metrics.text().decode()
+    untangled = repos.packs(path)
+    for mark in (
+        repos.view(path).layout.repository(repos.view(path).repository_id).rglob("*.searched")
+    ):
+        mark.unlink()
+    forget_as_after_a_restart(repos)
+    repos.maintain_days_later()
+    assert repos.packs(path) == untangled
+    assert pushed.keys() < repos.packs(fork).keys()
+
+
+def test_a_pack_with_few_missing_bases_is_checked_once_and_stays(repos, path, tmp_path):
+    missing, switch = push_mirror(repos, path, tmp_path, 20), repos.server.edge.pack_switch
+    with mock.patch.object(switch, "build", wraps=switch.build) as build:
+        for content in (b"1", b"2"):
+            repos.write(path, "notes", content)
+            repos.maintain()
+    assert (build.call_count, missing()) == (1, 2 * 20)
+
+
+def test_untangling_waits_for_disk_space_a_load_the_table_and_its_pace(repos, path, tmp_path):
+    edge, upkeep = repos.server.edge, repos.upkeep
+    paths = path, f"{path}-second"
+    counts = [push_mirror(repos, one, tmp_path, 520) for one in paths]
+    turned_off = upkeep._storage_config.model_copy(update={"consolidate": False})
+
+    def tangled_after_a_step():
+        ids = [repos.view(one).repository_id for one in paths]
+        repos.server.do(upkeep._due.count_again(ids))
+        repos.server.do(upkeep._repack_next())
+        return sum(missing() > 0 for missing in counts)
+
+    for obstacle in (
+        mock.patch.object(upkeep._due, "_storage_config", turned_off),
+        mock.patch.object(
+            edge.disk, "free_bytes", return_value=2 * edge.disk.reserve_bytes + 8 * SIZE
+        ),
+        mock.patch.object(edge.pack_switch, "is_here", mock.AsyncMock(return_value=False)),
+        mock.patch.object(edge.derivation, "waiting", 1),
+    ):
+        with obstacle:
+            assert tangled_after_a_step() == 2
+    with mock.patch.object(upkeep._repack_pace, "pause_s", return_value=1):
+        assert tangled_after_a_step() == 1
+    for one in paths:
+        repos.client.repositories.optimize(one)
+    assert [missing() for missing in counts] == [0, 0]

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import random
 from pathlib import Path
 
 from quorepo.storage.disk.layout import promote_pack, retire_packs
+from quorepo.storage.git.objects.deltas import make_delta
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
 from quorepo.storage.upkeep.consolidate import merge_packs
 from quorepo.storage.upkeep.delta_search import SearchOptions
+from quorepo.storage.upkeep.merger import base_of
 from quorepo.storage.upkeep.upkeep_jobs import (
     Consolidate,
     Prune,
@@ -98,3 +101,42 @@ def three_commits(store: PackStore) -> list[bytes]:
         store.add(writer.finish())
         found.append(object_id(COMMIT, head))
     return found
+
+
+def tangled_pack(
+    files: int, crossing: int, object_format: ObjectFormat = ObjectFormat.SHA1
+) -> tuple[bytes, list[bytes]]:
+    """Returns a pack and its commits: two of main, then one of a branch, and a pull request.
+
+    Each commit changes all files. The first `crossing` files are deltas of their next version, and
+    the others of their previous one.
+    """
+    writer = PackWriter(object_format)
+    entries: list[list[tuple[str, bytes, bytes]]] = [[], [], [], []]
+    for number in range(files):
+        noise = random.Random(number).randbytes(1000)
+        base = offset = None
+        for version in (3, 2, 1, 0) if number < crossing else (0, 1, 2, 3):
+            content = noise + bytes([version])
+            if base is None or offset is None:
+                offset = writer.whole(BLOB, content)
+            else:
+                offset = writer.ofs_delta(offset, make_delta(base, content))
+            base = content
+            oid = object_id(BLOB, content, object_format)
+            entries[version].append(("100644", b"%06d" % number, oid))
+    commits: list[bytes] = []
+    for root in (tree(*listing) for listing in entries):
+        made = commit(object_id(TREE, root, object_format), commits[-1:])
+        writer.whole(TREE, root)
+        writer.whole(COMMIT, made)
+        commits.append(object_id(COMMIT, made, object_format))
+    return writer.finish(), commits
+
+
+def missing_bases(packs: PackSet, git_dir: Path, tip: bytes) -> int:
+    """Counts the stored deltas that a clone of `tip` takes without their base, according to git."""
+    listed = git_bytes("rev-list", "--objects", "--no-object-names", tip.hex(), cwd=git_dir)
+    taken = {bytes.fromhex(line) for line in listed.decode().split()}
+    bases = (base_of(pack, at, pack.header(at)) for pack, at in map(packs.located, taken))
+    return sum(base is not None and base not in taken for base in bases)

@@ -5,20 +5,29 @@ from unittest import mock
 
 import pytest
 from support.repositories.contents import SHAPES
-from support.repositories.merging import ids, merge, nothing, pushed_in_steps, switch
+from support.repositories.merging import (
+    ids,
+    merge,
+    missing_bases,
+    nothing,
+    pushed_in_steps,
+    switch,
+    tangled_pack,
+)
 from support.repositories.packing import PackStore, PackWriter, commit, git_bytes, object_id, tree
 
 from quorepo.storage.git.builder.pack_builder import build_pack
 from quorepo.storage.git.objects.deltas import make_delta
 from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.git.tables.commit_reader import CommitReader
+from quorepo.storage.git.tables.pack_changes_build import write_pack_changes
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
-from quorepo.storage.upkeep import delta_search, merger
+from quorepo.storage.upkeep import delta_search, islands, merger
 from quorepo.storage.upkeep.delta_search import SearchOptions
 from quorepo.storage.upkeep.replacement import NewPack, check_replacement
-from quorepo.storage.upkeep.search_marks import searched_bytes
+from quorepo.storage.upkeep.search_marks import mark_searched, searched_bytes
 from quorepo.storage.upkeep.upkeep_jobs import Consolidate
 from quorepo.storage.workers.jobs import JobContext
 
@@ -58,6 +67,7 @@ class History:
 def consolidate(store, old=None, limits=None, **options):
     """Builds, checks and switches, as the nodes do."""
     old = list(old or store.digests)
+    options.setdefault("branches", [])
     job = Consolidate(frozenset(old), store.layout.new_upload(), SearchOptions(**options))
     made = job.run(JobContext(store.description()))
     if made and made.digest not in old:
@@ -247,3 +257,61 @@ def test_a_low_limit_for_pushed_deltas_stops_no_merge(tmp_path):
     history.edit(2)
     limits = StorageLimits(delta_result_bytes_max=SIZE // 2)
     assert consolidate(history.store, limits=limits, head=history.head).pack_bytes < 1.2 * SIZE
+
+
+def is_tangled(store, head, *branches):
+    return islands.Islands(store.packs, store.packs.packs, head, branches).is_tangled
+
+
+@pytest.mark.parametrize("state", ["pushed", "with a table", "searched", "out of time"])
+def test_a_tangled_pack_is_replaced_without_a_gain_and_is_then_not_tangled(tmp_path, state):
+    store = PackStore(tmp_path)
+    pushed, (_, head, branch, pull) = tangled_pack(210, 210)
+    store.add(pushed)
+    (pack,) = store.packs.packs
+    if state == "out of time":  # without a table, it finds no islands and makes no copy
+        assert consolidate(store, head=head, gain_min=0.1, cpu_s_max=-1) is None
+    if state in ("with a table", "out of time"):
+        write_pack_changes(store.packs, pack)
+        with mock.patch.object(islands, "_changed", side_effect=AssertionError):
+            assert is_tangled(store, head)
+    if state == "searched":
+        mark_searched(pack, pack.pack_bytes)
+    assert [missing_bases(store.packs, store.path, tip) for tip in (head, branch)] == [210, 210]
+    cpu_s = -1 if state == "out of time" else 300
+    made = consolidate(store, head=head, branches=[branch], gain_min=0.1, cpu_s_max=cpu_s)
+    assert [missing_bases(store.packs, store.path, tip) for tip in (head, branch)] == [0, 0]
+    whole_copies = 3 if state == "out of time" else 1  # without a search, one for each island
+    assert made.pack_bytes < 1.1 * whole_copies * len(pushed)
+    assert not is_tangled(store, head, branch)
+    store.fsck(pull)
+
+
+def test_a_pack_is_tangled_only_by_many_deltas_that_a_merge_can_replace(tmp_path, monkeypatch):
+    store = PackStore(tmp_path, ObjectFormat.SHA256)
+    pushed, (_, head, branch, pull) = tangled_pack(100, 5, store.object_format)
+    store.add(pushed)
+    monkeypatch.setattr(islands, "_TANGLED_OBJECTS_MIN", 1)
+    assert not is_tangled(store, head, branch)
+    monkeypatch.setattr(islands, "_TANGLED_PART_MIN", 0.01)
+    assert is_tangled(store, head, pull)
+    assert is_tangled(store, None, branch)
+    assert not is_tangled(store, pull, head)
+    monkeypatch.setattr(islands, "DELTA_OBJECT_BYTES_MAX", 1000)
+    assert not is_tangled(store, head, branch)
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_no_merge_leaves_a_branch_a_base_that_only_other_refs_reach(tmp_path, seed):
+    store, source = pushed_in_steps(tmp_path, seed, 5, list(ObjectFormat)[seed % 2])
+    line = git_bytes("rev-list", "--first-parent", "HEAD", cwd=source).decode().split()
+    consolidate(store, head=bytes.fromhex(line[0]))
+    branch, head = (bytes.fromhex(line[len(line) * part // 4]) for part in (1, 2))
+    assert missing_bases(store.packs, source, head)
+    if seed % 3:
+        write_pack_changes(store.packs, store.packs.packs[0])
+    writer = PackWriter(store.object_format)
+    writer.whole(BLOB, b"a later push")
+    store.add(writer.finish())
+    consolidate(store, head=head, branches=[branch])
+    assert [missing_bases(store.packs, source, tip) for tip in (head, branch)] == [0, 0]
