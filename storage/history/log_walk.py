@@ -221,6 +221,9 @@ class _Walk:
         query = self._query
         self._history.spend()
         headers, _, message = self._history.objects.get(oid)[1].partition(b"\n\n")
+        is_literal = not query.ignore_case and b"\nencoding " not in headers
+        if is_literal and not (query.message in message and query.author in headers):
+            return False  # as for most commits, which this spares the parsing
         author = b""
         for line in headers.split(b"\n"):
             if line.startswith(b"author "):
