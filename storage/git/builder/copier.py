@@ -1,7 +1,7 @@
 """Step 2 of the pack builder: copies runs of entries from a stored pack into an answer.
 
-Invariant: a copied entry keeps its compressed bytes, and its base is written before it. Only in a
-whole pack, which is one run and needs no correction, may a base follow.
+Invariant: a copied entry keeps its compressed bytes, and its base is written before it. A base
+may follow only where a whole pack, or all of it up to the files, is sent as one run.
 
 The loop parses only the deltas whose distance to their base changes, and copies the bytes between
 them in one piece. Must not know why an entry is selected, nor what becomes of one that it leaves.
@@ -64,6 +64,7 @@ class Copier:
         part, skipped, starts, shifts = self._part, self.skipped, self._starts, self._shifts
         contents, bases, marks = part.pack.contents, part.bases, part.marks
         offsets, ends, _, _ = part.pack.entry_table()
+        unchanged = part.unchanged if copies_deltas else 0
         pieces: list[bytes] = []
         copied = end = 0  # the pack's bytes from `copied` to `end` follow the pieces
         limit, shift = _SLICE_BYTES_MAX, self._out.position
@@ -78,7 +79,7 @@ class Copier:
             starts.append(first)
             shifts.append(shift)
             stable = first  # distances to the entries from here on stay as they are
-            for number in range(first, stop):
+            for number in range(first or unchanged, stop):
                 base = bases[number]
                 is_right = base == NOTHING or (stable <= base < number and copies_deltas)
                 if is_right and number not in skipped:

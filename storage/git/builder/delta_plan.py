@@ -53,9 +53,9 @@ _PROBES_MIN: Final = 32
 _BYTES_PER_PROBE: Final = 1024
 
 
-def probes_for(size: int) -> int:
+def probes_for(size: int, *, is_thorough: bool = False) -> int:
     """Returns how many places a fetch may look up to make the delta of an object of this size."""
-    return _PROBES_MIN + size // _BYTES_PER_PROBE
+    return _PROBES_MIN + size * (_THOROUGH_FACTOR if is_thorough else 1) // _BYTES_PER_PROBE
 
 
 def plan_deltas(selection: Selection, thin: bool) -> set[Place]:

@@ -110,7 +110,8 @@ class Encoder:
         base_kind, base_content = self._objects.get_at(pack, offset)
         if base_kind != kind or not may_be_similar(base_content, content):
             return None
-        delta = make_delta(base_content, content, probes_for(len(content)))
+        is_thorough = self._selection.is_clone and self._selection.is_shallow
+        delta = make_delta(base_content, content, probes_for(len(content), is_thorough=is_thorough))
         is_small = len(delta) <= _SMALL_DELTA_BYTES_MAX
         if stored_bytes and not is_small and len(delta) > len(content) // 3:
             return None

@@ -51,6 +51,7 @@ class PackPart:
         marks: a byte for each entry, 1 if it is selected. `count` counts those.
         age: parts are written in this order, because a push has deltas against earlier pushes.
         is_base: a closed pack from which a clone takes the history. Its deltas stay as stored.
+        unchanged: so many entries at the start are selected with all their bases, if that is known.
         changes: the table that has selected entries, if any did.
         before: maps what the new commits changed to its previous version, or to NOTHING.
         had: a byte for each of the table's commits, 1 if the client has it.
@@ -62,6 +63,7 @@ class PackPart:
         self.count = 0
         self.age = 0
         self.is_base = False
+        self.unchanged = 0
         self.changes = changes
         self.before: dict[int, int] = {}
         self.had = bytearray()

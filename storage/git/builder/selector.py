@@ -111,7 +111,8 @@ class _Selector:
         if not self._is_clone:
             had = commits.had if uses_tables else commits.boundary + haves.commits
             selection.known = trees.known.union(had, haves.tags, selection.earlier.values())
-        prefer_deltas(selection, parts)
+        if not (self._is_clone and grafts):  # there, the oldest commit's files are the best bases
+            prefer_deltas(selection, parts)
         if 1 < len(wants.blobs) <= _PAIRED_FILES_MAX:
             pair_by_size(selection, wants.blobs)
         selection.is_clone = self._is_clone
@@ -194,6 +195,7 @@ class _Selector:
         changes = loaded_changes(pack)
         types = changes.types if changes else entry_types(objects, pack)
         is_kept = bytes(kind in self._kinds for kind in range(256))
+        was_whole = part.is_whole
         for start, stop in part.runs():
             part.marks[start:stop] = kept = bytes(types[start:stop]).translate(is_kept)
             part.count -= kept.count(0)
@@ -201,6 +203,8 @@ class _Selector:
             offsets = pack.entry_table().offsets
             blobs = (number for number in part.numbers() if types[number] == BLOB)
             part.mark([n for n in blobs if objects.size_at(pack, offsets[n]) >= limit], False)
+        elif was_whole and part.is_base:  # a base has its delta's type, and git writes blobs last
+            part.unchanged = max(0, part.marks.find(0))
 
     def _filtered(self, oids: set[bytes]) -> Iterator[bytes]:
         """Yields those of these trees and files that the filter keeps."""
