@@ -64,7 +64,8 @@ def plan_deltas(selection: Selection, thin: bool) -> set[Place]:
     objects = selection.objects
     by_size = sorted(set(_candidates(selection)), key=itemgetter(0, 1, 2), reverse=True)
     stored_bytes = sum(map(itemgetter(0), by_size))
-    if stored_bytes <= FIRST_FLIGHT_BYTES:
+    answer_bytes = stored_bytes + DELTA_ENTRY_BYTES_MIN * len(selection)  # roughly
+    if min(answer_bytes, sum(pack.pack_bytes for pack in selection.parts)) <= FIRST_FLIGHT_BYTES:
         return set()
     earned = min(_BUDGET_PER_STORED_BYTE * stored_bytes, _BUDGET_LEVEL + stored_bytes // 2)
     if selection.is_shallow or selection.is_clone:
