@@ -68,7 +68,7 @@ _USUAL = {
     "cluster": "bootstrap bootstrap_expect bootstrap_secret_file join join_token_file "
     "kubernetes_record rejoin_empty preferred_leaders",
     "cluster.tls": "ca_file certificate_file key_file ca_key_file",
-    "listen": "http grpc metrics peer raft ssh",
+    "listen": "http grpc metrics peer raft ssh lfs_over_ssh",
     "advertise": "host http_url public_url",
     "auth": "tokens_file",
     "http.tls": "certificate_file key_file names",

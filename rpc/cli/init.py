@@ -95,5 +95,7 @@ def command(
         "next": written.next_steps,
     }
     lines = [f"wrote {path}" for path in written.files]
+    if plan.is_new_cluster:
+        lines.append("LFS files go over HTTPS, also for SSH remotes (listen.lfs_over_ssh = false)")
     lines += ["next:", *(f"  {step}" for step in written.next_steps)]
     emit_done(document, output, "\n".join(lines))

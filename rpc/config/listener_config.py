@@ -36,6 +36,11 @@ class ListenSection(Section):
     ssh: Address | None = Field(
         None, description="HOST:PORT of git over SSH; not set: none. See [ssh]."
     )
+    lfs_over_ssh: bool = Field(
+        True,
+        description="Whether SSH also carries LFS files and locks. If false, git-lfs logs in over "
+        "SSH and continues over HTTP, which avoids [a bug of git-lfs](lfs.md#ssh-remotes).",
+    )
     trusted_proxies: list[str] = Field(
         default_factory=list,
         description="IP addresses and ranges, such as `10.0.8.0/24`, of the proxies whose "

@@ -25,6 +25,12 @@ from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.disk.ownership import service_account
 from quorepo.storage.errors import ConfigError
 
+_LFS_TOML = """\
+# git-lfs logs in over SSH, but sends files over HTTPS. Set true if users reach only SSH; git-lfs
+# may then fail to push several branches at once: docs/lfs.md.
+lfs_over_ssh = false
+"""
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class InitPlan:
@@ -37,6 +43,11 @@ class InitPlan:
     advertise: str | None
     base_port: int
     public_url: str | None = None
+
+    @property
+    def is_new_cluster(self) -> bool:
+        """Whether the node bootstraps a cluster instead of joining one."""
+        return self.bootstrap or self.expect is not None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -106,7 +117,7 @@ def _check(plan: InitPlan) -> None:
 
 
 def _secret_files(folder: Path, plan: InitPlan) -> dict[Path, bytes]:
-    if not plan.bootstrap and plan.expect is None:
+    if not plan.is_new_cluster:
         return {}  # the cluster has users already: their tokens come with joining
     token = secrets.token_urlsafe(24)
     digest = hashlib.sha256(token.encode()).hexdigest()
@@ -206,7 +217,7 @@ peer = "0.0.0.0:{port + 3}"
 raft = "0.0.0.0:{port + 4}"
 # git over SSH. To add a user's key: quorepo user key add USER FILE.pub
 # ssh = "0.0.0.0:{port + 5}"
-
+{_LFS_TOML if plan.is_new_cluster else ""}
 [advertise]
 # The host that clients and peers connect to. Prefer a DNS name, so that the IP address can change.
 {_advertise_toml(plan).rstrip()}

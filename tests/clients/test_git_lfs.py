@@ -9,9 +9,9 @@ from urllib.parse import urlsplit
 import pytest
 from support.access import unique
 from support.demo import Demo
-from support.git_lfs import NEW, OLD, LfsTree
+from support.git_lfs import NEW, OLD, VERSIONS, LfsTree
 from support.lfs_http import Lfs
-from support.ssh import make_key, needs_openssh, ssh_command
+from support.ssh import make_key, needs_openssh, ssh_command, with_key
 
 import quorepo
 
@@ -31,7 +31,7 @@ PAIRS = (
 def demo(tmp_path_factory):
     folder = tmp_path_factory.mktemp("git-lfs")
     make_key(folder / "key")
-    with Demo(folder / "demo", "--ssh-key", f"{folder / 'key'}.pub") as demo:
+    with Demo(folder / "demo", "--ssh-key", f"{folder / 'key'}.pub").with_lfs_over_ssh() as demo:
         demo.ssh = {node["name"]: node["ssh"] for node in demo.status()["nodes"]}
         yield demo
 
@@ -125,3 +125,20 @@ def test_a_token_from_ssh_works_on_another_node_and_ends_with_the_key(demo, clie
     lfs.upload(b"content")
     client.users.remove_key(ada.name, ada.key_id)
     assert lfs.batch("upload", b"more").status == 401
+
+
+@needs_openssh
+def test_a_new_cluster_takes_files_of_several_branches_from_an_ssh_remote(tmp_path):
+    make_key(key := tmp_path / "key")
+    with Demo(tmp_path / "demo", f"--ssh-key={key}.pub", nodes=1) as demo:
+        [node] = demo.status()["nodes"]
+        for version in VERSIONS:
+            tree = LfsTree(tmp_path / version, version, environment=with_key(key))
+            for branch in ("one", "two"):
+                tree.git("switch", "--create", branch)
+                tree.commit(branch, {"a.bin": branch.encode()})
+            pushed = tree.git("push", "--all", f"ssh://git@{node['ssh']}/{version}.git")
+            assert "lfs_over_ssh" not in pushed.stderr
+            lfs = Lfs(urlsplit(demo.nodes["n1"].http).netloc, version, demo.token)
+            assert [lfs.download(content) for content in (b"one", b"two")] == [b"one", b"two"]
+        assert "listen.lfs_over_ssh" in demo.output()

@@ -72,6 +72,12 @@ class Demo:
         self.nodes: dict[str, DemoNode] = {}
         self.token = ""
         self.wrapper: list[str] = []  # a command that runs the demo as its last arguments
+        self.environment: dict[str, str] = {}  # more variables for every node
+
+    def with_lfs_over_ssh(self) -> Self:
+        """Makes the nodes offer `git-lfs-transfer`, as a configuration without the key does."""
+        self.environment["QUOREPO_LISTEN__LFS_OVER_SSH"] = "true"
+        return self
 
     def __enter__(self) -> Self:
         self.start()
@@ -89,7 +95,7 @@ class Demo:
             [*self.wrapper, sys.executable, "-m", "quorepo", "demo", "--nodes", str(self._count),
              "--data-dir", str(self.directory), "--base-port", str(self.base_port), *self._options],
             stdout=self.log, stderr=subprocess.STDOUT, start_new_session=True,
-            env=node_environment(),
+            env={**node_environment(), **self.environment},
         )  # fmt: skip
         for pattern in (Path(self.log.name).name, f"{self.directory.name}/logs/*", "*.restart.log"):
             node_logs.watch(self.directory.parent, pattern)
@@ -152,7 +158,7 @@ class Demo:
         with (self.directory.parent / f"{name}.restart.log").open("ab") as log:
             process = subprocess.Popen(
                 node.argv, stdout=log, stderr=subprocess.STDOUT, start_new_session=True, cwd="/",
-                env={**node_environment(), **environment},
+                env={**node_environment(), **self.environment, **environment},
             )  # fmt: skip
         self._restarted[name] = process
         node.pid = process.pid

@@ -335,7 +335,7 @@ def _secret(path: Path, fresh: str) -> str:
 def _node_toml(node: DemoNode, members: Sequence[DemoNode], *, create_on_push: bool) -> str:
     peers = ", ".join(f'{member.name} = "{member.peer}"' for member in members)
     secrets_dir = node.root / "secrets"
-    ssh = f'ssh = "{node.ssh}"\n' if node.has_ssh else ""
+    ssh = f'ssh = "{node.ssh}"\nlfs_over_ssh = false\n' if node.has_ssh else ""
     return f"""\
 # Written by `quorepo demo`; the next start writes it again.
 [node]

@@ -112,6 +112,7 @@ def _over_ssh(node: DemoNode, name: str) -> str:
     return f"""
   Over SSH, with your key (the host keys are the same on all nodes):
     git clone ssh://{node.ssh}/{name} {name}-over-ssh
+  LFS files still go over HTTP (listen.lfs_over_ssh = false).
 """
 
 

@@ -19,7 +19,7 @@ from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.record import Change
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.shared_calls import Tell
-from quorepo.rpc.edge.ssh.lfs_session import LfsCommand, LfsCommands
+from quorepo.rpc.edge.ssh.lfs_session import LfsCommand, LfsCommands, TransferDeclined
 from quorepo.rpc.edge.ssh.ssh_client import Streams
 from quorepo.rpc.edge.ssh.ssh_session import GitCommand, GitCommands
 from quorepo.storage.errors import FatalError, QuorepoError, Unauthenticated
@@ -77,6 +77,9 @@ class SshCommands:
                     change = Change("push", "ssh", peer, agent)
                     change.identity, change.path = identity, command.path
                 result = await self._in_request(identity, peer, command, change, streams)
+        except TransferDeclined as declined:
+            result = "declined"
+            tell(f"quorepo: {declined}\n")
         except QuorepoError as error:
             if command is None and isinstance(error, Unauthenticated):  # a guest, at this path
                 self.refused_logins.tell("ssh", peer)

@@ -28,7 +28,7 @@ from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.rpc.edge.ssh.lfs_messages import Request, Requests, answer, data, text
 from quorepo.rpc.edge.ssh.ssh_client import SshReply, Streams, pieces
-from quorepo.storage.errors import InvalidArgument, QuorepoError, Unavailable
+from quorepo.storage.errors import InvalidArgument, QuorepoError, Rejected, Unavailable
 from quorepo.storage.git.protocol.pktline import DELIM, FLUSH
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.moments import normalize_address, path_of
@@ -37,6 +37,10 @@ from quorepo.storage.moments import normalize_address, path_of
 _COMMAND = re.compile(r"(git-lfs-(?:authenticate|transfer)) (.+) (download|upload)")
 _NUMBER = re.compile(r"[0-9]{1,19}")
 _MESSAGE_CHARACTERS_MAX = 4000
+
+
+class TransferDeclined(Rejected):
+    """Raised to send git-lfs to HTTP. It always tries SSH first, so this is no failure."""
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -51,6 +55,7 @@ class LfsCommands:
     metrics: EdgeMetrics
     advertise: AdvertiseSection
     limits: StorageLimits
+    offers_transfer: bool
 
     def parse(self, identity: Identity, command: str, peer: str, agent: str) -> LfsCommand | None:
         """Parses a git-lfs command; returns None for any other. Raises InvalidArgument."""
@@ -84,6 +89,13 @@ class LfsCommand:
             QuorepoError: the session cannot go on; git-lfs shows the standard error.
             ConnectionError, CancelledError: the client is gone.
         """
+        if self.service == "git-lfs-transfer" and not self.parts.offers_transfer:
+            # git-lfs 3.3 and 3.7 close this session after the first ref, whatever `quit` answers,
+            # and then fail on the second. Only a refusal before the greeting sends them to HTTP.
+            raise TransferDeclined(
+                "LFS files go over HTTP here (listen.lfs_over_ssh)",
+                next_step="remove lfs.sshtransfer from git's configuration",
+            )
         metrics, idle_s = self.parts.metrics, self.parts.limits.request_idle_s
         reply = SshReply(streams, idle_s, metrics.bytes_sent.labels("lfs").inc)
         if self.service == "git-lfs-authenticate":

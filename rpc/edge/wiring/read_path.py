@@ -347,6 +347,7 @@ class ReadPath:
             limits=config.limits,
         )
         lfs_commands = LfsCommands(
+            offers_transfer=config.listen.lfs_over_ssh,
             auditor=self.auditor,
             files=self.lfs_files,
             locks=self.lfs_locks,

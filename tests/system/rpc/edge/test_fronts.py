@@ -198,7 +198,7 @@ def shared_node(tmp_path_factory):
     make_key(key := folder / "key")
     options = [f"--set={setting}" for setting in SETTINGS]
     kind = functools.partial(SmallDisks, size_bytes=400 * MIB) if can_mount() else Demo
-    with kind(folder / "demo", f"--ssh-key={key}.pub", *options) as demo:
+    with kind(folder / "demo", f"--ssh-key={key}.pub", *options).with_lfs_over_ssh() as demo:
         node, work = Node(demo, key), WorkTree(folder / "large")
         node.large_head = node.push(work, "large", {"file": os.urandom(LARGE)})
         yield node

@@ -28,7 +28,7 @@ HALF = LARGE // 2
 def demo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Demo]:
     folder = tmp_path_factory.mktemp("stop")
     make_key(folder / "key")
-    with Demo(folder / "demo", "--ssh-key", f"{folder}/key.pub") as demo:
+    with Demo(folder / "demo", "--ssh-key", f"{folder}/key.pub").with_lfs_over_ssh() as demo:
         yield demo
 
 

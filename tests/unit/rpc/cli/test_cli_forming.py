@@ -60,6 +60,9 @@ def test_what_init_writes_is_a_node(tmp_path: Path, options: list[str], files: s
     assert config.advertise.http_url == "https://n1:7420"
     assert config.api.over_http
     assert config.workers.fronts == "auto"
+    is_new_cluster = "tokens" in files
+    assert config.listen.lfs_over_ssh is not is_new_cluster
+    assert ("listen.lfs_over_ssh" in result.output) is is_new_cluster
     if "tokens" in files:
         (token,) = (tmp_path / "node" / "secrets" / "admin-token").read_text().split()
         stored = (tmp_path / "node" / "secrets" / "tokens").read_text()
