@@ -46,17 +46,24 @@ _GUESSED_FROM = 1000  # characters, which decide among the languages that share 
 
 def highlight_file(name: str, lines: list[str], cpu_s: float) -> tuple[list[str], str]:
     """The HTML of each line, and the language. No lines if they cannot be highlighted in time."""
-    start = "\n".join(lines[:50])[:_GUESSED_FROM]
     with CpuBudget(cpu_s) as budget:
         try:
-            kind = budget.call(find_lexer_class_for_filename, name, start)
-            if kind is None and (interpreter := _INTERPRETER.match(start)):
-                kind = _named(interpreter[1])
-            if kind is None or kind.name == "Text only":
-                return [], ""
-            return budget.call(_lines, kind(stripnl=False), lines), kind.name
+            return highlight_start(name, lines, len(lines), budget)
         except CpuTimeSpent:
             return [], ""
+
+
+def highlight_start(
+    name: str, lines: list[str], count: int, budget: CpuBudget
+) -> tuple[list[str], str]:
+    """The HTML of at least the first `count` lines, and the language. Raises CpuTimeSpent."""
+    start = "\n".join(lines[:50])[:_GUESSED_FROM]
+    kind = budget.call(find_lexer_class_for_filename, name, start)
+    if kind is None and (interpreter := _INTERPRETER.match(start)):
+        kind = _named(interpreter[1])
+    if kind is None or kind.name == "Text only":
+        return [], ""
+    return budget.call(_lines, kind(stripnl=False), lines, count), kind.name
 
 
 def highlight_fence(language: str, code: str, budget: CpuBudget) -> str:
@@ -64,7 +71,7 @@ def highlight_fence(language: str, code: str, budget: CpuBudget) -> str:
     lines, found = code.removesuffix("\n").split("\n"), []
     try:
         if language and (kind := budget.call(_named, language)):
-            found = budget.call(_lines, kind(stripnl=False), lines)
+            found = budget.call(_lines, kind(stripnl=False), lines, len(lines))
     except CpuTimeSpent:
         found = []
     return "\n".join(found or map(code_html, lines))
@@ -83,8 +90,8 @@ def _class_of(kind: Any) -> str:
     return "" if kind is None else CLASSES.get(kind) or _class_of(kind.parent)
 
 
-def _lines(lexer: Lexer, lines: list[str]) -> list[str]:
-    """Returns each line's HTML; nothing if the lexer changed the text, as a few lexers do."""
+def _lines(lexer: Lexer, lines: list[str], count: int) -> list[str]:
+    """Returns the HTML of `count` lines or more; none if the lexer changed the text, as some do."""
     text = "\n".join(lines) + "\n"
     pieces, seen = [], []
     for name, tokens in itertools.groupby(lexer.get_tokens(text), lambda t: _class_of(t[0])):
@@ -94,4 +101,6 @@ def _lines(lexer: Lexer, lines: list[str]) -> list[str]:
             parts = escaped.split("\n")
             escaped = "\n".join(part and f'<span class="{name}">{part}</span>' for part in parts)
         pieces.append(escaped)
-    return "".join(pieces).split("\n")[:-1] if "".join(seen) == text else []
+        if (count := count - value.count("\n")) <= 0:
+            return "".join(pieces).split("\n")[:-1] if text.startswith("".join(seen)) else []
+    return []

@@ -5,11 +5,15 @@ The libraries are imported by the first job, so that no process starts more slow
 
 from __future__ import annotations
 
+import contextlib
+
 from msgspec import Struct
 
 from quorepo.storage.history.history_jobs import Question
 from quorepo.storage.history.history_source import History
+from quorepo.storage.markup.escaping import HTML_LENGTH_MAX, code_html
 from quorepo.storage.markup.links import Links
+from quorepo.storage.workers.cpu_time import CpuBudget, CpuTimeSpent
 
 
 class Highlighted(Struct):
@@ -32,6 +36,53 @@ class Highlight(Question[Highlighted]):
         from quorepo.storage.markup.highlighting import highlight_file
 
         return Highlighted(*highlight_file(self.file_name, self.lines, self.cpu_s))
+
+
+class Excerpt(Struct):
+    """Some lines of a stored file, by their numbers from 1, as a page shows them."""
+
+    file_name: str
+    oid: bytes
+    lines: dict[int, str]
+
+
+class HighlightExcerpts(Question[list[dict[int, str]]]):
+    """The job that returns the HTML of each excerpt's lines, until time or space runs out.
+
+    It reads each file from its start, because an excerpt may begin inside a string or a comment.
+    It omits the lines that differ from the file's, such as truncated ones.
+    """
+
+    label = "highlight"
+    starts_in = "worker"
+    excerpts: list[Excerpt]
+    file_bytes_max: int
+    cpu_s: float
+
+    def answer(self, history: History) -> list[dict[int, str]]:
+        found, length = [], 0
+        with CpuBudget(self.cpu_s) as budget, contextlib.suppress(CpuTimeSpent):
+            for excerpt in self.excerpts:
+                marked = self._marked(history, excerpt, budget)
+                length += sum(map(len, marked.values()))
+                if length > HTML_LENGTH_MAX:
+                    break
+                found.append(marked)
+        return found
+
+    def _marked(self, history: History, excerpt: Excerpt, budget: CpuBudget) -> dict[int, str]:
+        from quorepo.storage.markup.highlighting import highlight_start
+
+        if history.size(excerpt.oid) > self.file_bytes_max:
+            return {}
+        text = history.blob(excerpt.oid).decode("utf-8-sig", "backslashreplace")
+        lines = text.replace("\r\n", "\n").split("\n")
+        marked, _ = highlight_start(excerpt.file_name, lines, max(excerpt.lines), budget)
+        return {
+            number: html + code_html(excerpt.lines[number][len(line) :])
+            for number, (line, html) in enumerate(zip(lines, marked, strict=False), 1)
+            if excerpt.lines.get(number) in (line, f"{line}\r")  # a diff shows mixed line ends
+        }
 
 
 class RenderMarkdown(Question[str | None]):

@@ -6,30 +6,53 @@ from markupsafe import Markup
 
 from quorepo.storage.history.diff_pages import FileDiff
 from quorepo.storage.markup.escaping import code_html
+from quorepo.storage.markup.markup_jobs import Excerpt
 
 _CLASSES = {"+": ' class="added"', "-": ' class="removed"', " ": ""}
 
+DiffSide = tuple[int, bool]  # a file's number in its diff, and whether it is the new version
+Colours = dict[DiffSide, dict[int, str]]  # highlighted HTML by line number
 
-def diff_rows(file: FileDiff) -> Markup:
+
+def _shown_text(file: FileDiff) -> str:
+    # A file's line ends are shown only where they differ, since they may be the whole change.
+    is_crlf = all(text.endswith(b"\r") for sign, _, _, text in file.lines if sign in _CLASSES)
+    joined = b"\n".join(line[3].removesuffix(b"\r") if is_crlf else line[3] for line in file.lines)
+    return joined.decode(errors="backslashreplace")
+
+
+def excerpts_of(files: list[FileDiff]) -> dict[DiffSide, Excerpt]:
+    """Returns the lines that a diff shows of each side. Context lines come from the new side."""
+    found: dict[DiffSide, Excerpt] = {}
+    for file in files:
+        for (_, old, new, _), text in zip(file.lines, _shown_text(file).split("\n"), strict=False):
+            side = file.change.new if new else file.change.old
+            if (old or new) and side and side.is_regular:
+                if (key := (file.number, bool(new))) not in found:
+                    name = side.path.rpartition(b"/")[2].decode(errors="replace")
+                    found[key] = Excerpt(name, side.oid, {})
+                found[key].lines[new or old] = text
+    return found
+
+
+def diff_rows(colours: Colours, file: FileDiff) -> Markup:
     """Renders a file's diff as table rows.
 
     A row's anchor is `f3-R12` for line 12 of the fourth file; `L` marks a removed line.
     """
-    # A file's line ends are shown only where they differ, since they may be the whole change.
-    is_crlf = all(text.endswith(b"\r") for sign, _, _, text in file.lines if sign in _CLASSES)
-    joined = b"\n".join(line[3].removesuffix(b"\r") if is_crlf else line[3] for line in file.lines)
-    texts = code_html(joined.decode(errors="backslashreplace")).split("\n")
+    texts = code_html(_shown_text(file)).split("\n")
     rows = []
     for (sign, old, new, _), text in zip(file.lines, texts, strict=True):
         if sign not in _CLASSES:
             kind = "hunk" if sign == "@" else "remark"
             rows.append(f'<tr class="{kind}"><td colspan="3"></td><td>{text}</td></tr>')
             continue
+        code = colours.get((file.number, bool(new)), {}).get(new or old, text)
         anchor = f"f{file.number}-R{new}" if new else f"f{file.number}-L{old}"
         link = f'<a href="#{anchor}">{new or old}</a>'
         left, right = (old or "", link) if new else (link, "")
         rows.append(
             f'<tr id="{anchor}"{_CLASSES[sign]}><td>{left}</td><td>{right}</td>'
-            f"<td>{sign}</td><td>{text}</td></tr>"
+            f"<td>{sign}</td><td>{code}</td></tr>"
         )
     return Markup("\n".join(rows))  # noqa: S704  (`code_html` has escaped the text)

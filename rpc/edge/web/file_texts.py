@@ -8,6 +8,7 @@ import dataclasses
 import itertools
 import posixpath
 import time
+from collections.abc import Hashable
 
 from markupsafe import Markup
 
@@ -15,14 +16,22 @@ from quorepo.rpc.edge.lfs.files import LfsFiles
 from quorepo.rpc.edge.memory_caches import MemoryCaches
 from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.history import HistoryReads
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.web.charsets import charset_of
+from quorepo.rpc.edge.web.diff_rows import Colours, excerpts_of
 from quorepo.rpc.edge.web.kept_answers import KeptAnswers
 from quorepo.rpc.edge.web.optional_answers import optional_answer
 from quorepo.rpc.edge.web.spots import LINK_MODE, Spot
+from quorepo.storage.history.diff_pages import FileDiff
 from quorepo.storage.markup.escaping import HTML_LENGTH_MAX, code_html
 from quorepo.storage.markup.links import MARKDOWN_ENDINGS, Links
-from quorepo.storage.markup.markup_jobs import Highlight, Highlighted, RenderMarkdown
+from quorepo.storage.markup.markup_jobs import (
+    Highlight,
+    Highlighted,
+    HighlightExcerpts,
+    RenderMarkdown,
+)
 
 _READ_BYTES_MAX = 8 * 1024 * 1024  # a blob is inflated as a whole
 _SHOWN_BYTES_MAX = 512 * 1024
@@ -91,6 +100,7 @@ class FileTexts:
         self._lfs_files = lfs_files
         self._states = states
         self._code: KeptAnswers[Code] = KeptAnswers(memory, _KEPT_BYTES)
+        self._colours: KeptAnswers[Colours] = KeptAnswers(memory, _KEPT_BYTES // 2)
         self._documents: KeptAnswers[str] = KeptAnswers(memory, _KEPT_BYTES // 2)
         self._paused_until: KeptAnswers[float] = KeptAnswers(memory, _KEPT_BYTES // 16)
 
@@ -128,6 +138,19 @@ class FileTexts:
         if answer:
             self._code.keep(key, code, sum(map(len, marked)) + 60 * len(marked))
         return code
+
+    async def colours(self, view: RepositoryView, key: Hashable, files: list[FileDiff]) -> Colours:
+        """Highlights the page of a diff that `key` identifies, in the time that one file gets."""
+        if (kept := self._colours.get(key)) is not None:
+            return kept
+        excerpts = await self._states.in_thread(lambda: excerpts_of(files))
+        question = HighlightExcerpts(list(excerpts.values()), _SHOWN_BYTES_MAX, _CPU_S)
+        if not excerpts or (answer := await optional_answer(self._history, view, question)) is None:
+            return {}
+        colours = dict(zip(excerpts, answer[0], strict=False))
+        size = sum(300 + sum(map(len, lines.values())) + 120 * len(lines) for lines in answer[0])
+        self._colours.keep(key, colours, size)
+        return colours
 
     async def document(self, spot: Spot, text: Text, link: Spot | None = None) -> Markup | None:
         """Rendered Markdown. None for other files, and if no worker manages that in time.

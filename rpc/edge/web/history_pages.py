@@ -16,6 +16,7 @@ from quorepo.rpc.edge.reads.visible_commits import VisibleCommits, default_name
 from quorepo.rpc.edge.web.charsets import charset_of
 from quorepo.rpc.edge.web.commit_summaries import Summary, summary_of
 from quorepo.rpc.edge.web.diff_rows import diff_rows
+from quorepo.rpc.edge.web.file_texts import FileTexts
 from quorepo.rpc.edge.web.page import RepositoryPage, Route
 from quorepo.rpc.edge.web.ref_choices import ref_choices
 from quorepo.storage.history.diff_pages import PageOfDiff
@@ -45,9 +46,12 @@ def compared(text: bytes, default: bytes) -> tuple[bytes, tuple[bytes, bytes]]:
 class HistoryPages:
     """Serves the web pages `commits/REV/PATH`, `commit/REV` and `compare/BASE...HEAD`."""
 
-    def __init__(self, history: HistoryReads, reads: Reads, api: ApiSection) -> None:
+    def __init__(
+        self, history: HistoryReads, reads: Reads, texts: FileTexts, api: ApiSection
+    ) -> None:
         self._history = history
         self._reads = reads
+        self._texts = texts
         self._api = api
         self._commits = VisibleCommits(history, api)
 
@@ -151,7 +155,9 @@ class HistoryPages:
             diff_file_bytes_max=self._api.diff_file_bytes_max,
         )
         diff = await self._ask(page, question)
-        return {"diff": diff, "old": old, "new": new, "is_alone": is_alone, "rows": diff_rows}
+        colours = await self._texts.colours(page.view, (old, new, start, is_alone), diff.files)
+        rows = functools.partial(diff_rows, colours)
+        return {"diff": diff, "old": old, "new": new, "is_alone": is_alone, "rows": rows}
 
     async def _ask(self, page: RepositoryPage, question: Question[_T]) -> _T:
         return await self._history.ask(

@@ -61,13 +61,19 @@ class RefLists:
         ]
 
     async def refs(self, prefix: bytes, page: RepositoryPage) -> web.Response:
-        """Serves the list of the branches or the tags whose names contain `?q=`."""
+        """Serves the list of the branches or the tags whose names contain `?q=`.
+
+        `?sort=date` puts the branch with the newest commit first.
+        """
+        sort = "date" if prefix == _BRANCHES and page.param("sort") == "date" else ""
         view, wanted = page.view, page.param_bytes("q").strip()
         number = max(1, page.number("page", 1, _NUMBER_MAX // _ROWS))
 
         def read(history: History) -> tuple[int, list[ListedRef]]:
             table = view.refs_view().table.starting_with(prefix)
             rows = _matching(table, prefix, wanted.lower(), view.head)
+            if sort:
+                rows = iter(sorted(rows, key=lambda row: -history.commit(row[1]).date))
             shown = itertools.islice(rows, (number - 1) * _ROWS, number * _ROWS + 1)
             return len(table), [_listed(history, view, prefix, row) for row in shown]
 
@@ -78,6 +84,7 @@ class RefLists:
             has_more=len(refs) > _ROWS,
             total=count,
             number=number,
+            sort=sort,
             wanted=wanted,
         )
 

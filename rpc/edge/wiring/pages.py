@@ -71,7 +71,7 @@ def _repository_routes(parts: ReadPath) -> list[Route]:
         *FilePages(history, last_commits, parts.memory, parts.reads, spots, texts, api).routes(),
         *downloads.routes(),
         *LfsPage(history, parts.lfs_files, parts.states, spots, api).routes(),
-        *HistoryPages(history, parts.reads, api).routes(),
+        *HistoryPages(history, parts.reads, texts, api).routes(),
         *RefLists(history, parts.states, parts.visible_refs, api).routes(),
         *SearchPage(history, parts.reads, api).routes(),
     ]

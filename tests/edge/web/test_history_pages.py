@@ -11,6 +11,7 @@ from support.edge import TOKEN
 from support.git import WorkTree
 from support.pages import Browser, Shown
 from support.repositories.packing import git_bytes
+from support.waiting import eventually
 
 from quorepo.rpc.edge.reads import history as history_reads
 from quorepo.rpc.edge.web.ref_choices import version_key
@@ -175,6 +176,33 @@ def test_a_commit_shows_each_kind_of_change(site):
         assert expected in words(shown)
     assert {'id="f1-L21"', 'id="f1-R23"'} <= set(re.findall(r'id="[^"]*"', shown.text))
     assert "root commit" in words(site.get("commit/main~47"))
+
+
+@pytest.mark.parametrize("end", ["\n", "\r\n"])
+def test_a_diff_has_the_colours_of_the_whole_files(api, site, work, path, end):
+    start = '"""\n' + "if <b>\n" * 9 + '"""\n'
+    for last in ("pass", f"raise\n# {'x' * 3000}"):
+        work.commit("change", {"a.py": f"{start}{last}\n".replace("\n", end).encode()})
+    work.git("push", api.under_test.url(path), "main")
+
+    def coloured():  # a page does without colours while the workers are slow
+        text = site.get(f"/{path}.git/commit/main").text
+        return "t-keyword" in text and text
+
+    rows = dict(
+        re.findall(r'<tr id="f0-(\w+)".*<td>(.*)</td></tr>', eventually(coloured, what="colours"))
+    )
+    assert rows["R10"].startswith('<span class="t-string">if &lt;b&gt;</span>')
+    assert rows["L12"].startswith('<span class="t-keyword">pass</span>')
+    assert rows["R12"].startswith('<span class="t-keyword">raise</span>')
+    assert rows["R13"].endswith("x…")
+
+
+def test_branches_keep_their_order_by_date_across_pages(site):
+    first = site.get(link(site.get("branches?q=e"), "sort=date"))
+    assert listed(first) == ["hostile", "refs/heads/topic/one", "huge", "refs/heads/merged"]
+    second = site.get(link(site.get("branches?sort=date"), "page=2"))
+    assert listed(second)[-3:] == listed(first)[-3:]
 
 
 def test_a_merge_is_compared_with_either_parent(site):
