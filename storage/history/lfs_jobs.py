@@ -17,6 +17,7 @@ from quorepo.storage.git.objects.tree_entries import TreeEntries
 from quorepo.storage.git.tables.commit_graph import Commit
 from quorepo.storage.git.tables.commit_reader import CommitReader
 from quorepo.storage.git.tables.walk import CommitRange, commits_between
+from quorepo.storage.history.history_jobs import Question
 from quorepo.storage.history.history_source import History, is_folder
 from quorepo.storage.history.merge_base import merge_bases
 from quorepo.storage.history.rule_jobs import NewPack, changed_blobs, open_with_new
@@ -58,17 +59,34 @@ class FindPointers(Job[list[FoundPointer]]):
 
     def run(self, context: JobContext) -> list[FoundPointer]:
         reader = open_with_new(context.repository, self.packs)
-        roots, trees = reader.roots(self.tips), TreeEntries(reader.objects)
-        commits = commits_between(reader, roots.commits, reader.roots(self.accepted).commits)
-        compared: list[tuple[bytes, list[bytes]]] = [(tree, []) for tree in roots.trees]
-        for commit in map(reader.get, reversed(commits.new)):
-            compared.append((commit.tree, [reader.get(oid).tree for oid in commit.parents]))
-        paths = {oid: oid.hex().encode() for oid in roots.blobs}
-        seen: set[bytes] = set()
-        for tree, bases in compared:
-            paths |= {oid: path for path, oid in changed_blobs(trees, tree, bases, seen)}
-        found = {_pointer(reader.objects, oid): path for oid, path in paths.items()}
-        return [FoundPointer(*pointer, path) for pointer, path in found.items() if pointer]
+        return _new_pointers(reader, self.tips, self.accepted)
+
+
+class AllPointers(Question[list[FoundPointer]]):
+    """The query that lists, once each, the LFS pointers in the stored history of `tips`."""
+
+    label = "lfs_pointers"
+    starts_in = "worker"
+    tips: Sequence[bytes]
+
+    def answer(self, history: History) -> list[FoundPointer]:
+        return _new_pointers(history.reader, self.tips, ())
+
+
+def _new_pointers(
+    reader: CommitReader, tips: Sequence[bytes], accepted: Sequence[bytes]
+) -> list[FoundPointer]:
+    roots, trees = reader.roots(tips), TreeEntries(reader.objects)
+    commits = commits_between(reader, roots.commits, reader.roots(accepted).commits)
+    compared: list[tuple[bytes, list[bytes]]] = [(tree, []) for tree in roots.trees]
+    for commit in map(reader.get, reversed(commits.new)):
+        compared.append((commit.tree, [reader.get(oid).tree for oid in commit.parents]))
+    paths = {oid: oid.hex().encode() for oid in roots.blobs}
+    seen: set[bytes] = set()
+    for tree, bases in compared:
+        paths |= {oid: path for path, oid in changed_blobs(trees, tree, bases, seen)}
+    found = {_pointer(reader.objects, oid): path for oid, path in paths.items()}
+    return [FoundPointer(*pointer, path) for pointer, path in found.items() if pointer]
 
 
 class Paths(Struct):
@@ -120,6 +138,19 @@ class FindUses(Job[list[Paths]]):
 
         found = zip(self.tips, _by_tip(reader, self.tips, commits, uses), strict=True)
         return [Paths(0, []) if some.count and is_elsewhere(tip) else some for tip, some in found]
+
+
+class UsesOwnServer(Job[bool]):
+    """The job that finds whether git-lfs looks for the files of any of `tips` at `own_urls`."""
+
+    name = "lfs"
+    tips: Sequence[bytes]
+    own_urls: Sequence[str]
+
+    def run(self, context: JobContext) -> bool:
+        history = History(context.repository.open())
+        roots = (history.commit(oid).tree for oid in history.reader.roots(self.tips).commits)
+        return not all(names_other_server(history, root, self.own_urls) for root in roots)
 
 
 def names_other_server(history: History, tree: bytes, own_urls: Sequence[str]) -> bool:

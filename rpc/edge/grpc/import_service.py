@@ -130,7 +130,9 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
                 and upload.size_bytes == _PACK_HEADER_BYTES + content.object_format.hash_bytes
             ):
                 return await self._new.make_empty(path, content, origin)
-            return await self._new.make(path, content, upload.path, origin, _no_progress)
+            return await self._new.make(
+                path, content, upload.path, origin, _no_progress, warns_of_pointers=True
+            )
 
     async def ImportRepository(
         self, request: PB.ImportRepositoryRequest, context: Context

@@ -30,6 +30,7 @@ from quorepo.storage.history.lfs_jobs import (
     FindPointers,
     FindUses,
     Paths,
+    UsesOwnServer,
 )
 from quorepo.storage.history.rule_jobs import NewPack
 from quorepo.storage.lfs_pointer import Pointer
@@ -40,6 +41,10 @@ from quorepo.storage.workers.worker_pool import WorkerPool
 _T = TypeVar("_T")
 _Check = Callable[[list[bytes], list[bytes]], Awaitable[list[str]]]  # (tips, accepted): reasons
 
+FILES_LEFT_BEHIND = (
+    "these commits point to LFS files, but the repository has none, so checkouts may fail; "
+    "upload them from a clone: `git lfs fetch --all OLD_URL && git lfs push --all NEW_URL`"
+)
 _ABSENT = (
     "LFS files are missing here: {}; upload them with `git lfs push --all REMOTE BRANCH`, "
     "then push again"
@@ -73,6 +78,20 @@ class LfsChecker:
         return await self.states.quickly(
             reservation.group, lambda db: uses_lfs(db, reservation.repository_id)
         )
+
+    async def lacks_all_files(self, view: RepositoryView, names: Sequence[bytes]) -> bool:
+        """Returns whether clones of these refs ask a repository for LFS files that never had any.
+
+        `refusals` accepts pointers there, so that a history with lost files can move in.
+        Raises as workers do.
+        """
+        totals = await self.states.quickly(
+            view.group, lambda db: lfs_totals(db, view.repository_id)
+        )
+        if totals.counter:
+            return False
+        tips = await self.states.in_thread(lambda: list(filter(None, map(view.resolve, names))))
+        return await self._run(view, UsesOwnServer(tips, await self.own_urls()))
 
     async def refusals(
         self,

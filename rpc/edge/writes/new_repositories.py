@@ -31,6 +31,7 @@ from quorepo.rpc.edge.request.record import Change, RefChange, current_change
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.request.slots import PushSlots
 from quorepo.rpc.edge.request.tasks import Tasks
+from quorepo.rpc.edge.writes.lfs_checks import FILES_LEFT_BEHIND
 from quorepo.rpc.edge.writes.push_checks import early_refusals
 from quorepo.rpc.edge.writes.ref_parts import EntryLimit, default_branch
 from quorepo.rpc.edge.writes.repository_paths import object_format_message
@@ -220,6 +221,8 @@ class NewRepositories:
         origin: Origin,
         tell: Callable[[str], None],
         files: MoreFiles | None = None,
+        *,
+        warns_of_pointers: bool = False,
     ) -> Made:
         """Verifies the pack at `pack`, an upload of group `GROUP_STORAGE`, and makes the
         repository. Until the transaction is proposed, cancelling leaves nothing behind; from then
@@ -227,6 +230,7 @@ class NewRepositories:
 
         Args:
             path: normalized. `tell` gets the progress, for people.
+            warns_of_pointers: for a source that cannot carry LFS files.
 
         Raises:
             CorruptPack, InvalidArgument, LimitExceeded, StorageFull, Unavailable, AlreadyExists:
@@ -240,6 +244,8 @@ class NewRepositories:
         async with self._push_slots.take():
             with _naming_shallow_sources():
                 verified = await verification.verify_upload(target, pack)
+            if warns_of_pointers and origin.ctx and not verified.lacks_lfs_pointers:
+                origin.ctx.warn(FILES_LEFT_BEHIND)
             if files and not await files.are_needed(verified, [oid for _, oid in content.refs]):
                 files = None
         parts = list(self._entry_limit.parts(changes))

@@ -58,6 +58,7 @@ from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.request.timings import timing_table
 from quorepo.rpc.edge.request.uploads import Incoming, Upload
 from quorepo.rpc.edge.writes.landing import Landings
+from quorepo.rpc.edge.writes.lfs_checks import FILES_LEFT_BEHIND, LfsChecker
 from quorepo.rpc.edge.writes.push_checks import ATOMIC_FAILURE, early_refusals
 from quorepo.rpc.edge.writes.push_landings import PushLandings
 from quorepo.rpc.edge.writes.push_outcome import Outcome, is_fault
@@ -131,6 +132,7 @@ class Pushes:
     disk: DiskReserve
     guard: Guard
     landings: Landings
+    lfs_checker: LfsChecker
     push_slots: PushSlots
     reads: Reads
     repositories: Repositories
@@ -623,6 +625,8 @@ class _Push:
                         )
                     self._refuse(refused or {})
                     await self._commit(verified, verification, say)
+                    if verified.packs and not verified.lacks_lfs_pointers:
+                        await self._warn_of_lfs_files()
         else:
             async with contextlib.nullcontext() if self._expects_pack else alive:
                 with Phase("verify"):  # the histogram is of packs
@@ -722,6 +726,17 @@ class _Push:
             await self._pushes.access_changes.make_creator_admin(self._origin, resource)
         except OutcomeUnknown as error:  # the push itself is done
             self._outcome.explanation += f"warning: {error.message}\n"
+
+    async def _warn_of_lfs_files(self) -> None:
+        """Warns if the pushed LFS pointers lack their files, as after `git push --mirror`."""
+        statuses = self._outcome.statuses.items()
+        names = [self._changes[i].name for i, status in statuses if isinstance(status, Ok)]
+        try:
+            view = await self._pushes.reads.find(self._path, consistency="local")
+            if view and await self._pushes.lfs_checker.lacks_all_files(view, names):
+                self._warn([FILES_LEFT_BEHIND])
+        except QuorepoError as error:  # the push itself is done
+            self._warn([f"the check for missing LFS files failed: {error.reason}"])
 
     async def _warn_of_names_alike(self) -> None:
         """Warns of similar paths: a name in the wrong case would create a repository unnoticed."""

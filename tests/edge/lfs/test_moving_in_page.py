@@ -88,3 +88,25 @@ def test_a_first_push_works_with_either_default_of_git(api, run, path, default):
     done = run(block_with("docs/lfs.md", "lfs track"), "work")
     assert done.returncode == 0, done.stderr
     assert Lfs(api.under_test.address, path).download(b"art") == b"art"
+
+
+@pytest.mark.parametrize("way", ["mirror", "set-url"])
+def test_a_move_by_push_warns_with_commands_that_bring_the_files(
+    api, run, path, tmp_path, version, way
+):
+    server, tree = api.under_test, LfsTree(tmp_path / "tree", version)
+    tree.commit("first", {"a.bin": b"old"})
+    tree.commit("second", {"a.bin": b"new"})
+    assert "warning" not in tree.git("push", server.url(f"{path}-old"), "main").stderr
+    moves = {
+        "mirror": 'git clone --mirror "$OLD_URL" .git && git push --mirror "$NEW_URL"',
+        "set-url": 'git clone "$OLD_URL" . && git remote set-url origin "$NEW_URL" && git push',
+    }
+    bare = "export GIT_DIR=.git; " if way == "mirror" else ""
+    moved = run(bare + moves[way], "clone")
+    assert moved.returncode == 0, moved.stderr
+    [advice] = re.findall("remote: warning: .*`(.*)`", moved.stderr)
+    done = run(bare + re.sub(r"\w+_URL", r"$\g<0>", advice), "clone")
+    assert done.returncode == 0, done.stderr
+    for content in (b"old", b"new"):
+        assert Lfs(server.address, path).download(content) == content
