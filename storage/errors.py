@@ -48,6 +48,10 @@ class QuorepoError(Exception):
     def __str__(self) -> str:
         return f"{self.message}; {self.next_step}" if self.next_step else self.message
 
+    def for_user(self, user: str) -> QuorepoError:
+        """Returns the error as `user` gets it. Leaves this one unchanged: requests may share it."""
+        return self
+
 
 class Rejected(QuorepoError):
     """Raised when the request was refused: it changed nothing, and never will."""
@@ -86,10 +90,18 @@ class NotFound(Rejected):
 class RepositoryNotFound(NotFound):
     """Raised when no repository has the requested path."""
 
-    def __init__(self, path: str, *, next_step: str = "") -> None:
+    def __init__(self, path: str, *, next_step: str = "", user: str = "") -> None:
         message = f"repository {path!r} does not exist"
+        if user:
+            message += f" (logged in as {user!r})"
         super().__init__(message, next_step=next_step, missing="repository")
         self.path = path
+
+    def for_user(self, user: str) -> RepositoryNotFound:
+        """Returns a copy that names the user, because a hidden repository gives the same error."""
+        named = RepositoryNotFound(self.path, next_step=self.next_step, user=user)
+        named.metadata.update(self.metadata)
+        return named
 
 
 class AlreadyExists(Rejected):

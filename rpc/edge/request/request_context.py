@@ -263,7 +263,9 @@ class RequestContext:
                 self._last_words.cancel()
             only_we_cancelled = self._task.uncancel() == 0
             if only_we_cancelled and kind is asyncio.CancelledError:
-                raise self.ended_by from None
+                raise self.ended_by.for_user(self.identity.user) from None
+        if exception and isinstance(exception[0], RepositoryNotFound):
+            raise exception[0].for_user(self.identity.user) from None
 
     @property
     def overtime_ms(self) -> int:

@@ -126,7 +126,7 @@ class GitCommand:
             if (change := current_change()) is not None:
                 change.failed(error)
             metrics.errors.labels(error.reason).inc()
-            await reply.write(error_packet(str(error)))
+            await reply.write(error_packet(str(error.for_user(self._identity.user))))
             return error.reason
         return "ok"
 

@@ -69,7 +69,7 @@ def test_an_unknown_repository_is_a_text_that_git_shows(server: EdgeUnderTest, p
     assert answer.status == 404
     assert answer.headers["Content-Type"].startswith("text/plain")
     refused = git("clone", server.url(path), "nowhere", check=False)
-    assert f"remote: repository '{path}' does not exist" in refused.stderr
+    assert f"remote: repository '{path}' does not exist (logged in as '" in refused.stderr
     answer = request(
         server, "POST", f"/{path}/git-upload-pack", b"0000", {"Content-Type": FETCH_TYPE}
     )

@@ -82,7 +82,7 @@ def test_no_port_is_forwarded(ssh: SshUnderTest) -> None:
 def test_errors_are_told_in_the_protocol(ssh: SshUnderTest) -> None:
     environment = with_key(ssh.keys["read"])
     missing = git("ls-remote", ssh.url("no/such"), check=False, environment=environment)
-    assert "remote error: repository 'no/such' does not exist" in missing.stderr
+    assert "remote error: repository 'no/such' does not exist (logged in as '" in missing.stderr
     strange = git("ls-remote", ssh.url("a/../b"), check=False, environment=environment)
     assert "remote error: " in strange.stderr
 
