@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
 from pydantic import Field, field_validator, model_validator
 
@@ -188,6 +188,14 @@ class AdvertiseSection(Section):
     def base_url(self) -> str:
         """The start of URLs that are given to users."""
         return self.public_url or self.http_url
+
+    def clone_url(self, path: str) -> str:
+        """Returns a repository's URL for git over HTTP."""
+        return f"{self.base_url}/{quote(path)}.git"
+
+    def ssh_url(self, path: str) -> str:
+        """Returns a repository's URL for git over SSH; empty if SSH is not served."""
+        return self.ssh_address and f"ssh://git@{self.ssh_address}/{quote(path)}.git"
 
     @staticmethod
     def _bracketed(host: str) -> str:

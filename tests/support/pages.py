@@ -34,7 +34,7 @@ class Browser:
         method: str = "GET",
         body: str | None = None,
     ) -> Shown:
-        own = {"Accept": "text/html,*/*"}
+        own = {"Accept": "text/html,application/xhtml+xml,*/*"}
         if self.cookies:
             own["Cookie"] = "; ".join(f"{name}={value}" for name, value in self.cookies.items())
         connection = http.client.HTTPConnection(self.address, timeout=PATIENCE_S)

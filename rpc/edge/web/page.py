@@ -25,8 +25,8 @@ def unquoted(raw: str) -> bytes:
 
 
 def is_browser(request: web.Request) -> bool:
-    """Whether a person opened this URL. git, curl and package managers do not ask for HTML."""
-    return "text/html" in request.headers.get("Accept", "")
+    """Whether a person opened this URL. Programs do not ask for XHTML; Java 17 asks for HTML."""
+    return "application/xhtml+xml" in request.headers.get("Accept", "")
 
 
 @dataclasses.dataclass

@@ -11,7 +11,8 @@ import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
-from urllib.parse import quote, unquote
+from typing import NamedTuple
+from urllib.parse import unquote
 
 from aiohttp import web
 
@@ -50,6 +51,16 @@ from quorepo.storage.names import normalize_path
 log = logging.getLogger(__name__)
 
 _Serve = Callable[[Page], Awaitable[web.StreamResponse]]
+_SHORT_LINKS_MAX = 16  # readings of one URL; each costs a lookup
+
+
+class _ShortLink(NamedTuple):
+    """One reading of a URL as `PATH/NAME/REST`, which stands for `PATH.git/NAME/REST`."""
+
+    path: str
+    name: str
+    rest: bytes
+    is_file: bool
 
 
 class Site:
@@ -112,10 +123,8 @@ class Site:
         before, separator, below = unquoted(raw).partition(b".git/")
         asked = before.decode("utf-8", "surrogateescape").strip("/")
         first, _, rest = below.partition(b"/")
-        route = self._routes.get(first.decode("ascii", "replace")) if separator else None
+        route = self._route(first.decode("ascii", "replace"), rest) if separator else None
         if route is not None and (first or not rest):
-            if (variant := self._variants.get(route.name)) and rest.endswith(variant.endings):
-                route = variant
             serve = partial(self._repository_page, route, asked, rest.strip(b"/"))
             return await self._answer(request, route.name or "front", serve, is_file=route.is_file)
         if site_route := self._site_routes.get(url):
@@ -127,9 +136,27 @@ class Site:
             return await self._answer(request, "other", self._past)
         if separator:
             return await self._answer(request, "other", self._none) if is_browser(request) else None
-        response = await self._answer(request, "list", partial(self._path_alone, asked))
-        # Programs that probe a server get a 404 as ever, and no challenge.
-        return response if is_browser(request) or response.status not in (400, 401, 404) else None
+        links = self._short_links(asked)
+        response = await self._answer(request, "list", partial(self._path_alone, asked, links))
+        # Programs that probe a server get a 404 and no challenge, but a download needs one.
+        is_meant = is_browser(request) or any(link.is_file for link in links)
+        return response if is_meant or response.status not in (400, 401, 404) else None
+
+    def _route(self, name: str, rest: bytes) -> Route | None:
+        variant = self._variants.get(name)
+        return variant if variant and rest.endswith(variant.endings) else self._routes.get(name)
+
+    def _short_links(self, asked: str) -> list[_ShortLink]:
+        """Returns each way to read a URL without `.git` as a repository and one of its pages."""
+        parts = asked.split("/")
+        places = [at for at, part in enumerate(parts) if at and part and part in self._routes]
+        links = []
+        for at in places if len(places) <= _SHORT_LINKS_MAX else ():
+            rest = "/".join(parts[at + 1 :]).encode("utf-8", "surrogateescape")
+            route = self._route(parts[at], rest)
+            if route and (path := _valid_path("/".join(parts[:at]))):
+                links.append(_ShortLink(path, route.name, rest, route.is_file and bool(rest)))
+        return links
 
     def repository_of(self, request: web.Request) -> str:
         """Returns the path of a request that matches `pattern`. Raises InvalidArgument."""
@@ -222,7 +249,7 @@ class Site:
 
     async def _opened(self, page: Page, path: str, name: str, rest: bytes) -> RepositoryPage:
         view = await self._stale_reads.open(path)
-        resource, ssh = Resource(path, view.repository_id), self._advertise.ssh_address
+        resource = Resource(path, view.repository_id)
         ends_ms = await self._expiries.times_ms([view.repository_id])
         return RepositoryPage(
             page.request,
@@ -236,7 +263,7 @@ class Site:
             may_write=self._guard.may(page.identity, "write", resource),
             is_public=is_public(self._directory, resource),
             end_s=ends_ms.get(view.repository_id, 0) / 1000,
-            ssh_url=ssh and f"ssh://git@{ssh}/{quote(path)}.git",
+            ssh_url=self._advertise.ssh_url(path),
             warning=self._stale_reads.warning().removeprefix("warning: ").strip(),
         )
 
@@ -257,25 +284,50 @@ class Site:
                 next_step="use this URL with `git clone`",
             )
 
-    async def _path_alone(self, asked: str, page: Page) -> web.StreamResponse:
-        """Serves a bare path: `/`, a folder of repositories, or a repository.
+    async def _path_alone(
+        self, asked: str, links: list[_ShortLink], page: Page
+    ) -> web.StreamResponse:
+        """Serves a bare path: `/`, a folder of repositories, a repository, or else one of `links`.
 
         If the path is both a folder and a repository, a trailing slash means the folder.
         """
-        try:
-            path = asked and normalize_path(asked)
-        except InvalidArgument:
+        path = _valid_path(asked)
+        if asked and not (path or links):
             return await self._none(page)
         front = page.redirect(page.urls.repository(path))
-        if asked.endswith(".git"):
+        if path and asked.endswith(".git"):
             return front
         async with self._request_context(page, "page"), self._share(page):
-            if not path:
+            if not asked:
                 return await self._list.page(page, "")
+            if not path:
+                return await self._follow(links, page)
             is_repository = await self._list.leads_to_repository(page.identity, path)
             wants_folder = not is_repository or page.request.path.endswith("/")
             if wants_folder and await self._list.has_any(page.identity, f"{path}/"):
                 return await self._list.page(page, f"{path}/")
-            if not is_repository:
-                raise RepositoryNotFound(path) if page.identity.user else no_credential()
-            return front
+            return front if is_repository else await self._follow(links, page, path)
+
+    async def _follow(self, links: list[_ShortLink], page: Page, path: str = "") -> web.Response:
+        """Redirects to the only link whose repository the visitor may read."""
+        identity = page.identity
+        found = [one for one in links if await self._list.leads_to_repository(identity, one.path)]
+        if not found:
+            missing = next((one.path for one in links if one.rest or not path), path)
+            raise RepositoryNotFound(missing) if identity.user else no_credential()
+        link, *others = found
+        if others:
+            raise NotFound(
+                f"this URL fits the repositories {link.path!r} and {others[0].path!r}",
+                next_step="add .git to the repository's path",
+            )
+        url = page.urls.repository(link.path, link.name, link.rest)
+        return page.redirect(url + page.query_text)
+
+
+def _valid_path(asked: str) -> str:
+    """Returns the normalized path; empty if no repository can have it."""
+    try:
+        return normalize_path(asked)
+    except InvalidArgument:
+        return ""

@@ -124,7 +124,7 @@ class GithubEvents:
         self, view: RepositoryView | None, path: str, repository_id: str
     ) -> dict[str, Any]:
         folder, _, name = path.rpartition("/")
-        url, ssh = f"{self._advertise.base_url}/{quote(path)}", self._advertise.ssh_address
+        url = f"{self._advertise.base_url}/{quote(path)}"
         return {
             "id": int(repository_id[-_ID_DIGITS:], 16),
             "node_id": repository_id,
@@ -134,7 +134,7 @@ class GithubEvents:
             "html_url": url,
             "url": url,
             "clone_url": f"{url}.git",
-            "ssh_url": ssh and f"ssh://git@{ssh}/{quote(path)}.git",
+            "ssh_url": self._advertise.ssh_url(path),
             "default_branch": "" if view is None else self._branch(view.head),
         }
 

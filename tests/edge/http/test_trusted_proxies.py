@@ -59,7 +59,7 @@ def test_over_http(api, client, path, user, door, source, real_ip, expected):
     }[door]
     headers = {
         "Authorization": f"Bearer {user.token}",
-        "Accept": "text/html" if door == "page" else "*/*",
+        "Accept": "application/xhtml+xml" if door == "page" else "*/*",
         "Content-Type": "application/json",
         "X-Forwarded-For": f"{FORGED}, {CLIENT}",
         "X-Real-IP": real_ip,

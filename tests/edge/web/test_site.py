@@ -127,9 +127,27 @@ def test_the_path_and_the_clone_url_lead_to_the_repository(api, stranger, public
     assert moved.headers["Location"] == f"/{public}-new.git/echo/a%20b?q=1"
 
 
+def test_a_link_without_dot_git_redirects_unless_it_is_ambiguous(api, stranger, admin, public):
+    for below in ("archive/v1.zip", "raw/main/blob/a%20%FF?lfs=false", "blob/main/.x", "tags"):
+        moved = stranger.get(f"/{public}/{below}", CURL)
+        assert moved.headers["Location"] == f"/{public}.git/{below}"
+    create(api, f"{public}/raw/main")
+    target = f"/{public}/raw/main/blob/a"
+    assert "add .git" in admin.get(target, CURL).text
+    assert stranger.get(target).status == 303  # the hidden repository changes nothing
+    assert admin.get(f"/{public}/raw/main").headers["Location"] == f"/{public}/raw/main.git/"
+
+
+@pytest.mark.parametrize("below", [".git/raw/main/f", "/archive/main.zip", "/commit/main.patch"])
+def test_java_is_asked_for_its_password_although_it_accepts_html(stranger, path, below):
+    java = {"Accept": "text/html, image/gif, image/jpeg, *; q=.2, */*; q=.2"}
+    assert stranger.get(f"/{path}{below}", java).status == 401
+
+
 def test_a_private_repository_looks_like_a_missing_one(api, stranger, team):
     user = Browser(stranger.address).sign_in(add_user(api).token)
     targets = [f"/{team}/{end}" for end in ("", "a", "a.git", "a.git/", "a.git/echo", "old.git/")]
+    targets += [f"/{team}/{end}" for end in ("a/echo", "a/raw/main/f", "old/raw/main/%FF")]
 
     def answers():
         asked = [(b, t, h) for b in (stranger, user) for t in targets for h in ({}, CURL)]
