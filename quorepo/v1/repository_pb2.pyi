@@ -256,6 +256,12 @@ class GetRepositoryResponse(_message.Message):
 
     REPOSITORY_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
+    HTTP_URL_FIELD_NUMBER: _builtins.int
+    SSH_URL_FIELD_NUMBER: _builtins.int
+    http_url: _builtins.str
+    """the clone URL that the answering node advertises; empty before 0.11.0"""
+    ssh_url: _builtins.str
+    """the same for SSH; empty if the node does not serve it"""
     @_builtins.property
     def repository(self) -> Global___Repository: ...
     @_builtins.property
@@ -265,10 +271,12 @@ class GetRepositoryResponse(_message.Message):
         *,
         repository: Global___Repository | None = ...,
         revision: _common_pb2.Revision | None = ...,
+        http_url: _builtins.str = ...,
+        ssh_url: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["repository", b"repository", "revision", b"revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["repository", b"repository", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["http_url", b"http_url", "repository", b"repository", "revision", b"revision", "ssh_url", b"ssh_url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1466,22 +1474,56 @@ class FsckRepositoryResponse(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class MissingLfsFile(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        OID_SHA256_FIELD_NUMBER: _builtins.int
+        SIZE_FIELD_NUMBER: _builtins.int
+        PATH_FIELD_NUMBER: _builtins.int
+        oid_sha256: _builtins.str
+        size: _builtins.int
+        path: _builtins.bytes
+        """the last 200 bytes of one of its paths"""
+        def __init__(
+            self,
+            *,
+            oid_sha256: _builtins.str = ...,
+            size: _builtins.int = ...,
+            path: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["oid_sha256", b"oid_sha256", "path", b"path", "size", b"size"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     PROBLEMS_FIELD_NUMBER: _builtins.int
     OBJECTS_FIELD_NUMBER: _builtins.int
     PACKS_FIELD_NUMBER: _builtins.int
     TRUNCATED_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
+    MISSING_LFS_FILE_COUNT_FIELD_NUMBER: _builtins.int
+    MISSING_LFS_FILES_FIELD_NUMBER: _builtins.int
     objects: _builtins.int
     """objects that were checked"""
     packs: _builtins.int
     truncated: _builtins.bool
     """more problems than api.fsck_problems_max, or than fit into one response"""
+    missing_lfs_file_count: _builtins.int
+    """How many LFS files the refs' history points to and the repository lacks. They are not `problems`, because they
+    may be on another server. Not set: the search failed, or the node is older than 0.11.0.
+    """
     @_builtins.property
     def problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___FsckRepositoryResponse.Problem]:
-        """none: all is well"""
+        """none: the git objects and refs are intact"""
 
     @_builtins.property
     def revision(self) -> _common_pb2.Revision: ...
+    @_builtins.property
+    def missing_lfs_files(self) -> _containers.RepeatedCompositeFieldContainer[Global___FsckRepositoryResponse.MissingLfsFile]:
+        """the first api.fsck_problems_max by path"""
+
     def __init__(
         self,
         *,
@@ -1490,12 +1532,16 @@ class FsckRepositoryResponse(_message.Message):
         packs: _builtins.int = ...,
         truncated: _builtins.bool = ...,
         revision: _common_pb2.Revision | None = ...,
+        missing_lfs_file_count: _builtins.int | None = ...,
+        missing_lfs_files: _abc.Iterable[Global___FsckRepositoryResponse.MissingLfsFile] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_missing_lfs_file_count", b"_missing_lfs_file_count", "missing_lfs_file_count", b"missing_lfs_file_count", "revision", b"revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["objects", b"objects", "packs", b"packs", "problems", b"problems", "revision", b"revision", "truncated", b"truncated"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_missing_lfs_file_count", b"_missing_lfs_file_count", "missing_lfs_file_count", b"missing_lfs_file_count", "missing_lfs_files", b"missing_lfs_files", "objects", b"objects", "packs", b"packs", "problems", b"problems", "revision", b"revision", "truncated", b"truncated"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__missing_lfs_file_count: _TypeAlias = _typing.Literal["missing_lfs_file_count"]  # noqa: Y015
+    _WhichOneofArgType__missing_lfs_file_count: _TypeAlias = _typing.Literal["_missing_lfs_file_count", b"_missing_lfs_file_count"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__missing_lfs_file_count) -> _WhichOneofReturnType__missing_lfs_file_count | None: ...
 
 Global___FsckRepositoryResponse: _TypeAlias = FsckRepositoryResponse  # noqa: Y015
 

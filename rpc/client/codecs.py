@@ -44,7 +44,9 @@ def revision(message: common_pb2.Revision) -> types.Revision:
 
 def repository(message: repository_pb2.Repository) -> types.Repository:
     kind = _word(common_pb2.ObjectFormat, message.object_format, "OBJECT_FORMAT_")
-    return taken(types.Repository, message, object_format=kind, warnings=())
+    return taken(
+        types.Repository, message, object_format=kind, warnings=(), http_url="", ssh_url=""
+    )
 
 
 def pack_change(at: common_pb2.Revision, message: repository_pb2.PackChange) -> types.PackChange:

@@ -73,6 +73,7 @@ __all__ = [
     "LongRunningOperation",
     "MergeCheck",
     "MergeResult",
+    "MissingLfsFile",
     "PackChange",
     "Page",
     "Ref",
@@ -148,6 +149,8 @@ class Repository:
     expire_time: datetime | None = added(None)  # noqa: RUF009  it makes a field
     past_open: bool = added(False)  # its readers may read `PATH.git/at/MOMENT`
     warnings: tuple[str, ...] = added(())  # only from `create`: the bindings that name the path
+    http_url: str = added("")  # only from `get`: the clone URL
+    ssh_url: str = added("")  # only from `get`, and if the node serves SSH
 
 
 @with_added_fields
@@ -259,6 +262,16 @@ class FsckProblem:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
+class MissingLfsFile:
+    """An LFS file that a repository's history points to, and the repository lacks."""
+
+    oid_sha256: str
+    size: int
+    path: bytes
+
+
+@with_added_fields
+@dataclasses.dataclass(frozen=True, slots=True)
 class FsckReport:
     """The result of a repository's integrity check.
 
@@ -270,6 +283,8 @@ class FsckReport:
     packs: int
     truncated: bool
     revision: Revision
+    missing_lfs_file_count: int | None = added(None)  # None: not checked
+    missing_lfs_files: tuple[MissingLfsFile, ...] = added(())  # at most api.fsck_problems_max
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

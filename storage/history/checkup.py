@@ -14,6 +14,7 @@ from msgspec import Struct
 from quorepo.storage.errors import CorruptPack, DamagedPack, NotFound
 from quorepo.storage.git.tables.fork_reach import Reach, RefValues
 from quorepo.storage.history.history_source import History
+from quorepo.storage.lfs_pointer import parse_pointer
 from quorepo.storage.packs.packfile import COMMIT, TAG, TREE, TYPE_NAMES, PackFile
 from quorepo.storage.verify.fsck import Fsck
 from quorepo.storage.verify.fsck_policy import FsckPolicy
@@ -37,6 +38,7 @@ class Findings(Struct):
     objects: int
     packs: int
     truncated: bool
+    has_lfs_pointers: bool
 
 
 class _EnoughError(Exception):
@@ -58,7 +60,8 @@ def check_everything(
         check.run(refs)
     except _EnoughError:
         truncated = True
-    return Findings(check.problems, check.objects, len(history.objects.packs), truncated)
+    packs = len(history.objects.packs)
+    return Findings(check.problems, check.objects, packs, truncated, check.has_lfs_pointers)
 
 
 class _Checkup:
@@ -67,6 +70,7 @@ class _Checkup:
     ) -> None:
         self.problems: list[Problem] = []
         self.objects = 0
+        self.has_lfs_pointers = False
         self._history = history
         self._problems_max = problems_max
         self._referred: dict[bytes, tuple[int, bytes]] = {}
@@ -115,6 +119,8 @@ class _Checkup:
         try:
             if kind in checks:
                 checks[kind](oid, content)
+            elif parse_pointer(content):
+                self.has_lfs_pointers = True
         except CorruptPack as error:
             if self._may_name(oid):
                 self._tell(error.metadata.get("message_id", "badObject"), error.message, oid)

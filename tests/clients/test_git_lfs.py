@@ -114,6 +114,14 @@ def test_two_users_push_pull_and_lock(demo, client, version, way, path, tmp_path
 
 
 @needs_openssh
+def test_repo_info_shows_the_clone_urls(demo, client, path):
+    client.repositories.create(path)
+    info = json.loads(demo.cli("repo", "info", path, "-o", "json", node="n2").stdout)
+    assert info["http_url"] == f"{demo.nodes['n2'].http}/{path}.git"
+    assert info["ssh_url"] == f"ssh://git@{demo.ssh['n2']}/{path}.git"
+
+
+@needs_openssh
 def test_a_token_from_ssh_works_on_another_node_and_ends_with_the_key(demo, client, path, tmp_path):
     ada = Writer(demo, client, "authenticate", tmp_path / "ada")
     host, _, port = demo.ssh["n2"].rpartition(":")

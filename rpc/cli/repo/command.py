@@ -272,7 +272,7 @@ def list_(
 @click.argument("path", shell_complete=complete_repository)
 @common_options
 def info(path: str, settings: Settings) -> None:
-    """Shows one repository.
+    """Shows one repository, with its clone URLs.
 
     \b
     Example:
@@ -286,6 +286,7 @@ def info(path: str, settings: Settings) -> None:
         pack_bytes=size.pack_bytes, lfs_bytes=size.lfs_bytes, lfs_file_count=size.lfs_file_count
     )
     document["past_open"] = repository.past_open
+    document.update(http_url=repository.http_url, ssh_url=repository.ssh_url)
     emit_one(document, settings.output)
 
 

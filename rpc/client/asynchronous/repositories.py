@@ -128,7 +128,8 @@ class Repositories:
         """
         request = pb.GetRepositoryRequest(path=path)
         answer: pb.GetRepositoryResponse = await self._calls.unary(request, consistency=consistency)
-        return codecs.repository(answer.repository)
+        found = codecs.repository(answer.repository)
+        return dataclasses.replace(found, http_url=answer.http_url, ssh_url=answer.ssh_url)
 
     async def exists(self, path: str, *, consistency: Consistency | None = None) -> bool:
         """Whether a path has a repository."""

@@ -6,6 +6,7 @@ path before the repository is created, and releases the path after the repositor
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import hashlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -21,6 +22,7 @@ from quorepo.cluster.state.undo_lookups import log_time_ms
 from quorepo.cluster.state.work_schema import WORK_LEVEL
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.git_settings import is_hidden
+from quorepo.rpc.config.listener_config import AdvertiseSection
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.guard import Guard
@@ -57,6 +59,7 @@ from quorepo.rpc.edge.grpc.repository_erasure import RepositoryErasures
 from quorepo.rpc.edge.grpc.repository_purge import RepositoryPurges
 from quorepo.rpc.edge.grpc.views import Views
 from quorepo.rpc.edge.imports.separate_forks import SeparateForks
+from quorepo.rpc.edge.lfs.missing_files import missing_files
 from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.archives import Archive, lfs_contents
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
@@ -65,6 +68,7 @@ from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import GROUP_STORAGE
 from quorepo.rpc.edge.request.origin import Origin, Origins, Step
+from quorepo.rpc.edge.request.request_context import current_request
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.upkeep.consolidation import Maintenance
@@ -78,12 +82,12 @@ from quorepo.rpc.edge.writes.reservations import Reservation
 from quorepo.storage.errors import (
     InvalidArgument,
     NotFound,
+    QuorepoError,
     Rejected,
     RepositoryNotFound,
     Unavailable,
 )
 from quorepo.storage.history import questions, streams
-from quorepo.storage.history.checkup import Findings
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.revisions import shown
 from quorepo.storage.limits import StorageLimits
@@ -131,6 +135,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         visible_repositories: VisibleRepositories,
         tasks: Tasks,
         origins: Origins,
+        advertise: AdvertiseSection,
         api: ApiSection,
         limits: StorageLimits,
     ) -> None:
@@ -157,6 +162,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         self._visible_repositories = visible_repositories
         self._tasks = tasks
         self._origins = origins
+        self._advertise = advertise
         self._api = api
         self._limits = limits
         self._storage = reads.states.reader(GROUP_STORAGE)
@@ -203,7 +209,10 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         view = await self._views.open(context, request.path, request.consistency)
         [found] = await self._described([repository_message(view)])
         return repository_pb2.GetRepositoryResponse(
-            repository=found, revision=revision_message(view)
+            repository=found,
+            revision=revision_message(view),
+            http_url=self._advertise.clone_url(view.path),
+            ssh_url=self._advertise.ssh_url(view.path),
         )
 
     async def ListRepositories(
@@ -586,7 +595,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     async def FsckRepository(
         self, request: repository_pb2.FsckRepositoryRequest, context: Context
     ) -> repository_pb2.FsckRepositoryResponse:
-        """Reads and checks every object in a worker."""
+        """Reads and checks every object in a worker, and lists the missing LFS files."""
         await self._guard.authorize("admin", request.path)
         api = self._api
         view = await self._views.open(context, request.path, request.consistency)
@@ -595,29 +604,51 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             fork = self._reads.forks.values(view)
             return questions.Fsck(list(view.refs.items()), api.fsck_problems_max, fork)
 
-        def finish(history: History, found: Findings) -> repository_pb2.FsckRepositoryResponse:
-            problems = [
-                repository_pb2.FsckRepositoryResponse.Problem(
-                    message_id=problem.message_id,
-                    oid=problem.oid.hex(),
-                    ref_name=problem.ref_name,
-                    text=problem.text,
-                )
-                for problem in found.problems
-            ]
-            count = fitting(problems)
-            return repository_pb2.FsckRepositoryResponse(
-                problems=problems[:count],
-                objects=found.objects,
-                packs=found.packs,
-                truncated=found.truncated or count < len(problems),
-                revision=revision_message(view),
-            )
-
         timeout_s = time_left_s(context, api.fsck_timeout_s)
-        return await self._history.ask(
-            view, questions.Fsck, prepare, finish, timeout_s, "fsck_timeout_s"
+        found = await self._history.ask(
+            view, questions.Fsck, prepare, lambda _, found: found, timeout_s, "fsck_timeout_s"
         )
+        problems = [
+            repository_pb2.FsckRepositoryResponse.Problem(
+                message_id=problem.message_id,
+                oid=problem.oid.hex(),
+                ref_name=problem.ref_name,
+                text=problem.text,
+            )
+            for problem in found.problems
+        ]
+        count = fitting(problems)
+        answer = repository_pb2.FsckRepositoryResponse(
+            problems=problems[:count],
+            objects=found.objects,
+            packs=found.packs,
+            truncated=found.truncated or count < len(problems),
+            revision=revision_message(view),
+        )
+        if found.has_lfs_pointers or found.problems:  # damage may have hidden the pointers
+            await self._add_missing_files(answer, view, time_left_s(context, api.fsck_timeout_s))
+        else:
+            answer.missing_lfs_file_count = 0
+        return answer
+
+    async def _add_missing_files(
+        self, answer: repository_pb2.FsckRepositoryResponse, view: RepositoryView, timeout_s: float
+    ) -> None:
+        """Adds the missing LFS files. A failure only warns, so that the other results arrive."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                missing = await missing_files(self._history, self._reads.states, view, timeout_s)
+        except (TimeoutError, QuorepoError) as error:
+            if ctx := current_request():
+                reason = error.reason if isinstance(error, QuorepoError) else "DEADLINE_EXCEEDED"
+                ctx.warn(f"the check for missing LFS files failed: {reason}")
+            return
+        files = [
+            answer.MissingLfsFile(oid_sha256=one.oid.hex(), size=one.size, path=one.path)
+            for one in missing[: self._api.fsck_problems_max]
+        ]
+        answer.missing_lfs_files.extend(files[: fitting([answer, *files]) - 1])
+        answer.missing_lfs_file_count = len(missing)
 
     async def GetArchive(
         self, request: repository_pb2.GetArchiveRequest, context: Context

@@ -125,6 +125,7 @@ def _repository_service(parts: ReadPath) -> RepositoryService:
         visible_repositories=parts.visible_repositories,
         tasks=parts.tasks,
         origins=parts.origins,
+        advertise=parts.config.advertise,
         api=parts.config.api,
         limits=parts.config.limits,
     )

@@ -17,6 +17,7 @@ from support.load.operators import ADA
 
 import quorepo
 from quorepo import errors
+from quorepo.rpc.edge.grpc import repository_service
 from quorepo.types import FileAction
 
 LARGE = hashlib.shake_256(b"large").digest(700_000)  # several chunks
@@ -163,3 +164,38 @@ def test_a_commit_stores_no_file_unasked_against_a_rule_or_for_another_server(cl
     files = {"a.bin": b"b", ".lfsconfig": b"[lfs]\nurl = https://lfs.example.org/app\n"}
     assert "no pointer" in commit(client, path, files, apply_attributes=True).warnings[0]
     assert list(client.lfs.files(path)) == []
+
+
+def test_fsck_lists_the_missing_files_of_the_history_but_no_problem(
+    api, client, work, path, monkeypatch
+):
+    url = api.under_test.url(path)
+    work.commit("no LFS")
+    work.git("push", url, "main")
+    assert client.repositories.fsck(path).missing_lfs_file_count == 0
+    work.commit("first", {"a.bin": pointer(b"lost"), "empty.bin": pointer(b"")})
+    work.commit("second", {"a.bin": pointer(b"here")})
+    work.commit("taken back", {"b.bin": pointer(b"unreachable")})
+    work.git("push", url, "main")
+    work.git("push", url, "+main~1:main")
+    Lfs(api.under_test.address, path).upload(b"here")
+    report = client.repositories.fsck(path)
+    [file] = report.missing_lfs_files
+    assert (file.path, file.oid_sha256, file.size) == (b"a.bin", oid(b"lost").hex(), 4)
+    assert (report.problems, report.missing_lfs_file_count) == ((), 1)
+
+    times_s = iter([600, 1e-9])  # the deadline ends between the two checks
+    monkeypatch.setattr(repository_service, "time_left_s", lambda *_: next(times_s))
+    late = client.repositories.fsck(path)
+    assert (late.objects, late.missing_lfs_file_count) == (report.objects, None)
+
+
+def test_a_bundle_warns_of_its_files_but_a_push_for_another_lfs_server_does_not(
+    api, endpoint, work, path, tmp_path
+):
+    work.commit("first", {"a.bin": pointer(b"a")})
+    work.git("bundle", "create", bundle := str(tmp_path / "bundle"), "main")
+    unbundled = runner(tmp_path, endpoint)("repo", "unbundle", f"{path}-copy", bundle)
+    assert "git lfs push --all" in unbundled.stderr
+    work.commit("second", {".lfsconfig": "[lfs]\nurl = https://lfs.example.com/app\n"})
+    assert "LFS" not in work.git("push", api.under_test.url(path), "main").stderr

@@ -60,6 +60,7 @@ MESSAGES = {
     "NewJoinToken": "CreateJoinTokenResponse",
     "NodeInfo": "GetNodeResponse",
     "PathUsage": "GetPathUsageResponse",
+    "MissingLfsFile": "FsckRepositoryResponse.MissingLfsFile",
     "Purge": "PurgeRepositoryResponse",
     "RefChange": "Event.RefChange RestoreRefsResponse.Change",
     "RefRestore": "RestoreRefsResponse",
@@ -109,7 +110,7 @@ for _name in (
 ):
     TOLD_AS.setdefault(_name, {})["revision"] = None
 OF_ANOTHER_MESSAGE = {
-    "Repository": "warnings",
+    "Repository": "warnings http_url ssh_url",
     "Erasure": "change",
     "Event": "cursor",
     "MergeCheck": "conflict_paths",
@@ -133,7 +134,7 @@ def test_a_class_has_the_fields_and_words_of_its_messages(name: str) -> None:
     hints = typing.get_type_hints(CLASSES[name], localns={"ApiError": errors.ApiError})
     fields = [field for message in messages(name) for field in message.fields]
     told = {TOLD_AS.get(name, {}).get(field.name, field.name) for field in fields}
-    assert set(hints) == {*told, OF_ANOTHER_MESSAGE.get(name)} - {None}
+    assert set(hints) == {*told, *OF_ANOTHER_MESSAGE.get(name, "").split()} - {None}
     for field in fields:
         if field.enum_type is not None and field.name in hints:
             unspecified, *values = (value.name.lower() for value in field.enum_type.values)
