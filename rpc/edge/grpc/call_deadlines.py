@@ -13,4 +13,5 @@ def time_left_s(context: Context, at_most_s: float) -> float:
     remaining = context.time_remaining()
     if remaining is None:
         return at_most_s
-    return max(0.001, min(at_most_s, remaining - _ANSWER_MARGIN_S))
+    margin_s = min(_ANSWER_MARGIN_S, remaining / 10)
+    return max(0.001, min(at_most_s, remaining - margin_s))
