@@ -92,7 +92,8 @@ _REFUSALS = (
     ),
     (r"RequestTimeTooSkewed", "this machine's clock differs from the store's", "set the clock"),
     (
-        r"(?i)RetentionPolicyNotMet|ObjectUnderActiveHold|ObjectLockedByBucket|BlobImmutableDueTo",
+        r"(?i)RetentionPolicyNotMet|ObjectUnderActiveHold|ObjectLockedByBucket|BlobImmutableDueTo"
+        r"|blob is immutable",  # obstore keeps only the status line of Azure's batch deletion
         RETAINED,
         "repeat the command when the object is older than the bucket's retention",
     ),

@@ -311,11 +311,18 @@ def test_silence_proves_nothing_if_the_own_nodes_are_silent_too(cluster, monkeyp
     assert len(cluster.pieces()) == 2
 
 
-@pytest.mark.parametrize("code", ["RetentionPolicyNotMet", "ObjectLockedByBucketPolicy"])
-def test_a_buckets_retention_keeps_only_its_young_objects(cluster, monkeypatch, code):
+@pytest.mark.parametrize(
+    "answer",
+    [
+        "403 Forbidden: <Error><Code>RetentionPolicyNotMet</Code></Error>",
+        "403 Forbidden: <Error><Code>ObjectLockedByBucketPolicy</Code></Error>",
+        "409 This operation is not permitted as the blob is immutable due to a policy.",
+    ],
+)
+def test_a_buckets_retention_keeps_only_its_young_objects(cluster, monkeypatch, answer):
     def delete(store, name, real=obstore.delete):
         if not name.startswith("packs/"):
-            raise OSError(f"403 Forbidden: <Error><Code>{code}</Code></Error>")
+            raise OSError(answer)
         real(store, name)
 
     for position in (Position(1, 0), cluster.position()):
