@@ -73,7 +73,7 @@ def _has_keys(block: str) -> bool:
         return True
     try:
         return isinstance(yaml.SafeLoader(block).get_single_node(), yaml.MappingNode)
-    except (yaml.YAMLError, RecursionError):
+    except (yaml.YAMLError, RecursionError, ValueError, OverflowError):  # as for "\UFFFFFFFF"
         return False
 
 

@@ -8,6 +8,7 @@ mail in which a diff may be only quoted.
 from __future__ import annotations
 
 import binascii
+import contextlib
 import dataclasses
 import datetime
 import email
@@ -23,6 +24,7 @@ from quorepo.storage.history.encodings import in_utf8
 from quorepo.storage.history.revisions import shown
 from quorepo.storage.operations.patch_text import RULE, FilePatch, file_patches
 
+_DAMAGED = "its headers or its MIME parts are damaged"
 _SPACE = b" \t\r\n"
 _TRIMMED = bytes(range(33)) + b",:;<>\"\\'"  # from both ends of a name and of an address
 _NAME_BYTES_MAX = 60  # git takes the address in place of a longer name
@@ -105,7 +107,9 @@ def read_mail(text: bytes, now: bytes) -> Mail:
     headers |= in_body if found else {}
     subject = _decoded(headers.get(b"subject", b""))
     subject = _one_line(_SUBJECT_PREFIX.sub(b"", subject, count=1))
-    rest = _converted(parts[0].get_content_charset("utf-8").encode(), body[:end])
+    with _parsing():
+        charset = parts[0].get_content_charset("utf-8").encode()
+    rest = _converted(charset, body[:end])
     date = _date(_one_line(_decoded(headers[b"date"]))) if b"date" in headers else now
     author = b"%b %b" % (_person(_one_line(_decoded(headers[b"from"]))), date)
     message = _tidy(subject + b"\n\n" + rest)
@@ -167,18 +171,29 @@ def _as_mail(text: bytes) -> bytes:
 
 def _parsed(text: bytes) -> tuple[Message, list[Message]]:
     """The mail, and those of its parts that have content."""
-    try:
+    with _parsing():
         mail = email.message_from_bytes(text)
         return mail, [part for part in mail.walk() if not part.is_multipart()]
+
+
+@contextlib.contextmanager
+def _parsing() -> Iterator[None]:
+    """Turns the undocumented errors of `email` into InvalidArgument. It parses a header's
+    parameters on each access."""
+    try:
+        yield
+    except (ValueError, TypeError, LookupError):
+        raise InvalidArgument(_DAMAGED) from None
     except RecursionError:
         raise InvalidArgument("its MIME parts are nested too deeply") from None
 
 
 def _body(mail: Message, parts: list[Message]) -> bytes:
-    contents = [_content(part) for part in parts]  # decoding finds further defects
+    with _parsing():
+        contents = [_content(part) for part in parts]  # decoding finds further defects
     defects = {type(defect) for part in mail.walk() for defect in part.defects}
     if not parts or defects - {MissingHeaderBodySeparatorDefect}:
-        raise InvalidArgument("its headers or its MIME parts are damaged")
+        raise InvalidArgument(_DAMAGED)
     if not mail.is_multipart():
         return contents[0]
     # An empty line keeps a diff in the text apart from an attached diff.

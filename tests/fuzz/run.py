@@ -89,7 +89,7 @@ class Run:
 def main() -> None:
     given = _arguments()
     others = _modules(EVERYTHING) - _modules(() if given.replay else GUIDING)
-    with atheris.instrument_imports(include=["quorepo"], exclude=sorted(others)):
+    with atheris.instrument_imports(include=["quorepo", "email"], exclude=sorted(others)):
         from fuzz.targets import REFUSALS, all_targets
     scratch = tempfile.TemporaryDirectory(dir=given.folder)
     targets = all_targets(Path(scratch.name).resolve())

@@ -249,6 +249,8 @@ def _patches(git: Patching) -> Iterator[tuple[str, Target]]:
     head += b"Content-Type: text/plain; charset=latin1\nContent-Transfer-Encoding: "
     mails += [head + b"base64\n\n" + base64.b64encode(b"\xe4\n---\n" + diffs[-1])]
     mails += [head + b"quoted-printable\n\n=E4=\n\n---\n" + diffs[-1]]
+    continued = b"charset*=utf-8''latin1; name*0*=utf-8''%61; name*1=b; format=flowed"
+    mails += [mails[-1].replace(b"charset=latin1", continued)]  # RFC 2231 and RFC 3676
     apply = functools.partial(git.ours, base, bytes_max=2**20)
     yield "patch", (apply, diffs)
     yield "mail", (functools.partial(apply, mails=True), mails)

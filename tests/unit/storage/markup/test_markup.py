@@ -225,8 +225,9 @@ def test_front_matter_shows_as_code(start):
     assert [tag for tag, _ in found if tag != "span"] == ["pre", "code", "p"]
 
 
-def test_prose_between_two_rules_is_no_front_matter():
-    assert [tag for tag, _ in elements("---\nSome words\n\n---\n")] == ["hr", "p", "hr"]
+@pytest.mark.parametrize("text", ["Some words", r'"\U00110000"', r'"\UFFFFFFFF"'])
+def test_prose_between_two_rules_is_no_front_matter(text):
+    assert [tag for tag, _ in elements(f"---\n{text}\n\n---\n")] == ["hr", "p", "hr"]
 
 
 def test_every_fragment_finds_its_anchor():

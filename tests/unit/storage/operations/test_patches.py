@@ -261,6 +261,21 @@ def test_a_diff_that_a_mail_quotes_is_not_applied(repository, name, mails):
         repository.ours(repository.base, HEAD + QUOTING[name], mails=mails)
 
 
+@pytest.mark.parametrize(
+    "kind",
+    [
+        b"text/plain; name*=utf-8''a; name*0=a",
+        b"multipart/mixed; boundary*=b; boundary*0=b",
+        b"multipart/mixed; boundary*=idna''b",
+        b"text/plain; charset*=a%00''b",
+        pytest.param(b"text/plain; name*%b=a" % (b"1" * 5000), id="long number"),
+    ],
+)
+def test_a_mime_parameter_that_the_library_cannot_parse_is_refused(repository, kind):
+    with pytest.raises(Rejected, match=r"are damaged|not in the encoding"):
+        repository.ours(repository.base, HEAD + b"Content-Type: %b\n\n" % kind + BODY, mails=True)
+
+
 SAVED = {
     "CRLF": lambda patch: patch.replace(b"\n", b"\r\n"),
     "BOM": lambda patch: b"\xef\xbb\xbf" + patch,
