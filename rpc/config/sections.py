@@ -241,13 +241,17 @@ class SshSection(Section):
         (), description="Key exchange methods to offer, like `ciphers`."
     )
     login_s: float = Field(
-        20.0, gt=0, le=600, description="Seconds that a client may take to authenticate."
+        120.0,
+        gt=0,
+        le=600,
+        description="Seconds that a client may take to authenticate, including its prompts.",
     )
     logins_max: int = Field(
         100,
         ge=1,
         le=65536,
-        description="Maximum unauthenticated connections; the node closes additional ones.",
+        description="Maximum unauthenticated connections. Beyond it, the node closes one "
+        "from the address that has the most, preferably an old and silent one.",
     )
 
     def files(self) -> list[tuple[str, Path]]:

@@ -75,10 +75,13 @@ class Handover:
         finally:
             self.counters[_RUNNING] -= 1
 
-    def give(self, kind: int, connection: socket.socket) -> bool:
-        """Sends a connection. Returns False if the front has ended or is far behind."""
+    def give(self, kind: int, connection: socket.socket, *, is_extra: bool) -> bool:
+        """Sends a connection. Returns False if the front has ended or is far behind.
+
+        With `is_extra` it exceeds ssh.logins_max, so the front must drop a login.
+        """
         try:
-            socket.send_fds(self.channel, [bytes([kind])], [connection.fileno()])
+            socket.send_fds(self.channel, [bytes([kind, is_extra])], [connection.fileno()])
         except OSError:
             return False
         self._sent[kind] += 1

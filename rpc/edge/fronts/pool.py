@@ -13,7 +13,7 @@ import logging
 import os
 import signal
 import socket
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Sized
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -148,16 +148,24 @@ class Fronts:
                     task.cancel()
 
     async def listen(
-        self, address: str, kind: int, own: Endpoint, is_full: Callable[[], bool] = bool
+        self,
+        address: str,
+        kind: int,
+        own: Endpoint,
+        is_full: Callable[[], bool] = bool,
+        own_logins: Sized = (),
     ) -> None:
-        """Gives an address's connections to the least busy front. While `is_full`, the edge's `own`
-        server gets them, and refuses them. Raises OSError."""
+        """Gives an address's connections to the least busy front. While `is_full`, the process with
+        the most waiting logins gets them, and drops one login for each. Raises OSError."""
 
         def pass_on(connection: socket.socket) -> None:
             self._check_relay()
-            fronts = [] if is_full() else self._usable()
-            for front in sorted(fronts, key=JoinedFront.load):
-                if front.handover.give(kind, connection):
+            fronts = sorted(self._usable(), key=JoinedFront.load)
+            if is_extra := is_full():
+                fronts = [one for one in fronts if one.handover.pending(kind) > len(own_logins)]
+                fronts.sort(key=lambda one: -one.handover.pending(kind))
+            for front in fronts:
+                if front.handover.give(kind, connection, is_extra=is_extra):
                     self._fronts.remove(front)
                     self._fronts.append(front)
                     return

@@ -42,6 +42,7 @@ class FrontServers:
         self._adopted = [0, 0]
         if self.ssh is not None:
             self._endpoints[SSH], self.ssh.on_login_end = Endpoint(self.ssh.protocol), self._publish
+            self.ssh.checks_limit = False
         asyncio.get_running_loop().add_reader(self.handover.channel.fileno(), self._take)
 
     async def stop(self, asked: messages.Stop, _call: Call) -> None:
@@ -60,18 +61,20 @@ class FrontServers:
 
     def _take(self) -> None:
         try:
-            kind, descriptors, _flags, _address = socket.recv_fds(self.handover.channel, 1, 1)
+            data, descriptors, _flags, _address = socket.recv_fds(self.handover.channel, 2, 1)
         except BlockingIOError:
             return
-        if kind:
-            self.tasks.spawn(self._adopt(kind[0], descriptors), "handshake")
+        if data:
+            self.tasks.spawn(self._adopt(data[0], descriptors, is_extra=bool(data[1])), "handshake")
         else:  # the edge has ended
             asyncio.get_running_loop().remove_reader(self.handover.channel.fileno())
 
-    async def _adopt(self, kind: int, descriptors: list[int]) -> None:
+    async def _adopt(self, kind: int, descriptors: list[int], *, is_extra: bool) -> None:
         try:
             for descriptor in descriptors:  # none if this process has too many open files
                 await self._endpoints[kind].adopt(socket.socket(fileno=descriptor))
+                if is_extra and self.ssh is not None:
+                    self.ssh.drop_login()
         finally:
             self._adopted[kind] += 1
             self._publish()

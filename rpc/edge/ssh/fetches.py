@@ -23,7 +23,7 @@ async def serve_stateful(client: Client, reply: Reply, answer: _Answer) -> None:
     Raises:
         InvalidArgument, Unavailable, ConnectionError
     """
-    wants = await client.section()
+    wants = await client.fetch_request()
     if wants in (b"", FLUSH):
         return
     lines = [packet for packet in read_all(wants) if isinstance(packet, bytes)]
@@ -35,7 +35,7 @@ async def serve_stateful(client: Client, reply: Reply, answer: _Answer) -> None:
         if news.is_refusal:
             return
     haves = b""
-    while request := await client.section(or_done=True):
+    while request := await client.fetch_request(or_done=True):
         is_done = request.endswith(DONE)
         haves += request[: -len(DONE if is_done else FLUSH)]
         body = wants + haves + (DONE if is_done else FLUSH)

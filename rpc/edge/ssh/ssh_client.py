@@ -13,8 +13,9 @@ from typing import Protocol
 from quorepo.rpc.common.git_over_ssh import Commands, Sections, read_commands
 from quorepo.rpc.edge.request.reply import Bytes
 from quorepo.rpc.edge.request.uploads import Incoming
-from quorepo.storage.errors import InvalidArgument
+from quorepo.storage.errors import InvalidArgument, Unavailable
 
+_PAUSE_S_MAX = 3600.0
 _READ_BYTES = 256 * 1024
 # Encrypted at a time, while nothing else happens in this process. 256 KiB and their framing fit.
 _WRITE_BYTES = 288 * 1024
@@ -111,6 +112,21 @@ class Client:
                 return b""
             self._sections.feed(piece)
         return section
+
+    async def fetch_request(self, *, or_done: bool = False) -> bytes:
+        """Returns the next `section` of a fetch, which may begin after a long pause.
+
+        Between requests git checks its own refs and objects, and holds no slot of the node.
+        """
+        pause_s = max(_PAUSE_S_MAX, self._idle_timeout_s)
+        try:
+            async with asyncio.timeout(pause_s):
+                await self.wait()
+        except TimeoutError:
+            raise Unavailable(
+                f"no request arrived for {pause_s:g} s", next_step="try again"
+            ) from None
+        return await self.section(or_done=or_done)
 
     async def wait(self) -> None:
         """Waits for the client without a limit, since its own hooks may take any time."""

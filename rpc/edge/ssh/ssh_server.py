@@ -12,6 +12,7 @@ import logging
 import time
 import warnings
 import weakref
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, cast
 
@@ -20,7 +21,7 @@ from quorepo.rpc.config.config_types import split_address
 from quorepo.rpc.config.sections import SshSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins
-from quorepo.rpc.edge.access.refused_logins import ExpiredCredential, RefusedLogins
+from quorepo.rpc.edge.access.refused_logins import ExpiredCredential, RefusedLogins, network_of
 from quorepo.rpc.edge.listening import BACKLOG, when_free
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.request.reply import Bytes
@@ -41,6 +42,7 @@ log = logging.getLogger(__name__)
 _KEEPALIVE_S = 15  # below the idle timeouts of balancers
 _UNANSWERED_MAX = 15  # keepalives; then the client counts as gone
 _HANG_UP_S = 1.0  # for a client to take the end of its command; `ssh` fails if it is cut off before
+_USUAL_LOGIN_S = 10.0  # a client without a prompt needs less, even on a busy node
 _LOOK_INTERVAL_S = 0.02
 _MSG_IGNORE = 2  # RFC 4253, section 11.2
 
@@ -69,6 +71,7 @@ class SshServer:
         self.ssh_config = ssh_config
         self.logging_in: set[_Connection] = set()
         self.logins_elsewhere: Callable[[], int] = int  # at the fronts
+        self.checks_limit = True  # for a front, the edge checks ssh.logins_max
         self.on_login_end: Callable[[], None] = lambda: None
         self.running: set[asyncio.Task[None]] = set()
         # With the monotonic time at which their last command ended.
@@ -107,6 +110,11 @@ class SshServer:
     def is_full(self) -> bool:
         """Returns whether the node has reached ssh.logins_max."""
         return len(self.logging_in) + self.logins_elsewhere() >= self.ssh_config.logins_max
+
+    def drop_login(self) -> None:
+        """Closes one unauthenticated connection of the address that has the most."""
+        if counts := Counter(login.network for login in self.logging_in):
+            min(self.logging_in, key=lambda login: (-counts[login.network], login.claim())).drop()
 
     async def listen(self) -> None:
         """Begins to accept connections. Raises OSError."""
@@ -210,6 +218,8 @@ class _Connection(asyncssh.SSHServer):
         self._peer, self._key = "", b""
         self._expired_user = self._why_refused = ""
         self._had_session = False
+        self._began = time.monotonic()
+        self.network = ""
         self._tasks: set[asyncio.Task[None]] = set()
 
     def connection_made(self, conn: asyncssh.SSHServerConnection) -> None:
@@ -217,12 +227,29 @@ class _Connection(asyncssh.SSHServer):
         self._connection = conn
         self._server.connections[conn] = 0.0
         self._peer = str((conn.get_extra_info("peername") or ("",))[0])
-        if self._server.is_full():
-            self._count("busy")
-            self._server.refused_logins.tell("ssh", self._peer, why="busy: ssh.logins_max")
-            conn.abort()
-            return
+        self.network = network_of(self._peer)
+        is_extra = self._server.checks_limit and self._server.is_full()
         self._server.logging_in.add(self)
+        if is_extra:
+            self._server.drop_login()
+
+    def claim(self) -> tuple[bool, bool, float]:
+        """Ranks a waiting login among those of its address; the lowest is dropped first.
+
+        Old ones go before recent ones, and then silent ones before those that may be at a prompt.
+        So a burst loses logins that have cost nothing yet, and the running ones finish.
+        """
+        assert self._connection is not None
+        is_recent = time.monotonic() - self._began < _USUAL_LOGIN_S
+        return is_recent, bool(self._connection.get_extra_info("client_version")), self._began
+
+    def drop(self) -> None:
+        """Closes the connection before its login, because too many are waiting."""
+        assert self._connection is not None
+        self._server.logging_in.discard(self)
+        self._count("busy")
+        self._server.refused_logins.tell("ssh", self._peer, why="busy: ssh.logins_max")
+        self._connection.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self._connection is not None:

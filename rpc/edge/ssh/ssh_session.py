@@ -161,7 +161,7 @@ class GitCommand:
         if version != 2:
             await serve_stateful(client, reply, answer)
             return
-        while not reply.is_last and (request := await client.section()):
+        while not reply.is_last and (request := await client.fetch_request()):
             if request != FLUSH:  # git ends with one
                 await answer(request, reply)
 

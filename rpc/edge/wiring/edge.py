@@ -165,7 +165,9 @@ class Edge(Upkeep):
         server = self.ssh_server(self.ssh_commands.serve, address, host_keys)
         if self.fronts.count:
             server.logins_elsewhere = self.fronts.logins
-            await self.fronts.listen(address, SSH, Endpoint(server.protocol), server.is_full)
+            await self.fronts.listen(
+                address, SSH, Endpoint(server.protocol), server.is_full, server.logging_in
+            )
         else:
             await server.listen()
         server.log_start(len(user_keys))

@@ -1,11 +1,12 @@
-"""Pushers over SSH who are silent for longer than a request may be: they think, and wait alone."""
+"""Clients over SSH who are silent for longer than a request may be: they think, and wait alone."""
 
 import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
 from support.git import git, refs_of
-from support.ssh import needs_openssh, running_ssh, with_key
+from support.ssh import needs_openssh, running_ssh, ssh_command, with_key
 
 pytestmark = needs_openssh
 
@@ -49,3 +50,29 @@ def test_counting_and_compressing_may_too(ssh, work, path, tmp_path, options):
     environment = {**with_key(ssh.keys["write"]), "GIT_EXEC_PATH": str(programs)}
     work.git("push", "-q", *options, ssh.url(path), "main", environment=environment)
     assert refs_of(ssh.server.url(path))["refs/heads/main"] == oid
+
+
+@pytest.mark.parametrize("version", [0, 2])
+def test_a_fetch_may_be_busy_between_two_requests(ssh, work, path, tmp_path, version):
+    """git lists the refs of its alternates after it has got the server's."""
+    oid = work.commit("first")
+    work.git("push", "-q", ssh.server.url(path), "main")
+    git("init", "-q", str(tmp_path / "other"))
+    git(
+        *("-c", f"protocol.version={version}"),
+        *("-c", f"core.alternateRefsCommand=sleep {2 * IDLE_S} #"),
+        *("clone", "-q", f"--reference={tmp_path}/other", ssh.url(path), str(tmp_path / "clone")),
+        environment=with_key(ssh.keys["read"]),
+    )
+    assert refs_of(str(tmp_path / "clone"))["refs/heads/main"] == oid
+
+
+def test_an_abandoned_fetch_is_ended(ssh, work, path, monkeypatch):
+    monkeypatch.setattr("quorepo.rpc.edge.ssh.ssh_client._PAUSE_S_MAX", IDLE_S)
+    work.commit("first")
+    work.git("push", "-q", ssh.server.url(path), "main")
+    command = [*ssh_command(ssh.keys["read"]), "-p", ssh.port, "git@127.0.0.1"]
+    with subprocess.Popen(
+        [*command, f"git-upload-pack '/{path}'"], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as client:
+        assert b"ERR no request arrived for 1 s" in client.stdout.read()

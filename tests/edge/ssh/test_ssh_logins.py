@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import contextlib
+import math
+import os
 import socket
 import subprocess
 from pathlib import Path
 
 import pytest
+from support import fronts
 from support.git import WorkTree, git
 from support.ssh import SshUnderTest, make_key, needs_openssh, running_ssh, ssh_command, with_key
 from support.waiting import eventually
+
+from quorepo.rpc.edge.ssh import ssh_server
 
 pytestmark = needs_openssh
 
@@ -87,20 +92,46 @@ def test_errors_are_told_in_the_protocol(ssh: SshUnderTest) -> None:
     assert "remote error: " in strange.stderr
 
 
-def test_who_does_not_log_in_takes_no_place_for_long(ssh: SshUnderTest, path: str) -> None:
-    """ssh.logins_max is 3 here."""
-    address = ("127.0.0.1", int(ssh.port))
-    before = ssh.logins("busy")
-    silent = [socket.create_connection(address) for _ in range(3)]
-    for connection in silent:
-        assert connection.recv(4) == b"SSH-"
-    with socket.create_connection(address) as late:
-        while late.recv(1024):
-            pass
-    assert ssh.logins("busy") == before + 1
-    for connection in silent:
-        connection.close()
-    eventually(lambda: run(ssh, ssh.keys["read"]).returncode == 1, what="there is room again")
+@pytest.fixture(scope="module", params=[0, 2], ids=["edge", "fronts"])
+def small(request, tmp_path_factory):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(fronts.VARIABLE, str(request.param))
+        with running_ssh(tmp_path_factory.mktemp("small"), logins_max=6) as ssh:
+            yield ssh
+
+
+@pytest.mark.parametrize(
+    ("source", "greeting", "is_old"),
+    [("127.0.0.1", b"", False), ("127.0.0.1", b"", True), ("127.0.0.2", b"SSH-2.0-x\r\n", False)],
+)
+def test_idle_connections_are_bounded_and_keep_nobody_out(
+    small, tmp_path, monkeypatch, source, greeting, is_old
+):
+    """Neither a new client, nor a person who came first and is still at the prompt."""
+    monkeypatch.setattr(ssh_server, "_USUAL_LOGIN_S", 0 if is_old else math.inf)
+    prompt, answer = tmp_path / "prompt", tmp_path / "answer"
+    os.mkfifo(answer)
+    prompt.write_text(f"#!/bin/sh\ncat {answer}\n")
+    prompt.chmod(0o755)
+    options = ["-oStrictHostKeyChecking=ask", f"-oUserKnownHostsFile={tmp_path}/hosts"]
+    command = ["ssh", *options, *ssh_command(small.keys["read"])[1:], "-p", small.port]
+    environment = os.environ | {"SSH_ASKPASS": str(prompt), "SSH_ASKPASS_REQUIRE": "force"}
+    busy, refused = small.logins("busy"), small.logins("refused")
+    with (
+        subprocess.Popen([*command, "git@127.0.0.1"], env=environment) as person,
+        contextlib.ExitStack() as idle,
+        answer.open("w") as keyboard,  # waits for the prompt
+    ):
+        for _ in range(20):
+            connection = socket.create_connection(("127.0.0.1", int(small.port)), 60, (source, 0))
+            idle.enter_context(connection).sendall(greeting)
+            with contextlib.suppress(ConnectionError):
+                connection.recv(4)
+        assert "Hello reader" in run(small, small.keys["read"]).stderr
+        assert small.logins("busy") - busy == 22 - 6
+        keyboard.write("yes\n")
+    assert person.returncode == 1  # logged in, but there is no shell
+    eventually(lambda: small.logins("refused") - refused == 4, what="the others have left")
 
 
 def test_as_many_may_log_in_at_once_as_the_configuration_says(tmp_path: Path) -> None:
