@@ -190,7 +190,15 @@ class _PassedCall:
         self._has_news = asyncio.Event()
         self._was_taken = asyncio.Event()
         self.task = asyncio.create_task(self.run(handler))
-        self.task.add_done_callback(lambda _task: self._has_news.set())
+        self.task.add_done_callback(self._ended)
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        if task.cancelled():
+            # A task keeps its CancelledError until it is retrieved. The error's frames refer to
+            # this call, and that cycle would keep their buffers.
+            with contextlib.suppress(asyncio.CancelledError):
+                task.result()
+        self._has_news.set()
 
     async def next_part(self) -> messages.CallPart:
         """Returns what a stream has written, as soon as its handler waits for anything or ends."""

@@ -187,8 +187,8 @@ class Link:
             if kind == "call":
                 start(number, body)
             elif kind == "cancel":
-                if task := self._served.get(number):
-                    task.cancel()
+                if number in self._served:  # a variable would keep the task's frames
+                    self._served[number].cancel()
             elif (waiter := self._waiters.get(number)) and not waiter.result.done():
                 if kind == "result":
                     waiter.result.set_result(body)

@@ -8,7 +8,6 @@ a request twice. aiohttp's client is not used: it would cost a small push more t
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import socket
 import struct
@@ -224,7 +223,7 @@ def _head(request: web.Request) -> bytes:
 async def _send_body(request: web.Request, writer: asyncio.StreamWriter) -> bool:
     """Sends the body as fast as the edge reads it. Returns whether all of it was sent."""
     is_chunked = _is_chunked(request)
-    with contextlib.suppress(ConnectionError):  # the reader of the answer notices it too
+    try:
         while True:
             try:
                 piece = await request.content.readany()
@@ -237,4 +236,6 @@ async def _send_body(request: web.Request, writer: asyncio.StreamWriter) -> bool
             if not piece:
                 return True
             await writer.drain()
+    except ConnectionError as error:  # the reader of the answer notices it too
+        error.__traceback__ = None  # the stream keeps the error, which would keep `piece`
     return False

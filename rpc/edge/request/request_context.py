@@ -120,7 +120,10 @@ def error_to_tell(caught: QuorepoError | asyncio.CancelledError) -> QuorepoError
         return caught
     ctx = _current.get()
     if ctx is None or (reason := ctx.pause_cancel()) is None:
-        raise caught
+        try:
+            raise caught
+        finally:
+            del caught  # a cycle through this frame would keep the request's buffers
     return reason
 
 
@@ -258,10 +261,12 @@ class RequestContext:
         self.deadline = math.inf  # an import goes on after its call
         _current.reset(self._reset)
         current_phases.reset(self._reset_phases)
-        if self.ended_by is not None and self._task is not None:
+        task = self._task
+        self._task = None  # timers keep this context, and a cancelled task keeps its frames
+        if self.ended_by is not None and task is not None:
             if self._last_words is not None:
                 self._last_words.cancel()
-            only_we_cancelled = self._task.uncancel() == 0
+            only_we_cancelled = task.uncancel() == 0
             if only_we_cancelled and kind is asyncio.CancelledError:
                 raise self.ended_by.for_user(self.identity.user) from None
         if exception and isinstance(exception[0], RepositoryNotFound):

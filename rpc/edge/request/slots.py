@@ -77,6 +77,7 @@ class FairThreads:
                 self._slots.end(waiter)
             else:  # a cancel stops no thread
                 call.add_done_callback(end_later)
+            del call  # a traceback may keep this frame, and must not keep the result
 
 
 class OwnSlots:

@@ -189,8 +189,9 @@ def _gone() -> Iterator[None]:
     """Turns asyncssh's errors into ConnectionResetError."""
     try:
         yield
-    except asyncssh.Error as error:
-        raise ConnectionResetError(str(error)) from error
+    except (asyncssh.Error, ConnectionError) as error:
+        # The session keeps the error, whose frames would keep the session's buffers.
+        raise ConnectionResetError(str(error)) from error.with_traceback(None)
 
 
 def _omit_empty_packets(connection: asyncssh.SSHServerConnection) -> None:
@@ -252,6 +253,8 @@ class _Connection(asyncssh.SSHServer):
         self._connection.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        if isinstance(exc, OSError):
+            exc.__traceback__ = None  # as in `_gone`, for a failed write
         if self._connection is not None:
             self._server.connections.pop(self._connection, None)
         if self._ctx is not None:
