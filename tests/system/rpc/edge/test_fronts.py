@@ -571,11 +571,18 @@ def test_the_limit_of_ssh_logins_holds_for_the_node(node):
             return client.recv(4) == b"SSH-"
         return False
 
+    def closed():
+        poll = select.poll()
+        for client in clients:
+            poll.register(client, select.POLLRDHUP)
+        return {descriptor for descriptor, _events in poll.poll(0)}
+
     clients = []
-    assert [is_greeted() for _ in range(5)] == [True, True, True, False, False]
-    assert len({node.front_of(client) for client in clients[:3]}) == 2
-    clients[0].close()
-    eventually(is_greeted)
+    assert all(is_greeted() for _ in range(3))
+    assert len({node.front_of(client) for client in clients}) == 2
+    assert all(is_greeted() for _ in range(2))
+    eventually(lambda: len(closed()) == 2)
+    assert clients[-1].fileno() not in closed()
 
 
 def test_a_users_share_of_lfs_downloads_holds_for_the_node(node):
