@@ -2,8 +2,8 @@
 
 A delta costs several times as much CPU as sending the stored bytes, so a fetch spends an effort in
 proportion to the size of its answer, on its largest entries first. Only a large file that hardly
-changed in size is always tried. The effort is estimated from sizes, never measured, so the same
-packs give the same answer. Must not know how an entry is written.
+changed in size, or a file of an unmerged commit, is always tried. The effort is estimated from
+sizes, so the same packs give the same answer. Must not know how an entry is written.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _PROBES_PER_STEP: Final = 10
 _GROWTH_PER_PROBE: Final = 40
 
 _BUDGET_FREE: Final = 250_000
-_CLONE_BUDGET_FREE: Final = 16_000_000  # for the whole files of some hundred unmerged commits
+_CLONE_BUDGET_FREE: Final = 16_000_000
 _BUDGET_PER_STORED_BYTE: Final = 3
 _BUDGET_LEVEL: Final = 2_000_000  # above it the budget grows slowly: distant versions share less
 # A clone is cached for many clients. For a shallow fetch, git's server searches for deltas too.
@@ -46,6 +46,7 @@ _LOOKS_PART: Final = 4  # of the budget
 # A large file may compress a thousand times, so even those that are always tried have a budget.
 _LARGE_BUDGET_FREE: Final = 128 << 20
 _LARGE_BUDGET_PER_STORED_BYTE: Final = 64
+_COMMIT_OBJECTS_MAX: Final = 40  # in the pack of an API commit, which has its files whole
 _SMALL_CHANGE_PART: Final = 32  # of the stored bytes
 _GROWTH_PART_MAX: Final = 4  # of the size; a file that changed more is sent as it is stored
 _PAIRED_GROWTH_PART_MAX: Final = 8
@@ -78,8 +79,9 @@ def plan_deltas(selection: Selection, thin: bool) -> set[Place]:
     others: list[tuple[float, int, Place]] = []
     for index, (entry_bytes, _, number, part) in enumerate(by_size):
         is_large = entry_bytes >= LARGE_ENTRY_BYTES_MIN
-        if index >= looks and not is_large:
-            break
+        is_unmerged = len(part.marks) <= _COMMIT_OBJECTS_MAX
+        if index >= looks and not (is_large or is_unmerged):
+            continue
         budget -= _LOOK_WORK
         place, pack, stored_base = (part, number), part.pack, part.bases[number]
         base, sent, steps = next(selection.earlier_versions(place), (b"", None, 0))
@@ -94,7 +96,7 @@ def plan_deltas(selection: Selection, thin: bool) -> set[Place]:
             continue
         work = _work(size, steps, growth)
         is_small_change = is_large and growth <= entry_bytes // _SMALL_CHANGE_PART
-        if is_small_change and work <= large_budget:
+        if (is_small_change or is_unmerged) and work <= large_budget:
             planned.add(place)
             large_budget -= work
         else:

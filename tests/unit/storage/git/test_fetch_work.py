@@ -134,6 +134,22 @@ def test_an_old_file_is_found_visible_without_the_newer_trees(source, grown, tmp
     assert answer_and_reads(store, line[-1], tmp_path, wants)[1] < 15
 
 
+def test_unmerged_api_commits_arrive_as_small_deltas(tmp_path):
+    store, heads = PackStore(tmp_path / "data"), []
+    content = random.Random(1).randbytes(5000)
+    for number in range(31):
+        content += b"line %d\n" % number
+        writer = PackWriter()
+        writer.whole(BLOB, content)
+        writer.whole(TREE, root := tree(("100644", b"a", object_id(BLOB, content))))
+        writer.whole(COMMIT, made := commit(object_id(TREE, root), heads[-1:]))
+        store.add(writer.finish())
+        heads.append(object_id(COMMIT, made))
+    answer, _ = fetch(store, heads[-1], (heads[0],), tmp_path)
+    assert len(answer) < 10_000
+    assert_complete(store.path, answer, heads[-1], heads[:1], tmp_path / "client")
+
+
 @pytest.mark.parametrize("are_whole", [False, True])
 def test_two_versions_that_are_wanted_by_id_share_their_content(tmp_path, are_whole):
     store, writer = PackStore(tmp_path / "data"), PackWriter()
