@@ -46,8 +46,9 @@ class NodeSection(Section):
         default=0.0,
         ge=0,
         le=3600,
-        description="How long the node keeps serving after SIGTERM while reporting that it is not "
-        "ready. Behind a load balancer, set it above the time that the balancer needs to notice.",
+        description="How long the node keeps serving after SIGTERM or a drain while reporting that "
+        "it is not ready. Behind a load balancer, set it above the time that the balancer needs to "
+        "notice.",
     )
     stop_timeout_s: float = Field(
         default=60.0,

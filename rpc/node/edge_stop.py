@@ -23,7 +23,7 @@ from quorepo.rpc.edge.audit.auditor import AuditedRequest
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S
 from quorepo.rpc.edge.fronts.servers import READS_GRACE_S
 from quorepo.rpc.edge.grpc.grpc_server import GrpcServer
-from quorepo.rpc.edge.http.http_server import end_keep_alive, stop_listening
+from quorepo.rpc.edge.http.http_server import stop_listening
 from quorepo.rpc.edge.wiring.edge import Edge
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.logs import fields
@@ -52,9 +52,7 @@ class EdgeStop:
         These are steps 1 and 2. An edge that has `failed` must not go on, so it skips their rest.
         """
         node = self.edge.config.node
-        self.edge.readiness.is_leaving = True
-        end_keep_alive(self.http)
-        await self.edge.fronts.stop("end_keep_alive")
+        await self.edge.readiness.leave()
         if failed.is_set() or not (node.stop_delay_s or self._writes()):
             return
         async with asyncio.TaskGroup() as group:

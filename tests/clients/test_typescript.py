@@ -4,47 +4,16 @@ The programs are in typescript/cases.js. All faults are injected into n3.
 """
 
 import os
-import re
-import shutil
 import signal
-import subprocess
 
 import pytest
+from support.api_projects import run, typescript_project
 from support.demo import Demo
-from support.other_clients import ROOT, installed
-
-
-def run(project, script, **variables):
-    done = subprocess.run(
-        ["bash", "-ec", script], cwd=project, env=os.environ | variables,
-        capture_output=True, text=True, timeout=800, check=False,
-    )  # fmt: skip
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
 
 
 @pytest.fixture(scope="module")
 def project(tmp_path_factory):
-    modules = installed("typescript/.complete").parent / "node_modules"
-    source, project = tmp_path_factory.mktemp("source"), tmp_path_factory.mktemp("project")
-    built = shutil.ignore_patterns("node_modules", "*.tgz")
-    for folder in ("protos", "docs"):
-        shutil.copytree(ROOT / folder, source / folder, ignore=built)
-    (source / "protos/typescript/node_modules").symlink_to(modules)
-    # npm needs no registry for these. It removes one that the package does not declare.
-    for name in ("@bufbuild/protobuf", "@connectrpc"):
-        shutil.copytree(modules / name, project / "node_modules" / name)
-    page = (ROOT / "docs/typescript.md").read_text(encoding="utf-8")
-    blocks = re.findall(r"^```\w+\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)
-    install, first, forks, receiver = blocks
-    (project / "package.json").write_text('{"type": "module"}')
-    (project / "page.ts").write_text(first + forks, encoding="utf-8")
-    (project / "receiver.ts").write_text(receiver, encoding="utf-8")
-    shutil.copytree(ROOT / "tests/clients/typescript", project, dirs_exist_ok=True)
-    run(project, install, SOURCE=str(source), npm_config_offline="true")
-    types = f"--skipLibCheck --typeRoots {modules}/@types"
-    run(project, f"{modules}/.bin/tsc --strict --module nodenext {types} *.ts")
-    return project
+    return typescript_project(tmp_path_factory)
 
 
 @pytest.fixture(scope="module")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import math
 import threading
 import time
 from collections.abc import Callable, Generator, Iterable
@@ -37,17 +38,34 @@ from quorepo.rpc.common.methods import WARNING_HEADER, Method
 _HEALTH_TIMEOUT_S = 1.0
 _HEALTH_INTERVAL_S = 5.0  # a node that serves is asked again after this
 _DOWN_S = 1.0  # a node that does not serve is left alone for this long
+_RECONNECT_AFTER_S = 1.5  # of not serving; longer than an election
+_RECONNECT_INTERVAL_S_MAX = 10.0
 _NOBODY_DELAY_S = 0.1
 _SILENCE_S = 5.0  # with `one_node`: for probes, which must end soon after a machine is gone
 _STREAM_TIMEOUT_S = 3600.0
 _NO_TIMEOUT_S = 10 * 365 * 86400.0
 
 
-@dataclasses.dataclass
+@dataclasses.dataclass(eq=False)
+class _Channels:
+    """The connections to one endpoint. A balancer keeps each at the node that it chose first."""
+
+    main: grpc.Channel
+    work: grpc.Channel  # of calls that may work for long
+    has_answered: bool = False
+    users: set[object] = dataclasses.field(default_factory=set)  # running calls and probes
+
+    def close(self) -> None:
+        self.main.close()
+        self.work.close()
+
+
+@dataclasses.dataclass(eq=False)
 class _Endpoint:
     address: str
-    channel: grpc.Channel
-    work_channel: grpc.Channel  # of calls that may work for long
+    channels: _Channels
+    down_since: float | None = None
+    reconnect_at: float = math.inf
     known_until: float = 0.0  # of the monotonic clock
     serves: bool = False
     answers: bool = False
@@ -61,12 +79,19 @@ class _Endpoint:
         self.probes += 1
         self.serves, self.answers = serves, answers
         self.answered = self.answered or answers
-        self.known_until = time.monotonic() + (_HEALTH_INTERVAL_S if serves else _DOWN_S)
+        now = time.monotonic()
+        self.known_until = now + (_HEALTH_INTERVAL_S if serves else _DOWN_S)
+        if serves:
+            self.down_since = None
+            self.reconnect_at = math.inf
+        elif self.down_since is None:
+            self.down_since = now
+            self.reconnect_at = now + _RECONNECT_AFTER_S
 
 
 _Metadata = tuple[tuple[str, str], ...]
 # Begins one attempt, which may take so many seconds.
-_Start = Callable[[_Endpoint, float, _Metadata], Any]
+_Start = Callable[[_Channels, float, _Metadata], Any]
 
 
 class Transport:
@@ -77,6 +102,7 @@ class Transport:
         self._session = session
         self._lock = threading.Lock()
         self._endpoints: list[_Endpoint] = []
+        self._replaced: set[_Channels] = set()  # open until their calls have ended
         self._turn = 0
 
     @property
@@ -88,9 +114,9 @@ class Transport:
         """Closes all connections."""
         with self._lock:
             endpoints, self._endpoints = self._endpoints, []
-        for endpoint in endpoints:
-            endpoint.channel.close()
-            endpoint.work_channel.close()
+            replaced, self._replaced = self._replaced, set()
+        for channels in (*replaced, *(endpoint.channels for endpoint in endpoints)):
+            channels.close()
 
     def serves(self) -> bool:
         """Asks the endpoints for their health, until one serves."""
@@ -129,9 +155,9 @@ class Transport:
             Exception: `messages` could not read the caller's own data; nothing was changed.
         """
 
-        def start(endpoint: _Endpoint, attempt_timeout_s: float, metadata: _Metadata) -> Any:
+        def start(channels: _Channels, attempt_timeout_s: float, metadata: _Metadata) -> Any:
             sent = SentMessages(messages())
-            call: Any = endpoint.channel.stream_unary(
+            call: Any = channels.main.stream_unary(
                 method.path_for(header),
                 request_serializer=lambda message: message.SerializeToString(),
                 response_deserializer=method.response.FromString,
@@ -181,9 +207,11 @@ class Transport:
         while True:
             endpoint = self._pick(attempts, method.while_unready or _is_local(request))
             begun = False
-            open_call: Any = endpoint.channel.unary_stream
+            metadata = self._metadata(attempts)
+            channels, release = self._hold(endpoint)
+            open_call: Any = channels.main.unary_stream
             if messages is not None:
-                open_call = endpoint.channel.stream_stream
+                open_call = channels.main.stream_stream
             call: Any = open_call(
                 method.path_for(request),
                 request_serializer=lambda message: message.SerializeToString(),
@@ -191,7 +219,7 @@ class Transport:
             )(
                 request if messages is None else messages(),
                 timeout=length_s,
-                metadata=self._metadata(attempts),
+                metadata=metadata,
             )
             answers = iter(call)
             patience_s = attempts.attempt_timeout_s if messages is None and not endless else None
@@ -215,13 +243,14 @@ class Transport:
                 delay_s = attempts.failed(error)
             finally:
                 call.cancel()
+                release()
             time.sleep(delay_s)
 
     def _one_message(self, method: Method, request: Message) -> _Start:
         """Returns a function that sends `request` in one write. On the wire it is a stream too."""
 
-        def start(endpoint: _Endpoint, attempt_timeout_s: float, metadata: _Metadata) -> Any:
-            channel = endpoint.channel if method.quick else endpoint.work_channel
+        def start(channels: _Channels, attempt_timeout_s: float, metadata: _Metadata) -> Any:
+            channel = channels.main if method.quick else channels.work
             call: Any = channel.unary_unary(
                 method.path_for(request),
                 request_serializer=type(request).SerializeToString,
@@ -245,11 +274,13 @@ class Transport:
         `forms` send the same request; the next one is for nodes that do not know the first.
         """
         check_size(request, attempts.request_id)
+        refused_since = math.inf
         while True:
             endpoint = self._pick(attempts, method.while_unready or _is_local(request))
             limit_s = attempts.attempt_timeout_s() if method.quick else attempts.time_left_s()
+            channels, release = self._hold(endpoint)
             try:
-                return forms[0](endpoint, limit_s, self._metadata(attempts))
+                return forms[0](channels, limit_s, self._metadata(attempts))
             except grpc.RpcError as raised:
                 error = self._error(raised, endpoint, attempts)
                 if isinstance(error, RevisionNotReached) and self._was_replaced(request, attempts):
@@ -257,7 +288,14 @@ class Transport:
                 if isinstance(error, InvalidArgument) and len(forms) > 1:
                     forms = forms[1:]
                     continue
+                if error.reason in OF_ONE_NODE and not method.quick:
+                    # Probes use the other connection, which may lead to another node.
+                    refused_since = min(refused_since, time.monotonic())
+                    if time.monotonic() >= refused_since + _RECONNECT_AFTER_S:
+                        self._reconnect(endpoint, channels)
                 delay_s = attempts.failed(error)
+            finally:
+                release()
             time.sleep(delay_s)
 
     def attempts(
@@ -350,17 +388,47 @@ class Transport:
         with self._lock:
             if not self._endpoints:
                 self._endpoints = [
-                    _Endpoint(
-                        address,
-                        self._open(address, CHANNEL_OPTIONS),
-                        self._open(address, WORK_CHANNEL_OPTIONS),
-                    )
+                    _Endpoint(address, self._connect(address))
                     for address in self._options.endpoints
                 ]
             turn = self._turn
             if not (self._options.one_node or self._options.sticky):
                 self._turn = (turn + 1) % len(self._endpoints)
             return self._endpoints[turn:] + self._endpoints[:turn]
+
+    def _hold(self, endpoint: _Endpoint) -> tuple[_Channels, Callable[[], None]]:
+        """Returns an endpoint's channels, which stay open until the function is called."""
+        user = object()
+        with self._lock:
+            channels = endpoint.channels
+            channels.users.add(user)
+        return channels, functools.partial(channels.users.discard, user)
+
+    def _reconnect(self, endpoint: _Endpoint, old: _Channels) -> None:
+        """Gives later calls new connections, so that a balancer chooses a node again."""
+        with self._lock:
+            # gRPC itself retries channels that never connected, and a slow DNS lookup must finish.
+            if endpoint.channels is old and old.has_answered and endpoint in self._endpoints:
+                self._replaced.add(old)
+                endpoint.channels = self._connect(endpoint.address)
+
+    def _renew_channels(self, endpoint: _Endpoint) -> None:
+        """Reconnects, with backoff, to an endpoint that does not serve. Closes unused channels."""
+        now = time.monotonic()
+        down_since = endpoint.down_since
+        if down_since is not None and now >= endpoint.reconnect_at:
+            endpoint.reconnect_at = now + min((now - down_since) / 5, _RECONNECT_INTERVAL_S_MAX)
+            self._reconnect(endpoint, endpoint.channels)
+        with self._lock:
+            unused = {channels for channels in self._replaced if not channels.users}
+            self._replaced -= unused
+        for channels in unused:
+            channels.close()
+
+    def _connect(self, address: str) -> _Channels:
+        return _Channels(
+            self._open(address, CHANNEL_OPTIONS), self._open(address, WORK_CHANNEL_OPTIONS)
+        )
 
     def _open(self, address: str, options: list[tuple[str, int]]) -> grpc.Channel:
         credentials = self._options.credentials()
@@ -389,7 +457,9 @@ class Transport:
                 self._probe(endpoint, _HEALTH_TIMEOUT_S)
 
     def _probe(self, endpoint: _Endpoint, timeout_s: float) -> None:
-        stub: Any = health_pb2_grpc.HealthStub(endpoint.channel)
+        self._renew_channels(endpoint)
+        channels, release = self._hold(endpoint)
+        stub: Any = health_pb2_grpc.HealthStub(channels.main)
         request = health_pb2.HealthCheckRequest(service="readiness")
         try:
             answer = stub.Check(request, timeout=max(0.01, timeout_s))
@@ -400,6 +470,9 @@ class Transport:
             endpoint.nothing_there = bool(endpoint.wrong_port) or is_refusal(details)
             endpoint.learned(serves=False, answers=False)
             return
+        finally:
+            release()
+        channels.has_answered = True
         endpoint.nothing_there = False
         serves = answer.status == health_pb2.HealthCheckResponse.SERVING
         endpoint.learned(serves=serves, answers=True)

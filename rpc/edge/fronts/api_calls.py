@@ -102,6 +102,7 @@ class CallSpreader:
                 await send_headers(context, part.headers)
             while is_stream and part is not None:
                 for message in part.messages:
+                    self.methods.note_message(message)
                     await write_message(context, message)
                 if part.code:
                     break

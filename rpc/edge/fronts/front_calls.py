@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 
 from quorepo.rpc.edge.access.logins import Logins
@@ -41,6 +42,7 @@ class FrontCalls:
     readers: Readers
     reads: Reads
     refusals: ForwardedRefusals
+    shedding: asyncio.Event
     stale_reads: StaleReads
     trail: Trail
     metrics: EdgeMetrics
@@ -68,6 +70,10 @@ class FrontCalls:
         self.stale_reads.is_learner = asked.is_learner
         self.stale_reads.is_superseded = asked.is_superseded
         self.reads.loads.is_on |= asked.has_tier
+        if asked.is_shedding:
+            self.shedding.set()
+        else:
+            self.shedding.clear()
         records, self._records = self._records, messages.Records([], [], [], [], [])
         records.refused_logins, self.refusals.kept = self.refusals.kept, []
         records.used_credentials, self.logins.used = list(self.logins.used), set()

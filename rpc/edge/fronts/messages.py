@@ -17,7 +17,7 @@ from quorepo.rpc.edge.ssh.commands import Session
 from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.workers.jobs import Order
 
-StopStep = Literal["end_keep_alive", "stop_listening", "close", "flush"]
+StopStep = Literal["stop_listening", "close", "flush"]
 
 
 class ChannelData(Message[None]):
@@ -149,6 +149,7 @@ class Report(Message[None]):
     is_learner: bool
     is_superseded: bool
     has_tier: bool
+    is_shedding: bool
 
 
 class GetMetrics(Message[list[Figure]]):

@@ -96,6 +96,7 @@ class Fronts:
     """The edge's fronts; a node may have none."""
 
     count: int
+    shedding: asyncio.Event
     loads: Loads
     stale_reads: StaleReads
     failures: Failures
@@ -197,7 +198,7 @@ class Fronts:
         return [BackgroundJob("fronts", step, _REPORT_INTERVAL_S)] if self.count else []
 
     async def collect_records(self) -> None:
-        """Waits until the edge has what the fronts have noted for the audit."""
+        """Sends the fronts the node's role, and waits for what they have noted for the audit."""
         await self._ask(self._report())
 
     async def figures(self) -> list[Figure]:
@@ -237,8 +238,7 @@ class Fronts:
 
     async def stop(self, step: messages.StopStep) -> None:
         """Makes all fronts take a step of the graceful shutdown."""
-        if step != "end_keep_alive":
-            self._ports.close()
+        self._ports.close()
         await self._ask(messages.Stop(step), _CLOSE_S if step in ("close", "flush") else _ANSWER_S)
         await self.collect_records()
 
@@ -260,7 +260,10 @@ class Fronts:
 
     def _report(self) -> messages.Report:
         return messages.Report(
-            self.stale_reads.is_learner, self.stale_reads.is_superseded, self.loads.is_on
+            self.stale_reads.is_learner,
+            self.stale_reads.is_superseded,
+            self.loads.is_on,
+            self.shedding.is_set(),
         )
 
     async def _ask(

@@ -13,7 +13,7 @@ from aiohttp import web
 from quorepo.rpc.edge.fronts import messages
 from quorepo.rpc.edge.fronts.handover import HTTP, SSH, Endpoint, Handover
 from quorepo.rpc.edge.fronts.link import Call
-from quorepo.rpc.edge.http.http_server import end_keep_alive, stop_listening
+from quorepo.rpc.edge.http.http_server import stop_listening
 from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.request.traces import Traces
 
@@ -47,7 +47,6 @@ class FrontServers:
 
     async def stop(self, asked: messages.Stop, _call: Call) -> None:
         """Takes a step of the edge's shutdown (rpc/node/edge_stop.py)."""
-        end_keep_alive(self.http)
         if asked.step == "stop_listening":
             await stop_listening(self.http)
             if self.ssh is not None:

@@ -27,6 +27,7 @@ from quorepo.rpc.edge.events.watch_admission import WatchAdmission
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
+from quorepo.rpc.edge.health.readiness import Readiness
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.reads import Reads
@@ -55,12 +56,14 @@ class EventService(event_pb2_grpc.EventServiceServicer):
         reads: Reads,
         visible_refs: VisibleRefs,
         visible_repositories: VisibleRepositories,
+        readiness: Readiness,
         stopping: asyncio.Event,
         metrics: EdgeMetrics,
         api: ApiSection,
     ) -> None:
         self._guard = guard
         self._reads = reads
+        self._readiness = readiness
         self._stopping = stopping
         self._metrics = metrics
         self._api = api
@@ -80,7 +83,7 @@ class EventService(event_pb2_grpc.EventServiceServicer):
     async def Watch(
         self, request: event_pb2.WatchRequest, context: Context
     ) -> AsyncIterator[event_pb2.WatchResponse]:
-        """Streams events until the client leaves or the node stops."""
+        """Streams events until the client leaves or the node stops or is cut off."""
         with self._guard.idle(lambda: None):  # or all that wait are reviewed again and again
             await self._admission.wait(user_of(user_served()))
         await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
@@ -155,6 +158,11 @@ class EventService(event_pb2_grpc.EventServiceServicer):
                     continue
                 with self._guard.idle(partial(feed.check_topics, watcher)):
                     while not await feed.wait(watcher, said + heartbeat_s):
+                        if self._readiness.is_cut_off():  # a heartbeat would say "nothing new"
+                            raise Unavailable(
+                                "this node has no leader, and gets no events",
+                                next_step="resume on another node",
+                            )
                         if not request.repository:  # its topics depend on its rights
                             ctx.identity = self._guard.again(ctx.identity, 0)
                         feed.skip(watcher)

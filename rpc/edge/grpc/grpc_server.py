@@ -10,7 +10,8 @@ import contextlib
 import importlib
 import logging
 import sys
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from typing import cast
 
 import grpc
@@ -19,12 +20,15 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_health.v1.health import aio as health_aio
 from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 
+from quorepo.cluster.peer.sockets import listening_sockets
 from quorepo.rpc.common.methods import PACKAGE
+from quorepo.rpc.config.config_types import split_address
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.background import BackgroundJob, JobRunner
 from quorepo.rpc.edge.grpc.interceptor import Methods
 from quorepo.rpc.edge.grpc.transfer_service import TransferService
 from quorepo.rpc.edge.health.readiness import Readiness
+from quorepo.rpc.edge.listening import when_free
 from quorepo.storage.errors import ConfigError
 from quorepo.storage.logs import fields
 
@@ -40,11 +44,11 @@ _READY_POLL_INTERVAL_S = 0.5
 _TRANSFER_GRACE_S = 10.0
 _UNTIL_STOP_S = 1e6  # a grace that `stop` cuts short
 _UNJUDGED_CALLS = 16
-_BIND_WAIT_S = 5.0
-_BIND_POLL_INTERVAL_S = 0.1
+_GOAWAY_S_FIRST = 5.0  # a balancer has dropped the node by then
+_GOAWAY_S_MAX = 60.0
 
 _OPTIONS = [
-    ("grpc.so_reuseport", 0),  # or two nodes on one port silently split the traffic
+    ("grpc.so_reuseport", 1),  # a new server listens before the old one stops
     ("grpc.max_receive_message_length", 4 * 1024 * 1024),
     ("grpc.max_metadata_size", 32 * 1024),  # or tokens above 8 KiB are refused at random
     ("grpc.max_send_message_length", 8 * 1024 * 1024),
@@ -67,7 +71,7 @@ class GrpcServer:
         jobs: JobRunner,
         api: ApiSection,
         address: str,
-        tls: grpc.ServerCredentials | None,
+        tls: Callable[[], grpc.ServerCredentials] | None,
     ) -> None:
         """`services` are the servicers of quorepo.v1, and `transfers` is one of them.
 
@@ -80,13 +84,14 @@ class GrpcServer:
         self._health = health_aio.HealthServicer()
         self._jobs = jobs
         self._watching = contextlib.AsyncExitStack()
-        self._closing: asyncio.Task[None] | None = None
-        self._server = grpc.aio.server(
-            options=_OPTIONS,
-            # `Methods` shares api.calls_max between users. This bounds the calls that it has not
-            # judged yet, or is refusing.
-            maximum_concurrent_rpcs=2 * api.calls_max + api.watchers_max * 5 // 4 + _UNJUDGED_CALLS,
-        )
+        self._methods = methods
+        # `Methods` shares api.calls_max between users. This bounds the calls that it has not
+        # judged yet, or is refusing.
+        self._calls_max = 2 * api.calls_max + api.watchers_max * 5 // 4 + _UNJUDGED_CALLS
+        self._server = self._new_server()
+        self._closing: dict[asyncio.Task[None], grpc.aio.Server] = {}  # until their calls end
+        self._kept_clients_at = time.monotonic()
+        self._goaway_at = self._kept_clients_at + _GOAWAY_S_FIRST
         self._add_services(methods, services, api)
 
     async def start(self) -> None:
@@ -104,7 +109,7 @@ class GrpcServer:
 
     def stop_listening(self) -> None:
         """Sends clients elsewhere for their next call (GOAWAY). Running calls go on."""
-        self._closing = asyncio.create_task(self._server.stop(_UNTIL_STOP_S))
+        self._retire(self._server)
 
     async def stop(self, grace_s: float) -> None:
         """Tells health at once, lets running calls end within `grace_s`, then closes.
@@ -115,31 +120,61 @@ class GrpcServer:
         await self._tell(ready=False)
         if grace_s:
             await self._transfers.finish(_TRANSFER_GRACE_S)
-        await self._server.stop(grace_s)
-        if self._closing is not None:
-            await self._closing
+        servers = {self._server, *self._closing.values()}
+        await asyncio.gather(*(server.stop(grace_s) for server in servers), *self._closing)
+
+    def _new_server(self) -> grpc.aio.Server:
+        return grpc.aio.server(
+            handlers=[self._methods], options=_OPTIONS, maximum_concurrent_rpcs=self._calls_max
+        )
+
+    def _retire(self, server: grpc.aio.Server) -> None:
+        task = asyncio.create_task(server.stop(_UNTIL_STOP_S))
+        self._closing[task] = server
+        task.add_done_callback(self._closing.pop)
+
+    async def _shed_clients(self) -> None:
+        """Asks clients to reconnect, with backoff, while other nodes would serve them better.
+
+        gRPC sends GOAWAY only when a server stops, so a new server takes over the port.
+        """
+        now = time.monotonic()
+        if not self._readiness.shedding.is_set() or self._readiness.is_leaving:
+            self._kept_clients_at = now
+            self._goaway_at = now + _GOAWAY_S_FIRST
+        elif now >= self._goaway_at and not self._methods.downloads:
+            self._goaway_at = now + min(now - self._kept_clients_at, _GOAWAY_S_MAX)
+            new = self._new_server()
+            self._add_port(new)
+            old, self._server = self._server, new
+            try:
+                await new.start()
+            finally:
+                self._retire(old)
 
     async def _bind(self) -> None:
         """Waits a little for a predecessor whose end the kernel has not completed yet."""
-        deadline = asyncio.get_running_loop().time() + _BIND_WAIT_S
-        while True:
-            try:
-                if self._add_port():
-                    return
-                problem = "no port was bound"
-            except RuntimeError as error:
-                problem = str(error)
-            if asyncio.get_running_loop().time() > deadline:
-                raise ConfigError(
-                    f"listen.grpc {self._address!r} cannot be bound: {problem}",
-                    next_step="stop what listens there or choose another port",
-                )
-            await asyncio.sleep(_BIND_POLL_INTERVAL_S)
 
-    def _add_port(self) -> int:
+        async def bind() -> None:
+            # With SO_REUSEPORT alone, two nodes on one port would silently split the traffic.
+            for trial in listening_sockets(*split_address(self._address)):
+                trial.close()
+            self._add_port(self._server)
+
+        try:
+            await when_free(bind)
+        except (OSError, RuntimeError) as error:
+            raise ConfigError(
+                f"listen.grpc {self._address!r} cannot be bound: {error}",
+                next_step="stop what listens there or choose another port",
+            ) from error
+
+    def _add_port(self, server: grpc.aio.Server) -> None:
+        """Raises RuntimeError. Credentials that reload their certificate serve only one server."""
         if self._tls is None:
-            return self._server.add_insecure_port(self._address)
-        return self._server.add_secure_port(self._address, self._tls)
+            server.add_insecure_port(self._address)
+        else:
+            server.add_secure_port(self._address, self._tls())
 
     def _readiness_job(self) -> BackgroundJob:
         """Returns the job that sets the health of `readiness` and of the whole server (``""``) from
@@ -156,6 +191,7 @@ class GrpcServer:
                 log.info("readiness", extra=fields(ready=ready))
                 await self._tell(ready=ready)
                 known = ready
+            await self._shed_clients()
 
         def interval_s() -> float:
             return _READY_POLL_INTERVAL_S if known else _UNREADY_POLL_INTERVAL_S
@@ -178,7 +214,6 @@ class GrpcServer:
         if self._tls is None:  # it asks for no token: on this machine only
             reflected = reflection.aio.ReflectionServicer([*names, reflection.SERVICE_NAME])
             reflection_pb2_grpc.add_ServerReflectionServicer_to_server(reflected, server)
-        self._server.add_generic_rpc_handlers((methods,))
 
 
 def add_service(service: object, server: object) -> str:

@@ -77,6 +77,7 @@ _OPEN_SERVICES = frozenset(
     }
 )
 _WAITING_METHODS = frozenset({"WaitOperation", "Watch"})  # long on purpose
+_DOWNLOAD_MESSAGE_BYTES = 16 * 1024
 _WRITE_TIMEOUT_S = 60.0  # a client that reads nothing for so long loses its stream
 _HEADER_TIMEOUT_S = 10
 
@@ -181,6 +182,7 @@ class Methods(grpc.GenericRpcHandler):
         self._proxies = TrustedProxies(config.listen.trusted_proxies)
         self._handlers: dict[str, Any] = {}
         self.passed_on: dict[str, Any] = {}  # gRPC's handlers of the reads that fronts serve
+        self.downloads: set[object] = set()  # the tasks of gRPC streams with large messages
         self._calls = calls
         # Watch enforces api.watchers_max. This also bounds the calls that have not reached it.
         self._watches = Shares(api.watchers_max + api.calls_max)
@@ -193,6 +195,16 @@ class Methods(grpc.GenericRpcHandler):
     def handler(self, path: str) -> Any:
         """Returns the handler that serves a call in this process."""
         return self._handlers[path]
+
+    def note_message(self, data: bytes) -> None:
+        """Counts the running stream as a download until its end, if this message is large.
+
+        After a GOAWAY, gRPC closes the socket with the last call, and a slow client loses the rest.
+        """
+        task = asyncio.current_task()
+        if len(data) >= _DOWNLOAD_MESSAGE_BYTES and task and task not in self.downloads:
+            self.downloads.add(task)
+            task.add_done_callback(self.downloads.discard)
 
     def add_generic_rpc_handlers(self, handlers: object) -> None:
         """Does nothing: generated code also calls `add_registered_method_handlers`."""
@@ -283,6 +295,7 @@ class Methods(grpc.GenericRpcHandler):
             # them again with the error, which fails, and the client never hears of the end.
             first: asyncio.Task[None] | None = None
             is_buffered = getattr(context, "buffers_writes", False)  # a front has no such problem
+            may_download = facts.name != "Watch" and _via(request) != "http"
             try:
                 with (
                     await self._admit(request, context, facts, change) as ctx,
@@ -298,6 +311,8 @@ class Methods(grpc.GenericRpcHandler):
                         async for response in responses:
                             ctx.note_read()
                             data = _encoded(response)
+                            if may_download:
+                                self.note_message(data)
                             if first is None and not is_buffered:
                                 first = asyncio.create_task(write_message(context, data))
                                 await shielded(first)

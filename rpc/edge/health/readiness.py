@@ -13,10 +13,12 @@ not, because a rolling restart stops the next node once this one is ready.
 from __future__ import annotations
 
 import asyncio
+import math
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from quorepo.cluster.raft.interface import EVERY_SCOPE
+from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
 from quorepo.rpc.edge.health.node_reports import NodeReports
@@ -31,6 +33,8 @@ _GROUPS = (GROUP_DIRECTORY, GROUP_STORAGE)
 _CONFIRM_TIMEOUT_S = 1.5
 _ANSWER_S = 3.0
 _KEPT_S = 0.5
+_ELECTION_S = 2.0  # a node that is unready for less keeps its clients
+_CUT_OFF_S = 10.0
 _AWAY_S = 5.0  # without a look: this process was paused
 
 
@@ -48,6 +52,8 @@ class Readiness:
         push_slots: PushSlots,
         stale_reads: StaleReads,
         stopping: asyncio.Event,
+        shedding: asyncio.Event,
+        notify_fronts: Callable[[], Awaitable[None]],
         node: NodeSection,
         *,
         monotonic: Callable[[], float] = time.monotonic,
@@ -58,6 +64,11 @@ class Readiness:
         self._push_slots = push_slots
         self._stale_reads = stale_reads
         self._stopping = stopping
+        self.shedding = shedding
+        self._notify_fronts = notify_fronts
+        self._ready_at = -math.inf
+        self._unready_since = math.inf
+        self._leaderless_since = math.inf
         self._node = node
         self._monotonic = monotonic
         self._looked_at = float("-inf")
@@ -75,6 +86,15 @@ class Readiness:
         """Whether this node has applied what was committed while it was away."""
         return self._caught_up and not self.was_away()
 
+    def is_cut_off(self) -> bool:
+        """Whether this node has had no leader for so long that others may commit without it."""
+        return self._looked_at >= self._leaderless_since + _CUT_OFF_S
+
+    async def leave(self) -> None:
+        """Reports "not ready" from now on, and sends connected clients back to the balancer."""
+        self.is_leaving = True
+        await self._shed(wanted=True)
+
     def was_away(self) -> bool:
         """Whether the last check was so long ago that its result is stale."""
         return self._monotonic() > self._looked_at + _AWAY_S
@@ -84,10 +104,13 @@ class Readiness:
         if self.was_away():
             self._caught_up = False
         ready = False
+        status = core_pb2.CoreStatus()
         try:
             if not self._stopping.is_set():
                 status = await self._core.status(CORE_TIMEOUT_S, this_node_only=True)
-                self._push_slots.drained = status.draining
+                # git retries no push, so a drained node takes them until the balancers know.
+                is_known = self._monotonic() >= self._ready_at + self._node.stop_delay_s
+                self._push_slots.drained = status.draining and is_known
                 self._stale_reads.is_learner = status.kept_learner
                 self._stale_reads.is_superseded = bool(status.condition.superseded_by)
                 await self._node_reports.report_to_core(status, stopping=self.is_leaving)
@@ -103,7 +126,34 @@ class Readiness:
         if not ready:
             self._caught_up = False
         self._looked_at = self._monotonic()
+        await self._track(status, ready=ready and not status.draining)
         return ready
+
+    async def _track(self, status: core_pb2.CoreStatus, *, ready: bool) -> None:
+        """Records how long this node has been unready, and decides whether it sheds its clients."""
+        now = self._looked_at
+        if ready:
+            self._ready_at = now
+        self._unready_since = math.inf if ready else min(self._unready_since, now)
+        is_led = status.ready or (status.groups and all(group.leader for group in status.groups))
+        self._leaderless_since = math.inf if is_led else min(self._leaderless_since, now)
+        condition = status.condition
+        refuses_pushes = condition.disk_lacks or condition.lease_problem or self._push_slots.problem
+        await self._shed(
+            wanted=self.is_leaving
+            or status.draining
+            or now >= self._unready_since + _ELECTION_S
+            or (bool(refuses_pushes) and self.are_others_better)
+        )
+
+    async def _shed(self, *, wanted: bool) -> None:
+        if wanted == self.shedding.is_set():
+            return
+        if wanted:
+            self.shedding.set()
+        else:
+            self.shedding.clear()
+        await self._notify_fronts()
 
     async def service(self) -> Service:
         """What git clients get here now. Asking needs no credential, so all requests within half a

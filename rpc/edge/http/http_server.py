@@ -76,7 +76,6 @@ class _Connections:
 
     # By the task of a request, which outlives the handler until the answer is written.
     busy: dict[object, web.RequestHandler] = dataclasses.field(default_factory=dict)
-    keep_alive: bool = True
 
 
 _CONNECTIONS = web.AppKey("connections", _Connections)
@@ -97,8 +96,12 @@ def git_application(
     metrics: EdgeMetrics,
     limits: StorageLimits,
     proxies: TrustedProxies,
+    shedding: asyncio.Event,
 ) -> web.Application:
-    """Builds the application that serves git over HTTP, /healthz and /readyz."""
+    """Builds the application that serves git over HTTP, /healthz and /readyz.
+
+    While `shedding` is set, each answer closes its connection, so that a balancer chooses again.
+    """
     connections = _Connections()
 
     @web.middleware
@@ -131,7 +134,7 @@ def git_application(
 
     application = web.Application(middlewares=[proxies.middleware(), observe])
     application.add_routes(routes)
-    application.on_response_prepare.append(_session_end(limits, connections))
+    application.on_response_prepare.append(_session_end(limits, shedding))
     application[_CONNECTIONS] = connections
     return application
 
@@ -153,7 +156,7 @@ def _level(request: web.Request, status: str) -> int:
 
 
 def _session_end(
-    limits: StorageLimits, connections: _Connections
+    limits: StorageLimits, shedding: asyncio.Event
 ) -> Callable[[web.Request, web.StreamResponse], Awaitable[None]]:
     """Closes a connection after the answer to its last request, or when the client reads nothing
     for the request idle timeout.
@@ -177,7 +180,7 @@ def _session_end(
             for ended in [known for known in commands if known.transport is None]:
                 del commands[ended]
         commands[connection] = before + 1
-        if commands[connection] >= limits.session_commands_max or not connections.keep_alive:
+        if commands[connection] >= limits.session_commands_max or shedding.is_set():
             response.force_close()
             response.headers["Connection"] = "close"
 
@@ -304,11 +307,6 @@ async def start_server(
         await runner.cleanup()
         raise
     return runner
-
-
-def end_keep_alive(git_server: web.AppRunner) -> None:
-    """Closes each connection after its next answer, so that a balancer chooses anew."""
-    git_server.app[_CONNECTIONS].keep_alive = False
 
 
 async def stop_listening(git_server: web.AppRunner) -> None:

@@ -136,7 +136,9 @@ class Edge(Upkeep):
             proxies=TrustedProxies(self.config.listen.trusted_proxies),
         )
 
-    def grpc_server(self, address: str, tls: grpc.ServerCredentials | None = None) -> GrpcServer:
+    def grpc_server(
+        self, address: str, tls: Callable[[], grpc.ServerCredentials] | None = None
+    ) -> GrpcServer:
         """Creates the gRPC server of the public API."""
         if self.fronts.count:
             spreader = CallSpreader(

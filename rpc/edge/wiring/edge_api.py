@@ -43,6 +43,7 @@ def edge_services(parts: Upkeep) -> list[object]:
             reads=parts.reads,
             visible_refs=parts.visible_refs,
             visible_repositories=parts.visible_repositories,
+            readiness=parts.readiness,
             stopping=parts.stopping,
             metrics=parts.metrics,
             api=config.api,

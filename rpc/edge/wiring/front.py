@@ -80,6 +80,7 @@ class Front(ReadPath):
             readers=Readers(self.states, self.guard.contexts),
             reads=self.reads,
             refusals=refusals,
+            shedding=self.shedding,
             stale_reads=self.stale_reads,
             trail=self.trail,
             metrics=self.metrics,

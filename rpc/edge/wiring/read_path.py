@@ -152,6 +152,7 @@ class ReadPath:
         self.origins = Origins(self.clock)
         self.tasks = Tasks()
         self.stopping = asyncio.Event()  # once set, new work is refused and running work continues
+        self.shedding = asyncio.Event()  # while set, clients should reconnect to another node
         self.memory = MemoryCaches(self.cache_fraction)
         self.failures = Failures(self.metrics, config.node, on_fatal)
         self.disk = DiskReserve(
@@ -329,7 +330,7 @@ class ReadPath:
 
     def _application(self, routes: list[web.RouteDef]) -> web.Application:
         limits, proxies = self.config.limits, TrustedProxies(self.config.listen.trusted_proxies)
-        return git_application(routes, self.failures, self.metrics, limits, proxies)
+        return git_application(routes, self.failures, self.metrics, limits, proxies, self.shedding)
 
     @functools.cached_property
     def ssh_commands(self) -> SshCommands:

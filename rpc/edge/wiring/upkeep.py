@@ -141,6 +141,8 @@ class Upkeep(Outbound):
             push_slots=self.push_slots,
             stale_reads=self.stale_reads,
             stopping=self.stopping,
+            shedding=self.shedding,
+            notify_fronts=self.fronts.collect_records,
             node=config.node,
         )
         self.cluster_status = ClusterStatus(

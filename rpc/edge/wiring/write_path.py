@@ -59,6 +59,7 @@ class WritePath(ReadPath):
         config = self.config
         self.fronts = Fronts(
             count=front_count,
+            shedding=self.shedding,
             loads=self.loads,
             stale_reads=self.stale_reads,
             failures=self.failures,

@@ -12,7 +12,6 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from support.grpc_api import Api
 from support.waiting import PATIENCE_S, eventually
 
-from quorepo.rpc.edge.grpc import grpc_server as server
 from quorepo.storage.errors import ConfigError
 from quorepo.v1 import cluster_pb2, common_pb2, repository_pb2
 
@@ -208,7 +207,7 @@ def test_a_client_may_insist_on_the_revision_it_wrote(api: Api, path: str) -> No
 def test_a_taken_address_is_a_configuration_error(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server, "_BIND_WAIT_S", 0.2)
+    monkeypatch.setattr("quorepo.rpc.edge.listening._TIMEOUT_S", 0.2)
     edge = api.under_test.edge
 
     async def start() -> None:

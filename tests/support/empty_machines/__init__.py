@@ -116,13 +116,19 @@ def _fill(shared, addresses):
     (installed / "dependencies.pth").write_text("/run/shared/dependencies\n")
 
 
+def shell(machines, name, command, folder=HOME):
+    """Returns `subprocess`'s arguments for a command line that root runs on a machine."""
+    enter = ["nsenter", "--target", str(machines.processes[name].pid), "--mount", "--net", "--uts"]
+    return {
+        "args": [*enter, "bash", "-e", "-o", "pipefail", "-c", f"cd {folder}\n{command}"],
+        "stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT,
+        "text": True, "env": _ENVIRONMENT,
+    }  # fmt: skip
+
+
 def run_shell(machines, name, command, folder=HOME):
     """Runs a command line as root on a machine; returns all that it printed. It must succeed."""
-    enter = ["nsenter", "--target", str(machines.processes[name].pid), "--mount", "--net", "--uts"]
-    done = subprocess.run(
-        [*enter, "bash", "-e", "-o", "pipefail", "-c", f"cd {folder}\n{command}"],
-        stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
-        env=_ENVIRONMENT, timeout=2 * PATIENCE_S, check=False,
-    )  # fmt: skip
+    arguments = shell(machines, name, command, folder)
+    done = subprocess.run(**arguments, timeout=2 * PATIENCE_S, check=False)
     assert done.returncode == 0, f"{name}: {command}\nexit code {done.returncode}\n{done.stdout}"
     return done.stdout

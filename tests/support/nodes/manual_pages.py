@@ -14,6 +14,7 @@ from support.waiting import eventually
 SECTIONS = {
     "name": ("proxies.md", "Name an existing cluster"),
     "nginx": ("proxies.md", "Let nginx end TLS"),
+    "retransmit": ("proxies.md", "Detect lost machines"),
     "probe": ("proxies.md", "Health probes"),
     "renew": ("certificates.md", "Manage certificates"),
     "extend CA": ("certificates.md", "Extend the CA"),

@@ -729,11 +729,18 @@ def test_the_node_asks_a_login_callback_once_for_all_fronts(node, work, tmp_path
 
 
 def test_a_drained_node_refuses_pushes_and_serves_clones(node, work):
+    def closes(connection):
+        response = node.send(connection, REFS).getresponse()
+        assert node.large_head.encode() in response.read()
+        return response.will_close
+
+    connections = node.at_each_front().values()
     node.demo.cli("node", "drain", "n1")
+    node.stack.callback(eventually, lambda: not closes(node.connect()))
     node.stack.callback(node.demo.cli, "node", "undrain", "n1")
-    for connection in node.at_each_front().values():
-        eventually(lambda each=connection: b"not ready" in node.get(each, "/readyz"))
-        assert node.large_head.encode() in node.get(connection, REFS)
+    eventually(lambda: b"not ready" in node.get(node.connect(), "/readyz"))
+    for connection in connections:
+        eventually(lambda each=connection: closes(each), timeout_s=2)
     work.commit("first")
     assert "drained" in work.git("push", node.demo.url("n1", "new"), "main", check=False).stderr
 

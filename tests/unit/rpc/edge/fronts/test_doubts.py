@@ -27,7 +27,7 @@ def test_a_front_is_killed_after_a_minute_of_silence(reports, end):
 
 
 async def test_a_cancel_is_uncertain_while_a_front_is_silent(tmp_path):
-    fronts = Fronts(0, None, None, None, EdgeMetrics(), tmp_path)
+    fronts = Fronts(0, None, None, None, None, EdgeMetrics(), tmp_path)
     link = mock.Mock(call=mock.AsyncMock(side_effect=[b"", TimeoutError]))
     fronts._fronts.append(JoinedFront(link, mock.Mock(), is_up=True))
     assert await fronts.cancel("id", "admin") is None
