@@ -38,7 +38,7 @@ _SHOWN_BYTES_MAX = 512 * 1024
 _SHOWN_LINES_MAX = 20_000
 _LINE_LENGTH_MAX = 5000
 _CPU_S = 1.5
-_PAUSE_S = 60.0  # after a document got no answer; the workers may only have been busy
+_PAUSE_S = 60.0  # after a document or a diff got no answer; the workers may only have been busy
 _KEPT_BYTES = 16 * 1024 * 1024
 
 
@@ -144,8 +144,11 @@ class FileTexts:
         if (kept := self._colours.get(key)) is not None:
             return kept
         excerpts = await self._states.in_thread(lambda: excerpts_of(files))
+        if not excerpts or time.monotonic() < (self._paused_until.get(key) or 0):
+            return {}
         question = HighlightExcerpts(list(excerpts.values()), _SHOWN_BYTES_MAX, _CPU_S)
-        if not excerpts or (answer := await optional_answer(self._history, view, question)) is None:
+        if (answer := await optional_answer(self._history, view, question)) is None:
+            self._paused_until.keep(key, time.monotonic() + _PAUSE_S, 0)
             return {}
         colours = dict(zip(excerpts, answer[0], strict=False))
         size = sum(300 + sum(map(len, lines.values())) + 120 * len(lines) for lines in answer[0])

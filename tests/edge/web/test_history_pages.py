@@ -5,6 +5,7 @@ from __future__ import annotations
 import html
 import re
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 from support.edge import TOKEN
@@ -14,6 +15,7 @@ from support.repositories.packing import git_bytes
 from support.waiting import eventually
 
 from quorepo.rpc.edge.reads import history as history_reads
+from quorepo.rpc.edge.web import file_texts
 from quorepo.rpc.edge.web.ref_choices import version_key
 from quorepo.v1 import common_pb2, repository_pb2
 
@@ -196,6 +198,13 @@ def test_a_diff_has_the_colours_of_the_whole_files(api, site, work, path, end):
     assert rows["L12"].startswith('<span class="t-keyword">pass</span>')
     assert rows["R12"].startswith('<span class="t-keyword">raise</span>')
     assert rows["R13"].endswith("x…")
+
+
+def test_a_diff_does_not_wait_again_for_busy_workers(site, monkeypatch):
+    monkeypatch.setattr(file_texts, "optional_answer", busy := AsyncMock(return_value=None))
+    for _ in range(2):
+        assert "1 file changed" in words(site.get("commit/main~17"))
+    assert busy.await_count == 1
 
 
 def test_branches_keep_their_order_by_date_across_pages(site):
