@@ -50,7 +50,7 @@ _PIECE_BYTES = 1024 * 1024
 _PATHS_SHOWN = 3
 # Causes that a repeat would meet again.
 _LASTING = (SourceFailed, SourceNotAllowed, LimitExceeded, StorageFull, MembersTooOld)
-_BY_HAND = "run `git lfs push --all NEW_URL` in a clone that has the files"
+_BY_HAND = "run `git lfs push --all NEW_URL` in a mirror clone that has the files"
 _WITHOUT = "remove that cause, or import without the missing files (--lfs try)"
 _ELSEWHERE = "clones will use the LFS server in the file .lfsconfig until a commit removes its url"
 

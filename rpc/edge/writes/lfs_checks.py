@@ -43,7 +43,9 @@ _Check = Callable[[list[bytes], list[bytes]], Awaitable[list[str]]]  # (tips, ac
 
 FILES_LEFT_BEHIND = (
     "these commits point to LFS files, but the repository has none, so checkouts may fail; "
-    "upload them from a clone: `git lfs fetch --all OLD_URL && git lfs push --all NEW_URL`"
+    "copy those of all branches, where NEW_URL is this repository's HTTP URL with .git: "
+    "`git clone --mirror OLD_URL lfs.git && git --git-dir=lfs.git lfs fetch --all && "
+    "git --git-dir=lfs.git -c lfs.pushurl=NEW_URL/info/lfs lfs push --all NEW_URL`"
 )
 _ABSENT = (
     "LFS files are missing here: {}; upload them with `git lfs push --all REMOTE BRANCH`, "

@@ -196,6 +196,6 @@ def test_a_bundle_warns_of_its_files_but_a_push_for_another_lfs_server_does_not(
     work.commit("first", {"a.bin": pointer(b"a")})
     work.git("bundle", "create", bundle := str(tmp_path / "bundle"), "main")
     unbundled = runner(tmp_path, endpoint)("repo", "unbundle", f"{path}-copy", bundle)
-    assert "git lfs push --all" in unbundled.stderr
+    assert "lfs push --all" in unbundled.stderr
     work.commit("second", {".lfsconfig": "[lfs]\nurl = https://lfs.example.com/app\n"})
     assert "LFS" not in work.git("push", api.under_test.url(path), "main").stderr

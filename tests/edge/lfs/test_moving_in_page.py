@@ -98,6 +98,8 @@ def test_a_move_by_push_warns_with_commands_that_bring_the_files(
     tree.commit("first", {"a.bin": b"old"})
     tree.commit("second", {"a.bin": b"new"})
     assert "warning" not in tree.git("push", server.url(f"{path}-old"), "main").stderr
+    tree.commit("on a branch that no clone checks out", {"a.bin": b"side"})
+    tree.git("push", server.url(f"{path}-old"), "main:side")
     moves = {
         "mirror": 'git clone --mirror "$OLD_URL" .git && git push --mirror "$NEW_URL"',
         "set-url": 'git clone "$OLD_URL" . && git remote set-url origin "$NEW_URL" && git push',
@@ -106,7 +108,9 @@ def test_a_move_by_push_warns_with_commands_that_bring_the_files(
     moved = run(bare + moves[way], "clone")
     assert moved.returncode == 0, moved.stderr
     [advice] = re.findall("remote: warning: .*`(.*)`", moved.stderr)
-    done = run(bare + re.sub(r"\w+_URL", r"$\g<0>", advice), "clone")
+    done = run(
+        advice.replace("OLD_URL", "$OLD_URL").replace("NEW_URL", "${NEW_URL%.git}.git"), "clone"
+    )
     assert done.returncode == 0, done.stderr
-    for content in (b"old", b"new"):
+    for content in (b"old", b"new", b"side"):
         assert Lfs(server.address, path).download(content) == content
