@@ -43,6 +43,7 @@ _KEEPALIVE_S = 15  # below the idle timeouts of balancers
 _UNANSWERED_MAX = 15  # keepalives; then the client counts as gone
 _HANG_UP_S = 1.0  # for a client to take the end of its command; `ssh` fails if it is cut off before
 _USUAL_LOGIN_S = 10.0  # a client without a prompt needs less, even on a busy node
+_KEY_EXCHANGE_S = 3.0  # it comes before any prompt
 _LOOK_INTERVAL_S = 0.02
 _MSG_IGNORE = 2  # RFC 4253, section 11.2
 
@@ -234,15 +235,17 @@ class _Connection(asyncssh.SSHServer):
         if is_extra:
             self._server.drop_login()
 
-    def claim(self) -> tuple[bool, bool, float]:
+    def claim(self) -> tuple[bool, bool, bool, float]:
         """Ranks a waiting login among those of its address; the lowest is dropped first.
 
-        Old ones go before recent ones, and then silent ones before those that may be at a prompt.
+        Those that stall before the key exchange go first, then old ones, and then silent ones.
         So a burst loses logins that have cost nothing yet, and the running ones finish.
         """
         assert self._connection is not None
-        is_recent = time.monotonic() - self._began < _USUAL_LOGIN_S
-        return is_recent, bool(self._connection.get_extra_info("client_version")), self._began
+        age_s, known = time.monotonic() - self._began, self._connection.get_extra_info
+        if age_s >= _KEY_EXCHANGE_S and not known("send_cipher"):
+            return False, False, False, self._began
+        return True, age_s < _USUAL_LOGIN_S, bool(known("client_version")), self._began
 
     def drop(self) -> None:
         """Closes the connection before its login, because too many are waiting."""

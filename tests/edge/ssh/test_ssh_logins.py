@@ -102,13 +102,19 @@ def small(request, tmp_path_factory):
 
 @pytest.mark.parametrize(
     ("source", "greeting", "is_old"),
-    [("127.0.0.1", b"", False), ("127.0.0.1", b"", True), ("127.0.0.2", b"SSH-2.0-x\r\n", False)],
+    [
+        ("127.0.0.1", b"", False),
+        ("127.0.0.1", b"", True),
+        ("127.0.0.1", b"SSH-2.0-x\r\n", True),
+        ("127.0.0.2", b"SSH-2.0-x\r\n", False),
+    ],
 )
 def test_idle_connections_are_bounded_and_keep_nobody_out(
     small, tmp_path, monkeypatch, source, greeting, is_old
 ):
     """Neither a new client, nor a person who came first and is still at the prompt."""
     monkeypatch.setattr(ssh_server, "_USUAL_LOGIN_S", 0 if is_old else math.inf)
+    monkeypatch.setattr(ssh_server, "_KEY_EXCHANGE_S", 0 if is_old else math.inf)
     prompt, answer = tmp_path / "prompt", tmp_path / "answer"
     os.mkfifo(answer)
     prompt.write_text(f"#!/bin/sh\ncat {answer}\n")
