@@ -13,7 +13,7 @@ import math
 import socket
 import ssl
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError, LineTooLong
@@ -43,6 +43,7 @@ log = logging.getLogger(__name__)
 
 _ENDED_KEPT_MAX = 100
 _HEADER_BYTES_MAX = 32 * 1024  # a browser sends all cookies of a domain in one header
+_IDLE_WHILE_SHEDDING_S = 5.0  # a balancer has dropped the node by then
 _C_INT_MAX = 2**31 - 1
 
 _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -72,10 +73,21 @@ _CLIENT_MISTAKES = _ClientMistakes()
 
 @dataclasses.dataclass(slots=True)
 class _Connections:
-    """Tracks the HTTP connections that have a running request, for a graceful shutdown."""
+    """Tracks the HTTP connections and their running requests, for a drain or a shutdown."""
 
     # By the task of a request, which outlives the handler until the answer is written.
     busy: dict[object, web.RequestHandler] = dataclasses.field(default_factory=dict)
+    # The number of each connection's answers. uvloop's transports allow no weak references.
+    commands: dict[web.RequestHandler, int] = dataclasses.field(default_factory=dict)
+
+    async def close_idle(self, shedding: asyncio.Event) -> None:
+        """Closes quiet clients' connections while the node sheds, since no answer tells them."""
+        while await shedding.wait():
+            await asyncio.sleep(_IDLE_WHILE_SHEDDING_S)
+            for connection in self.commands.keys() - self.busy.values():
+                tcp = connection.transport and connection.transport.get_extra_info("socket")
+                if shedding.is_set() and tcp and tcp.family != socket.AF_UNIX:  # else it is a front
+                    connection.force_close()
 
 
 _CONNECTIONS = web.AppKey("connections", _Connections)
@@ -132,9 +144,16 @@ def git_application(
                 ),
             )
 
+    async def closing_idle(_: web.Application) -> AsyncIterator[None]:
+        task = asyncio.create_task(connections.close_idle(shedding), name="close idle connections")
+        yield
+        task.cancel()
+        await asyncio.wait([task])
+
     application = web.Application(middlewares=[proxies.middleware(), observe])
     application.add_routes(routes)
-    application.on_response_prepare.append(_session_end(limits, shedding))
+    application.on_response_prepare.append(_session_end(limits, shedding, connections.commands))
+    application.cleanup_ctx.append(closing_idle)
     application[_CONNECTIONS] = connections
     return application
 
@@ -156,7 +175,7 @@ def _level(request: web.Request, status: str) -> int:
 
 
 def _session_end(
-    limits: StorageLimits, shedding: asyncio.Event
+    limits: StorageLimits, shedding: asyncio.Event, commands: dict[web.RequestHandler, int]
 ) -> Callable[[web.Request, web.StreamResponse], Awaitable[None]]:
     """Closes a connection after the answer to its last request, or when the client reads nothing
     for the request idle timeout.
@@ -165,7 +184,6 @@ def _session_end(
     takes a little, and it still does when the answer has left this process.
     """
     idle_ms = min(math.ceil(limits.request_idle_s * 1000), _C_INT_MAX)
-    commands: dict[web.RequestHandler, int] = {}  # of uvloop's transports there are no weak ones
 
     async def count(request: web.Request, response: web.StreamResponse) -> None:
         if request.transport is None:

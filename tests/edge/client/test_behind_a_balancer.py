@@ -21,6 +21,7 @@ import quorepo
 from quorepo.rpc.client.synchronous import transport
 from quorepo.rpc.edge.grpc import grpc_server
 from quorepo.rpc.edge.health import readiness
+from quorepo.rpc.edge.http import http_server
 from quorepo.v1 import blob_pb2, blob_pb2_grpc, event_pb2, event_pb2_grpc
 
 LOGIN = (("authorization", f"Bearer {TOKEN}"),)
@@ -189,3 +190,13 @@ def test_a_watch_outlasts_the_goaway(node, balancer, path, monkeypatch):
             client.repositories.create(path)
         assert any(message.event.path == path for message in watch)
         watch.cancel()
+
+
+def test_a_drained_node_closes_idle_http_connections_before_it_refuses_writes(node, monkeypatch):
+    monkeypatch.setattr(http_server, "_IDLE_WHILE_SHEDDING_S", 0.1)
+    address = node.edge.config.listen.http
+    with contextlib.closing(http.client.HTTPConnection(address, timeout=20)) as connection:
+        connection.request("GET", "/healthz")
+        connection.getresponse().read()
+        node.core.draining = True
+        assert connection.sock.recv(1) == b""
