@@ -200,10 +200,12 @@ class RuleChecks:
         *,
         is_new: bool = False,
         is_restore: bool = False,
+        largest_file_bytes: int | None = None,
     ) -> dict[bytes, str]:
         """Checks ancestry, files and signatures. `is_new`: no ref of `view` is accepted yet.
 
         `is_restore`: a value that a ref held under a signature rule needs no signatures.
+        `largest_file_bytes`: if known, it spares the search for files over a limit that it meets.
 
         Raises: Unavailable, LimitExceeded, as workers do.
         """
@@ -215,7 +217,8 @@ class RuleChecks:
         await self._check_ancestry()
         before = None if is_new else view
         for rule, changes in self._matched:
-            if rule.max_file_bytes:
+            all_fit = largest_file_bytes is not None and largest_file_bytes <= rule.max_file_bytes
+            if rule.max_file_bytes and not all_fit:
                 await self._check_history(
                     rule, [rule], changes, before, "file_bytes", self._large_files
                 )

@@ -265,7 +265,11 @@ class Gate:
         async with _turn(proposal.walks):
             with admitted():  # a push slot, `walks` or api.calls_max bounds these jobs
                 refused = await checks.with_objects(
-                    view, target.object_format, new, is_restore=proposal.verified.is_restore
+                    view,
+                    target.object_format,
+                    new,
+                    is_restore=proposal.verified.is_restore,
+                    largest_file_bytes=proposal.verified.largest_file_bytes,
                 )
                 if view and terms.uses_lfs and (ctx := proposal.origin.ctx):
                     left = [change for change in walked if change.name not in refused]

@@ -79,6 +79,7 @@ class Verified:
     lost_lfs_files: frozenset[bytes] = frozenset()  # that a mirror's source lacks too
     is_restore: bool = False  # the refs go back to values that they had
     is_for_cache: bool = False  # its LFS files come when a reader asks for them
+    largest_file_bytes: int | None = None  # no file that the new values reach is larger
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -192,7 +193,10 @@ class Verification:
             return self._verified(target)
         self.warnings = self._ingested.warnings
         return self._verified(
-            target, [pack_addition(self._ingested)], not self._ingested.has_lfs_pointers
+            target,
+            [pack_addition(self._ingested)],
+            not self._ingested.has_lfs_pointers,
+            largest_file_bytes=self._ingested.largest_file_bytes,
         )
 
     async def verify(self, target: Target) -> Verified:

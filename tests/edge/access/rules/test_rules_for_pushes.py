@@ -10,6 +10,7 @@ from support.issuers import Platform
 from support.ssh import make_key, needs_openssh, with_key
 
 from quorepo import errors
+from quorepo.rpc.edge.writes.rule_checks import RuleChecks
 
 
 @pytest.mark.parametrize("door", ["http", pytest.param("ssh", marks=needs_openssh)])
@@ -102,6 +103,8 @@ def test_a_large_file_is_refused_however_it_came(admin, app, work, push, content
     assert push("main") == {"main": why}
     assert push("main:free") == {}
     assert push("main") == {"main": why}
+    work.commit("a pack without the large file")
+    assert push("main") == {"main": why}
 
 
 def test_old_large_files_block_nothing(admin, app, work, push):
@@ -115,6 +118,18 @@ def test_old_large_files_block_nothing(admin, app, work, push):
     for name, target in (("blob", "main:moved"), ("tree", "main^{tree}"), ("commit", "main")):
         work.git("tag", "--message=m", name, target)
     assert set(push("--tags", "main~:refs/heads/fine")) == {"blob", "tree", "commit"}
+
+
+def test_a_first_push_is_searched_only_if_a_file_is_too_large(
+    api, admin, team, work, push, monkeypatch
+):
+    admin.rules.set(team, "*", max_file_bytes=1000)
+    work.commit("fits", {"file": bytes(1000)})
+    with monkeypatch.context() as patch:
+        patch.delattr(RuleChecks, "_large_files")
+        assert push("main", url=api.under_test.url(f"{team}fits")) == {}
+    work.commit("too large", {"file": bytes(1001)})
+    assert "of 1001 bytes" in push("main", url=api.under_test.url(f"{team}large"))["main"]
 
 
 def test_a_first_push_is_judged(api, admin, team, work, push):
