@@ -30,18 +30,22 @@ def freeze_imports() -> None:
     gc.freeze()
 
 
+def release_memory() -> None:
+    """Frees all cycles, and returns free heap to the system."""
+    gc.collect()
+    if trim := getattr(ctypes.CDLL(None), "malloc_trim", None):  # only glibc has it, and needs it
+        trim(ctypes.c_size_t(0))
+
+
 def collect_regularly() -> None:
-    """Frees all cycles again and again, and returns free heap to the system. Never returns.
+    """Calls `release_memory` again and again. Never returns.
 
     Python starts a collection by the number of new objects, whatever their size. But one traceback
     can hold the buffers of a download, or the mapping of a deleted pack.
     """
-    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # only glibc has it, and needs it
     took_s = 0.0
     while True:
         time.sleep(max(_PAUSE_S_MIN, took_s / _CPU_SHARE_MAX))
         began = time.thread_time()
-        gc.collect()
-        if trim is not None:
-            trim(ctypes.c_size_t(0))
+        release_memory()
         took_s = time.thread_time() - began

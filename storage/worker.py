@@ -27,7 +27,7 @@ from typing import IO, Final, cast
 from msgspec import Raw
 
 from quorepo.storage.errors import CorruptPack, FatalError, QuorepoError
-from quorepo.storage.garbage import collect_seldom, freeze_imports
+from quorepo.storage.garbage import collect_seldom, freeze_imports, release_memory
 from quorepo.storage.git.builder.fetch_jobs import forget_visible
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import LogLevel, configure_logging
@@ -56,6 +56,8 @@ INTERNAL_ERROR: Final = "InternalError"  # the class name of what is no QuorepoE
 # The first push or fetch must not wait for an import.
 _PRELOADED: Final = ("quorepo.storage.verify.ingest_job",)
 _NICE: Final = 10
+_IDLE_S: Final = 5.0  # without a job, before a worker gives memory back
+_RELEASE_AFTER_CPU_S: Final = 0.05  # shorter work has left little, and a release takes time too
 
 logger = logging.getLogger(__name__)
 
@@ -103,18 +105,24 @@ def _serve(requests: IO[bytes], answers: IO[bytes], limits: StorageLimits) -> in
 
 
 def _each(requests: IO[bytes]) -> Iterator[tuple[bytes, bytes]]:
-    """Yields each order with its job. Closes removed packs between jobs and while idle."""
+    """Yields each order with its job. Closes removed packs between jobs and while idle, and
+    gives memory back when it becomes idle."""
     look_at = time.monotonic() + REMOVED_PACKS_S
+    released_cpu_s = time.process_time()
     while True:
         left_s = look_at - time.monotonic()
         if left_s <= 0:
             _close_removed_packs()
             look_at = time.monotonic() + REMOVED_PACKS_S
-        elif select.select([requests], [], [], left_s)[0]:
+        elif select.select([requests], [], [], min(left_s, _IDLE_S))[0]:
             order, body = read_body(requests), read_body(requests)
             if order is None or body is None:
                 return
             yield order, body
+        elif left_s >= _IDLE_S and time.process_time() > released_cpu_s + _RELEASE_AFTER_CPU_S:
+            process_cache().drop_large_objects()
+            release_memory()
+            released_cpu_s = time.process_time()
 
 
 def _close_removed_packs() -> None:

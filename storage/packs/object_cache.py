@@ -5,7 +5,6 @@ Must not know what an object means, nor how it is found.
 
 from __future__ import annotations
 
-import sys
 import threading
 from collections import OrderedDict
 from collections.abc import Container
@@ -20,10 +19,9 @@ class ObjectCache:
     The newest object is kept even when it alone exceeds the bound. Thread-safe.
     """
 
-    __slots__ = ("_bytes", "_bytes_max", "_lock", "_objects", "_objects_max")
+    __slots__ = ("_bytes", "_bytes_max", "_lock", "_objects")
 
-    def __init__(self, bytes_max: int = CACHE_BYTES_MAX, objects_max: int = sys.maxsize) -> None:
-        self._objects_max = objects_max
+    def __init__(self, bytes_max: int = CACHE_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
         self._bytes = 0
         self._objects: OrderedDict[tuple[int, int], tuple[int, bytes]] = OrderedDict()
@@ -31,6 +29,8 @@ class ObjectCache:
 
     def get(self, key: tuple[int, int]) -> tuple[int, bytes] | None:
         """Returns a cached object's (type number, content), or None."""
+        if key not in self._objects:  # a miss needs no lock
+            return None
         with self._lock:
             found = self._objects.get(key)
             if found is not None:
@@ -44,7 +44,7 @@ class ObjectCache:
                 return
             self._objects[key] = (type_num, content)
             self._bytes += len(content) + _OVERHEAD_BYTES
-            while len(self._objects) > (1 if self._bytes > self._bytes_max else self._objects_max):
+            while self._bytes > self._bytes_max and len(self._objects) > 1:
                 _, (_, dropped) = self._objects.popitem(last=False)
                 self._bytes -= len(dropped) + _OVERHEAD_BYTES
 
@@ -54,6 +54,12 @@ class ObjectCache:
             if self._bytes > self._bytes_max:
                 self._objects.clear()
                 self._bytes = 0
+
+    def drop_larger_than(self, size: int) -> None:
+        """Drops the objects of more than `size` bytes."""
+        with self._lock:
+            for key in [key for key, (_, content) in self._objects.items() if len(content) > size]:
+                self._bytes -= len(self._objects.pop(key)[1]) + _OVERHEAD_BYTES
 
     def keep_only(self, pack_numbers: Container[int]) -> None:
         """Drops the objects of all other packs."""

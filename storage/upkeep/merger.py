@@ -31,6 +31,7 @@ from quorepo.storage.git.objects.deltas import (
 )
 from quorepo.storage.git.objects.pack_entries import deflate, encode_distance, encode_header
 from quorepo.storage.git.tables.entry_types import entry_types
+from quorepo.storage.packs.fast_zlib import QUICK_STREAM_START
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import OFS_DELTA, TYPE_NAMES, EntryHeader, PackFile
 from quorepo.storage.upkeep.islands import Islands
@@ -165,7 +166,7 @@ class Merger:
                 header, end = pack.header(offset), pack.end_of(offset)
                 base = base_of(pack, offset, header)
             if base is None:
-                self._put(oid, pack.slice(offset, end))
+                self._copy_whole(oid, pack, offset, header, end)
             elif not self.allows(oid, base):
                 self._replace_delta(oid, pack, offset)
             elif base in self.numbers:
@@ -179,6 +180,15 @@ class Merger:
                 chain.append((base, pack, base_offset, pack.end_of(base_offset)))
                 continue
             chain.pop()
+
+    def _copy_whole(
+        self, oid: bytes, pack: PackFile, offset: int, header: EntryHeader, end: int
+    ) -> None:
+        """Copies a whole entry. One that a push compressed quickly is compressed again."""
+        entry = pack.slice(offset, end)
+        if entry.startswith(QUICK_STREAM_START, header.body - offset):
+            entry = entry[: header.body - offset] + deflate(pack.inflate(offset, header)[0])
+        self._put(oid, entry)
 
     def _replace_delta(self, oid: bytes, pack: PackFile, offset: int) -> None:
         """Writes an object against the nearest allowed relatives in its stored chain, or whole."""
@@ -205,10 +215,12 @@ class Merger:
 
     def write_whole(self, oid: bytes) -> None:
         """Writes an object without a base."""
-        if (entry := self._whole_entry(oid)) is None:
-            type_num, content = self._packs.get(oid)
-            entry = encode_header(type_num, len(content)) + deflate(content)
-        self._put(oid, entry)
+        pack, offset = self._packs.located(oid)
+        if _is_delta(pack, offset):
+            type_num, content = self._packs.get_at(pack, offset)
+            self._put(oid, encode_header(type_num, len(content)) + deflate(content))
+        else:
+            self._copy_whole(oid, pack, offset, pack.header(offset), pack.end_of(offset))
 
     def write_delta(
         self, oid: bytes, bases: Iterable[bytes], depth_max: int, bytes_now: int
@@ -226,8 +238,9 @@ class Merger:
         delta, base, is_shortcut = best
         stream = deflate(delta)
         if len(stream) >= _SMALL_DELTA_BYTES:  # the whole object may compress better
-            whole = self._whole_entry(oid)
-            if whole is not None and len(stream) > _DELTA_PART_MAX * len(whole):
+            pack, offset = self._packs.located(oid)
+            stored_bytes = pack.end_of(offset) - offset
+            if not _is_delta(pack, offset) and len(stream) > _DELTA_PART_MAX * stored_bytes:
                 return False
         self._put_delta(oid, base, len(delta), stream)
         if is_shortcut:
@@ -269,13 +282,6 @@ class Merger:
         if header.size > _REVERSED_BYTES_MAX or base_of(pack, offset, header) != oid:
             return None
         return reverse_delta(pack.inflate(offset, header)[0], content)
-
-    def _whole_entry(self, oid: bytes) -> bytes | None:
-        located = self._packs.locate(oid)
-        if located is None or _is_delta(*located):
-            return None
-        pack, offset = located
-        return pack.slice(offset, pack.end_of(offset))
 
     def _keeps(self, oid: bytes) -> bool:
         return self._keep is None or oid in self._keep

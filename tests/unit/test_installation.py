@@ -1,14 +1,17 @@
 """An installation can be repeated after a failure, and a missing library costs only its feature."""
 
 import os
+import runpy
 import subprocess
 import sys
 import zipfile
+import zlib
 
 from support.suites import ROOT
 
 from quorepo.rpc.cli.doctor.library_checks import check_libraries
 from quorepo.storage.markup.cmark_process import unsafe_html
+from quorepo.storage.packs import fast_zlib
 
 
 def add_wheel(folder, name):
@@ -57,3 +60,10 @@ def test_without_its_parser_markdown_stays_text_and_doctor_says_so(tmp_path, mon
     monkeypatch.setitem(sys.modules, "cmarkgfm.cmark", None)
     assert unsafe_html("*a*", 60, 100) is None
     assert "show Markdown as plain text, because cmarkgfm" in next(check_libraries()).what
+
+
+def test_without_zlib_ng_the_standard_library_serves_and_doctor_says_so(monkeypatch):
+    for module in ("zlib_ng", "zlib_ng.zlib_ng"):
+        monkeypatch.setitem(sys.modules, module, None)
+    assert runpy.run_path(fast_zlib.__file__)["zlib"] is zlib
+    assert any("more CPU, because zlib-ng" in one.what for one in check_libraries())

@@ -13,6 +13,7 @@ _LIBRARIES = (  # module, package, what builds it, and the effect of its absence
     ("cmarkgfm.cmark", "cmarkgfm", "a C compiler", "the web pages show Markdown as plain text"),
     ("re2", "google-re2", "a C++ compiler, RE2", "some searches are slow or time out"),
     ("pysequoia", "pysequoia", "Rust", "OpenPGP keys and signatures are refused"),
+    ("zlib_ng.zlib_ng", "zlib-ng", "a C compiler", "pushes and reads take more CPU"),
 )
 
 

@@ -10,6 +10,7 @@ import re
 import signal
 import subprocess
 import sys
+import zlib
 from collections.abc import Callable
 from pathlib import Path
 
@@ -49,6 +50,7 @@ from quorepo.storage.errors import CorruptPack, NotFound, QuorepoError
 from quorepo.storage.git.tables.roots import pack_roots
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.packs import fast_zlib
 from quorepo.storage.packs.pack_roots import decode_roots
 from quorepo.storage.packs.pack_set import PackCache, PackSet
 from quorepo.storage.packs.packfile import BLOB, OFS_DELTA, TREE
@@ -380,6 +382,8 @@ POINTS = sorted(
 )
 CHILD = """
 import sys
+import zlib
+from quorepo.storage.packs import fast_zlib
 from quorepo.storage.disk.layout import promote_pack, retire_packs
 from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.upkeep.upkeep_jobs import Consolidate
@@ -451,3 +455,27 @@ def test_a_merge_seeks_no_object_pack_by_pack_and_reads_trees_only_for_a_closed_
     merge(store, digests)
     assert set(searched) <= {1}
     assert (TREE in types_read) == is_closed
+
+
+@pytest.mark.parametrize("library", [zlib, fast_zlib.zlib], ids=["standard", "installed"])
+def test_a_merge_compresses_an_appended_base_fully(tmp_path, monkeypatch, library):
+    monkeypatch.setattr(fast_zlib, "zlib", library)
+    store = PackStore(tmp_path)
+    text = b"".join(b"line %d\n" % number**2 for number in range(3000))
+    base = text[:-1]
+    first = PackWriter()
+    first.ofs_delta(first.whole(BLOB, text), delta(len(text), len(base), copy(0, len(base))))
+    store.add(first.finish())
+    thin = PackWriter()
+    thin.ref_delta(object_id(BLOB, base), delta(len(base), 9, copy(0, 9)))
+    store.add(thin.finish())
+    store.fsck()
+    del store.digests[0]  # the merge leaves out the pack that has the base as a delta
+
+    def stored_base():
+        pack, offset = store.packs.located(object_id(BLOB, base))
+        return pack.read_entry(offset).compressed
+
+    assert stored_base() != zlib.compress(base)
+    switch(store, merge(store), list(store.digests))
+    assert stored_base() == zlib.compress(base)

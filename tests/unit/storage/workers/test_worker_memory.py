@@ -3,13 +3,16 @@
 import asyncio
 import contextlib
 import fcntl
+import mmap
 import struct
 import subprocess
 import sys
+from pathlib import Path
 from unittest import mock
 
 import pytest
-from support.repositories.packing import PackStore, PackWriter, copy, delta
+from support.repositories.packing import PackStore, PackWriter, copy, delta, object_id
+from support.waiting import eventually
 
 from quorepo.rpc.cli.demo.demo_folder import prepare
 from quorepo.rpc.config.node_config import load_config
@@ -173,3 +176,27 @@ for size in (4 << 20, 70 << 20, 30 << 20):
 def test_a_large_job_gets_what_the_cgroup_has_free_and_no_more(tmp_path):
     said = subprocess.check_output([sys.executable, "-c", UNDER_A_LIMIT, tmp_path], text=True)
     assert said.split() == ["small", "refused", "large"]
+
+
+async def test_an_idle_worker_gives_back_the_memory_of_a_large_push(tmp_path):
+    store = PackStore(tmp_path)
+    stored = PackWriter()
+    thin = PackWriter()
+    for number in range(8):
+        base = bytes([number]) * 10 * MIB
+        stored.whole(BLOB, base)
+        thin.ref_delta(object_id(BLOB, base), delta(len(base), 9 * MIB, copy(0, 9 * MIB)))
+    store.add(stored.finish())
+    pool = WorkerPool(1, StorageLimits(), 1)
+    await pool.start()
+    try:
+        [pid] = [worker.process.pid for worker in pool._idle]
+
+        def resident_bytes():
+            return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * mmap.PAGESIZE
+
+        small = resident_bytes() + 16 * MIB
+        await pool.run(Ingest(store.upload(thin.finish()), []), store.description(), 60)
+        await asyncio.to_thread(eventually, lambda: resident_bytes() < small, timeout_s=20)
+    finally:
+        await pool.close()
