@@ -16,11 +16,11 @@ from msgspec import Struct
 from quorepo.storage.git.objects.tree_entries import TreeEntries
 from quorepo.storage.git.tables.commit_graph import Commit
 from quorepo.storage.git.tables.commit_reader import CommitReader
-from quorepo.storage.git.tables.walk import CommitRange, commits_between
+from quorepo.storage.git.tables.walk import CommitRange
 from quorepo.storage.history.history_jobs import Question
 from quorepo.storage.history.history_source import History, is_folder
 from quorepo.storage.history.merge_base import merge_bases
-from quorepo.storage.history.rule_jobs import NewPack, changed_blobs, open_with_new
+from quorepo.storage.history.rule_jobs import NewPack, changed_blobs, new_commits, open_with_new
 from quorepo.storage.lfs_pointer import POINTER_BYTES, Pointer, parse_pointer
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.verify.fsck_blobs import ConfigSyntaxError, parse_config
@@ -56,10 +56,11 @@ class FindPointers(Job[list[FoundPointer]]):
     packs: Sequence[NewPack]
     tips: Sequence[bytes]
     accepted: Sequence[bytes]
+    commits_max: int = 0  # see `new_commits`
 
     def run(self, context: JobContext) -> list[FoundPointer]:
         reader = open_with_new(context.repository, self.packs)
-        return _new_pointers(reader, self.tips, self.accepted)
+        return _new_pointers(reader, self.tips, self.accepted, self.commits_max)
 
 
 class AllPointers(Question[list[FoundPointer]]):
@@ -74,10 +75,10 @@ class AllPointers(Question[list[FoundPointer]]):
 
 
 def _new_pointers(
-    reader: CommitReader, tips: Sequence[bytes], accepted: Sequence[bytes]
+    reader: CommitReader, tips: Sequence[bytes], accepted: Sequence[bytes], commits_max: int = 0
 ) -> list[FoundPointer]:
     roots, trees = reader.roots(tips), TreeEntries(reader.objects)
-    commits = commits_between(reader, roots.commits, reader.roots(accepted).commits)
+    commits = new_commits(reader, tips, accepted, commits_max)
     compared: list[tuple[bytes, list[bytes]]] = [(tree, []) for tree in roots.trees]
     for commit in map(reader.get, reversed(commits.new)):
         compared.append((commit.tree, [reader.get(oid).tree for oid in commit.parents]))
@@ -112,7 +113,7 @@ class FindUses(Job[list[Paths]]):
 
     def run(self, context: JobContext) -> list[Paths]:
         reader = open_with_new(context.repository, self.packs)
-        commits = _new_commits(reader, self.tips, self.accepted)
+        commits = new_commits(reader, self.tips, self.accepted)
         trees, wanted = TreeEntries(reader.objects), set(self.pointers)
         seen: set[bytes] = set()
         old = {
@@ -191,10 +192,11 @@ class FindChanges(Job[list[Paths]]):
     tips: Sequence[bytes]
     accepted: Sequence[bytes]
     paths: Sequence[bytes]
+    commits_max: int = 0  # see `new_commits`
 
     def run(self, context: JobContext) -> list[Paths]:
         reader = open_with_new(context.repository, self.packs)
-        commits = _new_commits(reader, self.tips, self.accepted)
+        commits = new_commits(reader, self.tips, self.accepted, self.commits_max)
         return _by_tip(reader, self.tips, commits, _Files(reader, self.paths).changed_by)
 
 
@@ -274,12 +276,6 @@ class _Files:
 
 def _file_or_folder(entry: _Entry) -> tuple[_Entry, bytes | None]:
     return (None, entry[1]) if entry and is_folder(entry[0]) else (entry, None)
-
-
-def _new_commits(
-    reader: CommitReader, tips: Sequence[bytes], accepted: Sequence[bytes]
-) -> CommitRange:
-    return commits_between(reader, reader.roots(tips).commits, reader.roots(accepted).commits)
 
 
 def _by_tip(

@@ -11,11 +11,12 @@ from collections.abc import Iterator, Sequence
 
 from msgspec import Struct
 
+from quorepo.storage.errors import LimitExceeded
 from quorepo.storage.git.objects.tree_entries import TreeEntries
 from quorepo.storage.git.objects.tree_modes import KIND_OF
 from quorepo.storage.git.tables.commit_graph import scan_in_memory
 from quorepo.storage.git.tables.commit_reader import CommitReader
-from quorepo.storage.git.tables.walk import commits_between
+from quorepo.storage.git.tables.walk import CommitRange, commits_between
 from quorepo.storage.history.ancestors import Ancestors
 from quorepo.storage.packs.pack_set import PackSet, PackSetDescription
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE, PackFile
@@ -23,6 +24,7 @@ from quorepo.storage.packs.stacked_packs import StackedPacks
 from quorepo.storage.upkeep.replacement import new_pack_file
 from quorepo.storage.workers.jobs import Job, JobContext
 
+COMMITS_LIMIT = "commits_max"
 _PATH_BYTES_MAX = 200  # the end of a path that a refusal shows
 
 
@@ -86,11 +88,12 @@ class FindLargeFiles(Job[list[LargeFile | None]]):
     tips: Sequence[bytes]
     accepted: Sequence[bytes]
     bytes_max: int
+    commits_max: int = 0  # see `new_commits`
 
     def run(self, context: JobContext) -> list[LargeFile | None]:
         reader = open_with_new(context.repository, self.packs)
         roots = reader.roots(self.tips)
-        commits = commits_between(reader, roots.commits, reader.roots(self.accepted).commits)
+        commits = new_commits(reader, self.tips, self.accepted, self.commits_max)
         search = _Search(reader, commits.boundary, self.bytes_max)
         found = {oid: search.in_blob(oid.hex().encode(), oid) for oid in roots.blobs}
         found |= {oid: search.in_tree(oid, []) for oid in roots.trees}
@@ -132,6 +135,22 @@ class _Search:
         for path, oid in changed_blobs(self._trees, root, bases, seen):
             if file := self.in_blob(path, oid):
                 yield file
+
+
+def new_commits(
+    reader: CommitReader, tips: Sequence[bytes], accepted: Sequence[bytes], commits_max: int = 0
+) -> CommitRange:
+    """Returns the commits that `tips` reach and the `accepted` tips do not.
+
+    Raises LimitExceeded with `COMMITS_LIMIT` if there are more than `commits_max`; 0 is no limit.
+    """
+
+    def tick(count: int) -> None:
+        if 0 < commits_max < count:
+            raise LimitExceeded(f"more than {commits_max} new commits", limit=COMMITS_LIMIT)
+
+    wants, haves = reader.roots(tips).commits, reader.roots(accepted).commits
+    return commits_between(reader, wants, haves, tick=tick)
 
 
 def changed_blobs(

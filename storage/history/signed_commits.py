@@ -26,8 +26,7 @@ from quorepo.storage.git.signatures.signature_formats import (
     verifies,
     why_ended,
 )
-from quorepo.storage.git.tables.walk import commits_between
-from quorepo.storage.history.rule_jobs import NewPack, open_with_new
+from quorepo.storage.history.rule_jobs import NewPack, new_commits, open_with_new
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.workers.jobs import Job, JobContext
 
@@ -98,14 +97,15 @@ class ListSigners(Job[tuple[set[str], set[str]]]):
     tips: Sequence[bytes]
     accepted: Sequence[bytes]
     mainline: int = 0  # this parent of each tip is accepted too; the first is 1
+    commits_max: int = 0  # see `new_commits`
 
     def run(self, context: JobContext) -> tuple[set[str], set[str]]:
         reader = open_with_new(context.repository, self.packs)
-        tips, accepted = reader.roots(self.tips).commits, [*reader.roots(self.accepted).commits]
+        tips, accepted = reader.roots(self.tips).commits, [*self.accepted]
         for tip in tips if self.mainline else ():
             accepted += reader.get(tip).parents[self.mainline - 1 : self.mainline]
         keys, callers = set(), set()
-        for oid in commits_between(reader, tips, accepted).new:
+        for oid in new_commits(reader, tips, accepted, self.commits_max).new:
             payload, signature = split_commit(reader.objects.get(oid)[1], len(oid))
             keys.add(signer_of(signature))
             callers |= _callers(payload)
@@ -128,9 +128,8 @@ class FindUnsigned(Job[list[str]]):
 
     def run(self, context: JobContext) -> list[str]:
         reader = open_with_new(context.repository, self.packs)
-        tips, accepted = reader.roots(self.tips).commits, reader.roots(self.accepted).commits
         found: dict[bytes, str] = {}
-        for oid in reversed(commits_between(reader, tips, accepted).new):
+        for oid in reversed(new_commits(reader, self.tips, self.accepted).new):
             inherited = next(filter(None, map(found.get, reader.get(oid).parents)), "")
             found[oid] = inherited or self._refusal(reader.objects, oid)
         peeled = (reader.roots([tip]).commits for tip in self.tips)

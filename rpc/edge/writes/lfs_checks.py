@@ -23,6 +23,7 @@ from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, States
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.request.rights import Identity, Resource
+from quorepo.rpc.edge.writes.new_history import find_faults
 from quorepo.rpc.edge.writes.reservations import Reservation
 from quorepo.storage.history.lfs_jobs import (
     FindChanges,
@@ -39,7 +40,7 @@ from quorepo.storage.workers.jobs import Job
 from quorepo.storage.workers.worker_pool import WorkerPool
 
 _T = TypeVar("_T")
-_Check = Callable[[list[bytes], list[bytes]], Awaitable[list[str]]]  # (tips, accepted): reasons
+_Check = Callable[[list[bytes], list[bytes], int], Awaitable[list[str]]]  # tips, then as `Find`
 
 FILES_LEFT_BEHIND = (
     "these commits point to LFS files, but the repository has none, so checkouts may fail; "
@@ -137,18 +138,11 @@ class LfsChecker:
     async def _reasons(
         self, view: RepositoryView, check: _Check, changes: Sequence[RefChange]
     ) -> list[str]:
-        """Runs `check` on each change's new commits; returns a reason for each, empty if none.
-
-        There may be very many refs, so the first pass excludes only the history of the old values
-        and of the default branch.
-        """
+        """Runs `check` on each change's new commits; returns a reason for each, empty if none."""
         refs, tips = view.refs, [change.new or b"" for change in changes]
         near = {refs[name] for name in (view.head, *(c.name for c in changes)) if name in refs}
-        reasons = await check(tips, [*near])
-        if any(reasons):
-            every = await self.states.in_thread(lambda: set(refs.values()))
-            if every != near:
-                reasons = await check(tips, [*every])
+        every = functools.partial(self.states.in_thread, lambda: set(refs.values()))
+        reasons = await find_faults(functools.partial(check, tips), near, every, len(refs))
         if refused := [tip for tip, reason in zip(tips, reasons, strict=True) if reason]:
             # To undo a forced push or a deletion must stay possible.
             former = await self.states.in_group(
@@ -164,8 +158,9 @@ class LfsChecker:
         owners: dict[bytes, str],
         tips: list[bytes],
         accepted: list[bytes],
+        commits_max: int,
     ) -> list[str]:
-        found = await self._run(view, FindChanges(packs, tips, accepted, [*owners]))
+        found = await self._run(view, FindChanges(packs, tips, accepted, [*owners], commits_max))
         return [_with_owners(_LOCKED, paths, owners) for paths in found]
 
     async def _discarded(
@@ -197,8 +192,9 @@ class LfsChecker:
         lost: frozenset[bytes],
         tips: list[bytes],
         accepted: list[bytes],
+        commits_max: int,
     ) -> list[str]:
-        found = await self._run(view, FindPointers(packs, tips, accepted))
+        found = await self._run(view, FindPointers(packs, tips, accepted, commits_max))
         pointers = [Pointer(one.oid, one.size) for one in found if one.size]  # 0 needs no file
         if not pointers:
             return [""] * len(tips)

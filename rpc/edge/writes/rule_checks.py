@@ -8,6 +8,7 @@ from __future__ import annotations
 import dataclasses
 import itertools
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from typing import TypeVar
 
 from quorepo.cluster.state.lfs_lookups import lfs_totals
@@ -20,6 +21,7 @@ from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.writes.ambiguous_names import ambiguous
+from quorepo.rpc.edge.writes.new_history import find_faults
 from quorepo.rpc.edge.writes.rule_history import held_under
 from quorepo.storage.disk.layout import new_repository_id
 from quorepo.storage.errors import PermissionDenied
@@ -253,12 +255,11 @@ class RuleChecks:
         changes: Sequence[RefChange],
         view: RepositoryView | None,
         check: str,
-        find: Callable[[RefRule, list[bytes], list[bytes]], Awaitable[list[str]]],
+        find: Callable[[RefRule, list[bytes], list[bytes], int], Awaitable[list[str]]],
     ) -> None:
         """Refuses the changes in whose new commits `find` reports a fault.
 
-        History that any ref under a `trusted` rule has is accepted. There may be very many such
-        refs, so the old values and the default branch are tried first.
+        History that any ref under a `trusted` rule has is accepted.
         """
         changes = [c for c in changes if c.new and c.new != c.expected]
         changes = [c for c in changes if c.name not in self.refused]
@@ -269,27 +270,28 @@ class RuleChecks:
         near = {change.expected for change in changes if change.expected}
         if head in refs and any(one.matches(head) for one in trusted):
             near.add(refs[head])
-        faults = await find(rule, tips, [*near]) if near else []
-        if not near or any(faults):
-            every = await self._checker.states.in_thread(
-                lambda: {oid for one in trusted for name, oid in refs.items() if one.matches(name)}
-            )
-            if not near or every != near:
-                faults = await find(rule, tips, [*every])
+        every = partial(
+            self._checker.states.in_thread,
+            lambda: {oid for one in trusted for name, oid in refs.items() if one.matches(name)},
+        )
+        faults = await find_faults(partial(find, rule, tips), near, every, len(refs))
         for change, fault in zip(changes, faults, strict=True):
             if fault:
                 self._refuse(change, rule, check, fault)
 
     async def _large_files(
-        self, rule: RefRule, tips: list[bytes], accepted: list[bytes]
+        self, rule: RefRule, tips: list[bytes], accepted: list[bytes], commits_max: int
     ) -> list[str]:
         limit = rule.max_file_bytes
-        files = await self._run(FindLargeFiles(self._packs, tips, accepted, limit))
+        files = await self._run(FindLargeFiles(self._packs, tips, accepted, limit, commits_max))
         return [_over(f"file {_shown(f.path)}", f.size, limit) if f else "" for f in files]
 
-    async def _unsigned(self, rule: RefRule, tips: list[bytes], accepted: list[bytes]) -> list[str]:
+    async def _unsigned(
+        self, rule: RefRule, tips: list[bytes], accepted: list[bytes], commits_max: int
+    ) -> list[str]:
         keys = self._checker.commit_keys
-        key_ids, callers = await self._run(ListSigners(self._packs, tips, accepted))
+        job = ListSigners(self._packs, tips, accepted, commits_max=commits_max)
+        key_ids, callers = await self._run(job)
         named = {
             caller
             for caller in sorted(callers)[:_CALLERS_MAX]

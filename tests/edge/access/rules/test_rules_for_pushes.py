@@ -7,9 +7,12 @@ import pytest
 from support.access import mint
 from support.git import refs_of
 from support.issuers import Platform
+from support.levels import raise_level
+from support.lfs_http import Lfs
 from support.ssh import make_key, needs_openssh, with_key
 
 from quorepo import errors
+from quorepo.rpc.edge.writes import new_history
 from quorepo.rpc.edge.writes.rule_checks import RuleChecks
 
 
@@ -130,6 +133,48 @@ def test_a_first_push_is_searched_only_if_a_file_is_too_large(
         assert push("main", url=api.under_test.url(f"{team}fits")) == {}
     work.commit("too large", {"file": bytes(1001)})
     assert "of 1001 bytes" in push("main", url=api.under_test.url(f"{team}large"))["main"]
+
+
+@pytest.fixture
+def develop(app, work, push, monkeypatch):
+    """The tip of a branch that is far ahead of `main`, and has deleted a large file of it."""
+    monkeypatch.setattr(new_history, "_NEAR_COMMITS_MIN", 2)
+    work.commit("large", {"large": bytes(2000)})
+    work.git("switch", "--quiet", "--create", "develop")
+    work.git("rm", "large")
+    for number in range(3):
+        work.commit(f"ahead {number}")
+    assert push("main", "develop") == {}
+    return bytes.fromhex(work.head())
+
+
+def test_no_check_rereads_a_long_lived_branch(api, admin, app, push, user, develop, monkeypatch):
+    raise_level(api.under_test)
+    admin.rules.set(app, "*", max_file_bytes=1000, require_signatures=True)
+    lfs = Lfs(api.under_test.address, app, user.token)
+    lfs.upload(b"logo")
+    lfs.lock("logo")
+    pool = type(api.under_test.edge.workers)
+    run, finished = pool.run, []
+
+    async def run_and_note(self, job, *arguments, **named):
+        result = await run(self, job, *arguments, **named)
+        if hasattr(job, "accepted"):
+            finished.append((type(job).__name__, develop in job.accepted))
+        return result
+
+    monkeypatch.setattr(pool, "run", run_and_note)
+    assert push("develop:topic") == {}
+    jobs = "FindLargeFiles", "ListSigners", "FindUnsigned", "FindChanges", "FindPointers"
+    assert finished == [(name, True) for name in jobs]
+
+
+def test_the_distance_from_the_default_branch_changes_no_verdict(admin, app, work, push, develop):
+    admin.rules.set(app, "*", max_file_bytes=1000)
+    work.commit("back, as on main", {"large": bytes(2000)})
+    assert push("develop:back") == {}
+    work.commit("changed", {"large": bytes(2001)})
+    assert list(push("develop:changed", "develop~:refs/heads/fine")) == ["changed"]
 
 
 def test_a_first_push_is_judged(api, admin, team, work, push):

@@ -1,0 +1,42 @@
+"""Chooses the accepted tips at which a check of new commits stops. Must not know the check."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from quorepo.storage.errors import LimitExceeded
+from quorepo.storage.history.rule_jobs import COMMITS_LIMIT
+
+# Takes the accepted tips and `commits_max` of `new_commits`. Returns a fault or "" for each tip.
+Find = Callable[[list[bytes], int], Awaitable[list[str]]]
+
+_NEAR_COMMITS_MIN = 50
+_REFS_PER_COMMIT = 10  # to look up so many refs costs about as much as to check one commit
+
+
+async def find_faults(
+    find: Find, near: set[bytes], all_accepted: Callable[[], Awaitable[set[bytes]]], ref_count: int
+) -> list[str]:
+    """Returns the faults beyond all accepted tips, or none if there is none beyond those in `near`.
+
+    There may be very many refs, so `near` is tried first. That walk gives up when it would cost
+    more than all refs do, as for a new branch on top of a long-lived one.
+    """
+    if not near:
+        return await find([*await all_accepted()], 0)
+    commits_max = _NEAR_COMMITS_MIN + ref_count // _REFS_PER_COMMIT if ref_count > len(near) else 0
+    try:
+        faults = await find([*near], commits_max)
+    except LimitExceeded as error:
+        if error.limit != COMMITS_LIMIT:
+            raise
+    else:
+        if any(faults) and (every := await all_accepted()) != near:
+            return await find([*every], 0)
+        return faults
+    every = await all_accepted()
+    faults = await find([*every], 0)
+    # The commits where a walk stops excuse their files, so the longer walk can find fewer faults.
+    if any(faults) and every != near and not any(await find([*near], 0)):
+        return [""] * len(faults)
+    return faults
