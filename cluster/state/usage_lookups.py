@@ -1,6 +1,6 @@
 """Reads which files repositories use, and what changed about that. The lookups only read.
 
-A *file* is a pack or an LFS file, named by its SHA-256.
+A *file* is a pack or an LFS file, named by its SHA-256. A pack's size is its `counted_bytes`.
 """
 
 from __future__ import annotations
@@ -13,11 +13,29 @@ from quorepo.cluster.state.commands import FIRST_SEEN_AHEAD_MS_MAX, REQUEST_WIND
 from quorepo.cluster.state.formats import LFS_FORMAT, PATH_FORMAT, has_format
 from quorepo.cluster.state.machine import Position
 from quorepo.cluster.state.rewind_records import last_rewind
+from quorepo.cluster.state.rows import PackRow
+from quorepo.internal.v1.log_pb2 import PackAddition
 
 _AMONG = "repository_id IN (SELECT value FROM json_each(?))"
 _ByOrigin = tuple[dict[bytes, int], dict[bytes, int]]  # inherited from a fork's source, and own
+_TRAILER_BYTES_MAX = 32
+_OVERHEAD_FACTOR_MAX = 16
+# `counted_bytes` of one row
+_COUNTED = (
+    f"max(min(pack_bytes, thin_bytes + {_TRAILER_BYTES_MAX}), pack_bytes / {_OVERHEAD_FACTOR_MAX})"
+)
 
 # ruff: noqa: S608 - only constants are put into the queries
+
+
+def counted_bytes(*packs: PackRow | PackAddition) -> int:
+    """Returns the size of packs for limits and quotas, without the delta bases that nodes appended.
+
+    A tiny delta can bring a huge base. So a fixed part of the stored size always counts, and a
+    limit still bounds the use of the disk.
+    """
+    sent = sum(min(pack.pack_bytes, pack.thin_bytes + _TRAILER_BYTES_MAX) for pack in packs)
+    return max(sent, sum(pack.pack_bytes for pack in packs) // _OVERHEAD_FACTOR_MAX)
 
 
 def living_among(storage: Connection, repository_ids: Collection[str]) -> set[str]:
@@ -28,7 +46,7 @@ def living_among(storage: Connection, repository_ids: Collection[str]) -> set[st
 
 def packs_of(storage: Connection, repository_ids: Collection[str]) -> dict[bytes, int]:
     """The sizes of the repositories' packs."""
-    query = f"SELECT digest, pack_bytes FROM packs WHERE {_AMONG}"
+    query = f"SELECT digest, {_COUNTED} FROM packs WHERE {_AMONG}"
     return dict(storage.execute(query, (json.dumps([*repository_ids]),)))
 
 
@@ -50,7 +68,7 @@ def files_of(storage: Connection, repository_ids: Collection[str]) -> dict[bytes
 def packs_by_origin(storage: Connection, repository_ids: Collection[str]) -> dict[str, _ByOrigin]:
     """Returns the sizes of each repository's packs."""
     found: dict[str, _ByOrigin] = {key: ({}, {}) for key in repository_ids}
-    query = f"SELECT repository_id, added_counter > 0, digest, pack_bytes FROM packs WHERE {_AMONG}"
+    query = f"SELECT repository_id, added_counter > 0, digest, {_COUNTED} FROM packs WHERE {_AMONG}"
     for key, is_own, digest, size in storage.execute(query, (json.dumps([*found]),)):
         found[key][is_own][digest] = size
     return found

@@ -27,6 +27,7 @@ from collections.abc import (
 from cachetools import LRUCache
 from msgspec.structs import replace
 
+from quorepo.cluster.state.usage_lookups import counted_bytes
 from quorepo.rpc.edge.access.owners import owner_name
 from quorepo.rpc.edge.access.ref_rules import rules_for
 from quorepo.rpc.edge.imports.lfs_import import LfsImport, LfsOutcome
@@ -421,7 +422,7 @@ class Fill:
                 else:
                     verified = await verification.verify(target)
         if verified.packs:
-            await self._admit({pack.digest: pack.pack_bytes for pack in verified.packs})
+            await self._admit({pack.digest: counted_bytes(pack) for pack in verified.packs})
         for _ in range(_ATTEMPTS_MAX):
             changes = await fills.changes(self._mirror, view, wants)
             by_id = [change for change in changes if change.name.startswith(BY_ID)]

@@ -32,6 +32,8 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Literal
 
+from cachetools import LRUCache
+
 from quorepo.cluster.state.rows import PackRow, PackUse
 from quorepo.rpc.config.sections import NodeSection, StorageSection
 from quorepo.rpc.edge.background import BackgroundJob, is_deletion_paused, leads
@@ -57,6 +59,7 @@ from quorepo.storage.packs.pack_set import describe
 from quorepo.storage.upkeep.delta_search import SearchOptions
 from quorepo.storage.upkeep.upkeep_jobs import Consolidate
 from quorepo.storage.upkeep.upkeep_plan import (
+    REPACK_BYTES_MIN,
     RUN_PACKS_MAX,
     SHORT,
     Bound,
@@ -84,6 +87,7 @@ _SHORT_MERGES_MAX = 8  # at a time; they mostly wait for the replicas
 _FAILURE_PAUSE_S_MAX = 3600.0
 _SHORT_SEARCH_S_MAX = 3.0  # for deltas; the short merges of other repositories wait meanwhile
 _SHORT_REFS_MAX = 20_000  # with more, listing the branches would hold up a short merge
+_SHRUNK_MAX = 10_000  # repositories remembered
 _BURST_MS = 600_000
 _GAIN_MIN = 0.1  # a new pack costs each replica a check, and the tier and the backup an upload
 
@@ -106,6 +110,7 @@ class Maintenance:
         pack_switch: PackSwitch,
         pruning: Pruning,
         repacks: Repacks,
+        full: set[str],
         reads: Reads,
         origins: Origins,
         clock: Clock,
@@ -118,6 +123,8 @@ class Maintenance:
         self._pack_switch = pack_switch
         self._pruning = pruning
         self._repacks = repacks
+        self._full = full  # the ids of the repositories where this node refused a write for room
+        self._shrunk = LRUCache[str, int](_SHRUNK_MAX)  # the revision counter of the last attempt
         self._repack_pace, self._short_search_pace = Pace(), Pace()
         self._reads = reads
         self._origins = origins
@@ -301,7 +308,10 @@ class Maintenance:
                 await self._run_with_backoff(repository_id, "long", merge)
 
     async def _repack_next(self) -> None:
-        """Runs the first repack that is due, then looks for tangled packs."""
+        """Shrinks full repositories, runs the first due repack, then looks for tangled packs."""
+        while self._full and not self._repack_pace.pause_s():
+            with self._repack_pace.timed():
+                await self._run_with_backoff(self._full.pop(), "repack", self._shrink)
         waiting = self._due.to_repack
         if (waiting or self._due.to_untangle) and not await self._leads():
             waiting.clear()
@@ -314,6 +324,26 @@ class Maintenance:
                     await self._run_with_backoff(repository_id, "repack", repack)
                 break
         await self._untangle_next()
+
+    async def _shrink(self, path: str, origin: Origin) -> None:
+        """Merges all unshared packs of a full repository, if that makes them a tenth smaller.
+
+        Other merges wait for more packs, which cannot arrive. They also spare the large packs, so
+        their results keep copies of delta bases, which then count as the user's.
+        """
+        view = await self._reads.open(path)
+        key, counter = view.repository_id, view.row.counter
+        if self._shrunk.get(key) == counter:
+            return
+        bound = Bound(min(self._bound.pack_bytes, await self._pack_switch.backlog_room()))
+
+        def choose(packs: Sequence[PackSize]) -> Sequence[PackSize]:
+            chosen = within([pack for pack in self._own(packs) if not pack.is_shared], bound, list)
+            return chosen if sum(pack.pack_bytes for pack in chosen) >= REPACK_BYTES_MIN else []
+
+        if await self._pack_switch.is_here(key):
+            await self._repeat(path, origin, choose, silent, "repack")
+            self._shrunk[key] = counter
 
     async def _untangle_next(self) -> None:
         """Checks the waiting repositories for tangled packs, until the pace asks for a pause."""

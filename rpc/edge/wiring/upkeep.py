@@ -62,6 +62,7 @@ class Upkeep(Outbound):
             pack_switch=self.pack_switch,
             pruning=self.pruning,
             repacks=repacks,
+            full=self.rule_checker.full,
             reads=self.reads,
             origins=self.origins,
             clock=self.clock,

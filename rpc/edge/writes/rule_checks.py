@@ -12,6 +12,7 @@ from functools import partial
 from typing import TypeVar
 
 from quorepo.cluster.state.lfs_lookups import lfs_totals
+from quorepo.cluster.state.usage_lookups import counted_bytes
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.git_settings import GitSection, is_hidden
 from quorepo.rpc.edge.access.commit_keys import CommitKeys
@@ -69,6 +70,8 @@ class RuleChecker:
     metrics: EdgeMetrics
     git: GitSection
     limits: StorageLimits
+    # The ids of the repositories where a write found no room. Upkeep takes them out.
+    full: set[str] = dataclasses.field(default_factory=set)
 
     def begin(self, rules: Sequence[RefRule], changes: Sequence[RefChange]) -> RuleChecks:
         """Creates the object that checks these changes against the rules. It checks nothing yet."""
@@ -107,14 +110,26 @@ class RuleChecker:
         job = SharesHistory(new, tips, accepted)
         return await self.workers.run(job, view.describe(), self.limits.worker_timeout_s)
 
-    async def own_bytes(self, view: RepositoryView | None, rules: Sequence[RefRule]) -> int:
-        """The size of a repository's packs and LFS files; 0 if no rule limits it. A fork got the
-        packs of revision 0 from its source."""
-        if view is None or not any(rule.max_repository_bytes for rule in rules):
+    async def own_bytes(
+        self,
+        view: RepositoryView | None,
+        rules: Sequence[RefRule],
+        new: Sequence[log_pb2.PackAddition] = (),
+    ) -> int:
+        """Returns the size of a repository's LFS files and packs, with the `new` ones; 0 if no rule
+        limits it. A fork got the packs of revision 0 from its source."""
+        if not any(rule.max_repository_bytes for rule in rules):
             return 0
+        if view is None:
+            return counted_bytes(*new)
         lfs = await self.states.in_group(view.group, lambda c: lfs_totals(c, view.repository_id))
-        packs = sum(pack.pack_bytes for pack in view.pack_rows if pack.added_counter)
+        packs = counted_bytes(*new, *(pack for pack in view.pack_rows if pack.added_counter))
         return packs + max(0, lfs.bytes - lfs.forked_bytes)
+
+    def note_full(self, view: RepositoryView | None) -> None:
+        """Asks upkeep to merge a repository's packs, because a limit or quota refused a write."""
+        if view is not None:
+            self.full.add(view.repository_id)
 
 
 class RuleChecks:
@@ -131,6 +146,7 @@ class RuleChecks:
         self._rules = rules
         self._matched = [(rule, [c for c in changes if rule.matches(c.name)]) for rule in rules]
         self.refused: dict[bytes, str] = {}
+        self.is_full = False  # the size of the repository was a reason
 
     def without_objects(self, push_bytes: int = 0, repository_bytes: int = 0) -> dict[bytes, str]:
         """Runs the checks that read no objects, and returns the refusals by ref name.
@@ -156,6 +172,7 @@ class RuleChecks:
                 elif 0 < rule.max_repository_bytes < repository_bytes:
                     what = _over("repository", repository_bytes, rule.max_repository_bytes)
                     self._refuse(change, rule, "repository_bytes", what)
+                    self.is_full = True
         return self.refused
 
     def by_names(

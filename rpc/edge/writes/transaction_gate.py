@@ -17,6 +17,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.path_schema import is_temporary
+from quorepo.cluster.state.usage_lookups import counted_bytes
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.ref_rules import RefRule, rules_for
 from quorepo.rpc.edge.callbacks.previews import Previews
@@ -247,13 +248,14 @@ class Gate:
         stored = view.pack_digests if view else ()
         new = [] if proposal.is_begun else [pack for pack in packs if pack.digest not in stored]
         new = [*(proposal.ahead or ()), *new]
-        added = sum(pack.pack_bytes for pack in new)
-        size = added and added + await self._rule_checker.own_bytes(view, terms.rules)
+        size = await self._rule_checker.own_bytes(view, terms.rules, new) if new else 0
         checks = self._rule_checker.begin(terms.rules, changes)
         checks.without_objects(
             push_bytes=sum(pack.thin_bytes + target.object_format.hash_bytes for pack in packs),
             repository_bytes=size,
         )
+        if checks.is_full:
+            self._rule_checker.note_full(view)
         if by_name := [change for change in proposal.changes if is_judged_by_name(change)]:
             refs, head = (view.refs, view.head) if view else ({}, b"")
             is_new = _is_first(proposal, view)
@@ -295,13 +297,14 @@ class Gate:
         Setting any one ref would store all packs.
         """
         names = [c.name for c in proposal.changes if c.new and c.name not in refused]
-        packs = {pack.digest: pack.pack_bytes for pack in proposal.verified.packs}
+        packs = {pack.digest: counted_bytes(pack) for pack in proposal.verified.packs}
         if names and not proposal.is_begun and (packs or view is None):
             try:
                 await self._quotas.admit(
                     terms.resource.path, proposal.reservation.repository_id, packs
                 )
             except QuotaExceeded as error:
+                self._rule_checker.note_full(view)
                 return dict.fromkeys(names, error.why)
         return {}
 
