@@ -2,6 +2,7 @@
 
     <data_dir>/groups/<group>/
       CURRENT, state.<generation>.sqlite3      the state machine's (cluster/state)
+      quota-totals                             disposable (rpc/edge/reads/saved_totals.py)
       repositories/<id>.git/                   bare repositories without refs
           objects/pack/pack-<sha256>.pack, .idx
       quarantine/<sha256>.pack, .idx           verified and durable, invisible to readers
@@ -73,6 +74,7 @@ class GroupLayout:
         "group",
         "lfs",
         "quarantine",
+        "quota_totals",
         "repositories",
         "retired",
         "retired_pack_folder",
@@ -86,6 +88,7 @@ class GroupLayout:
         self.group = group
         self.state_dir = self.data_dir / "groups" / str(group)
         self.state_name = self.state_dir / "CURRENT"  # looked at before every read of the state
+        self.quota_totals = self.state_dir / "quota-totals"
         self.quarantine = self.state_dir / "quarantine"
         self.retired = self.state_dir / "retired"
         self.copies = self.state_dir / "copies"  # made with the first one

@@ -17,6 +17,7 @@ import msgspec
 from quorepo.cluster.state import usage_lookups as lookups
 from quorepo.cluster.state.access_lookups import paths_of
 from quorepo.cluster.state.machine import Position, load_position
+from quorepo.cluster.state.timeline_lookups import timeline_starts
 from quorepo.rpc.edge.request.rights import Resource
 
 _LAG_MS = 10_000  # of one group behind the other
@@ -72,13 +73,27 @@ class _Files(msgspec.Struct, frozen=True, gc=False):
 _NO_FILES = _Files()
 
 
+class Totals(msgspec.Struct, frozen=True):
+    """The usage of some folders at one position of each group, without their files."""
+
+    by_folder: dict[str, tuple[int, int]]  # repositories and bytes
+    unplaced: set[str]
+    directory_index: int
+    storage: Position
+    timelines: list[dict[int, int]]  # `timeline_starts` of each group
+
+
 class FolderTallies:
     """Keeps the repository count and total bytes of some folders up to date, incrementally.
 
     Its methods block, and must not run at the same time.
+
+    With `earlier` totals it needs no first count, but yields only upper bounds: a repository that
+    has changed since then is counted on top of them. Totals that do not fit the states are ignored.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, earlier: Totals | None = None) -> None:
+        self._earlier = earlier
         self.by_folder: dict[str, Tally] = {}
         self._packs: dict[str, _Files] = {}  # of all counted repositories, by id
         self._lfs_files: dict[str, _Files] = {}
@@ -98,10 +113,30 @@ class FolderTallies:
         """Sets the folders to count. Nested ones then share the reads of their first count."""
         self.by_folder = {f: self.by_folder.get(f) or Tally(f) for f in folders}
 
+    def totals(self, directory: Connection, storage: Connection) -> Totals | None:
+        """Returns the up-to-date totals; None if no folder takes more than a page to count."""
+        self.update(directory, storage, ())
+        tallies = [tally for tally in self.by_folder.values() if tally.is_complete]
+        if self._seen is None or all(tally.repositories < _PAGE for tally in tallies):
+            return None
+        by_folder = {tally.folder: (tally.repositories, tally.total_bytes) for tally in tallies}
+        return Totals(by_folder, set(self._unplaced), *self._seen, _timelines(directory, storage))
+
     def update(self, directory: Connection, storage: Connection, folders: Collection[str]) -> None:
         """Brings all tallies up to these states, and counts one page of each incomplete folder."""
         seen, self._seen = self._seen, None  # after an error, everything is counted again
         index, now = load_position(directory).applied_index, load_position(storage)
+        earlier, self._earlier = self._earlier, None
+        if (
+            earlier is not None
+            and earlier.timelines == _timelines(directory, storage)
+            and earlier.directory_index <= index
+            and earlier.storage.applied_index <= now.applied_index
+        ):
+            for folder, usage in earlier.by_folder.items():
+                self.by_folder[folder] = Tally(folder, *usage, is_complete=True)
+            self._unplaced = earlier.unplaced
+            seen = earlier.directory_index, earlier.storage
         if not (seen and self.by_folder and self._follow(directory, storage, *seen, now)):
             self.by_folder, self._packs, self._lfs_files = {}, {}, {}
             # This node may not have applied the paths of the newest repositories yet.
@@ -186,3 +221,7 @@ class FolderTallies:
     def _tallies_above(self, parent: str) -> tuple[Tally, ...]:
         folders = dict.fromkeys(Resource(f"{parent}/").scopes)
         return tuple(self.by_folder[folder] for folder in folders if folder in self.by_folder)
+
+
+def _timelines(*states: Connection) -> list[dict[int, int]]:
+    return [timeline_starts(state) for state in states]

@@ -26,6 +26,7 @@ from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.folder_tallies import FolderTallies, Tally
 from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.saved_totals import load_totals, save_totals
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.rpc.edge.request.request_context import RequestContext, current_request
 from quorepo.rpc.edge.request.rights import Resource
@@ -37,6 +38,7 @@ from quorepo.v1 import rule_pb2
 log = logging.getLogger(__name__)
 
 _T = TypeVar("_T")
+_U = TypeVar("_U")
 
 _FOLLOW_INTERVAL_S = 30.0
 
@@ -98,6 +100,10 @@ class Quotas:
         self._tasks = tasks
         self._metrics = metrics
         self._tallies = FolderTallies()
+        self._file = reads.states.layout(GROUP_DIRECTORY).quota_totals
+        self._saved = load_totals(self._file)
+        # Upper bounds of the tallies, until their first count has ended.
+        self._bounds = FolderTallies(self._saved) if self._saved else None
         self._held: dict[str, _Held] = collections.defaultdict(_Held)
         self._lock = asyncio.Lock()
         self._folders: set[str] = set()  # that had quotas at the log index `_rules_index`
@@ -148,17 +154,31 @@ class Quotas:
         ended = {w for w in writers if w.task.done() and w.ctx not in self._guard.contexts}
         await self._reads.states.confirm()
 
-        def judge() -> list[QuotaExceeded | None]:
-            held_bytes = {folder: self._release(folder, ended) for folder in folders}
+        def judge(
+            tallies: FolderTallies, portions: Iterable[Mapping[bytes, int]]
+        ) -> list[QuotaExceeded | None]:
+            held = {folder: self._release(tallies, folder, ended) for folder in folders}
             found = []
             for files in portions:
-                refusal = self._refusal(quotas, held_bytes, path, repository_id, files)
+                refusal = self._refusal(tallies, quotas, held, path, repository_id, files)
                 found.append(refusal)
                 for folder in folders if reserve and refusal is None else ():
-                    held_bytes[folder] += self._hold(folder, writer, path, repository_id, files)
+                    held[folder] += self._hold(tallies, folder, writer, path, repository_id, files)
             return found
 
-        return await self._with_tallies(folders, judge)
+        if bounds := self._bounds:  # they can admit a write, but only the count can refuse one
+            together = {digest: size for files in portions for digest, size in files.items()}
+
+            def fits() -> bool:
+                return not (bounds.incomplete(folders) or any(judge(bounds, [together])))
+
+            if await self._locked(lambda d, s: bounds.update(d, s, folders), lambda _: fits()):
+                return [None] * len(portions)
+        found = await self._with_tallies(folders, lambda: judge(self._tallies, portions))
+        for refusal in filter(None, found):
+            check = "total_bytes" if refusal.excess_bytes else "repositories"
+            self._metrics.rule_refusals.labels(check).inc()
+        return found
 
     def job(self) -> BackgroundJob:
         """Returns the job that counts the folders with quotas, so that a write finds little to
@@ -178,6 +198,11 @@ class Quotas:
         if self._folders or self._tallies.by_folder:
             for folder in await self._with_tallies((), track):
                 await self._with_tallies([folder], lambda: None)
+            totals = await self._locked(self._tallies.totals, lambda totals: totals)
+            if totals != self._saved:
+                await asyncio.to_thread(save_totals, self._file, totals)
+                self._saved = totals
+        self._bounds = None
 
     def _follow_rules(self, directory: Connection) -> None:
         if not uses_access(directory):
@@ -195,52 +220,68 @@ class Quotas:
 
     async def _with_tallies(self, folders: Collection[str], then: Callable[[], _T]) -> _T:
         """Calls `then` while the tallies are up to date, and no thread changes them."""
-        directory, storage = map(self._reads.states.reader, (GROUP_DIRECTORY, GROUP_STORAGE))
-
-        def update() -> None:
-            directory.read(lambda d: storage.read(lambda s: self._tallies.update(d, s, folders)))
-
-        async def locked() -> list[_T]:
-            async with self._lock:
-                await self._reads.states.in_thread(update)
-                return [] if self._tallies.incomplete(folders) else [then()]
-
         while True:  # writes to other folders get the lock between two pages of a first count
-            # A cancelled caller must not free the lock while the thread runs.
-            done: list[_T] = await shielded(self._tasks.spawn(locked(), "count for quotas"))
+            done = await self._locked(
+                lambda d, s: self._tallies.update(d, s, folders),
+                lambda _: [] if self._tallies.incomplete(folders) else [then()],
+            )
             if done:
                 return done[0]
+
+    async def _locked(
+        self, count: Callable[[Connection, Connection], _U], then: Callable[[_U], _T]
+    ) -> _T:
+        """Calls `count` in a thread with both states, and `then` with its result, in one turn."""
+        directory, storage = map(self._reads.states.reader, (GROUP_DIRECTORY, GROUP_STORAGE))
+
+        def read() -> _U:
+            return directory.read(lambda d: storage.read(lambda s: count(d, s)))
+
+        async def locked() -> _T:
+            async with self._lock:
+                return then(await self._reads.states.in_thread(read))
+
+        # A cancelled caller must not free the lock while the thread runs.
+        result: _T = await shielded(self._tasks.spawn(locked(), "count for quotas"))
+        return result
 
     def _stored(self, path: str) -> list[Quota]:
         return _quotas(
             self._directory.rows(access_lookups.policies_on, RULE, Resource(path).scopes)
         )
 
-    def _release(self, folder: str, ended: Collection[_Writer]) -> int:
+    def _release(self, tallies: FolderTallies, folder: str, ended: Collection[_Writer]) -> int:
         """Frees the room of the writes that are counted or over. Returns the bytes still held."""
-        held, counted = self._held[folder], self._tallies.by_folder[folder].sizes
+        held, counted = self._held[folder], tallies.by_folder[folder].sizes
         held.files = {k: v for k, v in held.files.items() if k not in counted and v[0] not in ended}
         held.paths = {
             path: (writer, key)
             for path, (writer, key) in held.paths.items()
             if writer not in ended
-            and not self._tallies.has(folder, key or self._directory.resource(path).repository_id)
+            and not tallies.has(folder, key or self._directory.resource(path).repository_id)
         }
         return sum(size for _writer, size in held.files.values())
 
     def _hold(
-        self, folder: str, writer: _Writer, path: str, key: str, files: Mapping[bytes, int]
+        self,
+        tallies: FolderTallies,
+        folder: str,
+        writer: _Writer,
+        path: str,
+        key: str,
+        files: Mapping[bytes, int],
     ) -> int:
         """Reserves room for files in a folder's quota. Returns the bytes that are newly held."""
-        held, new = self._held[folder], _new_to(self._tallies.by_folder[folder], files)
+        held, new = self._held[folder], _new_to(tallies.by_folder[folder], files)
         more_bytes = sum(size for digest, size in new.items() if digest not in held.files)
         held.files.update((digest, (writer, size)) for digest, size in new.items())
-        if not self._tallies.has(folder, key):
+        if not tallies.has(folder, key):
             held.paths[path] = writer, key
         return more_bytes
 
     def _refusal(
         self,
+        tallies: FolderTallies,
         quotas: Iterable[Quota],
         held_bytes: Mapping[str, int],
         path: str,
@@ -248,21 +289,20 @@ class Quotas:
         files: Mapping[bytes, int],
     ) -> QuotaExceeded | None:
         for folder, name, bytes_max, count_max in quotas:
-            tally, held = self._tallies.by_folder[folder], self._held[folder]
+            tally, held = tallies.by_folder[folder], self._held[folder]
             count = tally.repositories + len(held.paths) - (path in held.paths)
             new = _new_to(tally, files)
             more = sum(new.values())
             used = tally.total_bytes + held_bytes[folder]
             used -= sum(held.files[digest][1] for digest in new if digest in held.files)
-            if 0 < count_max <= count and not self._tallies.has(folder, repository_id):
+            if 0 < count_max <= count and not tallies.has(folder, repository_id):
                 check, what = "repositories", f"another repository ({count} of {count_max} exist)"
             elif more and 0 < bytes_max < used + more:
                 check, what = "total_bytes", f"{more} more bytes ({used} of {bytes_max} are used)"
             else:
                 continue
-            is_new = check == "total_bytes" and not self._tallies.has(folder, repository_id)
+            is_new = check == "total_bytes" and not tallies.has(folder, repository_id)
             hint = "; a fork is charged for its source's packs, unless it is separate" * is_new
-            self._metrics.rule_refusals.labels(check).inc()
             excess = used + more - bytes_max if check == "total_bytes" else 0
             return QuotaExceeded(f"{what} prohibited by {name}", folder, hint, excess)
         return None

@@ -1,11 +1,13 @@
 """Nothing takes a folder over its quota, and `usage` tells what the caller's repositories use."""
 
+import dataclasses
 import json
 import random
 import re
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 
+import msgspec
 import pytest
 from support.access import add_user, grant
 from support.cli import runner
@@ -20,6 +22,8 @@ from quorepo import errors
 from quorepo.cluster.state import usage_lookups
 from quorepo.cluster.state.levels import level_of
 from quorepo.rpc.edge.reads import folder_tallies
+from quorepo.rpc.edge.reads.saved_totals import load_totals, save_totals
+from quorepo.rpc.edge.writes.quotas import Quotas
 from quorepo.types import FileAction, Signature
 from quorepo.v1 import rule_pb2
 
@@ -215,6 +219,58 @@ def test_changes_between_the_pages_of_a_first_count_are_counted(api, client, tea
     for folder in folders:
         usage, tally = client.rules.usage(folder), tallies.by_folder[folder]
         assert (tally.repositories, tally.total_bytes) == (usage.repositories, usage.total_bytes)
+
+
+@pytest.fixture
+def saved(api, client, team, monkeypatch):
+    """The file with the totals of a folder of several pages, which uses 30 of its 100 kB."""
+    monkeypatch.setattr(folder_tallies, "_PAGE", 2)
+    client.rules.set(f"{team}/", "*", max_total_bytes=100_000, max_repositories=6)
+    for name in "abc":
+        filled(client, f"{team}/{name}")
+    api.under_test.do(api.under_test.edge.quotas.job().step())
+    return api.under_test.edge.states.layout(0).quota_totals
+
+
+def after_a_start(api, team, *sizes):
+    """Returns whether each file of a new repository is admitted, and whether that took a count."""
+    edge = api.under_test.edge
+    quotas = Quotas(edge.directory, edge.guard, edge.reads, edge.tasks, edge.metrics)
+
+    async def write():
+        portions = ([{random.randbytes(32): size}] for size in sizes)
+        return [await quotas.refusals(f"{team}/new", "", one) == [None] for one in portions]
+
+    return api.under_test.do(write()), bool(quotas._tallies.by_folder)
+
+
+def test_after_a_start_only_a_write_near_the_quota_waits_for_the_count(api, client, team, saved):
+    assert after_a_start(api, team, 65_000) == ([True], False)
+    assert after_a_start(api, team, 65_000, 10_000) == ([True, False], True)
+    Lfs(api.under_test.address, f"{team}/a").upload(random.randbytes(20_000))
+    client.repositories.rename(filled(client, f"{team}-outside", 20_000).path, f"{team}/d")
+    assert after_a_start(api, team, 15_000) == ([True], False)
+    assert after_a_start(api, team, 25_000) == ([True], True)
+    assert after_a_start(api, team, 35_000) == ([False], True)
+    for name in "ef":
+        client.repositories.create(f"{team}/{name}")
+    assert after_a_start(api, team, 1) == ([False], True)
+
+
+def test_saved_totals_of_another_state_or_with_damage_are_ignored(api, team, saved):
+    totals = load_totals(saved)
+    content = saved.read_bytes()
+    for fields in (
+        {"timelines": [{1: 0, 2: 5}, totals.timelines[1]]},
+        {"timelines": [totals.timelines[0], {1: 0, 2: 5}]},
+        {"directory_index": 10**9},
+        {"storage": dataclasses.replace(totals.storage, applied_index=10**9)},
+    ):
+        save_totals(saved, msgspec.structs.replace(totals, **fields))
+        assert after_a_start(api, team, 1) == ([True], True)
+    for damaged in (b"", content[:-1], bytes(32) + content[32:]):
+        saved.write_bytes(damaged)
+        assert after_a_start(api, team, 1) == ([True], True)
 
 
 def test_an_erasure_frees_quota(api, client, team):
