@@ -7,10 +7,11 @@ Owns what is merged when, the order of the steps and the retries:
     copy      to every replica that can be reached; each checks it before it acknowledges it
     switch    ReplacePacks; refused when the packs changed meanwhile, and then all over
 
-Four jobs start the automatic runs (rpc/edge/DESIGN.md, "How many packs a repository has"): short
+Five jobs start the automatic runs (rpc/edge/DESIGN.md, "How many packs a repository has"): short
 merges of repositories that have just got too many packs, the long merges that those leave over,
-repacks, and the regular search. The search also starts prunes, which pruning.py carries out. An
-evicted repository is left alone, unless it has too many packs.
+repacks, merges of repositories that are at a limit, and the regular search. The search also starts
+prunes, which pruning.py carries out. An evicted repository is left alone, unless it has too many
+packs.
 
 The node that was asked builds; the automatic runs are those of the node that leads the storage
 group, so that normally one node does them. Nothing depends on that: two nodes that consolidate one
@@ -124,6 +125,7 @@ class Maintenance:
         self._pruning = pruning
         self._repacks = repacks
         self._full = full  # the ids of the repositories where this node refused a write for room
+        self._shrink_pace = Pace()  # a user waits, so the pauses of other repacks must not apply
         self._shrunk = LRUCache[str, int](_SHRUNK_MAX)  # the revision counter of the last attempt
         self._repack_pace, self._short_search_pace = Pace(), Pace()
         self._reads = reads
@@ -234,6 +236,13 @@ class Maintenance:
             BackgroundJob(
                 "repacks", self._repack_next, pause_s, stops_first=True, hangs_after_s=math.inf
             ),
+            BackgroundJob(
+                "full repositories",
+                self._shrink_full,
+                lambda: max(search_s / _REPACK_LOOKS, self._shrink_pace.pause_s()),
+                stops_first=True,
+                hangs_after_s=math.inf,
+            ),
         ]
 
     async def _cancel_short_merges(self) -> None:
@@ -308,10 +317,7 @@ class Maintenance:
                 await self._run_with_backoff(repository_id, "long", merge)
 
     async def _repack_next(self) -> None:
-        """Shrinks full repositories, runs the first due repack, then looks for tangled packs."""
-        while self._full and not self._repack_pace.pause_s():
-            with self._repack_pace.timed():
-                await self._run_with_backoff(self._full.pop(), "repack", self._shrink)
+        """Runs the first repack that is due, then looks for tangled packs."""
         waiting = self._due.to_repack
         if (waiting or self._due.to_untangle) and not await self._leads():
             waiting.clear()
@@ -324,6 +330,14 @@ class Maintenance:
                     await self._run_with_backoff(repository_id, "repack", repack)
                 break
         await self._untangle_next()
+
+    async def _shrink_full(self) -> None:
+        """Shrinks the full repositories, until the pace asks for a pause."""
+        while self._full:
+            with self._shrink_pace.timed():
+                await self._run_with_backoff(self._full.pop(), "repack", self._shrink)
+            if self._shrink_pace.pause_s():
+                return
 
     async def _shrink(self, path: str, origin: Origin) -> None:
         """Merges all unshared packs of a full repository, if that makes them a tenth smaller.

@@ -30,7 +30,10 @@ def push(api, client, team, work, option):
 
 
 def repack(api):
-    api.under_test.do(api.under_test.edge.maintenance._repack_next())
+    edge = api.under_test.edge
+    [job] = (job for job in edge.maintenance.jobs() if job.name == "full repositories")
+    while edge.rule_checker.full:
+        api.under_test.do(job.step())
 
 
 def test_bases_count_only_enough_to_bound_the_disk(api, client, team, push):
