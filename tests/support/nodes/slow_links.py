@@ -19,6 +19,8 @@ import time
 
 _TUNSETIFF, _TUN_WITH_VNET_HEADER = 0x400454CA, 0x5001
 _TUNSETOFFLOAD, _CHECKSUM_AND_TSO = 0x400454D0, 3  # large segments pass whole, which saves CPU
+# Below this, one large segment would fill the queue, and all packets behind it would be dropped.
+_TSO_MBIT_MIN = 10
 _IP = 10  # where the IP header begins
 
 
@@ -28,6 +30,7 @@ class Links:
     def __init__(self, sites, rtt_s=0, mbit=0, loss=0, queue_s=0):
         self._sites, self._rtt_s, self._loss, self._queue_s = sites, rtt_s, loss, queue_s
         self._byte_s = 8e-6 / mbit if mbit else 0
+        self.offloads = 0 if 0 < mbit < _TSO_MBIT_MIN else _CHECKSUM_AND_TSO
         self._busy_until = collections.defaultdict(float)
 
     def arrival(self, source, target, size):
@@ -52,6 +55,7 @@ def main():
                 return
             if arguments := json.loads(line):
                 links = Links(*arguments)
+                fcntl.ioctl(device, _TUNSETOFFLOAD, links.offloads)
             print(json.dumps(list(carried.items())), flush=True)
         if device in readable and (packet := os.read(device, 70_000))[_IP] >> 4 == 4:
             pair = tuple(socket.inet_ntoa(packet[_IP + at : _IP + at + 4]) for at in (12, 16))
