@@ -477,6 +477,7 @@ class _Core:
             self._metrics.peer_round_trip,
         )
         self._members.round_trip_s = watch.round_trip_s
+        driver.round_trip_s = watch.round_trip_s
         driver.advanced_at = watch.advanced_at
         self._background.spawn(watch.run(), "watch members")
         for group in GROUPS:

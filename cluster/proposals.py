@@ -122,6 +122,7 @@ class ProposalDriver:
         self._left: dict[str, set[asyncio.Task[object]]] = {}  # by replica
         # When another node's replica of a group was last seen catching up (`time.monotonic`).
         self.advanced_at: Callable[[str, int], float] = lambda node, group: -math.inf
+        self.round_trip_s: Callable[[str], float] = lambda node: 0.0
 
     async def propose(
         self, group: int, command: log_pb2.Command, timeout_s: float, payload: bytes = b""
@@ -289,6 +290,7 @@ class ProposalDriver:
         )
         copies.pull = lambda peer, source, sent: stager.pull(peer, source, sent, header)
         copies.size_bytes = header.pack_bytes
+        copies.round_trip_s = self.round_trip_s
         return copies
 
     def refusal_by_level(self, command: log_pb2.Command) -> Answer | None:

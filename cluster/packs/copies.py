@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import math
 import re
 import time
 from collections.abc import Callable, Collection, Coroutine, Sequence
@@ -22,7 +23,9 @@ from quorepo.storage.errors import Unavailable
 _LOOK_INTERVAL_S = 0.1
 _RETRY_INTERVAL_S = 0.02
 _PULL_START_S = 2.0
-_OWN_LINK_FACTOR = 4  # a copy that is this much further than another does not share its link
+_AHEAD_FACTOR = 4  # a copy that is this much further than the preferred one is kept instead
+_NEAR_S = 0.025  # the round trip between two busy nodes of one site
+_FAR_FACTOR = 4  # a peer with this many times the round trip of a near one is at another site
 
 Copying = Coroutine[Any, Any, None]
 Send = Callable[[PeerAddress, Progress], Copying]
@@ -47,6 +50,7 @@ class Copies:
     # `pull(peer, source, progress)`; without it this node sends every copy.
     pull: Callable[[PeerAddress, PeerAddress, Progress], Copying] | None = None
     size_bytes: int = 0
+    round_trip_s: Callable[[str], float] = lambda node: 0.0  # 0 if it is unknown
 
     def __post_init__(self) -> None:
         self.running: dict[str, Copy] = {}
@@ -79,7 +83,11 @@ class Copies:
 
     def may_succeed(self) -> bool:
         """Returns whether the running copies can reach a majority or, after that, the leader."""
-        coming = self.with_copy(lambda progress: progress.is_alive)
+        coming = self.with_copy(lambda progress: progress.is_alive or progress.is_narrow)
+        if self.status().leader is None and any(
+            c.progress.is_narrow for c in self.running.values()
+        ):
+            return self.is_majority(coming)  # a full link can hide the leader for some seconds
         return (self.is_enough if self.is_majority(self.holders) else self.is_majority)(coming)
 
     async def to_majority(self, timeout_s: float, waiting: Callable[[], None]) -> Sequence[str]:
@@ -157,7 +165,7 @@ class Copies:
                 if source in self.holders and {replica, source} <= replicas.keys():
                     self._start_pull(replicas[replica], _address(replicas[source]))
         if self.pull is not None:
-            self._keep_one_slow_copy({one for one in replicas if replicas[one].votes})
+            self._keep_one_slow_copy(replicas.values())
 
     def _start_pull(self, replica: log_pb2.Replica, source: PeerAddress) -> None:
         pull = self.pull
@@ -165,17 +173,38 @@ class Copies:
         self._pulling.add(replica.replica_id)
         self.start(replica, lambda peer, progress: pull(peer, source, progress))
 
-    def _keep_one_slow_copy(self, voters: set[str]) -> None:
-        sent = {one: c.progress.sent_bytes for one, c in self.running.items() if c.progress.is_slow}
+    def _keep_one_slow_copy(self, replicas: Collection[log_pb2.Replica]) -> None:
+        sent = {one: self.running[one].progress.sent_bytes for one in self._sharing_link(replicas)}
         if len(sent) <= 1:
             return
         leader = self.status().leader
+        voters = {r.replica_id for r in replicas if r.votes}
         kept = max(sent, key=lambda one: (one == leader, one in voters, sent[one]))
+        # TCP shares a link unevenly, so a copy that is far ahead need not have a link of its own.
+        # It must be moving, though: the buffers of a hung peer also take megabytes.
+        ahead_bytes = min(_AHEAD_FACTOR * sent[kept], self.size_bytes / 2)
+        moving = [one for one in sent if self.running[one].progress.is_narrow]
+        ahead = [one for one in moving if sent[one] >= ahead_bytes]
+        kept = max([kept, *ahead], key=lambda one: sent[one])
         for one in sent.keys() - self._pulling - {kept}:
-            if sent[one] < min(_OWN_LINK_FACTOR * sent[kept], self.size_bytes / 2):
+            if sent[one] < min(_AHEAD_FACTOR * sent[kept], self.size_bytes / 2):
                 self.running.pop(one).task.cancel()
                 moved = [waiting for waiting, source in self._sources.items() if source == one]
                 self._sources.update(dict.fromkeys([one, *moved], kept))
+
+    def _sharing_link(self, replicas: Collection[log_pb2.Replica]) -> list[str]:
+        """Returns the replicas with slow copies, without the near ones if others are far.
+
+        Those are only busy. If they pulled from a far replica, the file would cross the link back.
+        """
+        slow = {one for one, copy in self.running.items() if copy.progress.is_slow}
+        trips_s = {
+            r.replica_id: self.round_trip_s(r.node) or math.inf
+            for r in replicas
+            if r.replica_id in slow
+        }
+        near_s = min(_NEAR_S, max(trips_s.values(), default=0) / _FAR_FACTOR)
+        return [one for one, trip_s in trips_s.items() if trip_s >= near_s]
 
     def with_copy(self, counts: Callable[[Progress], bool] = lambda _: True) -> set[str]:
         """Returns the holders, the replicas whose copy counts, and those that will pull it."""

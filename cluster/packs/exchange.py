@@ -360,6 +360,8 @@ class PackExchange:
         """Answers a PullPack call. Raises as `fetch`."""
         header, source = request.pack, PeerAddress(request.source_node, request.source_address)
         work_for(Work(header.request_id))  # this task ends with the call
+        # If the entry overtook this call, the gate fetches from the leader, perhaps over the link.
+        self._interrupt_fetch(header, header.pack_bytes // 2)
         fetch, told = asyncio.create_task(self.fetch([source], header)), None
         try:
             while not fetch.done():
@@ -482,11 +484,9 @@ class PackExchange:
         sender: str,
     ) -> bool:
         """Stores a staged pack durably; true when it was here before."""
-        layout, key = self._layout(header.group), (header.group, header.digest)
-        if (fetch := self._running_fetches.get(key)) and not (
-            fetch[0].received_bytes or header.growing
-        ):
-            self._running_fetches.pop(key)[1].reschedule(0)
+        layout = self._layout(header.group)
+        if not header.growing:
+            self._interrupt_fetch(header, 0)
         async with self._arriving(header):
             if await self._has(layout, header):
                 return True
@@ -509,6 +509,8 @@ class PackExchange:
             async for message in watchdog.each(messages):
                 if isinstance(message, peer_pb2.StagePackRequest) and message.grown:
                     incoming.is_grown, watchdog.silent_s_max = True, self._silence_s(header)
+                    # This message queued behind megabytes, so a fetch may have stopped waiting.
+                    self._interrupt_fetch(header, header.pack_bytes // 2)
                 if (header.group, header.digest) in self._fetches:
                     self._fetched_at[header.group] = time.monotonic()
                 if pace is not None:
@@ -569,8 +571,9 @@ class PackExchange:
         self._fetches.append(key)
         try:
             await self._await_streams(key)
-            while not await self._fetch_unless_staged(layout, peers, header, pace):  # noqa: ASYNC110
-                await asyncio.sleep(self._limits.retry_interval_s)  # the staged copy gets its turn
+            while not await self._fetch_unless_staged(layout, peers, header, pace):
+                await asyncio.sleep(self._limits.retry_interval_s)  # the other copy gets its turn
+                await self._await_streams(key)
         finally:
             self._fetches.remove(key)
 
@@ -581,7 +584,7 @@ class PackExchange:
         header: peer_pb2.PackHeader,
         pace: RateLimit | None,
     ) -> bool:
-        """Fetches a pack; returns False if it gave way to a staged copy before its first byte.
+        """Fetches a pack; returns False if it gave way to a staged, streamed or pulled copy.
 
         An entry can overtake the start of that copy, and the pack would then cross the link twice.
         """
@@ -604,6 +607,15 @@ class PackExchange:
             finally:
                 self._running_fetches.pop(key, None)
         return True
+
+    def _interrupt_fetch(self, header: peer_pb2.PackHeader, received_bytes_max: int) -> None:
+        """Makes a running fetch of the pack give way, unless it has received more than so much."""
+        key = (header.group, header.digest)
+        if key in self._running_fetches:
+            incoming, stop = self._running_fetches[key]
+            if incoming.received_bytes <= received_bytes_max:
+                del self._running_fetches[key]
+                stop.reschedule(0)
 
     async def _await_streams(self, key: tuple[int, bytes]) -> None:
         """Waits for the rest of a file that is being streamed here, but not for a slow client."""

@@ -18,6 +18,9 @@ T = TypeVar("T")
 SMALL_BYTES_MAX = 128 * 1024
 _LOOK_INTERVAL_S = 1.0
 _UNREACHED_LOOKS_MAX = 3
+# A copy that fills a narrow link can break Raft's connection itself, and its writes wait for
+# seconds while the socket buffer drains. Ending it then would send the whole file again.
+_NARROW_UNREACHED_LOOKS_MAX = 20
 _QUEUED_FACTOR = 10  # a transfer may be silent this much longer behind others from the same peer
 _SLOW_BYTES_PER_S = 10e6
 _JUDGED_AFTER_S = 1.0
@@ -41,9 +44,14 @@ class Progress:
 
     @property
     def is_slow(self) -> bool:
-        """Whether the copy moves steadily over a narrow link."""
+        """Whether the link is narrow, or a live peer has blocked the current write for long."""
         if self.is_alive and time.monotonic() > self.write_began_at + _BLOCKED_S:
             return True
+        return self.is_narrow
+
+    @property
+    def is_narrow(self) -> bool:
+        """Whether several completed writes have shown a narrow link."""
         return self.writing_s >= max(_JUDGED_AFTER_S, self.sent_bytes / _SLOW_BYTES_PER_S)
 
 
@@ -71,7 +79,8 @@ class Watchdog:
             unreached = 0 if self.progress.is_alive else unreached + 1
             heard_at = max(began, self.received_at.get(self.node, 0))
             ends = min(heard_at + self.silent_s_max, began + _QUEUED_FACTOR * self.silent_s_max)
-            if unreached >= _UNREACHED_LOOKS_MAX or time.monotonic() > ends:
+            looks = _NARROW_UNREACHED_LOOKS_MAX if self.progress.is_narrow else _UNREACHED_LOOKS_MAX
+            if unreached >= looks or time.monotonic() > ends:
                 timeout.reschedule(0)
             else:
                 timer = loop.call_later(_LOOK_INTERVAL_S, look)

@@ -8,10 +8,14 @@ import time
 from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
+from google.protobuf.json_format import ParseDict
 from support.git import ENVIRONMENT, WorkTree
 from support.git_lfs import LfsTree
 from support.nodes.sites import CALM, cluster_at_sites
 from support.waiting import eventually
+
+from quorepo.rpc.edge.health.slowness import round_trips
+from quorepo.v1 import cluster_pb2
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(900)]
 slow = pytest.mark.slow
@@ -59,6 +63,18 @@ def wait_until_served(sites, work):
         eventually(lambda node=node: work.head() in refs_at(node), timeout_s=200)
 
 
+def wait_until_measured(sites, node, places):
+    """Waits until a node's round trips show the new links, as they would at real sites."""
+    far = {one for site in places.split("|") if node not in site.split() for one in site.split()}
+
+    def measured_far():
+        status = sites.api(node, "ClusterService/GetStatus")
+        trips_ms = round_trips(ParseDict(status, cluster_pb2.GetStatusResponse()))
+        return {one for one in sites.names if trips_ms.get((node, one), 0) > 100}
+
+    eventually(lambda: measured_far() == far)
+
+
 @contextlib.contextmanager
 def crossing_once(sites, work, size):
     """Checks what the links carry until every node serves the push."""
@@ -104,6 +120,7 @@ class TestOneCluster:
         self, sites, folder, places, node, tree, size, mbit
     ):
         sites.link(places, mbit=mbit)
+        wait_until_measured(sites, node, places)
         with crossing_once(sites, work := tree(folder), size):
             print(f"{push(sites, node, work, size):.1f} s")
 
@@ -112,6 +129,7 @@ class TestOneCluster:
         large, other = WorkTree(folder), WorkTree(folder.with_name("other"))
         push(sites, "n3", other)
         sites.link("n1 n2 far | n3", mbit=20)
+        wait_until_measured(sites, "n1", "n1 n2 far | n3")
         with crossing_once(sites, large, 50 * MB):
             push(sites, "n1", large, 50 * MB)
             sites.api("n1", "ClusterService/TransferLeader", check=False, to_node="n3")

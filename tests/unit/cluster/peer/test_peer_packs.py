@@ -513,3 +513,50 @@ async def test_a_fetch_waits_for_a_stream_unless_its_client_holds_it_up(lab, mon
     resume.set()
     await asyncio.gather(stream, fetch)
     assert counted(two, "fetch_in") == (not is_grown)
+
+
+async def start_slow_fetch(node, source):
+    """Returns a fetch of LARGE that has received one chunk and gets no further."""
+    chunks = []
+
+    async def pace(size):
+        chunks.append(size)
+        if len(chunks) > 1:
+            await asyncio.Event().wait()
+
+    fetch = asyncio.create_task(node.packs.fetch([source.peer], LARGE.header, pace=pace))
+    await wait_until(lambda: len(chunks) > 1)
+    return fetch
+
+
+async def test_a_fetch_gives_way_to_a_late_pull(lab):
+    far, near, node = [await lab.node(name) for name in ("n1", "n2", "n3")]
+    LARGE.put(far.layout)
+    LARGE.put(near.layout)
+    fetch = await start_slow_fetch(node, far)
+    await far.packs.pull(node.peer, near.peer, Progress(), LARGE.header)
+    await fetch
+    assert node.held.has(1, LARGE.header.digest)
+    assert counted(near, "fetch_out") == 1
+
+
+async def test_a_fetch_gives_way_to_a_stream_that_reports_its_whole_file_late(lab, monkeypatch):
+    monkeypatch.setattr(exchange, "_GROWN_WAIT_S", 0)
+    one, two = await lab.node("n1"), await lab.node("n2")
+    LARGE.put(one.layout)
+    grown = asyncio.Event()
+
+    async def batches():
+        yield LARGE.pack[:100]
+        await grown.wait()
+        yield LARGE.pack[100:] + LARGE.index
+
+    stream = asyncio.create_task(
+        one.packs.stream(two.peer, LARGE.header, batches(), Progress(), grown.is_set)
+    )
+    await wait_until(lambda: two.packs._streams)
+    fetch = await start_slow_fetch(two, one)
+    grown.set()
+    await asyncio.gather(stream, fetch)
+    assert two.held.has(1, LARGE.header.digest)
+    assert counted(two, "fetch_in") == 0
