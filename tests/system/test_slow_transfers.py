@@ -128,12 +128,14 @@ class TestOneCluster:
     def test_a_write_at_a_node_whose_log_waits_for_a_pack_succeeds(self, sites, folder):
         large, other = WorkTree(folder), WorkTree(folder.with_name("other"))
         push(sites, "n3", other)
-        sites.link("n1 n2 far | n3", mbit=20)
+        # So narrow that n3 still lacks most of the pack when a busy machine reaches its push.
+        sites.link("n1 n2 far | n3", mbit=2)
         wait_until_measured(sites, "n1", "n1 n2 far | n3")
         with crossing_once(sites, large, 50 * MB):
             push(sites, "n1", large, 50 * MB)
             sites.api("n1", "ClusterService/TransferLeader", check=False, to_node="n3")
             assert sites.leaders("n1") == ["n1", "n1"]
+            sites.link("n1 n2 far | n3", mbit=20)
             assert push(sites, "n3", other) > 10, "it must outlast a proposal's usual timeout"
         wait_until_served(sites, other)
 
