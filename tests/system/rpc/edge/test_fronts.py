@@ -282,13 +282,18 @@ def test_every_read_call_and_page_is_answered_as_without_fronts(node, work, path
     connections = [node.connect(), http.client.HTTPConnection(node.demo.nodes["n2"].http[7:])]
     node.stack.callback(connections[1].close)
     codes = set()
+
+    def without_ports(answer):  # of clone URLs
+        *parts, headers = answer
+        return re.sub(r"127\.0\.0\.1:\d+", "", repr(parts)), headers
+
     for request, token in cases:
         ours, theirs = (outcome_of(node.begin(request, token, each)) for each in channels)
-        assert ours == theirs, request
+        assert without_ports(ours) == without_ports(theirs), request
         codes.add(ours[0])
         if ours[0] == "OK" or not ours[3]:  # else HTTP's connection breaks on purpose
             ours, theirs = (answer_of(node.post(each, request, token)) for each in connections)
-            assert ours == theirs, request
+            assert without_ports(ours) == without_ports(theirs), request
     assert codes >= {"OK", "NOT_FOUND", "INVALID_ARGUMENT", "UNAUTHENTICATED"}
 
     def page(connection, url, token):

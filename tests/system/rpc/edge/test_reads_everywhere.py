@@ -78,6 +78,14 @@ def write(cluster: Demo, channels: Channels, text: str) -> common_pb2.Consistenc
     return common_pb2.Consistency(at_least=answer.revision)
 
 
+def assert_same(answers):
+    """Without a public name, only the clone URLs differ between nodes."""
+    urls = [one for one in answers if isinstance(one, repository_pb2.GetRepositoryResponse)]
+    for answer in urls:
+        answer.http_url = answer.http_url.split("/", 3)[3]
+    assert answers == [answers[0]] * len(answers)
+
+
 def test_no_read_is_missing_here() -> None:
     taking = {n for n, m in METHODS.items() if "consistency" in m.input_type.fields_by_name}
     assert taking == {*READS, MERGE_CHECK}
@@ -95,7 +103,7 @@ def test_all_nodes_answer_the_same_right_after_a_write(
             for consistency in (fresh, LOCAL)
             for channel in channels.values()
         ]
-        assert answers == [answers[0]] * 6
+        assert_same(answers)
 
 
 def test_every_read_of_a_repository_takes_a_moment_on_every_node(
@@ -112,7 +120,7 @@ def test_every_read_of_a_repository_takes_a_moment_on_every_node(
                         invoke(channel, cluster.token, Call(name, request))
                         for channel in channels.values()
                     ]
-                    assert answers == [answers[0]] * 3
+                    assert_same(answers)
                 except grpc.RpcError:
                     refused.add(name.partition("/")[2])
     assert refused == {"GetRepositoryChecksum", "ListLfsFiles", "ListLfsLocks"}
