@@ -124,7 +124,7 @@ class Maintenance:
         self._pack_switch = pack_switch
         self._pruning = pruning
         self._repacks = repacks
-        self._full = full  # the ids of the repositories where this node refused a write for room
+        self._full = full  # the ids of the repositories that need room under a limit or quota
         self._shrink_pace = Pace()  # a user waits, so the pauses of other repacks must not apply
         self._shrunk = LRUCache[str, int](_SHRUNK_MAX)  # the revision counter of the last attempt
         self._repack_pace, self._short_search_pace = Pace(), Pace()

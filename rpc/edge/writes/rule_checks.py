@@ -127,7 +127,7 @@ class RuleChecker:
         return packs + max(0, lfs.bytes - lfs.forked_bytes)
 
     def note_full(self, view: RepositoryView | None) -> None:
-        """Asks upkeep to merge a repository's packs, because a limit or quota refused a write."""
+        """Asks upkeep to merge a repository's packs, to make room under a limit or quota."""
         if view is not None:
             self.full.add(view.repository_id)
 

@@ -254,7 +254,7 @@ class Gate:
             push_bytes=sum(pack.thin_bytes + target.object_format.hash_bytes for pack in packs),
             repository_bytes=size,
         )
-        if checks.is_full:
+        if checks.is_full or (size and _is_mostly_bases(view)):
             self._rule_checker.note_full(view)
         if by_name := [change for change in proposal.changes if is_judged_by_name(change)]:
             refs, head = (view.refs, view.head) if view else ({}, b"")
@@ -306,6 +306,8 @@ class Gate:
             except QuotaExceeded as error:
                 self._rule_checker.note_full(view)
                 return dict.fromkeys(names, error.why)
+            if _is_mostly_bases(view):
+                self._rule_checker.note_full(view)
         return {}
 
     async def _ask_callbacks(
@@ -351,6 +353,13 @@ async def _turn(walks: asyncio.Semaphore | None) -> AsyncIterator[None]:
 
 def _spell_ids(changes: Sequence[RefChange]) -> bool:
     return any(other_id(change.name, change.new) for change in changes)
+
+
+def _is_mostly_bases(view: RepositoryView | None) -> bool:
+    """Whether appended delta bases are over two thirds of the packs. A part of those counts for
+    limits and quotas, so they should be merged before a write is refused for them."""
+    rows = view.pack_rows if view else ()
+    return sum(row.pack_bytes - 3 * row.thin_bytes for row in rows) > 0
 
 
 def _is_first(proposal: Proposal, view: RepositoryView | None) -> bool:

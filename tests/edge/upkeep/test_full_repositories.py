@@ -54,3 +54,9 @@ def test_a_refusal_frees_the_base_that_a_partial_merge_kept(api, client, team, p
     assert not push(b"3")
     repack(api)
     assert push(b"4")
+
+
+def test_the_bases_are_merged_before_they_cause_a_refusal(api, push):
+    for number in range(22):
+        assert push(b"%d" % number)
+        repack(api)
