@@ -184,7 +184,10 @@ class Clients:
         assert node.host is not None
         rng, events = self._rng, self._cluster.events
         self.proposals += 1
-        timeout_s = 2.0 if self.settling else rng.choice((0.02, 0.5, 2.0, 3.0))
+        # With a tiny window, hundreds of clients that all give up after 2 s would fill the log with
+        # retries for ever. A real node bounds its running writes.
+        patience_s = min(10.0, max(2.0, len(self._open) / 50))
+        timeout_s = patience_s if self.settling else rng.choice((0.02, 0.5, 2.0, 3.0))
         members = [request, *self._company(request, node)]
         rng.shuffle(members)
         attempts = []
