@@ -27,9 +27,11 @@ from quorepo.storage.history.patterns import compile_pattern, sees_line_ends
 from quorepo.storage.history.renames import RenameOptions, find_renames
 from quorepo.storage.history.search import Match, search
 from quorepo.storage.history.trees import LfsPointer, Listed, lfs_pointer, list_tree
+from quorepo.storage.packs.pack_set import PackCache
 from quorepo.storage.packs.packfile import COMMIT
 from quorepo.storage.verify.fsck_policy import FsckPolicy
 from quorepo.storage.workers.cpu_time import CpuBudget, CpuTimeSpent
+from quorepo.storage.workers.jobs import JobContext
 
 _T = TypeVar("_T")
 
@@ -388,6 +390,10 @@ class Fsck(Question[Findings]):
     refs: list[tuple[bytes, bytes]]
     problems_max: int
     fork: RefValues | None = None
+
+    def run(self, context: JobContext) -> Findings:
+        # The worker's cache has small packs in memory, and would hide damage on the disk.
+        return self.answer(History(context.repository.open(PackCache())))
 
     def answer(self, history: History) -> Findings:
         return check_everything(
