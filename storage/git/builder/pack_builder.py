@@ -52,7 +52,9 @@ def build_pack(
     selection = select_objects(
         reader, request, negotiation, tags, meter.enumerating, tips=tips, uses_tables=uses_tables
     )
-    form = form_for(request, negotiation)._replace(by_reference=by_reference)
+    form = form_for(request, negotiation)
+    # Between rewritten deltas, references would save little and could make thousands of parts.
+    form = form._replace(by_reference=by_reference and form.copies_deltas)
     meter.enumerated(len(selection))
     try:
         with out.open("xb", buffering=0) as file:
