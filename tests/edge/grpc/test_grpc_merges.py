@@ -195,6 +195,7 @@ def test_a_merge_whose_time_ends_in_the_queue_is_refused_for_certain(api, path, 
     diverge(work, 9)
     publish(api, work, path)
     monkeypatch.setattr(call_deadlines, "_ANSWER_MARGIN_S", PATIENCE_S - 0.5)
+    monkeypatch.setattr(call_deadlines, "_ANSWER_SHARE_MAX", 1)
     with api.under_test.push_slots_held():
         error = api.refused(api.operations.Merge, merge(path))
     assert (error.code, error.info.metadata["conclusion"]) == ("UNAVAILABLE", "rejected")
