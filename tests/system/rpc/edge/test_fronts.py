@@ -284,6 +284,8 @@ def test_every_read_call_and_page_is_answered_as_without_fronts(node, work, path
     codes = set()
 
     def without_ports(answer):  # of clone URLs
+        if answer[0] not in ("OK", 200):  # an error has maps, whose order varies
+            return answer
         *parts, headers = answer
         return re.sub(r"127\.0\.0\.1:\d+", "", repr(parts)), headers
 
