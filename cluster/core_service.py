@@ -36,8 +36,8 @@ from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import ELECTIONS_KEPT, GroupStatus, Outcome, PackNeed
 from quorepo.cluster.raft.lacked_changes import Lag
 from quorepo.cluster.raft.read_index import Read
-from quorepo.cluster.state.commands import DIRECTORY_GROUP, check_command
 from quorepo.cluster.state.levels import FINISH_UPGRADE
+from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP, check_command
 from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.tier.eviction import Evictor
 from quorepo.cluster.tier.loading import Loader

@@ -26,8 +26,8 @@ from quorepo.cluster.packs.transfers import Progress
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import Outcome, PackNeed, Proposal
+from quorepo.cluster.state.machine.shared_entries import results_in
 from quorepo.cluster.state.member_levels import Levels
-from quorepo.cluster.state.shared_entries import results_in
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.certainty import Certainty
 from quorepo.storage.errors import InvalidArgument, QuorepoError, Rejected, Unavailable

@@ -21,10 +21,10 @@ import itertools
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from sqlite3 import Connection
 
-from quorepo.cluster.state.lfs_lookups import lfs_fingerprint
-from quorepo.cluster.state.lock_lookups import locks_fingerprint
+from quorepo.cluster.state.machine.lookups.lfs import lfs_fingerprint
+from quorepo.cluster.state.machine.lookups.locks import locks_fingerprint
+from quorepo.cluster.state.machine.rewind_records import last_rewind
 from quorepo.cluster.state.reader import StateReader
-from quorepo.cluster.state.rewind_records import last_rewind
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.schedules import Schedule

@@ -25,13 +25,13 @@ from pathlib import Path
 from dulwich.repo import Repo
 
 from quorepo.cluster.disk.stopped_disk import StoppedDisk, kept_stopped
-from quorepo.cluster.state import machine_repositories
-from quorepo.cluster.state.commands import DIRECTORY_GROUP
-from quorepo.cluster.state.lfs_lookups import lfs_files_page
-from quorepo.cluster.state.machine import load_position
-from quorepo.cluster.state.pack_table import pack_holders
-from quorepo.cluster.state.repository_row import Repository
-from quorepo.cluster.state.tier_lookups import stored_among
+from quorepo.cluster.state.machine import repositories
+from quorepo.cluster.state.machine.apply import load_position
+from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
+from quorepo.cluster.state.machine.lookups.lfs import lfs_files_page
+from quorepo.cluster.state.machine.lookups.pack_table import pack_holders
+from quorepo.cluster.state.machine.lookups.tier import stored_among
+from quorepo.cluster.state.machine.repository_row import Repository
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout, pack_copies
 from quorepo.storage.disk.lfs_files import lfs_name, lfs_oid
@@ -129,7 +129,7 @@ def _chosen(
 ) -> Iterator[tuple[Repository, str]]:
     """Yields the repositories at or under `below`, and those whose path is unknown."""
     for (repository_id,) in state.execute("SELECT repository_id FROM repositories").fetchall():
-        repository = machine_repositories.load(state, repository_id)
+        repository = repositories.load(state, repository_id)
         assert repository is not None
         path = repository.deleted_path or paths.get(repository_id, "")
         if not below or not path or f"{path}/".startswith(f"{below}/"):

@@ -18,10 +18,10 @@ from quorepo.cluster.packs.gate import packs_inside
 from quorepo.cluster.raft.entries import decode_entry
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.raft.journal import Journal
-from quorepo.cluster.state.commands import decode_command
 from quorepo.cluster.state.database import check_format, connect_writer
 from quorepo.cluster.state.generations import current_generation, state_path
-from quorepo.cluster.state.machine import apply_entries, load_position
+from quorepo.cluster.state.machine.apply import apply_entries, load_position
+from quorepo.cluster.state.machine.commands import decode_command
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError, Rejected
 

@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from quorepo.cluster.core_metrics import ClusterMetrics
-from quorepo.cluster.state.lfs_lookups import live_lfs_page
+from quorepo.cluster.state.machine.lookups.lfs import live_lfs_page
 from quorepo.cluster.state.reader import StateReader
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.lfs_files import lfs_oid

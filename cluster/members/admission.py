@@ -30,7 +30,7 @@ from quorepo.cluster.peer.join_token import make_join_token
 from quorepo.cluster.peer.roster import node_of_replica
 from quorepo.cluster.proposals import ProposalDriver
 from quorepo.cluster.raft.interface import Outcome
-from quorepo.cluster.state.commands import COMMAND_VERSION, DIRECTORY_GROUP
+from quorepo.cluster.state.machine.commands import COMMAND_VERSION, DIRECTORY_GROUP
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.disk.layout import GroupLayout

@@ -11,8 +11,8 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from quorepo.cluster.state.changes import Changes
-from quorepo.cluster.state.commands import DIRECTORY_GROUP
-from quorepo.cluster.state.members import DesiredMembers, desired_members
+from quorepo.cluster.state.lookups.members import DesiredMembers, desired_members
+from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout

@@ -27,9 +27,9 @@ from quorepo.cluster.raft.entries import (
     is_configuration,
 )
 from quorepo.cluster.raft.interface import Entry
+from quorepo.cluster.state.machine.schema.recovery import current_timeline
+from quorepo.cluster.state.machine.shared_entries import commands_in
 from quorepo.cluster.state.reader import StateReader
-from quorepo.cluster.state.recovery_schema import current_timeline
-from quorepo.cluster.state.shared_entries import commands_in
 from quorepo.cluster.wrong_disk import read_wrong_disk
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.disk_space import DiskReserve

@@ -24,10 +24,10 @@ from quorepo.cluster.members.membership_steps import Step, expects, is_done, nex
 from quorepo.cluster.proposals import ProposalDriver
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import GroupStatus, Outcome
-from quorepo.cluster.state.commands import COMMAND_VERSION, DIRECTORY_GROUP
 from quorepo.cluster.state.levels import LEVEL_MIN
+from quorepo.cluster.state.lookups.members import ChangeRow, DesiredMembers
+from quorepo.cluster.state.machine.commands import COMMAND_VERSION, DIRECTORY_GROUP
 from quorepo.cluster.state.member_levels import Levels
-from quorepo.cluster.state.members import ChangeRow, DesiredMembers
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.failpoints import failpoint

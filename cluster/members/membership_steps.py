@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 from typing import Literal
 
 from quorepo.cluster.raft.interface import GroupStatus, ReplicaStatus
-from quorepo.cluster.state.members import ChangeRow, DesiredMembers
+from quorepo.cluster.state.lookups.members import ChangeRow, DesiredMembers
 from quorepo.internal.v1 import log_pb2
 
 StepKind = Literal["add", "promote", "demote", "remove", "mark", "transfer", "wait"]

@@ -12,8 +12,8 @@ from typing import Any, Protocol
 
 from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.members.formation import FormationPlan
-from quorepo.cluster.state.commands import COMMAND_VERSION
 from quorepo.cluster.state.levels import Registration, Wait
+from quorepo.cluster.state.machine.commands import COMMAND_VERSION
 from quorepo.internal.v1 import log_pb2
 
 

@@ -15,10 +15,10 @@ from quorepo.cluster.packs.replacements import Replacement, ReplacementChecks, r
 from quorepo.cluster.packs.transfers import SMALL_BYTES_MAX
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.raft.interface import EVERY_SCOPE, PackNeed
-from quorepo.cluster.state.commands import command_kind, command_scope, decode_command
 from quorepo.cluster.state.levels import LEVEL, level_of
-from quorepo.cluster.state.pack_table import PackLocation
-from quorepo.cluster.state.shared_entries import pushed_packs
+from quorepo.cluster.state.machine.commands import command_kind, command_scope, decode_command
+from quorepo.cluster.state.machine.lookups.pack_table import PackLocation
+from quorepo.cluster.state.machine.shared_entries import pushed_packs
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.disk.lfs_files import lfs_name, lfs_oid
 from quorepo.storage.errors import FatalError, QuorepoError, StorageFull, Unavailable

@@ -23,10 +23,10 @@ from pathlib import Path
 from quorepo.cluster.packs.gate import packs_inside
 from quorepo.cluster.raft.entries import is_command, payload_of
 from quorepo.cluster.raft.journal import Journal
-from quorepo.cluster.state.commands import command_scope
 from quorepo.cluster.state.database import fatal_from_os
-from quorepo.cluster.state.machine_packs import pack_problem
-from quorepo.cluster.state.pack_table import has_pack
+from quorepo.cluster.state.machine.commands import command_scope
+from quorepo.cluster.state.machine.lookups.pack_table import has_pack
+from quorepo.cluster.state.machine.packs import pack_problem
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout, write_durably

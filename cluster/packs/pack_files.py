@@ -18,9 +18,9 @@ import uuid
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from quorepo.cluster.state.pack_table import pack_holders
+from quorepo.cluster.state.machine.lookups.pack_table import pack_holders
+from quorepo.cluster.state.machine.lookups.tier import stored_among
 from quorepo.cluster.state.reader import StateReader
-from quorepo.cluster.state.tier_lookups import stored_among
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage.disk.inventory import pack_folder
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, pack_copies, write_new

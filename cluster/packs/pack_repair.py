@@ -26,14 +26,19 @@ from quorepo.cluster.packs.exchange import PackExchange
 from quorepo.cluster.packs.gate import pack_header
 from quorepo.cluster.packs.rate_limit import RateLimit, ScanPace
 from quorepo.cluster.peer.clients import PeerAddress
-from quorepo.cluster.state.pack_table import (
+from quorepo.cluster.state.lookups.stored_files import (
+    must_hold,
+    outside_tier,
+    stored_page,
+    stored_totals,
+)
+from quorepo.cluster.state.machine.lookups.pack_table import (
     PackLocation,
     has_pack,
     is_deleted,
     pack_holders,
 )
 from quorepo.cluster.state.reader import StateReader
-from quorepo.cluster.state.stored_files import must_hold, outside_tier, stored_page, stored_totals
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.inventory import is_stored
 from quorepo.storage.disk.layout import GroupLayout, ensure_repository, promote_pack, retire_packs

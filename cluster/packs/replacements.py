@@ -28,11 +28,11 @@ from typing import Protocol
 from cachetools import LRUCache
 
 from quorepo.cluster.packs.durable_packs import DurablePacks
-from quorepo.cluster.state.commands import check_command
-from quorepo.cluster.state.effects import object_format_of
+from quorepo.cluster.state.machine.commands import check_command
+from quorepo.cluster.state.machine.effects import object_format_of
+from quorepo.cluster.state.machine.lookups.tier import tier_of
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import PruneChanges
-from quorepo.cluster.state.tier_lookups import tier_of
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import CorruptPack, InvalidArgument, QuorepoError, Unavailable

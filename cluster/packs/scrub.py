@@ -36,10 +36,10 @@ from quorepo.cluster.packs.rate_limit import RateLimit, ScanPace
 from quorepo.cluster.packs.transfers import SMALL_BYTES_MAX
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.raft.host import RaftHost
-from quorepo.cluster.state.pack_table import PackLocation
+from quorepo.cluster.state.lookups.stored_files import must_hold, outside_tier, stored_page
+from quorepo.cluster.state.machine.lookups.pack_table import PackLocation
+from quorepo.cluster.state.machine.lookups.tier import stored_among
 from quorepo.cluster.state.reader import StateReader
-from quorepo.cluster.state.stored_files import must_hold, outside_tier, stored_page
-from quorepo.cluster.state.tier_lookups import stored_among
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.inventory import is_stored, pack_folder
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, write_durably

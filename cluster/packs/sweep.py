@@ -52,11 +52,11 @@ from quorepo.cluster.raft.group import RaftGroup
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import LogExtent
 from quorepo.cluster.raft.journal import LogEntry
-from quorepo.cluster.state.commands import decode_command
-from quorepo.cluster.state.eviction_lookups import evicted, unshared_files
-from quorepo.cluster.state.lfs_lookups import disposable_lfs_files
-from quorepo.cluster.state.machine_tombstones import deleted_before
-from quorepo.cluster.state.pack_table import (
+from quorepo.cluster.state.lookups.eviction import evicted, unshared_files
+from quorepo.cluster.state.lookups.purges import is_erased, last_erasure_index, purged_among
+from quorepo.cluster.state.machine.commands import decode_command
+from quorepo.cluster.state.machine.lookups.lfs import disposable_lfs_files
+from quorepo.cluster.state.machine.lookups.pack_table import (
     disposable_repositories,
     is_needed,
     kept_removed_packs,
@@ -64,10 +64,10 @@ from quorepo.cluster.state.pack_table import (
     merged_packs,
     pack_holders,
 )
-from quorepo.cluster.state.purge_lookups import is_erased, last_erasure_index, purged_among
-from quorepo.cluster.state.recovery_schema import retention_horizon_ms
+from quorepo.cluster.state.machine.lookups.tier import stored_among
+from quorepo.cluster.state.machine.schema.recovery import retention_horizon_ms
+from quorepo.cluster.state.machine.tombstones import deleted_before
 from quorepo.cluster.state.store import StateStore
-from quorepo.cluster.state.tier_lookups import stored_among
 from quorepo.cluster.state.tombstone_watch import TombstoneWatch
 from quorepo.storage.disk.inventory import names_in, retired_packs
 from quorepo.storage.disk.layout import DERIVED_KINDS, FORMER_KINDS, GroupLayout, fsync_dir

@@ -3,7 +3,7 @@
 Owns the text and what a token's certificate looks like. The peer port asks every caller for a
 certificate of the CA; a token holds a certificate that names no node, so TLS lets the newcomer in
 and every call but Join refuses it. Must not know whether a token was used already
-(`state/machine_join.py`).
+(`state/machine/join.py`).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The time that a leader stamps on entries: what a majority's clocks say.
 
 Owns the clocks that other replicas reported, and the choice among them. Must not know what expires
-by log time. Log time is the latest time of any entry (cluster/state/machine.py) and only an admin
+by log time. Log time is the latest time of any entry (state/machine/apply.py) and only an admin
 sets it back, so a single entry from a clock that is weeks ahead would end every retention period.
 
 An entry gets the latest time that the clocks of a majority have reached. So a minority can neither

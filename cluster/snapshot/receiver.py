@@ -55,7 +55,7 @@ from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import RaftConfig
 from quorepo.cluster.snapshot.sender import KEPT_S_MIN
 from quorepo.cluster.snapshot.staging import FORMAT_VERSION, StagedSnapshot
-from quorepo.cluster.state.pack_table import PackLocation
+from quorepo.cluster.state.machine.lookups.pack_table import PackLocation
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.disk.disk_space import DiskReserve

@@ -21,9 +21,9 @@ from pathlib import Path
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.snapshot.staging import FORMAT_VERSION
 from quorepo.cluster.state.database import connect_reader
-from quorepo.cluster.state.machine import Position
+from quorepo.cluster.state.lookups.stored_files import outside_tier, stored_files
+from quorepo.cluster.state.machine.apply import Position
 from quorepo.cluster.state.store import StateStore
-from quorepo.cluster.state.stored_files import outside_tier, stored_files
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout

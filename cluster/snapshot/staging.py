@@ -32,10 +32,10 @@ from google.protobuf.message import DecodeError
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.state.database import check_format, connect_reader
 from quorepo.cluster.state.generations import install
-from quorepo.cluster.state.machine import load_position
-from quorepo.cluster.state.pack_table import PackLocation, is_deleted, live_packs
+from quorepo.cluster.state.lookups.stored_files import outside_tier, stored_files
+from quorepo.cluster.state.machine.apply import load_position
+from quorepo.cluster.state.machine.lookups.pack_table import PackLocation, is_deleted, live_packs
 from quorepo.cluster.state.store import StateStore
-from quorepo.cluster.state.stored_files import outside_tier, stored_files
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage.disk.layout import (
     GroupLayout,

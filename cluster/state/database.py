@@ -21,7 +21,8 @@ import os
 import sqlite3
 from pathlib import Path
 
-from quorepo.cluster.state.formats import TIER_FORMAT
+from quorepo.cluster.state.machine import schema
+from quorepo.cluster.state.machine.schema.formats import TIER_FORMAT
 from quorepo.storage.errors import FatalError, Unavailable
 
 _FORMAT_MIN = 2  # of schema.sql, and the first format that was released
@@ -153,8 +154,8 @@ def create_schema(path: Path, group: int) -> None:
 
 def initialize(connection: sqlite3.Connection, group: int) -> None:
     """Writes the schema and the state before the first entry into an empty database."""
-    schema = importlib.resources.files(__package__).joinpath("schema.sql").read_text("utf-8")
-    connection.executescript(f"BEGIN;\n{schema}")
+    script = importlib.resources.files(schema).joinpath("schema.sql").read_text("utf-8")
+    connection.executescript(f"BEGIN;\n{script}")
     connection.execute("INSERT INTO local (singleton, syncs) VALUES (1, 0)")
     connection.execute(
         "INSERT INTO position (singleton, group_id, applied_index, applied_term, log_time_ms,"

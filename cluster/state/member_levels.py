@@ -17,7 +17,7 @@ from quorepo.cluster.state.levels import (
     cluster_level,
     level_of,
 )
-from quorepo.cluster.state.members import DesiredMembers
+from quorepo.cluster.state.lookups.members import DesiredMembers
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import FatalError

@@ -18,7 +18,7 @@ from typing import TypeVar
 
 from quorepo.cluster.state.database import check_format, connect_reader
 from quorepo.cluster.state.generations import current_generation, state_path
-from quorepo.cluster.state.lookups import (
+from quorepo.cluster.state.lookups.by_key import (
     changes_in,
     lost_races_in,
     path_in,
@@ -138,7 +138,7 @@ class NonblockingReader:
 
     def lost_races(self, repository_id: str, ref: bytes, age_ms: int, limit: int) -> list[bytes]:
         """Returns the ids of recent requests that failed on `ref` with a stale old value (see
-        `lookups.lost_races_in`). Empty if the state cannot be read now."""
+        `by_key.lost_races_in`). Empty if the state cannot be read now."""
         if self.moment() is None:
             return []
         found = self.read(

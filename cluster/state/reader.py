@@ -18,10 +18,8 @@ from collections.abc import Callable, Collection, Iterator
 from typing import TypeVar
 
 from quorepo.cluster.state.database import check_format, connect_reader, reader_error
-from quorepo.cluster.state.fork_lookups import counter_at
 from quorepo.cluster.state.generations import current_generation, state_path
-from quorepo.cluster.state.history_lookups import transactions_after
-from quorepo.cluster.state.lookups import (
+from quorepo.cluster.state.lookups.by_key import (
     LIVE,
     REPOSITORY_COLUMNS,
     applied_index_in,
@@ -35,7 +33,9 @@ from quorepo.cluster.state.lookups import (
     result_in,
     snapshot_in,
 )
-from quorepo.cluster.state.recovery_schema import repository_cut
+from quorepo.cluster.state.lookups.forks import counter_at
+from quorepo.cluster.state.lookups.history import transactions_after
+from quorepo.cluster.state.machine.schema.recovery import repository_cut
 from quorepo.cluster.state.rows import (
     KnownPacks,
     NodeRow,

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from quorepo.cluster.state.access_lookups import GrantRow
-from quorepo.cluster.state.commands import ROLES
+from quorepo.cluster.state.machine.commands import ROLES
+from quorepo.cluster.state.machine.lookups.access import GrantRow
 
 
 class Place(NamedTuple):

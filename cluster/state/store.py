@@ -16,7 +16,7 @@ finds done already. A crash between a deletion's commit and its retirement is re
 that opens the store, with `deleted_among` and `removed_among`. Any failure ends the process as a
 FatalError; the store refuses to go on afterwards.
 
-machine.py decides what an entry means, and storage/disk/layout.py how files are moved.
+apply.py decides what an entry means, and storage/disk/layout.py how files are moved.
 """
 
 from __future__ import annotations
@@ -32,7 +32,6 @@ from pathlib import Path
 from typing import Protocol, TypeVar
 
 from quorepo.cluster.raft.interface import Entry
-from quorepo.cluster.state import local_indexes
 from quorepo.cluster.state.database import (
     check_format,
     connect_reader,
@@ -40,18 +39,19 @@ from quorepo.cluster.state.database import (
     fatal_from_os,
     fatal_from_sqlite,
 )
-from quorepo.cluster.state.effects import Applied
-from quorepo.cluster.state.export import export_lines
 from quorepo.cluster.state.generations import (
     create_first,
     current_generation,
     remove_stale,
     state_path,
 )
-from quorepo.cluster.state.machine import Position, apply_entries, load_position
-from quorepo.cluster.state.pack_table import has_pack, is_deleted, pack_holders
-from quorepo.cluster.state.recovery_schema import repository_cut
-from quorepo.cluster.state.tier_lookups import stored_among
+from quorepo.cluster.state.machine.apply import Position, apply_entries, load_position
+from quorepo.cluster.state.machine.effects import Applied
+from quorepo.cluster.state.machine.export import export_lines
+from quorepo.cluster.state.machine.lookups.pack_table import has_pack, is_deleted, pack_holders
+from quorepo.cluster.state.machine.lookups.tier import stored_among
+from quorepo.cluster.state.machine.schema import local_indexes
+from quorepo.cluster.state.machine.schema.recovery import repository_cut
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.disk_space import make_room
 from quorepo.storage.disk.fork_folders import Fork

@@ -6,8 +6,8 @@ import math
 import time
 from sqlite3 import Connection
 
-from quorepo.cluster.state.purge_lookups import last_purge_index, purged_after
-from quorepo.cluster.state.rewind_records import last_rewind
+from quorepo.cluster.state.lookups.purges import last_purge_index, purged_after
+from quorepo.cluster.state.machine.rewind_records import last_rewind
 
 _FULL_INTERVAL_S = 86_400.0  # finds what the state does not announce, such as a folder put back
 _FEW = 1000  # so few are all checked in every round

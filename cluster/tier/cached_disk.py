@@ -17,8 +17,8 @@ from quorepo.cluster.apply import ApplyThread
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.disk.opening import NodeDisk
 from quorepo.cluster.packs.exchange import FileThreads
+from quorepo.cluster.state.machine.lookups.tier import Tier
 from quorepo.cluster.state.reader import StateReader
-from quorepo.cluster.state.tier_lookups import Tier
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.cold_folders import use_mark
 from quorepo.storage.errors import FatalError, Unavailable

@@ -17,8 +17,8 @@ from quorepo.cluster.backup.archive.blob_copies import (
 )
 from quorepo.cluster.backup.archive.vault import MARKS
 from quorepo.cluster.backup.archiver.archiver_node import OwnNode
-from quorepo.cluster.state.machine import load_position
-from quorepo.cluster.state.tier_lookups import Tier, holders_of, stored_after, stored_among
+from quorepo.cluster.state.machine.apply import load_position
+from quorepo.cluster.state.machine.lookups.tier import Tier, holders_of, stored_after, stored_among
 from quorepo.cluster.tier.cached_disk import StoreFails
 from quorepo.cluster.tier.stores import TierAndArchive, redacting_errors, require_timeline
 from quorepo.cluster.tier.storing import places

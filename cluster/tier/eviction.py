@@ -16,9 +16,9 @@ from pathlib import Path
 from cachetools import TTLCache
 
 from quorepo.cluster.packs.sweep import Sweeper, remove_files, with_inodes
-from quorepo.cluster.state.lfs_lookups import lfs_files_page
+from quorepo.cluster.state.machine.lookups.lfs import lfs_files_page
+from quorepo.cluster.state.machine.lookups.tier import stored_among, tier_of
 from quorepo.cluster.state.reader import StateReader
-from quorepo.cluster.state.tier_lookups import stored_among, tier_of
 from quorepo.cluster.tier.cached_disk import LEASE_S, CachedDisk, Unit
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.storage.disk.cold_folders import evict_packs, folder_of, last_uses, pack_sizes

@@ -23,8 +23,8 @@ from quorepo.cluster.packs.exchange import PackExchange
 from quorepo.cluster.packs.gate import pack_header
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.raft.interface import PackNeed
-from quorepo.cluster.state.pack_table import has_pack, pack_holders
-from quorepo.cluster.state.tier_lookups import stored_among, tier_of
+from quorepo.cluster.state.machine.lookups.pack_table import has_pack, pack_holders
+from quorepo.cluster.state.machine.lookups.tier import stored_among, tier_of
 from quorepo.cluster.tier.cached_disk import BadCopy, CachedDisk, StoreFails, Unit
 from quorepo.cluster.tier.eviction import Evictor
 from quorepo.internal.v1 import core_pb2, log_pb2

@@ -29,7 +29,7 @@ from quorepo.cluster.backup.archive.tier_store import Position, TierStore
 from quorepo.cluster.backup.archive.timelines import owner_of, timeline_numbers
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.backup.backup_config import StoreSection
-from quorepo.cluster.state.tier_lookups import Tier
+from quorepo.cluster.state.machine.lookups.tier import Tier
 from quorepo.cluster.tier.cached_disk import BadCopy, ForeignArchive, StoreFails, Unstored
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import QuorepoError

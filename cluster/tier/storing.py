@@ -10,8 +10,8 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from quorepo.cluster.state.machine import load_position
-from quorepo.cluster.state.tier_lookups import Tier, backlog_of, holder_of, tier_of
+from quorepo.cluster.state.machine.apply import load_position
+from quorepo.cluster.state.machine.lookups.tier import Tier, backlog_of, holder_of, tier_of
 from quorepo.cluster.tier.cached_disk import (
     CachedDisk,
     ForeignArchive,

@@ -14,8 +14,8 @@ from quorepo.cluster.backup.archive.faults import ArchiveRefused, ArchiveUnusabl
 from quorepo.cluster.backup.archive.tier_store import CLUSTERS, copy_of
 from quorepo.cluster.backup.archiver.archiver_node import CoreAway, OwnNode
 from quorepo.cluster.backup.archiver.repeated_tasks import RepeatedTasks
-from quorepo.cluster.state.machine import load_position
-from quorepo.cluster.state.tier_lookups import Tier, tier_of
+from quorepo.cluster.state.machine.apply import load_position
+from quorepo.cluster.state.machine.lookups.tier import Tier, tier_of
 from quorepo.cluster.tier.cached_disk import StoreFails
 from quorepo.cluster.tier.checking import Check, Lost, follow_holders
 from quorepo.cluster.tier.roll_call import ANSWER_INTERVAL_S, Responder

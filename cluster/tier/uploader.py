@@ -7,8 +7,8 @@ import time
 from collections.abc import Iterator
 
 from quorepo.cluster.backup.archiver.archiver_node import OwnNode
-from quorepo.cluster.state.machine import load_position
-from quorepo.cluster.state.tier_lookups import backlog_after, tier_of
+from quorepo.cluster.state.machine.apply import load_position
+from quorepo.cluster.state.machine.lookups.tier import backlog_after, tier_of
 from quorepo.cluster.tier.cached_disk import StoreFails, Stores
 from quorepo.cluster.tier.storing import Batch, next_batch, store
 from quorepo.internal.v1 import log_pb2

@@ -46,8 +46,8 @@ def _formats() -> dict[str, int]:
     from quorepo.cluster.raft.segment import FORMAT_VERSION as JOURNAL
     from quorepo.cluster.raft.votes import FORMAT_VERSION as VOTES
     from quorepo.cluster.snapshot.staging import FORMAT_VERSION as SNAPSHOT
-    from quorepo.cluster.state.commands import COMMAND_VERSION
     from quorepo.cluster.state.database import FORMAT_VERSION as STATE
+    from quorepo.cluster.state.machine.commands import COMMAND_VERSION
 
     return {
         "state": STATE,

@@ -10,7 +10,7 @@ from support.waiting import PATIENCE_S, eventually
 from support.webhook_receiver import SECRET, receiving
 
 from quorepo.cluster.state.levels import LEVEL
-from quorepo.cluster.state.path_schema import PATH_LEVEL
+from quorepo.cluster.state.machine.schema.paths import PATH_LEVEL
 from quorepo.rpc.edge.webhooks import checkpoints
 from released.mixed import MixedDemo
 from released.program import OURS, RELEASES, provide

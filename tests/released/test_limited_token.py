@@ -5,7 +5,7 @@ import pytest
 
 import quorepo
 from quorepo import errors
-from quorepo.cluster.state.access_lookups import signing_key
+from quorepo.cluster.state.machine.lookups.access import signing_key
 from quorepo.cluster.state.reader import StateReader
 from quorepo.rpc.edge.access.signed_tokens import Minted, check_minted, sign
 from quorepo.storage.disk.layout import GroupLayout

@@ -14,8 +14,8 @@ from support.load.pusher import RepeatingPusher
 from support.nodes.membership import lead, restart_log, wipe
 from support.waiting import PATIENCE_S, eventually
 
-from quorepo.cluster.state.formats import PATH_FORMAT
 from quorepo.cluster.state.levels import LEVEL, SINCE
+from quorepo.cluster.state.machine.schema.formats import PATH_FORMAT
 from quorepo.storage.errors import FatalError
 from quorepo.types import FileAction, Signature
 from released.mixed import MixedDemo

@@ -17,7 +17,7 @@ from support.state.state_log import REPOSITORY, command, oid, pack_table, transa
 
 from quorepo.cluster.packs.gate import pack_needs
 from quorepo.cluster.raft.interface import Outcome, Proposal
-from quorepo.cluster.state.shared_entries import share_entry
+from quorepo.cluster.state.machine.shared_entries import share_entry
 from quorepo.internal.v1 import log_pb2
 from simulation.events import Violation
 from simulation.packs import ahead, make_pack, pack_of

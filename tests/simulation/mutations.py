@@ -18,7 +18,7 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
-from quorepo.cluster import apply
+from quorepo.cluster.apply import ApplyThread
 from quorepo.cluster.backup.archive import blob_copies, tier_store
 from quorepo.cluster.packs import inline_packs, sweep
 from quorepo.cluster.raft import (
@@ -39,7 +39,8 @@ from quorepo.cluster.raft import (
     votes,
 )
 from quorepo.cluster.snapshot import staging
-from quorepo.cluster.state import machine, machine_rewind, machine_tier, store
+from quorepo.cluster.state import store
+from quorepo.cluster.state.machine import apply, rewind, tier
 from quorepo.cluster.tier import cached_disk, eviction, expiry, loading, stores, storing
 from quorepo.rpc.edge.writes import backlog_limit
 from quorepo.storage.disk import layout
@@ -243,7 +244,7 @@ MUTATIONS: dict[str, Change] = {
     "restored packs not synced": source(inline_packs, "restore_packs", "if written:", "if False:"),
     "a shared pack not synced": source(layout, "_link_durably", "fsync_file(temporary)", "pass"),
     "packs not synced before a switch": source(
-        apply.ApplyThread, "pause", "self._actions[group].sync()", "pass"
+        ApplyThread, "pause", "self._actions[group].sync()", "pass"
     ),
     "what is applied again counts as synced": source(
         inline_packs, "restore_packs", "if synced != applied:", "if synced < applied:"
@@ -367,13 +368,13 @@ MUTATIONS: dict[str, Change] = {
         _Commands, "note_applied", "if term == self._term_of(index):", "if True:"
     ),
     "request ids are not remembered": source(
-        machine, "_apply_once", "known = batch.result(command.request_id, scope)", "known = None"
+        apply, "_apply_once", "known = batch.result(command.request_id, scope)", "known = None"
     ),
     "members of a shared entry get each other's results": source(
-        machine, "_apply_shared", "effects.append(applied)", "effects.insert(0, applied)"
+        apply, "_apply_shared", "effects.append(applied)", "effects.insert(0, applied)"
     ),
     "the pack of a shared entry is not written": source(
-        machine, "_apply_shared", "for pack in one.store)", "for pack in ())"
+        apply, "_apply_shared", "for pack in one.store)", "for pack in ())"
     ),
     "a start does not write the pack of a shared entry again": source(
         inline_packs,
@@ -385,13 +386,13 @@ MUTATIONS: dict[str, Change] = {
         _Commands, "_append", "self._log_time.entry_time_ms()", "engine.clock_ms()"
     ),
     "a rewind reopens the window of requests": source(
-        machine, "_outside_window", "seen_ms < rewind.forgotten_ms", "False"
+        apply, "_outside_window", "seen_ms < last.forgotten_ms", "False"
     ),
     "a rewind needs no majority's clocks": source(
-        machine_rewind, "rewind", "abs(entry_ms - to_ms) > CLOCKS_AGREE_MS", "False"
+        rewind, "rewind", "abs(entry_ms - to_ms) > CLOCKS_AGREE_MS", "False"
     ),
     "log time follows the leader's clock back": source(
-        machine, "_advance", "max(position.log_time_ms, entry.time_ms)", "entry.time_ms"
+        apply, "_advance", "max(position.log_time_ms, entry.time_ms)", "entry.time_ms"
     ),
 }
 
@@ -401,7 +402,7 @@ _TIER = "tier "  # these are hunted in the schedules that have a tier
 # The rules of cluster/tier/DESIGN.md.
 MUTATIONS |= {
     "tier S1: Stored of any epoch": source(
-        machine_tier, "note_stored", "if tier.epoch != command.epoch:", "if False:"
+        tier, "note_stored", "if tier.epoch != command.epoch:", "if False:"
     ),
     "tier S2: no copy is read back": source(
         tier_store.TierStore, "_put", "if is_sound(self, blob, copy):", "if True:"
@@ -453,7 +454,7 @@ MUTATIONS |= {
     ),
     "tier D1: deletes without marks": source(_Expiry, "run", 'store.mark(copy, "expired")', "None"),
     "tier D2: Release keeps the epoch": source(
-        machine_tier, "release", "SET epoch = epoch + 1", "SET epoch = epoch"
+        tier, "release", "SET epoch = epoch + 1", "SET epoch = epoch"
     ),
     "tier D3: no last look for other clusters": source(
         _Expiry, "run", "self._refuse_company()  # D3", "pass"
@@ -462,7 +463,7 @@ MUTATIONS |= {
         _Expiry, "run", "set(release(batch)).intersection(batch)", "(release(batch), batch)[1]"
     ),
     "tier Release: removes the row of a needed file": source(
-        machine_tier, "release", "if may_release(", "if True or may_release("
+        tier, "release", "if may_release(", "if True or may_release("
     ),
 }
 

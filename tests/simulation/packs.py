@@ -22,8 +22,8 @@ from quorepo.cluster.apply import ApplyThread, DiskActions
 from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.inline_packs import restore_packs, sync_packs_now
 from quorepo.cluster.packs.pack_files import sweep_temporary
+from quorepo.cluster.state.machine.lookups.tier import stored_names
 from quorepo.cluster.state.store import StateStore
-from quorepo.cluster.state.tier_lookups import stored_names
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from simulation.disk import VirtualDisk, VirtualPath

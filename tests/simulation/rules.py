@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any
 
 from quorepo.cluster.raft.configuration import voters_of
 from quorepo.cluster.raft.interface import Entry
-from quorepo.cluster.state.commands import command_scope
-from quorepo.cluster.state.machine import Position
-from quorepo.cluster.state.rewind_records import CLOCKS_AGREE_MS
-from quorepo.cluster.state.shared_entries import commands_in, results_in
+from quorepo.cluster.state.machine.apply import Position
+from quorepo.cluster.state.machine.commands import command_scope
+from quorepo.cluster.state.machine.rewind_records import CLOCKS_AGREE_MS
+from quorepo.cluster.state.machine.shared_entries import commands_in, results_in
 from quorepo.internal.v1 import log_pb2
 from simulation.events import Violation
 

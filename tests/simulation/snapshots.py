@@ -24,8 +24,8 @@ from quorepo.cluster.raft.group import RaftGroup
 from quorepo.cluster.snapshot import sender as source_module
 from quorepo.cluster.snapshot.sender import SnapshotSource
 from quorepo.cluster.snapshot.staging import StagedSnapshot
-from quorepo.cluster.state.machine import Position
-from quorepo.cluster.state.pack_table import PackLocation
+from quorepo.cluster.state.machine.apply import Position
+from quorepo.cluster.state.machine.lookups.pack_table import PackLocation
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.errors import FatalError, NotFound, QuorepoError, Unavailable
 from simulation.cache import GROUP

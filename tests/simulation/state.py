@@ -19,9 +19,9 @@ from typing import Any, Protocol, cast
 
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.database import initialize
-from quorepo.cluster.state.export import export_lines
 from quorepo.cluster.state.generations import current_generation, state_path
-from quorepo.cluster.state.machine import Position
+from quorepo.cluster.state.machine.apply import Position
+from quorepo.cluster.state.machine.export import export_lines
 from quorepo.cluster.state.store import FileActions, StateStore
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout

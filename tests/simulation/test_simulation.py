@@ -113,8 +113,8 @@ def test_the_seeds_of_a_tree_come_from_the_code_under_simulation_only(tmp_path: 
     assert base_of_tree(copy) == base
     bases = {base}
     for name in (
-        "cluster/raft/journal.py", "cluster/state/schema.sql", "storage/disk/layout.py",
-        "quorepo/internal/v1/log_pb2.py", "tests/simulation/faults.py",
+        "cluster/raft/journal.py", "cluster/state/machine/schema/schema.sql",
+        "storage/disk/layout.py", "quorepo/internal/v1/log_pb2.py", "tests/simulation/faults.py",
     ):  # fmt: skip
         with (copy / name).open("a") as changed:
             changed.write("\n")

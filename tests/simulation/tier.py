@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, cast
 from quorepo.cluster.backup.archive import blob_copies, timelines
 from quorepo.cluster.backup.archive.tier_store import CLUSTERS, Position, TierStore
 from quorepo.cluster.backup.archive.vault import Archive
-from quorepo.cluster.state.machine import load_position
-from quorepo.cluster.state.tier_lookups import has_row, may_release, rows_after, tier_of
+from quorepo.cluster.state.machine.apply import load_position
+from quorepo.cluster.state.machine.lookups.tier import has_row, may_release, rows_after, tier_of
 from quorepo.cluster.tier import cached_disk, eviction, expiry, loading, uploader
 from quorepo.cluster.tier.stores import TierAndArchive
 from quorepo.internal.v1 import archive_pb2, log_pb2

@@ -1,6 +1,6 @@
 """A time server that puts all clocks ahead for a while, and the admin who sets log time back."""
 
-from quorepo.cluster.state.rewind_records import CLOCKS_AGREE_MS, last_rewind
+from quorepo.cluster.state.machine.rewind_records import CLOCKS_AGREE_MS, last_rewind
 from quorepo.internal.v1 import log_pb2
 from simulation.events import Violation
 

@@ -10,8 +10,8 @@ import threading
 from collections.abc import Container
 from pathlib import Path
 
+from quorepo.cluster.state.machine.lookups.tier import backlog_of
 from quorepo.cluster.state.reader import StateReader
-from quorepo.cluster.state.tier_lookups import backlog_of
 from quorepo.cluster.tier.eviction import prepare_listings
 from quorepo.cluster.tier.storing import next_batch
 from quorepo.internal.v1 import core_pb2, log_pb2

@@ -13,7 +13,7 @@ from typing import NamedTuple, cast
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
 from quorepo.cluster.backup.archive.vault import Archive, parallel_map
 from quorepo.cluster.raft.interface import Entry, EntryKind
-from quorepo.cluster.state.effects import next_checksum
+from quorepo.cluster.state.machine.effects import next_checksum
 from quorepo.internal.v1 import archive_pb2, log_pb2
 
 SEGMENT_ENTRIES_MAX = 10_000  # part of the format: a reader looks this far back for an entry

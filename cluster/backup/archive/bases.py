@@ -36,8 +36,8 @@ from quorepo.cluster.backup.archive.tier_store import TierStore
 from quorepo.cluster.backup.archive.timelines import timeline_numbers
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.state.database import connect_reader
-from quorepo.cluster.state.machine import load_position
-from quorepo.cluster.state.tier_lookups import stored_among, tier_of
+from quorepo.cluster.state.machine.apply import load_position
+from quorepo.cluster.state.machine.lookups.tier import stored_among, tier_of
 from quorepo.internal.v1 import archive_pb2, log_pb2
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.failpoints import failpoint

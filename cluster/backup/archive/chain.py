@@ -17,9 +17,9 @@ from quorepo.cluster.backup.archive.blob_copies import PackLocator, upload_packs
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
 from quorepo.cluster.backup.archive.needed_files import lfs_addition
 from quorepo.cluster.raft.interface import Entry
-from quorepo.cluster.state.commands import command_scope, decode_command
-from quorepo.cluster.state.machine_packs import pack_problem
-from quorepo.cluster.state.shared_entries import commands_in
+from quorepo.cluster.state.machine.commands import command_scope, decode_command
+from quorepo.cluster.state.machine.packs import pack_problem
+from quorepo.cluster.state.machine.shared_entries import commands_in
 from quorepo.internal.v1 import archive_pb2, log_pb2
 from quorepo.storage.failpoints import failpoint
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from sqlite3 import Connection
 
-from quorepo.cluster.state.lfs_lookups import live_lfs_rows
-from quorepo.cluster.state.pack_table import live_additions, live_packs
+from quorepo.cluster.state.machine.lookups.lfs import live_lfs_rows
+from quorepo.cluster.state.machine.lookups.pack_table import live_additions, live_packs
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.lfs_files import lfs_name, lfs_oid
 

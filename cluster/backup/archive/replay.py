@@ -19,11 +19,11 @@ from quorepo.cluster.backup.archive.catalog import Catalog
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveTooNew, ArchiveUnusable
 from quorepo.cluster.backup.archive.timelines import groups_of, read_timeline, timeline_numbers
 from quorepo.cluster.backup.archive.vault import Archive
-from quorepo.cluster.state.commands import DIRECTORY_GROUP, decode_command
 from quorepo.cluster.state.database import check_format, connect_writer, create_schema
 from quorepo.cluster.state.levels import LEVEL, cluster_level
-from quorepo.cluster.state.machine import Position, apply_entries, load_position
-from quorepo.cluster.state.shared_entries import share_entry
+from quorepo.cluster.state.machine.apply import Position, apply_entries, load_position
+from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP, decode_command
+from quorepo.cluster.state.machine.shared_entries import share_entry
 from quorepo.internal.v1 import archive_pb2
 from quorepo.storage.errors import FatalError, NotFound
 from quorepo.storage.moments import undated_period

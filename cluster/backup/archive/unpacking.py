@@ -23,7 +23,7 @@ from quorepo.cluster.backup.archive.faults import ArchiveDamaged
 from quorepo.cluster.backup.archive.needed_files import needed_files
 from quorepo.cluster.backup.archive.replay import Rebuilt
 from quorepo.cluster.backup.archive.vault import parallel_map
-from quorepo.cluster.state.machine_packs import add_packs
+from quorepo.cluster.state.machine.packs import add_packs
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.lfs_files import lfs_oid
 from quorepo.storage.packs.pack_roots import ROOTS_OBJECTS_MIN

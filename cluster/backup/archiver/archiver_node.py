@@ -18,10 +18,10 @@ import grpc
 
 from quorepo.cluster.backup.archive.core_feed import BASES
 from quorepo.cluster.raft.interface import Entry, EntryKind
-from quorepo.cluster.state.commands import COMMAND_VERSION
 from quorepo.cluster.state.database import connect_reader
 from quorepo.cluster.state.generations import current_generation, state_path
-from quorepo.cluster.state.machine import load_position
+from quorepo.cluster.state.machine.apply import load_position
+from quorepo.cluster.state.machine.commands import COMMAND_VERSION
 from quorepo.internal.v1 import archiver_pb2, core_pb2, core_pb2_grpc, log_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout, pack_copies

@@ -22,9 +22,9 @@ from quorepo.cluster.backup.archiver.log_upload import LogUpload
 from quorepo.cluster.backup.archiver.needed_objects import NeededObjects, ObjectLost, PackPurged
 from quorepo.cluster.backup.archiver.own_timeline import OwnTimeline
 from quorepo.cluster.backup.backup_config import BackupSection
-from quorepo.cluster.state.machine import load_position
-from quorepo.cluster.state.rewind_records import last_rewind
-from quorepo.cluster.state.tier_lookups import holder_of, stored_among
+from quorepo.cluster.state.machine.apply import load_position
+from quorepo.cluster.state.machine.lookups.tier import holder_of, stored_among
+from quorepo.cluster.state.machine.rewind_records import last_rewind
 from quorepo.internal.v1 import archiver_pb2
 from quorepo.storage.errors import Rejected
 from quorepo.storage.logs import fields

@@ -19,11 +19,11 @@ from quorepo.cluster.backup.archive.faults import (
 )
 from quorepo.cluster.backup.archive.rivals import LOOK_INTERVAL_S, OtherHistory
 from quorepo.cluster.backup.archiver.archiver_node import OwnNode
-from quorepo.cluster.state.machine import load_position
-from quorepo.cluster.state.purge_lookups import purged_after
-from quorepo.cluster.state.recovery_schema import FIRST_TIMELINE
-from quorepo.cluster.state.rewind_records import rewinds
-from quorepo.cluster.state.timeline_lookups import timeline_starts
+from quorepo.cluster.state.lookups.purges import purged_after
+from quorepo.cluster.state.lookups.timelines import timeline_starts
+from quorepo.cluster.state.machine.apply import load_position
+from quorepo.cluster.state.machine.rewind_records import rewinds
+from quorepo.cluster.state.machine.schema.recovery import FIRST_TIMELINE
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.logs import fields
 

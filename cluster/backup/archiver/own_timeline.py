@@ -13,7 +13,7 @@ from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveUnusabl
 from quorepo.cluster.backup.archive.timelines import claim, read_timeline, timeline_numbers
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.backup.archiver.archiver_node import CoreAway, OwnNode
-from quorepo.cluster.state.recovery_schema import FIRST_TIMELINE, current_timeline
+from quorepo.cluster.state.machine.schema.recovery import FIRST_TIMELINE, current_timeline
 from quorepo.internal.v1 import archive_pb2
 
 

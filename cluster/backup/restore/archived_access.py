@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from sqlite3 import Connection
 
-from quorepo.cluster.state.access_lookups import GrantRow, paths_of
-from quorepo.cluster.state.formats import ACCESS_FORMAT, has_format
-from quorepo.cluster.state.history_lookups import former_paths
+from quorepo.cluster.state.lookups.history import former_paths
+from quorepo.cluster.state.machine.lookups.access import GrantRow, paths_of
+from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, has_format
 from quorepo.cluster.state.role_changes import Place
 
 

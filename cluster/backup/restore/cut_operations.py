@@ -19,11 +19,11 @@ from typing import NamedTuple
 from quorepo.cluster.backup.restore.archived_access import place_in
 from quorepo.cluster.backup.restore.cut_restrictions import late_arrivals, missing_restrictions
 from quorepo.cluster.backup.restore.draft import Draft
-from quorepo.cluster.state.access_lookups import paths_of
-from quorepo.cluster.state.commands import DIRECTORY_GROUP
-from quorepo.cluster.state.history_details import former_path
-from quorepo.cluster.state.lookups import applied_index_in
-from quorepo.cluster.state.machine_repositories import load
+from quorepo.cluster.state.lookups.by_key import applied_index_in
+from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
+from quorepo.cluster.state.machine.history_details import former_path
+from quorepo.cluster.state.machine.lookups.access import paths_of
+from quorepo.cluster.state.machine.repositories import load
 from quorepo.cluster.state.role_changes import Place, gains
 from quorepo.internal.v1 import access_pb2, log_pb2
 

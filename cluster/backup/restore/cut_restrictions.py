@@ -17,8 +17,8 @@ from quorepo.cluster.backup.restore.archived_access import (
     place_in,
 )
 from quorepo.cluster.backup.restore.draft import Draft
-from quorepo.cluster.state.history_lookups import former_paths
-from quorepo.cluster.state.restriction_lookups import (
+from quorepo.cluster.state.lookups.history import former_paths
+from quorepo.cluster.state.lookups.restrictions import (
     is_retained,
     last_grants,
     last_released,

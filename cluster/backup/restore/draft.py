@@ -13,12 +13,16 @@ from collections.abc import Mapping
 from google.protobuf.message import Message
 
 from quorepo.cluster.raft.interface import Entry, EntryKind
-from quorepo.cluster.state.commands import COMMAND_VERSION, DIRECTORY_GROUP, REQUEST_ID_BYTES
-from quorepo.cluster.state.effects import Applied
 from quorepo.cluster.state.levels import SINCE
-from quorepo.cluster.state.machine import apply_entry, load_position
-from quorepo.cluster.state.machine_repositories import load
-from quorepo.cluster.state.recovery_schema import purged_repositories
+from quorepo.cluster.state.machine.apply import apply_entry, load_position
+from quorepo.cluster.state.machine.commands import (
+    COMMAND_VERSION,
+    DIRECTORY_GROUP,
+    REQUEST_ID_BYTES,
+)
+from quorepo.cluster.state.machine.effects import Applied
+from quorepo.cluster.state.machine.repositories import load
+from quorepo.cluster.state.machine.schema.recovery import purged_repositories
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import Rejected
 

@@ -18,9 +18,9 @@ from quorepo.cluster.raft.entries import NO_OP, encode_entry
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.raft.votes import VoteFile
 from quorepo.cluster.state.generations import install
-from quorepo.cluster.state.lfs_lookups import live_lfs_files, live_lfs_page
-from quorepo.cluster.state.machine import Position
-from quorepo.cluster.state.pack_table import live_packs
+from quorepo.cluster.state.machine.apply import Position
+from quorepo.cluster.state.machine.lookups.lfs import live_lfs_files, live_lfs_page
+from quorepo.cluster.state.machine.lookups.pack_table import live_packs
 from quorepo.storage.disk.layout import (
     ROOTS_KIND,
     GroupLayout,

@@ -33,11 +33,11 @@ from quorepo.cluster.backup.restore.cut_operations import Mended, mend_cut_opera
 from quorepo.cluster.backup.restore.draft import Draft
 from quorepo.cluster.backup.restore.revocations import Narrowing, carry_revocations
 from quorepo.cluster.backup.restore.unread_changes import unread_changes
-from quorepo.cluster.state.access_lookups import paths_of
-from quorepo.cluster.state.commands import DIRECTORY_GROUP
 from quorepo.cluster.state.levels import cluster_level
-from quorepo.cluster.state.lfs_lookups import live_lfs_rows
-from quorepo.cluster.state.tier_lookups import stored_among, tier_of
+from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
+from quorepo.cluster.state.machine.lookups.access import paths_of
+from quorepo.cluster.state.machine.lookups.lfs import live_lfs_rows
+from quorepo.cluster.state.machine.lookups.tier import stored_among, tier_of
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.lfs_files import lfs_name
 from quorepo.storage.errors import NotFound

@@ -13,15 +13,15 @@ from google.protobuf.message import Message
 from quorepo.cluster.backup.restore.archived_access import folders_above, last_path, place_in
 from quorepo.cluster.backup.restore.draft import Draft, wrap
 from quorepo.cluster.backup.restore.withdrawals import Move, Restriction, keep_withdrawn, lost_rules
-from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state.access_lookups import GrantRow
-from quorepo.cluster.state.access_schema import ID_BYTES, OPENPGP_CERTIFICATE
-from quorepo.cluster.state.commands import DIRECTORY_GROUP
-from quorepo.cluster.state.formats import RECOVERY_FORMAT
-from quorepo.cluster.state.machine import load_position
-from quorepo.cluster.state.migrations import migrate
-from quorepo.cluster.state.path_schema import is_temporary
-from quorepo.cluster.state.recovery_schema import FIRST_TIMELINE, group_cut
+from quorepo.cluster.state.machine.apply import load_position
+from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
+from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.lookups.access import GrantRow
+from quorepo.cluster.state.machine.schema.access import ID_BYTES, OPENPGP_CERTIFICATE
+from quorepo.cluster.state.machine.schema.formats import RECOVERY_FORMAT
+from quorepo.cluster.state.machine.schema.migrations import migrate
+from quorepo.cluster.state.machine.schema.paths import is_temporary
+from quorepo.cluster.state.machine.schema.recovery import FIRST_TIMELINE, group_cut
 from quorepo.cluster.state.role_changes import Place, gains
 from quorepo.internal.v1 import access_pb2
 from quorepo.storage.errors import Rejected
@@ -179,7 +179,7 @@ class _Comparison:
             try:
                 kept = with_revocations(then, later[name])
             except (Rejected, RuntimeError) as error:  # Sequoia is missing, or cannot read it
-                (user,) = access_lookups.owner_of(self._own, digest := bytes.fromhex(name))
+                (user,) = access.owner_of(self._own, digest := bytes.fromhex(name))
                 removal = access_pb2.RemoveCredential(user=user, kind="key", id=digest[:ID_BYTES])
                 yield f"key {name} of {user} may be revoked, and is removed ({error})", removal
                 continue
@@ -261,7 +261,7 @@ class _Comparison:
 
     def _path(self, scope: str) -> str:
         is_folder = scope.endswith("/")
-        return scope if is_folder else min(access_lookups.paths_of(self._own, scope), default="")
+        return scope if is_folder else min(access.paths_of(self._own, scope), default="")
 
     def _bindings(self) -> _Changes:
         """Yields removals of the bindings removed or changed since: a change may narrow one."""
@@ -274,7 +274,7 @@ class _Comparison:
 
     def _issuers(self) -> _Changes:
         for name, then in self._lacking("SELECT name, record FROM issuers"):
-            later = b"".join(access_lookups.issuer(self._later, name))
+            later = b"".join(access.issuer(self._later, name))
             kept = self._narrowing.issuer(then, later)
             causes = ("issuer add", "issuer keys") if later else ("issuer remove",)
             if kept != then and any(self._happened(cause, name) for cause in causes):
@@ -291,7 +291,7 @@ class _Comparison:
 
     def _secrets(self) -> _Changes:
         if self._lacking("SELECT key FROM signing_key") and self._happened("signing key rotate"):
-            for key in access_lookups.signing_key(self._later):
+            for key in access.signing_key(self._later):
                 yield "the signing key is replaced", access_pb2.SetSigningKey(key=key, replace=True)
         query = "SELECT scope, record FROM policies WHERE kind = 'callback'"
         later = dict(self._later.execute(query).fetchall())

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Container, Sequence
 from sqlite3 import Connection
 
-from quorepo.cluster.state.machine_packs import add_packs
-from quorepo.cluster.state.pack_table import PackLocation, live_packs
+from quorepo.cluster.state.machine.lookups.pack_table import PackLocation, live_packs
+from quorepo.cluster.state.machine.packs import add_packs
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.limits import StorageLimits

@@ -22,7 +22,7 @@ from quorepo.cluster.members.formation import voter
 from quorepo.cluster.raft.durable import DirectoryLock
 from quorepo.cluster.raft.entries import is_command, payload_of
 from quorepo.cluster.raft.journal import Journal
-from quorepo.cluster.state.formats import ACCESS_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, has_format
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import fsync_dir, write_durably
 from quorepo.storage.empty_disk_advice import EXPORT_THEN_EMPTY, advice_to_empty

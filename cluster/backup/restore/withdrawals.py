@@ -14,8 +14,8 @@ from quorepo.cluster.backup.restore.archived_access import (
     rules_in,
 )
 from quorepo.cluster.backup.restore.draft import Draft
-from quorepo.cluster.state.access_lookups import admins_on, paths_of
-from quorepo.cluster.state.commands import DIRECTORY_GROUP
+from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
+from quorepo.cluster.state.machine.lookups.access import admins_on, paths_of
 from quorepo.cluster.state.role_changes import Place, gains
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetGrant
 

@@ -20,11 +20,11 @@ from quorepo.cluster.backup.archive.replay import Rebuilt, rebuild, receipt_time
 from quorepo.cluster.backup.archive.unpacking import fetch_packs, fetched_paths, plan_packs
 from quorepo.cluster.packs.gate import packs_inside
 from quorepo.cluster.raft.interface import Entry
-from quorepo.cluster.state.commands import decode_command
 from quorepo.cluster.state.database import connect_writer
-from quorepo.cluster.state.machine import Position, apply_entries, load_position
-from quorepo.cluster.state.machine_packs import pack_problem
-from quorepo.cluster.state.pack_table import live_additions
+from quorepo.cluster.state.machine.apply import Position, apply_entries, load_position
+from quorepo.cluster.state.machine.commands import decode_command
+from quorepo.cluster.state.machine.lookups.pack_table import live_additions
+from quorepo.cluster.state.machine.packs import pack_problem
 from quorepo.storage.errors import NotFound
 
 

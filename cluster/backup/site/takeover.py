@@ -34,9 +34,9 @@ from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.members.formation import voter
 from quorepo.cluster.members.lost_majority import Recovering, Survivor, copy_states
 from quorepo.cluster.raft.votes import VoteFile
-from quorepo.cluster.state.access_lookups import paths_of
-from quorepo.cluster.state.machine_membership import CANCELLED, CANCELLING, RUNNING
-from quorepo.cluster.state.tier_lookups import stored_names
+from quorepo.cluster.state.machine.lookups.access import paths_of
+from quorepo.cluster.state.machine.lookups.tier import stored_names
+from quorepo.cluster.state.machine.membership import CANCELLED, CANCELLING, RUNNING
 from quorepo.internal.v1 import archive_pb2, log_pb2
 from quorepo.storage.disk.inventory import packs_anywhere
 from quorepo.storage.disk.layout import GroupLayout, write_durably

@@ -13,11 +13,11 @@ from quorepo.cluster.backup.archive.faults import ArchiveDamaged
 from quorepo.cluster.backup.archive.replay import Moment, Rebuilt, rebuild, time_text
 from quorepo.cluster.backup.archive.timelines import groups_of
 from quorepo.cluster.backup.archive.vault import Archive
-from quorepo.cluster.state.commands import DIRECTORY_GROUP
-from quorepo.cluster.state.effects import object_format_of
-from quorepo.cluster.state.formats import ACCESS_FORMAT, has_format
-from quorepo.cluster.state.machine_repositories import load
-from quorepo.cluster.state.repository_row import Repository
+from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
+from quorepo.cluster.state.machine.effects import object_format_of
+from quorepo.cluster.state.machine.repositories import load
+from quorepo.cluster.state.machine.repository_row import Repository
+from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, has_format
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.storage.objectformat import ObjectFormat
 

@@ -9,7 +9,7 @@ from typing import cast
 
 from quorepo import Client, errors
 from quorepo.cluster.backup.restore.archived_access import folders_above
-from quorepo.cluster.state.commands import ROLES
+from quorepo.cluster.state.machine.commands import ROLES
 from quorepo.rpc.cli.restore.live_repository import live_repository
 from quorepo.rpc.cli.restore.repository_plan import Plan
 from quorepo.rpc.client.literals import Role

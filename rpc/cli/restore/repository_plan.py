@@ -10,8 +10,8 @@ from quorepo.cluster.backup.archive.catalog import Source
 from quorepo.cluster.backup.archive.needed_files import is_lfs
 from quorepo.cluster.backup.archive.replay import time_text
 from quorepo.cluster.backup.archive.unpacking import plan_packs
-from quorepo.cluster.state.expiry_lookups import expiries_of
-from quorepo.cluster.state.lfs_lookups import lfs_totals
+from quorepo.cluster.state.machine.lookups.expiries import expiries_of
+from quorepo.cluster.state.machine.lookups.lfs import lfs_totals
 from quorepo.rpc.cli.restore.archived_state import ArchivedRepository
 from quorepo.rpc.cli.restore.live_repository import (
     head_of,

@@ -22,7 +22,7 @@ from quorepo.cluster.backup.archive.needed_files import is_lfs
 from quorepo.cluster.backup.archive.replay import time_text
 from quorepo.cluster.backup.archive.unpacking import Fetched, batches_of, fetch_packs, fetched_paths
 from quorepo.cluster.backup.archive.vault import parallel_map
-from quorepo.cluster.state.lfs_lookups import lfs_files_among
+from quorepo.cluster.state.machine.lookups.lfs import lfs_files_among
 from quorepo.rpc.cli.restore.archived_state import ArchivedRepository
 from quorepo.rpc.cli.restore.live_access import restrict
 from quorepo.rpc.cli.restore.live_repository import in_batches, live_repository

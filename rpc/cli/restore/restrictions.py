@@ -21,8 +21,8 @@ from quorepo.cluster.backup.restore.archived_access import (
     place_in,
     rules_in,
 )
-from quorepo.cluster.state.access_lookups import GrantRow, paths_of
-from quorepo.cluster.state.commands import DIRECTORY_GROUP
+from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
+from quorepo.cluster.state.machine.lookups.access import GrantRow, paths_of
 from quorepo.cluster.state.role_changes import Gain, Place, gains
 from quorepo.rpc.cli.restore.archived_state import ArchivedState
 from quorepo.rpc.cli.restore.live_access import LiveAccess

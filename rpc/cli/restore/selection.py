@@ -23,12 +23,12 @@ from quorepo.cluster.backup.archive.replay import (
 )
 from quorepo.cluster.backup.archive.timelines import timeline_numbers
 from quorepo.cluster.backup.archive.vault import Archive
-from quorepo.cluster.state.commands import DIRECTORY_GROUP, decode_command
-from quorepo.cluster.state.formats import RECOVERY_FORMAT, has_format
-from quorepo.cluster.state.machine_repositories import load
-from quorepo.cluster.state.path_schema import is_temporary
-from quorepo.cluster.state.recovery_schema import FIRST_TIMELINE
-from quorepo.cluster.state.repository_row import Repository
+from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP, decode_command
+from quorepo.cluster.state.machine.repositories import load
+from quorepo.cluster.state.machine.repository_row import Repository
+from quorepo.cluster.state.machine.schema.formats import RECOVERY_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.paths import is_temporary
+from quorepo.cluster.state.machine.schema.recovery import FIRST_TIMELINE
 from quorepo.rpc.cli.restore.archived_state import ArchivedRepository, ArchivedState
 from quorepo.storage.errors import InvalidArgument, NotFound, Rejected
 from quorepo.storage.names import normalize_path

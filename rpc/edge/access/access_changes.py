@@ -13,9 +13,9 @@ import logging
 import os
 import time
 
-from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state.access_lookups import CredentialRow
-from quorepo.cluster.state.access_schema import (
+from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.lookups.access import CredentialRow
+from quorepo.cluster.state.machine.schema.access import (
     BINDING,
     CACHE_LEVEL,
     EVICTION_LEVEL,
@@ -32,8 +32,8 @@ from quorepo.cluster.state.access_schema import (
     WEBHOOK,
     WEBHOOK_SKIP,
 )
-from quorepo.cluster.state.path_schema import is_temporary
-from quorepo.cluster.state.work_schema import WORK_LEVEL
+from quorepo.cluster.state.machine.schema.paths import is_temporary
+from quorepo.cluster.state.machine.schema.work import WORK_LEVEL
 from quorepo.internal.v1.access_pb2 import (
     AccessResult,
     ChangeAccess,
@@ -162,7 +162,7 @@ class AccessChanges:
     async def signing_key(self) -> bytes:
         """The cluster's key; the first caller makes it. Raises MembersTooOld, Unavailable."""
         directory = self._directory
-        if not directory.rows(access_lookups.signing_key):
+        if not directory.rows(access.signing_key):
             try:
                 result = await self.propose(new_key(replace=False), self._own_origin())
                 await self.nodes_behind(result.log_index)
@@ -170,7 +170,7 @@ class AccessChanges:
                 raise Unavailable(
                     f"could not create a signing key ({error.message})", next_step="try again"
                 ) from error
-        return directory.rows(access_lookups.signing_key)[0]
+        return directory.rows(access.signing_key)[0]
 
     async def make_creator_admin(
         self, origin: Origin, resource: Resource, *, is_excluded: bool = False
@@ -198,7 +198,7 @@ class AccessChanges:
             is_there = self._directory.resource(resource.path) == resource
             judged = resource
             if (is_excluded or is_temporary(resource.path)) and not self._directory.rows(
-                access_lookups.grants_on, (identity.account,), (resource.repository_id,)
+                access.grants_on, (identity.account,), (resource.repository_id,)
             ):
                 judged = Resource(resource.path)
             if not (is_there and self._guard.may(identity, "write", judged)):

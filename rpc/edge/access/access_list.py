@@ -10,9 +10,9 @@ import dataclasses
 from collections.abc import AsyncIterator, Iterable, Iterator
 from typing import get_args
 
-from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state.access_lookups import GrantRow, folder_policies_around
-from quorepo.cluster.state.access_schema import MIRROR
+from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.lookups.access import GrantRow, folder_policies_around
+from quorepo.cluster.state.machine.schema.access import MIRROR
 from quorepo.rpc.edge.access.bindings import conditions_text, stored_bindings
 from quorepo.rpc.edge.access.grants import grants_on, may
 from quorepo.rpc.edge.access.mirror_records import decoded, is_sealed, nearest_folder
@@ -53,7 +53,7 @@ class AccessList:
             by_position = {("", f"{one.kind} {one.name}", one.path): one for one in others}
             for position in sorted(each for each in by_position if each > after):
                 yield position, by_position[position]
-        read, lookup = self.directory.many_rows, access_lookups.grantees_around
+        read, lookup = self.directory.many_rows, access.grantees_around
         while rows := await read(lookup, resource.path, resource.scopes, after, _BATCH):
             for grant, path, name in rows:
                 after = (grant.subject, grant.scope, name)
@@ -64,7 +64,7 @@ class AccessList:
         """Returns the identity of a user or of `@anyone`; None if it is disabled or unknown."""
         if role := self.users_file.users.roles.get(name):
             return Identity(name, role, name, meets_seals=True)
-        users = self.directory.rows(access_lookups.user, name)
+        users = self.directory.rows(access.user, name)
         if name == ANYONE or any(not user.disabled for user in users):
             return Identity(name, "none", name, is_replicated=True)
         return None
@@ -72,7 +72,7 @@ class AccessList:
     async def external(self, resource: Resource) -> list[AccessEntry]:
         """Returns the bindings, issuers, login callbacks and forges that admit unnamed callers."""
         directory, found = self.directory, list[AccessEntry]()
-        for issuer in map(Issuer.FromString, await directory.many_rows(access_lookups.issuers)):
+        for issuer in map(Issuer.FromString, await directory.many_rows(access.issuers)):
             reason = "whoever it signs a token for"
             entry = AccessEntry(kind="issuer", name=issuer.name, reason=reason)
             found += self._limited(entry, resource, issuer.below, issuer.operations)

@@ -11,8 +11,8 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state.access_schema import BINDING
+from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.schema.access import BINDING
 from quorepo.rpc.common.labels import safe_label
 from quorepo.rpc.edge.access.owner_claims import (
     ONLY_PEOPLE,
@@ -46,7 +46,7 @@ class _Bound(NamedTuple):
 
 def stored_bindings(directory: Directory, issuer: str) -> list[access_pb2.Binding]:
     """The bindings of an issuer, by name."""
-    rows = directory.rows(access_lookups.policies_on, BINDING, ("/",))
+    rows = directory.rows(access.policies_on, BINDING, ("/",))
     own = sorted(row for row in rows if row.name.startswith(f"{issuer}/"))
     return [access_pb2.Binding.FromString(row.record) for row in own]
 
@@ -147,7 +147,7 @@ def checked_binding(
 
 def check_room(directory: Directory, issuer: str, binding: access_pb2.Binding) -> None:
     """Raises InvalidArgument if the binding would be one too many."""
-    rows = directory.rows(access_lookups.policies_on, BINDING, ("/",))
+    rows = directory.rows(access.policies_on, BINDING, ("/",))
     others = [row for row in rows if row.name != f"{issuer}/{binding.name}"]
     next_step = "remove some, or join some with a list or a glob"
     if sum(row.name.startswith(f"{issuer}/") for row in others) >= _BINDINGS_MAX:

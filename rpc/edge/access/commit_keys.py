@@ -9,7 +9,7 @@ import time
 from collections.abc import Collection
 
 from quorepo.cluster.peer.certificates import read_private
-from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state.machine.lookups import access
 from quorepo.rpc.common.public_keys import openpgp_block, openssh_line
 from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.edge.access.ref_rules import signs_commits
@@ -106,7 +106,7 @@ class CommitKeys:
             key_id: [] for key_id in key_ids if users.find(Proof("key", bytes.fromhex(key_id)))
         }
         if key_ids:
-            lookup = access_lookups.commit_keys
+            lookup = access.commit_keys
             for key_id, content in await directory.many_rows(lookup, key_ids, directory.now_ms()):
                 found.setdefault(key_id, []).append(content)
         return found | self.server.keyring

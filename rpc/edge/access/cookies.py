@@ -14,8 +14,8 @@ from collections.abc import Mapping
 import msgspec
 from cryptography.fernet import InvalidToken
 
-from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.levels import SINCE
+from quorepo.cluster.state.machine.lookups import access
 from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.access.signed_tokens import cipher, derived_key
@@ -128,7 +128,7 @@ class Cookies:
         directory = self._directory
         if directory.is_due:
             await directory.confirm()
-        if directory.is_in_use and (keys := directory.rows(access_lookups.signing_key)):
+        if directory.is_in_use and (keys := directory.rows(access.signing_key)):
             return directory.session_key(keys[0])
         if directory.is_cut_off or directory.level < SINCE["change_access"]:
             return self._users_file.users.derived_key(_PURPOSE)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import time
 
-from quorepo.cluster.state.access_schema import ID_BYTES
-from quorepo.cluster.state.credential_lookups import expiring_count
+from quorepo.cluster.state.machine.lookups.credentials import expiring_count
+from quorepo.cluster.state.machine.schema.access import ID_BYTES
 from quorepo.rpc.common.units import DAY_S
 from quorepo.rpc.edge.background import IDLE, BackgroundJob
 from quorepo.rpc.edge.metrics import EdgeMetrics

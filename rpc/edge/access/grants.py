@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from quorepo.cluster.state import access_lookups, caller_lookups
-from quorepo.cluster.state.access_lookups import GrantRow
-from quorepo.cluster.state.path_schema import is_temporary
+from quorepo.cluster.state.lookups import callers
+from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.lookups.access import GrantRow
+from quorepo.cluster.state.machine.schema.paths import is_temporary
 from quorepo.rpc.edge.access.mirror_records import is_sealed
 from quorepo.rpc.edge.callbacks.previews import PreviewReader
 from quorepo.rpc.edge.reads.directory import Directory
@@ -26,14 +27,12 @@ def subjects_of(directory: Directory, account: str) -> tuple[str, ...]:
     """Returns the names whose grants count: the user (if not ""), its groups and `@anyone`."""
     if not account:
         return (ANYONE,)
-    return (account, *directory.rows(access_lookups.groups_of, account), ANYONE)
+    return (account, *directory.rows(access.groups_of, account), ANYONE)
 
 
 def grants_on(directory: Directory, account: str, resource: Resource) -> list[GrantRow]:
     """Returns the grant that decides on a resource, for the user, each group and `@anyone`."""
-    found = directory.rows(
-        access_lookups.grants_on, subjects_of(directory, account), resource.scopes
-    )
+    found = directory.rows(access.grants_on, subjects_of(directory, account), resource.scopes)
     return deciding_grants(found, resource)
 
 
@@ -45,7 +44,7 @@ def role_on(directory: Directory, account: str, resource: Resource) -> Role:
 def former_role_on(directory: Directory, account: str, resource: Resource) -> Role:
     """Returns a user's role on a deleted repository, counting the grants that ended with it."""
     subjects = subjects_of(directory, account)
-    ended = directory.rows(caller_lookups.ended_grants, subjects, resource.repository_id)
+    ended = directory.rows(callers.ended_grants, subjects, resource.repository_id)
     grants = deciding_grants([*ended, *grants_on(directory, account, resource)], resource)
     return highest(grant.role for grant in grants)
 

@@ -12,7 +12,7 @@ import logging
 import re
 from collections.abc import Callable, Iterator
 
-from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state.machine.lookups import access
 from quorepo.internal.v1.access_pb2 import ChangeAccess
 from quorepo.rpc.edge.access.grants import administers, granted_role, is_public, may
 from quorepo.rpc.edge.access.logins import Logins, no_credential
@@ -308,7 +308,7 @@ class Guard:
 
     def paths_of(self, repository_id: str) -> list[str]:
         """The paths that name a repository now."""
-        return self._directory.rows(access_lookups.paths_of, repository_id)
+        return self._directory.rows(access.paths_of, repository_id)
 
     def cluster_level(self) -> int:
         """The level that the cluster has reached."""

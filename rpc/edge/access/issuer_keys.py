@@ -12,8 +12,8 @@ import hashlib
 import logging
 import time
 
-from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state.access_schema import OUTSIDE_LEVEL
+from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.schema.access import OUTSIDE_LEVEL
 from quorepo.internal.v1.access_pb2 import SetIssuer
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.access.key_sets import Published, discovered_keys
@@ -56,7 +56,7 @@ def issuers_by_url(directory: Directory) -> dict[str, bytes]:
 
 
 def _by_url(directory: Directory) -> dict[str, bytes]:
-    records = directory.rows(access_lookups.issuers)
+    records = directory.rows(access.issuers)
     return {url: each for each in records if (url := access_pb2.Issuer.FromString(each).url)}
 
 
@@ -116,7 +116,7 @@ class IssuerKeys:
     async def refresh_all(self) -> None:
         """Asks each issuer once. Raises Unavailable while this node has no state."""
         # In a thread first, because most clusters have no such issuer, and a disk may hang.
-        records = await self._directory.many_rows(access_lookups.issuers)
+        records = await self._directory.many_rows(access.issuers)
         urls = {each.url for each in map(access_pb2.Issuer.FromString, records) if each.discovers}
         self._attempts = {url: each for url, each in self._attempts.items() if url in urls}
         await asyncio.gather(*map(self._started, urls))

@@ -15,8 +15,8 @@ import re
 from collections.abc import Awaitable, Callable, Iterator
 from typing import NamedTuple
 
-from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state.access_schema import ID_BYTES
+from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.schema.access import ID_BYTES
 from quorepo.rpc.common.tokens import TOKEN_PREFIX, token_digest
 from quorepo.rpc.edge.access.bindings import bound_limit, claimed_label
 from quorepo.rpc.edge.access.credential_expiry import expires_soon, expiry_warning
@@ -223,7 +223,7 @@ class Logins:
                 if issuer == OWN_ISSUER or self._issuer(issuer):
                     return True
             is_name = token == name != password and len(name) <= _NAME_CHARACTERS_MAX
-            is_stored = not is_name and self._directory.rows(access_lookups.owner_of, digest)
+            is_stored = not is_name and self._directory.rows(access.owner_of, digest)
             if is_stored or self.users_file.users.find(Proof("token", digest)):
                 return True
         return False
@@ -264,7 +264,7 @@ class Logins:
         directory = self._directory
         if not (directory.is_in_use and authenticating(directory)):
             return False
-        return not directory.rows(access_lookups.owner_of, proof.value)
+        return not directory.rows(access.owner_of, proof.value)
 
     def again(self, identity: Identity, overtime_ms: int = 0) -> Identity:
         """Revalidates a caller against this node's state. An expiry counts `overtime_ms` later."""
@@ -365,7 +365,7 @@ class Logins:
 
     def _stored(self, proof: Proof, user: str = "") -> _Judged:
         """Looks up a credential in the directory. With `user`, a digest's prefix is enough."""
-        for row in self._directory.rows(access_lookups.usable_credentials, *proof):
+        for row in self._directory.rows(access.usable_credentials, *proof):
             if user in ("", row.user):
                 identity = Identity(row.user, "none", row.user, (), row.expires_ms, True, proof)
                 return _Judged(identity, used_ms=row.used_ms, created_ms=row.created_ms)
@@ -375,7 +375,7 @@ class Logins:
         """Returns an issuer's record; empty if unknown, so strangers can't tell which exist."""
         if "://" in iss:
             return issuers_by_url(self._directory).get(iss, b"")
-        record = next(iter(self._directory.rows(access_lookups.issuer, iss)), b"")
+        record = next(iter(self._directory.rows(access.issuer, iss)), b"")
         return b"" if access_pb2.Issuer.FromString(record).url else record
 
     def _issued(self, proof: Proof, claims: Issued | Job, key_id: str) -> _Judged:
@@ -410,9 +410,9 @@ class Logins:
 
     def _is_revoked(self, claims: Issued | Job, issuer: str, sub: str) -> bool:
         rows = self._directory.rows
-        ahead = rows(access_lookups.revocations_ahead, issuer, sub)
+        ahead = rows(access.revocations_ahead, issuer, sub)
         ahead = [time_ms for time_ms in ahead if time_ms < claims.exp * 1000 + _GRACE_MS]
-        revoked = rows(access_lookups.revocations, issuer, sub) + ahead
+        revoked = rows(access.revocations, issuer, sub) + ahead
         return any(claims.iat * 1000 <= revoked_ms for revoked_ms in revoked)
 
     def _limits(self, issuer: access_pb2.Issuer, claims: Issued | Job) -> tuple[Limit, ...]:
@@ -426,7 +426,7 @@ class Logins:
         return most.limit(), claims.limit()
 
     def _minted_claims(self, token: bytes) -> Minted:
-        return check_minted(token, tuple(self._directory.rows(access_lookups.signing_key)))
+        return check_minted(token, tuple(self._directory.rows(access.signing_key)))
 
     def _minted(self, proof: Proof, file_users: FileUsers) -> _Judged:
         claims = self._minted_claims(proof.value)

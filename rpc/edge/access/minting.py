@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from typing import Any
 from urllib.parse import quote
 
-from quorepo.cluster.state.access_schema import TENANT_LEVEL
-from quorepo.cluster.state.work_schema import WORK_LEVEL
+from quorepo.cluster.state.machine.schema.access import TENANT_LEVEL
+from quorepo.cluster.state.machine.schema.work import WORK_LEVEL
 from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.config.listener_config import AdvertiseSection
 from quorepo.rpc.edge.access.access_changes import AccessChanges

@@ -8,9 +8,9 @@ from fnmatch import fnmatchcase
 
 import msgspec
 
-from quorepo.cluster.state.access_lookups import policies_on
-from quorepo.cluster.state.access_schema import MIRROR
-from quorepo.cluster.state.mirror_lookups import any_sealed
+from quorepo.cluster.state.lookups.mirrors import any_sealed
+from quorepo.cluster.state.machine.lookups.access import policies_on
+from quorepo.cluster.state.machine.schema.access import MIRROR
 from quorepo.rpc.edge.access.ref_patterns import compile_patterns
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import Resource

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state.machine.lookups import access
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
 from quorepo.rpc.edge.access.grants import grants_on, is_public, may
 from quorepo.rpc.edge.access.path_limits import bans_on
@@ -21,7 +21,7 @@ def is_past_open(directory: Directory, resource: Resource) -> bool:
     A past that was opened in private is closed while the repository is public, however it became
     so: nobody has decided to publish that past.
     """
-    rows = directory.rows(access_lookups.policies_on, _KIND, (resource.repository_id,))
+    rows = directory.rows(access.policies_on, _KIND, (resource.repository_id,))
     setting = rows[0].record.decode() if rows and not directory.is_stale else _CLOSED
     is_open = setting == _TO_ANYONE or (
         setting == _TO_READERS and not is_public(directory, resource)
@@ -43,7 +43,7 @@ def readable_since_ms(directory: Directory, identity: Identity, resource: Resour
     if not is_stranger:
         return since_ms
     # The grace is for running fetches, and a stranger began none while the repository was private.
-    return max([since_ms, *directory.rows(access_lookups.publications, resource.scopes, since_ms)])
+    return max([since_ms, *directory.rows(access.publications, resource.scopes, since_ms)])
 
 
 def _reads_by_own_right(directory: Directory, identity: Identity, resource: Resource) -> bool:

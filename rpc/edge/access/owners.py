@@ -11,9 +11,9 @@ import math
 import shlex
 from typing import Literal, NamedTuple
 
-from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state.access_schema import RENEWAL_LEVEL
-from quorepo.cluster.state.credential_lookups import login_period
+from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.lookups.credentials import login_period
+from quorepo.cluster.state.machine.schema.access import RENEWAL_LEVEL
 from quorepo.rpc.edge.access.grants import administers, may
 from quorepo.rpc.edge.access.path_limits import Ban, bans_on, may_change
 from quorepo.rpc.edge.access.users_file import UsersFile
@@ -88,9 +88,9 @@ class Owners:
         created_ms = None
         if identity.is_replicated:
             # The name may have gone to another user meanwhile.
-            if not directory.rows(access_lookups.usable_credentials, *identity.proof):
+            if not directory.rows(access.usable_credentials, *identity.proof):
                 raise Unauthenticated("the credential is no longer valid")
-            created_ms = directory.rows(access_lookups.user, identity.user)[0].created_ms
+            created_ms = directory.rows(access.user, identity.user)[0].created_ms
         # Only an admin of `/` may make a token that outlives its own.
         expires_ms = 0 if may(directory, identity, "admin") else identity.expires_ms
         return json.dumps(_Owner(identity.user, created_ms, expires_ms)).encode()
@@ -145,9 +145,7 @@ class Owners:
             return _OUTDATED
         directory, scope = self._directory, callback.scope
         if not scope.endswith("/"):
-            resource = Resource(
-                min(directory.rows(access_lookups.paths_of, scope), default="/"), scope
-            )
+            resource = Resource(min(directory.rows(access.paths_of, scope), default="/"), scope)
         else:
             resource = EVERYTHING if callback.authenticates else Resource(scope)
         try:
@@ -164,8 +162,8 @@ class Owners:
 
     async def _count_stopped(self) -> object:
         read, (after, count) = self._directory.many_rows, self._counted
-        scopes = await read(access_lookups.policy_scopes, KIND, after, _COUNTED_MAX)
-        for path, row in await read(access_lookups.policies_with_paths, KIND, scopes):
+        scopes = await read(access.policy_scopes, KIND, after, _COUNTED_MAX)
+        for path, row in await read(access.policies_with_paths, KIND, scopes):
             count += bool(path and self.why_stopped(Callback.of(row)))
             await asyncio.sleep(0)
         if len(scopes) < _COUNTED_MAX:
@@ -184,7 +182,7 @@ class Owners:
             if (role := self._users_file.users.roles.get(name)) is None:
                 raise _ended(owner, "is not in this node's auth.tokens_file")
             return Identity(name, role, account=name)
-        found = self._directory.rows(access_lookups.user, name)
+        found = self._directory.rows(access.user, name)
         if not found:
             raise _ended(owner, "was removed")
         if found[0].created_ms != owner.created_ms:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Literal, get_args
 
-from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state.access_lookups import PolicyRow
-from quorepo.cluster.state.access_schema import RULE
+from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.lookups.access import PolicyRow
+from quorepo.cluster.state.machine.schema.access import RULE
 from quorepo.rpc.edge.access.grants import administers
 from quorepo.rpc.edge.access.ref_rules import has_quota
 from quorepo.rpc.edge.reads.directory import Directory
@@ -60,5 +60,5 @@ def may_change(directory: Directory, identity: Identity, rule: Rule) -> bool:
 
 
 def _with_ban(directory: Directory, resource: Resource, ban: Ban) -> list[Rule]:
-    rows = directory.rows(access_lookups.policies_on, RULE, resource.scopes)
+    rows = directory.rows(access.policies_on, RULE, resource.scopes)
     return [rule for row in rows if getattr(rule := rule_at(resource, row), ban)]

@@ -10,8 +10,8 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from urllib.parse import quote, unquote
 
-from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state.access_schema import MIRROR, RULE
+from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.schema.access import MIRROR, RULE
 from quorepo.rpc.edge.access.grants import may, subjects_of
 from quorepo.rpc.edge.access.mirror_records import PULL, decoded
 from quorepo.rpc.edge.access.ref_patterns import compile_patterns, is_literal, starts_of
@@ -100,7 +100,7 @@ def signs_commits(directory: Directory, resource: Resource, ref: bytes) -> bool:
 def _signed_refs(directory: Directory, resource: Resource) -> list[re.Pattern[bytes]]:
     return [
         compile_patterns(row.name, with_tags=True)
-        for row in directory.rows(access_lookups.policies_on, RULE, resource.scopes)
+        for row in directory.rows(access.policies_on, RULE, resource.scopes)
         if rule_pb2.Rule.FromString(row.record).sign_commits
     ]
 
@@ -173,7 +173,7 @@ def _shown_pushers(pushers: Sequence[str]) -> str:
 
 def _of_mirror(directory: Directory, acting: bytes, repository_id: str) -> list[RefRule]:
     """Returns the rules that reserve a pull mirror's refs for it, or stop a removed mirror."""
-    for row in directory.rows(access_lookups.policies_on, MIRROR, (repository_id,)):
+    for row in directory.rows(access.policies_on, MIRROR, (repository_id,)):
         if row.name == PULL and acting == decoded(row.record).lineage.encode():
             return []
         if row.name == PULL and not acting:
@@ -192,7 +192,7 @@ def _of_mirror(directory: Directory, acting: bytes, repository_id: str) -> list[
 
 def _stored(directory: Directory, names: tuple[str, ...], resource: Resource) -> list[RefRule]:
     rules = []
-    for row in directory.rows(access_lookups.policies_on, RULE, resource.scopes):
+    for row in directory.rows(access.policies_on, RULE, resource.scopes):
         rule = rule_pb2.Rule.FromString(row.record)
         path = row.scope if row.scope.endswith("/") else resource.path
         rules.append(

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from sqlite3 import Connection
 
-from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state.access_lookups import GrantRow
+from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.lookups.access import GrantRow
 from quorepo.rpc.edge.request.rights import ANYONE, ROLES, Resource, deciding_grants
 
 
@@ -18,10 +18,10 @@ def reaching(
 ) -> list[tuple[GrantRow, str]]:
     """The grants that give a subject one of `roles` on or below these resources, with their paths.
     The subject's own grants come first, and those of `@anyone` last."""
-    names = (subject, *access_lookups.groups_of(connection, subject), ANYONE)
+    names = (subject, *access.groups_of(connection, subject), ANYONE)
     found: dict[GrantRow, str] = {}
     for resource in resources:
-        above = access_lookups.grants_on(connection, names, resource.scopes)
+        above = access.grants_on(connection, names, resource.scopes)
         for grant in deciding_grants(above, resource):
             found[grant] = grant.scope if grant.scope.endswith("/") else resource.path
     if folders := {resource.path for resource in resources if resource.path.endswith("/")}:
@@ -45,4 +45,4 @@ def reaching_as_group(connection: Connection, user: str, group: str) -> list[tup
 
 
 def _grants_of(connection: Connection, subject: str, folder: str) -> list[tuple[GrantRow, str]]:
-    return access_lookups.grants_below(connection, folder, subject, ("", ""), -1)  # -1: no limit
+    return access.grants_below(connection, folder, subject, ("", ""), -1)  # -1: no limit

@@ -12,9 +12,9 @@ import dataclasses
 from collections.abc import Sequence
 from functools import partial
 
-from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state import restriction_lookups as lookups
-from quorepo.cluster.state.access_lookups import GrantRow
+from quorepo.cluster.state.lookups import restrictions as lookups
+from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.lookups.access import GrantRow
 from quorepo.cluster.state.role_changes import Gain, Place, gains
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetGrant
 from quorepo.rpc.edge.access.access_changes import AccessChanges
@@ -195,7 +195,7 @@ class Restrictions:
         if not (differing or ended or is_unsealed):
             return Transfer(self, source, target)
         subjects = {ANYONE, *(grant.subject for grant in (*differing, *(ended or ())))}
-        grants = rows(access_lookups.grants_on, tuple(sorted(subjects)), old + entered)
+        grants = rows(access.grants_on, tuple(sorted(subjects)), old + entered)
         before = Place.of(old, [*grants, *(ended or ())])
         if is_unsealed:  # on the source, these roles gave nothing
             deciding = before.deciding.values()
@@ -236,7 +236,7 @@ class Restrictions:
         if not transfer.kept:
             return []
         rows = self.directory.rows(
-            access_lookups.grants_on, tuple(sorted(transfer.kept)), (target.repository_id,)
+            access.grants_on, tuple(sorted(transfer.kept)), (target.repository_id,)
         )
         rows = [row for row in rows if transfer.kept[row.subject] == row.role]
         path = last_argument(target.path)

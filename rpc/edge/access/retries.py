@@ -15,10 +15,10 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, TypeVar
 
-from quorepo.cluster.state.caller_lookups import StoredResult, stored_at_ms
-from quorepo.cluster.state.commands import REQUEST_WINDOW_MS
-from quorepo.cluster.state.rewind_lookups import predates_rewind
-from quorepo.cluster.state.undo_lookups import log_time_ms
+from quorepo.cluster.state.lookups.callers import StoredResult, stored_at_ms
+from quorepo.cluster.state.lookups.rewinds import predates_rewind
+from quorepo.cluster.state.lookups.undo import log_time_ms
+from quorepo.cluster.state.machine.commands import REQUEST_WINDOW_MS
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import RequestExpired, foreign_request

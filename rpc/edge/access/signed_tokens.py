@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from jwt.algorithms import OKPAlgorithm
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, field_validator
 
-from quorepo.cluster.state.access_schema import ID_BYTES
+from quorepo.cluster.state.machine.schema.access import ID_BYTES
 from quorepo.rpc.common.tokens import SHORT_HEADER_CHARACTERS
 from quorepo.rpc.edge.request.rights import Action, Limit, RefLimit, normalize_scope
 from quorepo.storage.errors import InvalidArgument, Unauthenticated

@@ -12,7 +12,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 
-from quorepo.cluster.state.key_ranges import at_or_below
+from quorepo.cluster.state.lookups.key_ranges import at_or_below
 from quorepo.rpc.config.git_settings import GitSection, is_hidden
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.reads.repository_view import DerivedView, RepositoryView

@@ -8,9 +8,10 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable
 from functools import partial
 
-from quorepo.cluster.state import access_lookups, listing_lookups
-from quorepo.cluster.state.key_ranges import Range, at_or_below, intersection, starting_with
-from quorepo.cluster.state.listing_lookups import Selection
+from quorepo.cluster.state.lookups import listings
+from quorepo.cluster.state.lookups.key_ranges import Range, at_or_below, intersection, starting_with
+from quorepo.cluster.state.lookups.listings import Selection
+from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.rows import PathRow, RepositoryRow
 from quorepo.rpc.edge.access.grants import former_role_on, subjects_of
 from quorepo.rpc.edge.access.guard import Guard
@@ -42,7 +43,7 @@ class VisibleRepositories:
         """Whether the caller may read the repository at the path that it has now."""
         return identity.reads_all or any(
             self._guard.may(identity, "read", Resource(path, repository_id))
-            for path in self._directory.rows(access_lookups.paths_of, repository_id)
+            for path in self._directory.rows(access.paths_of, repository_id)
         )
 
     def may_undelete(self, identity: Identity, row: RepositoryRow) -> bool:
@@ -80,7 +81,7 @@ class VisibleRepositories:
         """
         found, batches = [], 0
         async for paths, last in self.readable_paths(identity, after, prefix, containing):
-            lookup = partial(listing_lookups.living, paths=paths)
+            lookup = partial(listings.living, paths=paths)
             for path, row in await self._reads.states.in_group(GROUP_STORAGE, lookup):
                 if is_chosen(path.path, row):
                     found.append((path, row))
@@ -97,7 +98,7 @@ class VisibleRepositories:
         """Yields batches of readable paths in order, each with a readable path to continue after,
         if it has one. A path may be only reserved, or its repository deleted."""
         selection = await self._within_reach(identity, "read", [starting_with(prefix)])
-        lookup = partial(listing_lookups.selected_paths, selection=selection, containing=containing)
+        lookup = partial(listings.selected_paths, selection=selection, containing=containing)
         read, may = self._reads.states.in_group, partial(self._guard.may, identity, "read")
         while rows := await read(GROUP_DIRECTORY, partial(lookup, after=after)):
             after = rows[-1][0].path
@@ -113,7 +114,7 @@ class VisibleRepositories:
         selection = await self._within_reach(identity, "delete", wanted)
         found: list[RepositoryRow] = []
         for _ in range(_BATCHES_MAX):
-            lookup = partial(listing_lookups.undeletable, selection=selection, after=after)
+            lookup = partial(listings.undeletable, selection=selection, after=after)
             rows, after = await self._reads.states.in_group(GROUP_STORAGE, lookup)
             for row in filter(partial(self.may_undelete, identity), rows):
                 if len(found) == limit:
@@ -130,7 +131,7 @@ class VisibleRepositories:
         if identity.reads_all:
             return Selection(wanted, wanted)
         roles = [role for role, actions in ALLOWED.items() if action in actions]
-        read, granted = self._directory.many_rows, listing_lookups.granted_ranges
+        read, granted = self._directory.many_rows, listings.granted_ranges
         subjects: tuple[str, ...] = (ANYONE,) if self._directory.is_in_use else ()
         ranges, named = wanted, []
         for limit in identity.limits:

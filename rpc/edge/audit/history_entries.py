@@ -9,11 +9,8 @@ from sqlite3 import Connection, Row
 
 from msgspec.structs import replace
 
-from quorepo.cluster.state.access_lookups import paths_of
-from quorepo.cluster.state.actor_labels import label_at
-from quorepo.cluster.state.formats import ACCESS_FORMAT, RECOVERY_FORMAT, has_format
-from quorepo.cluster.state.history_details import former_path
-from quorepo.cluster.state.history_lookups import (
+from quorepo.cluster.state.lookups.by_key import repository_in
+from quorepo.cluster.state.lookups.history import (
     Selection,
     former_paths,
     history_from,
@@ -23,10 +20,13 @@ from quorepo.cluster.state.history_lookups import (
     select_purges,
     select_transactions,
 )
-from quorepo.cluster.state.key_ranges import Range, starting_with
-from quorepo.cluster.state.lookups import repository_in
+from quorepo.cluster.state.lookups.key_ranges import Range, starting_with
+from quorepo.cluster.state.machine.actor_labels import label_at
+from quorepo.cluster.state.machine.history_details import former_path
+from quorepo.cluster.state.machine.lookups.access import paths_of
+from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, RECOVERY_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.recovery import HistoryTable
 from quorepo.cluster.state.reader import StateReader
-from quorepo.cluster.state.recovery_schema import HistoryTable
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.edge.audit.audit_entries import Entry, Key, Query, Scan, Step, scan
 from quorepo.storage.logs import request_text

@@ -15,7 +15,7 @@ import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from quorepo.cluster.state.machine_transactions import first_head
+from quorepo.cluster.state.machine.transactions import first_head
 from quorepo.cluster.state.rows import PackRow, PathRow, RefRow, RepositoryRow, RepositorySnapshot
 from quorepo.internal.v1.log_pb2 import PackAddition
 from quorepo.rpc.common.tokens import TOKEN_PREFIX, token_digest

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 
-from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state.access_lookups import PolicyRow
+from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.lookups.access import PolicyRow
 from quorepo.internal.v1.callback_pb2 import StoredCallback
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.v1 import callback_pb2
@@ -70,10 +70,10 @@ def authenticating(directory: Directory) -> list[Callback]:
 
 
 def _on(directory: Directory, scopes: tuple[str, ...]) -> list[Callback]:
-    rows = directory.rows(access_lookups.policies_on, KIND, scopes)
+    rows = directory.rows(access.policies_on, KIND, scopes)
     return sorted(map(Callback.of, rows), key=lambda callback: scopes.index(callback.scope))
 
 
 def _authenticating(directory: Directory) -> list[Callback]:
-    found = map(Callback.of, directory.rows(access_lookups.policies_on_folders, KIND))
+    found = map(Callback.of, directory.rows(access.policies_on_folders, KIND))
     return sorted((each for each in found if each.authenticates), key=lambda c: -len(c.scope))

@@ -11,10 +11,10 @@ from collections import deque
 from collections.abc import Sequence
 from sqlite3 import Connection
 
-from quorepo.cluster.state.path_lookups import PathChange
-from quorepo.cluster.state.recovery_schema import repository_cut
+from quorepo.cluster.state.lookups.paths import PathChange
+from quorepo.cluster.state.lookups.undo import former_values
+from quorepo.cluster.state.machine.schema.recovery import repository_cut
 from quorepo.cluster.state.rows import TransactionRow
-from quorepo.cluster.state.undo_lookups import former_values
 from quorepo.rpc.edge.events.event_cursors import Mark
 
 PAGE = 100

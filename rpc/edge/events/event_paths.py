@@ -12,11 +12,12 @@ from dataclasses import replace
 from sqlite3 import Connection
 from typing import NamedTuple
 
-from quorepo.cluster.state import access_lookups, caller_lookups
-from quorepo.cluster.state.formats import ACCESS_FORMAT, PATH_FORMAT, has_format
-from quorepo.cluster.state.lookups import repository_in
-from quorepo.cluster.state.path_lookups import PathChange, first_change, release_after
-from quorepo.cluster.state.path_schema import is_temporary
+from quorepo.cluster.state.lookups import callers
+from quorepo.cluster.state.lookups.by_key import repository_in
+from quorepo.cluster.state.lookups.paths import PathChange, first_change, release_after
+from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, PATH_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.paths import is_temporary
 from quorepo.cluster.state.rows import RepositoryRow, TransactionRow
 from quorepo.rpc.edge.access.grants import subjects_of
 from quorepo.rpc.edge.access.guard import Guard
@@ -56,7 +57,7 @@ def current_location(
     Reads the directory first, which a repository enters first and leaves last.
     """
     key = change.repository_id
-    path = min(access_lookups.paths_of(directory, key), default="")
+    path = min(access.paths_of(directory, key), default="")
     first = first_change(directory, key)
     row = repository_in(storage, key)
     tombstone = row if row is not None and row.deleted else None
@@ -81,7 +82,7 @@ def topics_of(
     """Returns the topics of changed repositories, at their present and former paths."""
     paths = set[str]()
     for key in keys:
-        paths.update(access_lookups.paths_of(directory, key))
+        paths.update(access.paths_of(directory, key))
         if has_format(directory, PATH_FORMAT):
             query = "SELECT old_path, new_path FROM path_changes WHERE repository_id = ?"
             paths.update(*directory.execute(query, (key,)))
@@ -171,4 +172,4 @@ class EventPaths:
         if not all(limit.allows("read", bare) for limit in identity.limits):
             return False
         subjects = subjects_of(self._directory, identity.account)
-        return not self._directory.rows(caller_lookups.granted_since, subjects, key, log_index)
+        return not self._directory.rows(callers.granted_since, subjects, key, log_index)

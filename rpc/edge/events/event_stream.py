@@ -12,12 +12,12 @@ from typing import NamedTuple, TypeVar
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from quorepo.cluster.state.lookups import applied_index_in
-from quorepo.cluster.state.machine import load_position
-from quorepo.cluster.state.path_lookups import PathChange, renames_after, renames_cut
-from quorepo.cluster.state.recovery_schema import group_cut
+from quorepo.cluster.state.lookups.by_key import applied_index_in
+from quorepo.cluster.state.lookups.paths import PathChange, renames_after, renames_cut
+from quorepo.cluster.state.lookups.timelines import timeline_of_entry, timeline_starts
+from quorepo.cluster.state.machine.apply import load_position
+from quorepo.cluster.state.machine.schema.recovery import group_cut
 from quorepo.cluster.state.rows import TransactionRow
-from quorepo.cluster.state.timeline_lookups import timeline_of_entry, timeline_starts
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories

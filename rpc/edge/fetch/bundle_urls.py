@@ -13,8 +13,8 @@ import logging
 from collections.abc import Mapping
 from typing import Any, cast
 
-from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.levels import SINCE
+from quorepo.cluster.state.machine.lookups import access
 from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.signed_tokens import cipher, derived_key
 from quorepo.rpc.edge.access.users_file import UsersFile
@@ -88,7 +88,7 @@ class BundleUrls:
         Raises PermissionDenied: the cluster did not give this URL, or its time is over.
         """
         directory = self._directory
-        secrets = list(map(directory.session_key, directory.rows(access_lookups.signing_key)))
+        secrets = list(map(directory.session_key, directory.rows(access.signing_key)))
         keys = [derived_key(secret, _PURPOSE) for secret in secrets]
         if not keys and directory.level < SINCE["change_access"]:
             keys = [self._users_file.users.derived_key(_PURPOSE)]

@@ -24,7 +24,7 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from quorepo.cluster.state.purge_lookups import last_erasure_index
+from quorepo.cluster.state.lookups.purges import last_erasure_index
 from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.config.sections import StorageSection
 from quorepo.rpc.edge.access.guard import Guard

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequ
 from pathlib import Path
 from typing import Any, TypeVar
 
-from quorepo.cluster.state.mirror_lookups import mirrors_of
+from quorepo.cluster.state.lookups.mirrors import mirrors_of
 from quorepo.rpc.edge.access.guests import Credential
 from quorepo.rpc.edge.access.mirror_records import folder_of
 from quorepo.rpc.edge.fetch.builds import PackSource, Prepare

@@ -9,9 +9,9 @@ from functools import partial
 from sqlite3 import Connection
 from typing import Protocol
 
-from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state.access_lookups import GrantRow
-from quorepo.cluster.state.access_schema import BINDING, TENANT_LEVEL
+from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.lookups.access import GrantRow
+from quorepo.cluster.state.machine.schema.access import BINDING, TENANT_LEVEL
 from quorepo.internal.v1 import access_pb2 as entries
 from quorepo.internal.v1.access_pb2 import AccessResult, ChangeAccess
 from quorepo.rpc.config.listener_config import AdvertiseSection
@@ -134,7 +134,7 @@ class AccessCalls:
         name = member.user if member.is_member else grant.subject if grant.role else ""
         name = name or change.add_credential.user
         in_file = name in self._users_file.users.roles
-        if in_file and not self._directory.rows(access_lookups.user, name):
+        if in_file and not self._directory.rows(access.user, name):
             raise NotFound(
                 f"user {name!r} is defined only in auth.tokens_file; nothing was changed",
                 next_step=f"an admin of '/' must first run: quorepo user add {name}",
@@ -179,7 +179,7 @@ class AccessCalls:
         """
         directory, policy = self._directory, entries.SetPolicy(kind=kind, scope=scope, name=name)
         if directory.level >= TENANT_LEVEL and not may(directory, caller(), "admin"):
-            rows = directory.rows(access_lookups.policies_on, kind, (scope,))
+            rows = directory.rows(access.policies_on, kind, (scope,))
             stored = b"".join(row.record for row in rows if row.name == name)
             policy.expected_digest = hashlib.sha256(stored).digest()
         return policy
@@ -188,11 +188,11 @@ class AccessCalls:
         """A warning if there is no such user or group; else empty."""
         directory = self._directory
         if subject.startswith("@"):
-            exists = subject == ANYONE or directory.rows(access_lookups.users, subject, "", 1)
+            exists = subject == ANYONE or directory.rows(access.users, subject, "", 1)
             return "" if exists else f"group {subject!r} does not exist, because it has no member"
-        if subject in self._users_file.users.roles or directory.rows(access_lookups.user, subject):
+        if subject in self._users_file.users.roles or directory.rows(access.user, subject):
             return ""
-        is_group = directory.rows(access_lookups.users, f"@{subject}", "", 1)
+        is_group = directory.rows(access.users, f"@{subject}", "", 1)
         return f"user {subject!r} does not exist" + (
             f"; the group is '@{subject}'" if is_group else ""
         )
@@ -262,7 +262,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         resource = await self._guard.administered(caller(), request.path)
         subject, folder = checked_subject(request.subject), f"{resource.path}/"
         if resource.repository_id and await self._directory.many_rows(
-            access_lookups.grants_below, folder, subject, ("", ""), 1
+            access.grants_below, folder, subject, ("", ""), 1
         ):
             raise InvalidArgument(
                 f"{resource.path!r} is one repository, and {subject!r} also has grants below "
@@ -316,7 +316,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         subject, _, scope = key.key(request.page_token).decode(errors="replace").partition(" ")
         size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
         rows = await self._directory.many_rows(
-            access_lookups.grants_below, resource.path, request.subject, (subject, scope), size + 1
+            access.grants_below, resource.path, request.subject, (subject, scope), size + 1
         )
         answer = access_pb2.ListGrantsResponse()
         for grant, path in rows[:size]:
@@ -358,7 +358,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
             resource = self._guard.as_seen(identity, resource)
             is_self = name == identity.account and not identity.limits
             self._guard.require(identity, "read" if is_self else "admin", resource)
-        users = self._directory.rows(access_lookups.user, name)
+        users = self._directory.rows(access.user, name)
         file_role = self._users_file.users.roles.get(name)
         if not (users or file_role or name.startswith("@")):
             raise NotFound(f"user {name!r} does not exist", next_step="see quorepo user list")
@@ -381,7 +381,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
             actor=identity.user, label=identity.label, git_url=self._advertise.base_url
         )
         if identity.account and not identity.limits:
-            answer.groups.extend(self._directory.rows(access_lookups.groups_of, identity.account))
+            answer.groups.extend(self._directory.rows(access.groups_of, identity.account))
         if identity.expires_ms:
             answer.expire_time.FromMilliseconds(identity.expires_ms)
         if not self._advertise.public_url:
@@ -457,7 +457,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
             )
 
     def _stored(self, name: str) -> list[access_pb2.Issuer]:
-        records = self._directory.rows(access_lookups.issuer, name)
+        records = self._directory.rows(access.issuer, name)
         return [access_pb2.Issuer.FromString(record) for record in records]
 
     async def SetBinding(
@@ -515,7 +515,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         """Lists all issuers with their bindings, without paging."""
         await self._guard.authorize("admin")
         await self._states.confirm_directory()
-        records = await self._directory.many_rows(access_lookups.issuers)
+        records = await self._directory.many_rows(access.issuers)
         answer = access_pb2.ListIssuersResponse(issuers=map(access_pb2.Issuer.FromString, records))
         for issuer in answer.issuers:
             issuer.bindings.extend(stored_bindings(self._directory, issuer.name))

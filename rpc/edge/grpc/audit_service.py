@@ -7,7 +7,7 @@ import asyncio
 import contextlib
 import functools
 
-from quorepo.cluster.state.recovery_schema import group_cut
+from quorepo.cluster.state.machine.schema.recovery import group_cut
 from quorepo.cluster.state.rows import NodeRow
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.access.guard import Guard

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from urllib.parse import urlsplit
 
-from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state.access_lookups import PolicyRow
+from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.lookups.access import PolicyRow
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
 from quorepo.internal.v1.callback_pb2 import StoredCallback
 from quorepo.rpc.config.sections import CallbacksSection
@@ -101,7 +101,7 @@ class CallbackService(callback_pb2_grpc.CallbackServiceServicer):
         after = key.key(request.page_token).decode(errors="replace")
         size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
         rows = await self._directory.many_rows(
-            access_lookups.policies_around,
+            access.policies_around,
             KIND,
             resource.path,
             resource.scopes[:1],

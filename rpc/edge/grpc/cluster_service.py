@@ -6,8 +6,8 @@ import contextlib
 import itertools
 import time
 
-from quorepo.cluster.state.machine_membership import HISTORY_ROWS_MAX
-from quorepo.cluster.state.members import ChangeRow
+from quorepo.cluster.state.lookups.members import ChangeRow
+from quorepo.cluster.state.machine.membership import HISTORY_ROWS_MAX
 from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core

@@ -15,7 +15,7 @@ import resource
 from collections.abc import AsyncGenerator, AsyncIterator
 from functools import partial
 
-from quorepo.cluster.state.access_lookups import paths_of
+from quorepo.cluster.state.machine.lookups.access import paths_of
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from functools import partial
 
-from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state.lock_lookups import lock_counts
+from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.lookups.locks import lock_counts
 from quorepo.rpc.edge.grpc.integrations import Integrations
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.states import States
@@ -26,9 +26,9 @@ async def inherited_by(
     found: dict[str, list[str]] = {}
     try:
         if name.startswith("@"):  # a user's grants end with the user
-            if directory.rows(access_lookups.users, name, "", 2)[1:]:
+            if directory.rows(access.users, name, "", 2)[1:]:
                 return []
-            lookup = access_lookups.grants_below
+            lookup = access.grants_below
             grants = await directory.many_rows(lookup, "/", name, ("", ""), _NAMED_MAX + 1)
             found["grants"] = [f"{grant.role} on {path!r}" for grant, path in grants]
         found["the right to push under rules"] = [
@@ -40,7 +40,7 @@ async def inherited_by(
         found["LFS locks"] = [
             f"{count} in {path!r}"
             for repository_id, _, count in locks
-            for path in directory.rows(access_lookups.paths_of, repository_id)
+            for path in directory.rows(access.paths_of, repository_id)
         ]
     except Unavailable as error:
         return [f"the check of what {name!r} inherits failed: {error.message}"]

@@ -8,11 +8,11 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from sqlite3 import Connection
 from typing import NamedTuple, get_args
 
-from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state.access_lookups import PolicyRow, policies_with_paths
-from quorepo.cluster.state.access_schema import RULE
-from quorepo.cluster.state.change_lookups import changes_after
-from quorepo.cluster.state.lookups import applied_index_in
+from quorepo.cluster.state.lookups.access_changes import changes_after
+from quorepo.cluster.state.lookups.by_key import applied_index_in
+from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.lookups.access import PolicyRow, policies_with_paths
+from quorepo.cluster.state.machine.schema.access import RULE
 from quorepo.internal.v1.webhook_pb2 import StoredWebhook
 from quorepo.rpc.edge.access.grants import administers
 from quorepo.rpc.edge.access.mirror_records import decoded
@@ -77,9 +77,9 @@ class _OwnerIndex:
                 if one.owner:
                     self._scopes.setdefault(owner_name(one.owner), set()).add(one.row.scope)
         changed = [one.scope for one in changes or () if one.action == f"{RULE} set"]
-        pages = access_lookups.policy_scope_pages(state, RULE) if changes is None else [changed]
+        pages = access.policy_scope_pages(state, RULE) if changes is None else [changed]
         for page in pages:
-            for row in access_lookups.policies_on(state, RULE, tuple(page)):
+            for row in access.policies_on(state, RULE, tuple(page)):
                 for pusher in Rule.FromString(row.record).pushers:
                     self._scopes.setdefault(pusher.partition(":")[0], set()).add(row.scope)
         self._log_index = applied
@@ -112,7 +112,7 @@ class Integrations:
 
         def read(state: Connection) -> Iterator[Found]:
             for kind in kinds:
-                below = access_lookups.scopes_below(state, resource.path, kind)
+                below = access.scopes_below(state, resource.path, kind)
                 for one in _on(state, kind, None if below is None else [*resource.scopes, *below]):
                     if (
                         one.row.scope in resource.scopes
@@ -136,7 +136,7 @@ class Integrations:
         """
         users, running = {subject}, []
         if subject.startswith("@"):
-            members = await self._directory.many_rows(access_lookups.users, subject, "", -1)
+            members = await self._directory.many_rows(access.users, subject, "", -1)
             users = {member.name for member in members}
         for one in await self._find(lambda state: self._by_owner.find(state, users)):
             if not self._problem(one):
@@ -192,7 +192,7 @@ class Integrations:
 
 def _on(state: Connection, kind: Kind, scopes: Collection[str] | None) -> Iterator[Found]:
     """Yields the integrations of a kind on these scopes, or on all scopes."""
-    for page in access_lookups.policy_scope_pages(state, kind) if scopes is None else [[*scopes]]:
+    for page in access.policy_scope_pages(state, kind) if scopes is None else [[*scopes]]:
         yield from (_parsed(kind, *row) for row in policies_with_paths(state, kind, page))
 
 

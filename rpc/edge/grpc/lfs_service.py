@@ -5,8 +5,8 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import AsyncIterator
 
-from quorepo.cluster.state.lfs_lookups import lfs_files_page
-from quorepo.cluster.state.lock_lookups import LockRow, locks_from
+from quorepo.cluster.state.machine.lookups.lfs import lfs_files_page
+from quorepo.cluster.state.machine.lookups.locks import LockRow, locks_from
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.grpc.byte_streams import ByteRequest

@@ -7,7 +7,7 @@ from collections.abc import Collection
 from functools import partial
 from sqlite3 import Connection
 
-from quorepo.cluster.state.usage_lookups import lfs_files_of, living_among, packs_of
+from quorepo.cluster.state.lookups.usage import lfs_files_of, living_among, packs_of
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
 from quorepo.rpc.edge.reads.folder_tallies import Tally

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import dataclasses
 
-from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state.path_schema import is_temporary
+from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.schema.paths import is_temporary
 from quorepo.rpc.edge.access.grants import administers
 from quorepo.rpc.edge.grpc.integrations import Found, Integrations
 from quorepo.rpc.edge.grpc.interceptor import caller
@@ -90,7 +90,7 @@ class PathWarnings:
 
     def _bindings(self, resource: Resource, paths: list[str]) -> dict[str, set[str]]:
         """Returns the paths of each binding that names one of `paths`, for an admin."""
-        rows = self.directory.rows(access_lookups.bindings_containing, tuple(paths))
+        rows = self.directory.rows(access.bindings_containing, tuple(paths))
         if not (rows and administers(self.directory, caller(), resource)):
             return {}
         found = {row.name: set(Binding.FromString(row.record).repositories) for row in rows}

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from sqlite3 import Connection
 
-from quorepo.cluster.state.recovery_schema import repository_cut
-from quorepo.cluster.state.timeline_lookups import timeline_of_entry, timeline_starts
+from quorepo.cluster.state.lookups.timelines import timeline_of_entry, timeline_starts
+from quorepo.cluster.state.machine.schema.recovery import repository_cut
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs

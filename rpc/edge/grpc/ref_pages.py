@@ -8,8 +8,8 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
+from quorepo.cluster.state.machine.schema.recovery import repository_cut
 from quorepo.cluster.state.reader import StateReader
-from quorepo.cluster.state.recovery_schema import repository_cut
 from quorepo.rpc.edge.grpc.read_messages import fitting
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.git.protocol.ref_table import Block

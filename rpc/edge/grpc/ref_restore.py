@@ -8,10 +8,10 @@ import time
 from collections.abc import Sequence, Set
 from sqlite3 import Connection
 
-from quorepo.cluster.state import undo_lookups
-from quorepo.cluster.state.history_lookups import ref_changes
-from quorepo.cluster.state.recovery_schema import repository_cut
-from quorepo.cluster.state.rewind_lookups import rewind_over
+from quorepo.cluster.state.lookups import undo
+from quorepo.cluster.state.lookups.history import ref_changes
+from quorepo.cluster.state.lookups.rewinds import rewind_over
+from quorepo.cluster.state.machine.schema.recovery import repository_cut
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.edge.access.guard import Guard
@@ -118,7 +118,7 @@ class RefRestores:
 
         def read(connection: Connection) -> list[RefChange]:
             then, now = _counter(connection, view, request), view.row.counter
-            former = undo_lookups.former_values(connection, view.repository_id, then, now)
+            former = undo.former_values(connection, view.repository_id, then, now)
             for name in sorted(names):
                 if name not in former and name not in view.refs:
                     raise NotFound(
@@ -204,14 +204,14 @@ def _counter(connection: Connection, view: RepositoryView, request: RestoreRefsR
     row, counter = view.row, None
     if request.HasField("time"):
         # Log time follows the leader's clock, which may be ahead of this node's.
-        now_s = max(time.time(), undo_lookups.log_time_ms(connection) / 1000)
+        now_s = max(time.time(), undo.log_time_ms(connection) / 1000)
         if request.time.seconds > now_s + _CLOCK_SKEW_S:
             raise InvalidArgument("that time is in the future", next_step="check the time zone")
         time_ms = max(0, request.time.seconds) * 1000 + request.time.nanos // 1_000_000
         if rewind := rewind_over(connection, row.repository_id, time_ms):
             cause, advice = undated_period(rewind.trusted_ms, rewind.to_ms)
             raise InvalidArgument(cause, next_step=advice)
-        counter = undo_lookups.counter_at(connection, row.repository_id, time_ms)
+        counter = undo.counter_at(connection, row.repository_id, time_ms)
     elif request.HasField("before"):
         before = request.before
         if 0 < before.incarnation < row.incarnation:
@@ -221,7 +221,7 @@ def _counter(connection: Connection, view: RepositoryView, request: RestoreRefsR
                 f"{view.path!r} has no revision {before.incarnation}.{before.counter}; "
                 f"it is at {row.incarnation}.{row.counter}"
             )
-        if before.counter > undo_lookups.first_counter(connection, row.repository_id):
+        if before.counter > undo.first_counter(connection, row.repository_id):
             counter = before.counter - 1
     else:
         raise InvalidArgument("RestoreRefs needs `time` or `before`")

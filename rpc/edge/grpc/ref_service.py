@@ -6,7 +6,7 @@ with its own effect.
 
 from __future__ import annotations
 
-from quorepo.cluster.state.work_schema import WORK_LEVEL
+from quorepo.cluster.state.machine.schema.work import WORK_LEVEL
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.guard import Guard

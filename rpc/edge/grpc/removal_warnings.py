@@ -9,8 +9,8 @@ from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from typing import Literal
 
-from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state.lock_lookups import lock_counts
+from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.lookups.locks import lock_counts
 from quorepo.rpc.edge.access.access_list import AccessList, overlap
 from quorepo.rpc.edge.access.grants import administers, is_public, may, role_on
 from quorepo.rpc.edge.access.remaining_grants import reaching
@@ -56,15 +56,15 @@ class RemovalWarnings:
         loss.roles = {path: set() for path in loss.paths}
         if within != EVERYTHING:
             loss.roles[within.path] = set()
-        for name in (subject, *directory.rows(access_lookups.groups_of, subject)):
-            lookup = access_lookups.grants_below
+        for name in (subject, *directory.rows(access.groups_of, subject)):
+            lookup = access.grants_below
             for grant, path in await directory.many_rows(lookup, within.path, name, ("", ""), -1):
                 loss.roles.setdefault(path, set()).add(grant.role)
-        loss.names = {subject, *await directory.many_rows(access_lookups.related_names, subject)}
+        loss.names = {subject, *await directory.many_rows(access.related_names, subject)}
         held = set[str]([role_on(directory, "", within)]).union(*loss.roles.values())
         if subject == ANYONE and held.intersection(_WRITING):
             loss.names.update(await self._members(ANYONE))
-            loss.names.update(dict(await directory.many_rows(access_lookups.groups, "", -1)))
+            loss.names.update(dict(await directory.many_rows(access.groups, "", -1)))
 
     async def after(self, loss: Loss) -> list[str]:
         """Returns the warnings for a committed change. Says so if they are incomplete."""
@@ -97,7 +97,7 @@ class RemovalWarnings:
         now_ms = self.directory.now_ms()
         kinds = [
             "SSH key" if row.kind == "key" else row.kind
-            for row in self.directory.rows(access_lookups.credentials_of, user)
+            for row in self.directory.rows(access.credentials_of, user)
             if not row.is_openpgp and not 0 < row.expires_ms <= now_ms
         ]
         found = [f"{kinds.count(kind)} {kind}(s)" for kind in dict.fromkeys(kinds)]
@@ -152,7 +152,7 @@ class RemovalWarnings:
     async def _orphaned_locks(self, loss: Loss) -> AsyncIterator[str]:
         rows = await self.states.in_every_group(partial(lock_counts, owners=loss.names))
         for repository_id, owner, count in rows:
-            for path in self.directory.rows(access_lookups.paths_of, repository_id):
+            for path in self.directory.rows(access.paths_of, repository_id):
                 resource = await self._visible(loss, path)
                 if resource and not await self._can_write([owner], resource):
                     yield (
@@ -162,11 +162,11 @@ class RemovalWarnings:
 
     async def _without_owner(self, loss: Loss) -> AsyncIterator[str]:
         for name in sorted(loss.names - {loss.subject}):
-            if name.startswith("@") and not self.directory.rows(access_lookups.users, name, "", 1):
+            if name.startswith("@") and not self.directory.rows(access.users, name, "", 1):
                 yield f"group {name!r} has no member left; its grants stay"
         for path in sorted(path for path, roles in loss.roles.items() if "admin" in roles):
             scopes = self.directory.resource(path).scopes[:-1] or ("/",)
-            for subject in await self.directory.many_rows(access_lookups.admins_on, scopes):
+            for subject in await self.directory.many_rows(access.admins_on, scopes):
                 if any(map(self.logins_of, await self._members(subject))):
                     break
             else:
@@ -206,5 +206,5 @@ class RemovalWarnings:
         if not subject.startswith("@"):
             return [subject]
         group = "" if subject == ANYONE else subject
-        rows = await self.directory.many_rows(access_lookups.users, group, "", -1)
+        rows = await self.directory.many_rows(access.users, group, "", -1)
         return [row.name for row in rows]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 
-from quorepo.cluster.state.purge_lookups import former_tips
+from quorepo.cluster.state.lookups.purges import former_tips
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.retries import Retries
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core

@@ -5,9 +5,9 @@ from __future__ import annotations
 from sqlite3 import Connection
 
 from quorepo.cluster.backup.backup_config import BackupSection
-from quorepo.cluster.state.access_lookups import paths_of
-from quorepo.cluster.state.lookups import repository_in
-from quorepo.cluster.state.purge_lookups import deleted_at_path, sharing_repositories
+from quorepo.cluster.state.lookups.by_key import repository_in
+from quorepo.cluster.state.lookups.purges import deleted_at_path, sharing_repositories
+from quorepo.cluster.state.machine.lookups.access import paths_of
 from quorepo.cluster.state.rows import RepositoryRow
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core

@@ -13,13 +13,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 
-from quorepo.cluster.state.key_ranges import at_or_below
-from quorepo.cluster.state.lfs_lookups import lfs_totals
-from quorepo.cluster.state.listing_lookups import with_counts
-from quorepo.cluster.state.path_schema import is_temporary
+from quorepo.cluster.state.lookups.key_ranges import at_or_below
+from quorepo.cluster.state.lookups.listings import with_counts
+from quorepo.cluster.state.lookups.undo import log_time_ms
+from quorepo.cluster.state.machine.lookups.lfs import lfs_totals
+from quorepo.cluster.state.machine.schema.paths import is_temporary
+from quorepo.cluster.state.machine.schema.work import WORK_LEVEL
 from quorepo.cluster.state.rows import RepositoryRow
-from quorepo.cluster.state.undo_lookups import log_time_ms
-from quorepo.cluster.state.work_schema import WORK_LEVEL
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.config.listener_config import AdvertiseSection

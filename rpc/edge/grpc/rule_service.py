@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from google.protobuf import text_format
 
-from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state.access_schema import RULE
+from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.schema.access import RULE
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
 from quorepo.rpc.edge.access.commit_keys import ServerKeys
 from quorepo.rpc.edge.access.grants import widest_administered
@@ -82,7 +82,7 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
                 f"and {resource.path!r} is one of them",
                 next_step="end the path with a slash, or set max_repository_bytes",
             )
-        stored = self._directory.rows(access_lookups.policies_on, RULE, resource.scopes[:1])
+        stored = self._directory.rows(access.policies_on, RULE, resource.scopes[:1])
         owned = self._with_owner(rule, resource)
         others = [rule_at(resource, row) for row in stored if row.name != pattern]
         if owned.set_from not in ("", resource.path):  # a tenant's rules must not keep a limit out
@@ -145,7 +145,7 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
 
     def _policy(self, resource: Resource, pattern: str) -> SetPolicy:
         """Builds a rule's policy change. Raises PermissionDenied if it needs a higher admin."""
-        for row in self._directory.rows(access_lookups.policies_on, RULE, resource.scopes[:1]):
+        for row in self._directory.rows(access.policies_on, RULE, resource.scopes[:1]):
             rule = rule_at(resource, row)
             if row.name == pattern and not may_change(self._directory, caller(), rule):
                 raise PermissionDenied(
@@ -187,7 +187,7 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
         directory, (source, colon, _sub) = self._directory, name.partition(":")
         if not colon:
             return self._access_calls.unknown_subject(name)
-        if directory.rows(access_lookups.issuer, source) or any(
+        if directory.rows(access.issuer, source) or any(
             name.startswith(f"{callback.scope}:") for callback in authenticating(directory)
         ):
             return ""
@@ -219,7 +219,7 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
         path, _, pattern = key.key(request.page_token).decode(errors="replace").partition("\0")
         size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
         rows = await self._directory.many_rows(
-            access_lookups.policies_around,
+            access.policies_around,
             RULE,
             resource.path,
             resource.scopes,

@@ -7,9 +7,9 @@ import re
 import time
 from sqlite3 import Connection
 
-from quorepo.cluster.state.machine import load_position
-from quorepo.cluster.state.recovery_schema import retention_horizon_ms
-from quorepo.cluster.state.tier_lookups import has_row, may_release, rows_after, tier_of
+from quorepo.cluster.state.machine.apply import load_position
+from quorepo.cluster.state.machine.lookups.tier import has_row, may_release, rows_after, tier_of
+from quorepo.cluster.state.machine.schema.recovery import retention_horizon_ms
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.background import DeletionPaused, is_deletion_paused

@@ -9,9 +9,9 @@ import time
 from collections.abc import Awaitable, Callable
 from sqlite3 import Connection
 
-from quorepo.cluster.state.access_lookups import paths_of
+from quorepo.cluster.state.machine.lookups.access import paths_of
+from quorepo.cluster.state.machine.lookups.tier import backlog_of, tier_of
 from quorepo.cluster.state.rows import NodeRow
-from quorepo.cluster.state.tier_lookups import backlog_of, tier_of
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.guard import Guard

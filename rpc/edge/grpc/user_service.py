@@ -9,15 +9,15 @@ import math
 import time
 from functools import partial
 
-from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state.access_lookups import CredentialRow, UserRow
-from quorepo.cluster.state.access_schema import (
+from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.lookups.access import CredentialRow, UserRow
+from quorepo.cluster.state.machine.lookups.credentials import expiring_users
+from quorepo.cluster.state.machine.schema.access import (
     ID_BYTES,
     KEY_UPDATE_LEVEL,
     OPENPGP_DIGEST_BYTES,
     RENEWAL_LEVEL,
 )
-from quorepo.cluster.state.credential_lookups import expiring_users
 from quorepo.internal.v1 import access_pb2 as entries
 from quorepo.rpc.common.defaults import TOKEN_TTL_S
 from quorepo.rpc.common.public_keys import (
@@ -118,9 +118,9 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         """Returns a user with its credentials and integrations, but no digest."""
         await self._authorize_for(request.user)
         await self._states.confirm_directory()
-        for row in self._directory.rows(access_lookups.user, request.user):
+        for row in self._directory.rows(access.user, request.user):
             user = self._user(row)
-            for found in await self._directory.many_rows(access_lookups.credentials_of, row.name):
+            for found in await self._directory.many_rows(access.credentials_of, row.name):
                 credential = await self._with_standing(found)
                 (user.keys if found.kind == "key" else user.tokens).append(credential)
             owned = await self._integrations.of_user(row.name)
@@ -140,7 +140,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         message = _credential(row)
         if not row.is_openpgp:
             return message
-        rows = await self._directory.many_rows(access_lookups.certificate_of, row.user, row.digest)
+        rows = await self._directory.many_rows(access.certificate_of, row.user, row.digest)
         for stored, _ in rows:
             # A node that lacks Sequoia or cannot read the key must still list it for removal.
             with contextlib.suppress(Rejected, RuntimeError):
@@ -162,7 +162,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         if request.expiring_within_s:
             users = await self._expiring(request, after, size + 1)
         else:
-            rows = await self._directory.many_rows(access_lookups.users, group, after, size + 1)
+            rows = await self._directory.many_rows(access.users, group, after, size + 1)
             users = [self._user(row) for row in rows]
         return user_pb2.ListUsersResponse(
             users=users[:size],
@@ -181,7 +181,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         to_ms = int(min(now_ms + request.expiring_within_s * 1000, _TIME_MS_MAX))
         users = [self._user(row) for row in await read(expiring_users, now_ms, to_ms, after, limit)]
         for user in users:
-            for found in await read(access_lookups.credentials_of, user.name):
+            for found in await read(access.credentials_of, user.name):
                 if now_ms < found.expires_ms <= to_ms:
                     (user.keys if found.kind == "key" else user.tokens).append(_credential(found))
         return users
@@ -266,7 +266,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         """Adds an SSH key, or renews it if the user has it, and it has expired or will soon."""
         await self._states.confirm_directory()
         now_ms, advice = self._directory.now_ms(), ""
-        for row in await self._directory.many_rows(access_lookups.credentials_of, key.user):
+        for row in await self._directory.many_rows(access.credentials_of, key.user):
             is_due = 0 < row.expires_ms <= now_ms or expires_soon(
                 row.created_ms, row.expires_ms, now_ms
             )
@@ -286,7 +286,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         """Adds an OpenPGP key, or merges the upload into the key that the user has."""
         key = await self._states.in_thread(lambda: _openpgp_key(request))
         await self._states.confirm_directory()
-        rows = await self._directory.many_rows(access_lookups.certificate_of, key.user, key.digest)
+        rows = await self._directory.many_rows(access.certificate_of, key.user, key.digest)
         stored, expires_ms = rows[0] if rows else (b"", 0)
         if stored:
             key.certificate = await self._states.in_thread(lambda: merged(stored, key.certificate))
@@ -359,7 +359,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         after = key.key(request.page_token).decode(errors="replace")
         size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
         await self._states.confirm_directory()
-        rows = await self._directory.many_rows(access_lookups.groups, after, size + 1)
+        rows = await self._directory.many_rows(access.groups, after, size + 1)
         answer = user_pb2.ListGroupsResponse(
             next_page_token=key.token(rows[size - 1][0].encode()) if rows[size:] else ""
         )
@@ -407,7 +407,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
     async def _add_another(
         self, request: _Adding, context: Context, credential: entries.AddCredential, token: str
     ) -> user_pb2.NewCredential:
-        held = await self._directory.many_rows(access_lookups.credentials_of, request.user)
+        held = await self._directory.many_rows(access.credentials_of, request.user)
         count_max = self._auth.credentials_per_user_max
         others = [row for row in held if row.digest != credential.digest]
         if len(others) >= count_max and not await self._access_changes.remove_expired_token(others):
@@ -474,7 +474,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
             disabled=bool(row.disabled),
             create_time=timestamp(row.created_ms),
             role=role_message(role_on(self._directory, row.name, EVERYTHING)),
-            groups=self._directory.rows(access_lookups.groups_of, row.name),
+            groups=self._directory.rows(access.groups_of, row.name),
         )
 
 

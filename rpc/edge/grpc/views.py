@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from sqlite3 import Connection
 from typing import Any
 
-from quorepo.cluster.state.timeline_lookups import last_counters
+from quorepo.cluster.state.lookups.timelines import last_counters
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.callbacks.previews import PreviewReader
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s

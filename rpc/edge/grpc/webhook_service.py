@@ -5,8 +5,8 @@ from __future__ import annotations
 import hashlib
 from urllib.parse import urlsplit
 
-from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state.access_schema import WEBHOOK, WEBHOOK_SKIP
+from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.schema.access import WEBHOOK, WEBHOOK_SKIP
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
 from quorepo.internal.v1.webhook_pb2 import StoredWebhook, WebhookState
 from quorepo.rpc.config.sections import CallbacksSection
@@ -180,7 +180,7 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         return (await self._access_calls.commit(request, context, change))[0]
 
     def _ids(self, resource: Resource) -> list[str]:
-        rows = self._directory.rows(access_lookups.policies_on, WEBHOOK, resource.scopes[:1])
+        rows = self._directory.rows(access.policies_on, WEBHOOK, resource.scopes[:1])
         return [row.name for row in rows]
 
     def _new_id(self, resource: Resource, request_id: str) -> str:

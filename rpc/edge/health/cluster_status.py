@@ -18,8 +18,8 @@ from quorepo.cluster.backup.archiver.backup_status import backup_status
 from quorepo.cluster.backup.backup_config import BackupSection
 from quorepo.cluster.disk.identity import restored_voters
 from quorepo.cluster.node_phase import NodePhase
-from quorepo.cluster.state.machine_membership import HISTORY_ROWS_MAX
-from quorepo.cluster.state.members import configurations, desired_members
+from quorepo.cluster.state.lookups.members import configurations, desired_members
+from quorepo.cluster.state.machine.membership import HISTORY_ROWS_MAX
 from quorepo.cluster.state.rows import NodeRow
 from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.config.cluster_config import ClusterSection

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from sqlite3 import Connection
 
 from quorepo.cluster.node_phase import NodePhase
-from quorepo.cluster.state.tier_lookups import backlog_after, tier_of
+from quorepo.cluster.state.machine.lookups.tier import backlog_after, tier_of
 from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.common.units import size_text
 from quorepo.v1 import tier_pb2 as pb

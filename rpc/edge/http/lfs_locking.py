@@ -7,7 +7,7 @@ import dataclasses
 from aiohttp import web
 from msgspec import Struct
 
-from quorepo.cluster.state.lock_lookups import LockRow
+from quorepo.cluster.state.machine.lookups.locks import LockRow
 from quorepo.rpc.edge.http.lfs_endpoint import LfsEndpoint, answer
 from quorepo.rpc.edge.lfs.locks import LfsLocks, in_the_way, locked_at
 from quorepo.storage.errors import InvalidArgument

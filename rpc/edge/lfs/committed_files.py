@@ -12,7 +12,7 @@ import asyncio
 import dataclasses
 from collections.abc import AsyncIterator, Awaitable, Callable
 
-from quorepo.cluster.state.lock_lookups import uses_lfs
+from quorepo.cluster.state.machine.lookups.locks import uses_lfs
 from quorepo.rpc.edge.access.ref_rules import rules_for
 from quorepo.rpc.edge.lfs.content import LfsFile
 from quorepo.rpc.edge.lfs.files import LfsFiles, caller

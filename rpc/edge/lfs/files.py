@@ -11,7 +11,7 @@ import dataclasses
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 
 from quorepo.cluster.state.levels import FINISH_UPGRADE, SINCE
-from quorepo.cluster.state.lfs_lookups import lfs_files_among
+from quorepo.cluster.state.machine.lookups.lfs import lfs_files_among
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.ref_rules import RefRule, rules_for
 from quorepo.rpc.edge.audit.auditor import AuditedRequest

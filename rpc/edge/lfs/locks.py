@@ -11,7 +11,7 @@ import re
 from datetime import UTC, datetime
 from sqlite3 import Connection
 
-from quorepo.cluster.state.lock_lookups import LockRow, find_lock, locks_from
+from quorepo.cluster.state.machine.lookups.locks import LockRow, find_lock, locks_from
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core

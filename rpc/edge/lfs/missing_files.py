@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from quorepo.cluster.state.lfs_lookups import lfs_files_among
+from quorepo.cluster.state.machine.lookups.lfs import lfs_files_among
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import States

@@ -18,7 +18,7 @@ from typing import Literal, NamedTuple
 import msgspec
 from cryptography.fernet import InvalidToken
 
-from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state.machine.lookups import access
 from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.grants import is_public
 from quorepo.rpc.edge.access.guests import Credential, credential_of
@@ -116,7 +116,7 @@ class TransferTokens:
         """Returns whether `confirmations` has recently returned this one, on any node."""
         if not (confirmation and confirmation.isascii()):
             return False
-        for secret in self._directory.rows(access_lookups.signing_key):
+        for secret in self._directory.rows(access.signing_key):
             for age in 0, 1, -1:  # the other node's clock may be ahead
                 key = self._confirmation_key(secret, header, path, age)
                 if hmac.compare_digest(confirmation, hmac.digest(key, oid, "sha256").hex()):
@@ -161,7 +161,7 @@ class TransferTokens:
         return Ticket({"Authorization": header}, max(1, left_s))  # 0 would mean for ever
 
     def _opened(self, header: str) -> _Claims | None:
-        for secret in self._directory.rows(access_lookups.signing_key):
+        for secret in self._directory.rows(access.signing_key):
             with contextlib.suppress(InvalidToken):
                 return _decrypted(header, self._directory.session_key(secret))
         return None

@@ -13,8 +13,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import TypeVar
 
-from quorepo.cluster.state.commands import COMMAND_VERSION
-from quorepo.cluster.state.members import (
+from quorepo.cluster.state.lookups.members import (
     ChangeRow,
     ConfigurationRow,
     DesiredMembers,
@@ -25,8 +24,9 @@ from quorepo.cluster.state.members import (
     desired_members,
     join_tokens,
 )
+from quorepo.cluster.state.lookups.undo import log_time_ms
+from quorepo.cluster.state.machine.commands import COMMAND_VERSION
 from quorepo.cluster.state.rows import NodeRow
-from quorepo.cluster.state.undo_lookups import log_time_ms
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.config.config_types import NODE_NAME
 from quorepo.rpc.edge.core_client.client import Core

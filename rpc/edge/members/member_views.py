@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.state.levels import LEVEL_MIN, Registration, Wait
-from quorepo.cluster.state.members import ChangeRow, ConfigurationRow, JoinTokenRow
+from quorepo.cluster.state.lookups.members import ChangeRow, ConfigurationRow, JoinTokenRow
 from quorepo.cluster.state.rows import NodeRow
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.storage.disk.lfs_files import lfs_oid

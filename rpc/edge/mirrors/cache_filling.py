@@ -27,7 +27,7 @@ from collections.abc import (
 from cachetools import LRUCache
 from msgspec.structs import replace
 
-from quorepo.cluster.state.usage_lookups import counted_bytes
+from quorepo.cluster.state.lookups.usage import counted_bytes
 from quorepo.rpc.edge.access.owners import owner_name
 from quorepo.rpc.edge.access.ref_rules import rules_for
 from quorepo.rpc.edge.imports.lfs_import import LfsImport, LfsOutcome

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping
 from cachetools import TTLCache
 from msgspec.structs import replace
 
-from quorepo.cluster.state.access_schema import EVICTION_LEVEL
+from quorepo.cluster.state.machine.schema.access import EVICTION_LEVEL
 from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.edge.access.ref_rules import rules_for
 from quorepo.rpc.edge.background import BackgroundJob, DeletionPaused

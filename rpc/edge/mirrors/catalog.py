@@ -7,9 +7,9 @@ import itertools
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 
-from quorepo.cluster.state import mirror_lookups
-from quorepo.cluster.state.access_schema import MIRROR
-from quorepo.cluster.state.change_lookups import changes_after
+from quorepo.cluster.state.lookups import mirrors
+from quorepo.cluster.state.lookups.access_changes import changes_after
+from quorepo.cluster.state.machine.schema.access import MIRROR
 from quorepo.rpc.edge.mirrors.permits import Permits
 from quorepo.rpc.edge.mirrors.records import Mirror
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE
@@ -60,7 +60,7 @@ class MirrorCatalog:
         return len(self.waiting) != before
 
     async def _find_revised(self) -> None:
-        lookup = functools.partial(mirror_lookups.revised_after, index=self._storage_index)
+        lookup = functools.partial(mirrors.revised_after, index=self._storage_index)
         index, rows = await self._states.in_group(GROUP_STORAGE, lookup)
         undeleted = [scope for scope, kind in rows or () if kind == "undelete"]
         if (rows is None or undeleted) and (self.mirrors or self.resting):
@@ -78,21 +78,21 @@ class MirrorCatalog:
         if index == after:
             return
         if changes is None:
-            stored = await self._many_rows(mirror_lookups.scopes)
+            stored = await self._many_rows(mirrors.scopes)
             self.stale.update(stored, self.mirrors, self.resting)
         edited = {one.scope for one in changes or () if one.action.startswith(MIRROR)}
         self.stale.update(edited, (one.scope for one in changes or () if one.scope in self.mirrors))
         if folders := tuple(scope.removeprefix("/") for scope in edited if scope.endswith("/")):
             self.stale.update(s for s, m in self.mirrors.items() if m[0].path.startswith(folders))
         if self.mirrors or self.stale:
-            self.stale.update(await self._many_rows(mirror_lookups.asked_after, after))
-            reported = set(await self._many_rows(mirror_lookups.troubled))
+            self.stale.update(await self._many_rows(mirrors.asked_after, after))
+            reported = set(await self._many_rows(mirrors.troubled))
             self.stale.update(scope for scope, _ in reported ^ self._reported)
             self._reported = reported  # `_add` corrects it if a state changes meanwhile
         self._directory_index = index
 
     async def _read(self, scopes: list[str]) -> None:
-        rows = await self._many_rows(mirror_lookups.mirrors_in, scopes)
+        rows = await self._many_rows(mirrors.mirrors_in, scopes)
         for scope in scopes:
             self.resting.pop(scope, None)
             for mirror in self.mirrors.pop(scope, ()):

@@ -7,7 +7,7 @@ import dataclasses
 import shlex
 from collections.abc import AsyncIterator
 
-from quorepo.cluster.state.mirror_lookups import mirrors_of
+from quorepo.cluster.state.lookups.mirrors import mirrors_of
 from quorepo.rpc.edge.access.mirror_records import folder_of
 from quorepo.rpc.edge.access.outbound_policy import OutboundPolicy
 from quorepo.rpc.edge.access.owners import Owners

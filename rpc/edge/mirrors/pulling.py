@@ -15,7 +15,7 @@ from contextlib import AbstractAsyncContextManager
 
 from cachetools import LRUCache
 
-from quorepo.cluster.state.work_schema import WORK_LEVEL
+from quorepo.cluster.state.machine.schema.work import WORK_LEVEL
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.sections import ImportsSection, NodeSection
 from quorepo.rpc.edge.access.ref_patterns import starts_of

@@ -10,7 +10,7 @@ from typing import Literal
 
 import msgspec
 
-from quorepo.cluster.state.mirror_lookups import MirrorRow
+from quorepo.cluster.state.lookups.mirrors import MirrorRow
 from quorepo.rpc.edge.access import mirror_records
 from quorepo.rpc.edge.access.mirror_records import MirrorRecord, decoded, digest_of
 from quorepo.rpc.edge.access.ref_patterns import compile_patterns
@@ -66,7 +66,7 @@ class State(msgspec.Struct, frozen=True):
     head: bytes = b""  # of a cache that serves in outages: the forge's default branch
     leased_ms: int = 0  # of a cache: when a node last said that it makes the first download
     lfs_leased_ms: dict[str, int] = {}  # likewise for LFS files, by the start of their ids
-    is_evicted: bool = False  # of a cache: its deletion is decided; see eviction_lookups.py
+    is_evicted: bool = False  # of a cache: its deletion is decided; see lookups/eviction.py
     full_ms: int = 0  # of a cache or its folder: when something did not fit into the quota
     unfit_bytes: int = 0  # of a cache: the size of that download
     limits: str = ""  # of a folder: identifies its quotas at that time

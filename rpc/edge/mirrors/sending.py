@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from quorepo.cluster.state.history_lookups import former_values
+from quorepo.cluster.state.lookups.history import former_values
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.config.sections import ImportsSection, NodeSection
 from quorepo.rpc.edge.imports.fetching import (

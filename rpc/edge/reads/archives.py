@@ -9,7 +9,7 @@ import contextlib
 import dataclasses
 from collections.abc import Sequence
 
-from quorepo.cluster.state.lfs_lookups import lfs_files_among
+from quorepo.cluster.state.machine.lookups.lfs import lfs_files_among
 from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.history import HistoryReads, tree_of
 from quorepo.rpc.edge.reads.reads import Reads

@@ -15,14 +15,14 @@ from collections.abc import Callable, Hashable, Sequence
 from sqlite3 import Connection
 from typing import Any, TypeVar, TypeVarTuple
 
-from quorepo.cluster.state.change_lookups import AccessChange, changes_after
 from quorepo.cluster.state.levels import FINISH_UPGRADE, cluster_level
-from quorepo.cluster.state.lookups import path_in
+from quorepo.cluster.state.lookups.access_changes import AccessChange, changes_after
+from quorepo.cluster.state.lookups.by_key import path_in
+from quorepo.cluster.state.lookups.paths import renamed_from
+from quorepo.cluster.state.machine.rewind_records import rewinds
+from quorepo.cluster.state.machine.schema.recovery import current_timeline, uses_access
 from quorepo.cluster.state.nonblocking_reader import Moment, NonblockingReader
-from quorepo.cluster.state.path_lookups import renamed_from
 from quorepo.cluster.state.reader import StateReader
-from quorepo.cluster.state.recovery_schema import current_timeline, uses_access
-from quorepo.cluster.state.rewind_records import rewinds
 from quorepo.internal.v1.log_pb2 import Rewind
 from quorepo.rpc.config.sections import AuthSection, NodeSection
 from quorepo.rpc.edge.background import BackgroundJob
@@ -115,7 +115,7 @@ class Directory:
     def rows(
         self, lookup: Callable[[Connection, *_Arguments], list[_T]], *arguments: *_Arguments
     ) -> list[_T]:
-        """A few rows by their keys, from a function of `cluster/state/access_lookups.py`."""
+        """A few rows by their keys, from a function of `state/machine/lookups/access.py`."""
         return self.remembered(self._rows, lookup, arguments)
 
     async def many_rows(
@@ -129,7 +129,7 @@ class Directory:
         return await self._states.in_thread(lambda: self._reader.read(read))
 
     def changes_after(self, index: int) -> tuple[int, list[AccessChange] | None]:
-        """Returns what `change_lookups.changes_after` does. Later lookups see those changes."""
+        """Returns what `access_changes.changes_after` does. Later lookups see those changes."""
         return self.remembered(self._changes_after, index)
 
     def resource(self, path: str) -> Resource:

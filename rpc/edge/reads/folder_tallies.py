@@ -14,10 +14,19 @@ from sqlite3 import Connection
 
 import msgspec
 
-from quorepo.cluster.state import usage_lookups as lookups
-from quorepo.cluster.state.access_lookups import paths_of
-from quorepo.cluster.state.machine import Position, load_position
-from quorepo.cluster.state.timeline_lookups import timeline_starts
+from quorepo.cluster.state.lookups.timelines import timeline_starts
+from quorepo.cluster.state.lookups.usage import (
+    changed_since,
+    lfs_by_origin,
+    lfs_files_of,
+    lfs_totals_of,
+    living_among,
+    moved_since,
+    packs_by_origin,
+    paths_below,
+)
+from quorepo.cluster.state.machine.apply import Position, load_position
+from quorepo.cluster.state.machine.lookups.access import paths_of
 from quorepo.rpc.edge.request.rights import Resource
 
 _LAG_MS = 10_000  # of one group behind the other
@@ -143,11 +152,11 @@ class FolderTallies:
             lately = dataclasses.replace(
                 now, applied_index=0, log_time_ms=now.log_time_ms - _LAG_MS
             )
-            self._unplaced = lookups.changed_since(storage, lately, now) or set()
+            self._unplaced = changed_since(storage, lately, now) or set()
         for folder in self.incomplete(folders):
             tally = self.by_folder.setdefault(folder, Tally(folder))
-            paths = lookups.paths_below(directory, folder, tally.last_path, _PAGE)
-            living = lookups.living_among(storage, [k for k in paths if not self.has(folder, k)])
+            paths = paths_below(directory, folder, tally.last_path, _PAGE)
+            living = living_among(storage, [k for k in paths if not self.has(folder, k)])
             self._count(storage, {key: paths[key] for key in living}, 0)
             tally.last_path, tally.is_complete = max(paths.values(), default=""), len(paths) < _PAGE
         self._seen = index, now
@@ -156,12 +165,12 @@ class FolderTallies:
         self, directory: Connection, storage: Connection, index: int, then: Position, now: Position
     ) -> bool:
         """Applies the changes since `then` to the tallies; returns False if they are unknown."""
-        moved = lookups.moved_since(directory, index)
-        changed = lookups.changed_since(storage, then, now)
+        moved = moved_since(directory, index)
+        changed = changed_since(storage, then, now)
         if moved is None or changed is None:
             return False
         if changed := changed | moved | self._unplaced:
-            living = lookups.living_among(storage, changed)
+            living = living_among(storage, changed)
             paths = {key: path for key in living for path in paths_of(directory, key)}
             self._unplaced = living - paths.keys()
             self._count(storage, dict.fromkeys(changed, "") | paths, then.log_time_ms)
@@ -172,8 +181,8 @@ class FolderTallies:
         parents = {key: path.rpartition("/")[0] for key, path in paths.items() if path}
         above = {parent: self._tallies_above(parent) for parent in set(parents.values())}
         placed = {key: above[parent] for key, parent in parents.items() if above[parent]}
-        packs = lookups.packs_by_origin(storage, placed)
-        lfs_totals = lookups.lfs_totals_of(storage, placed)
+        packs = packs_by_origin(storage, placed)
+        lfs_totals = lfs_totals_of(storage, placed)
         for key in paths:
             old, tallies = self._packs.pop(key, _NO_FILES), placed.get(key, ())
             old.release()
@@ -196,7 +205,7 @@ class FolderTallies:
         if old.tallies == tallies:
             if old.lfs_counter == counter:
                 return
-            recent = lookups.lfs_files_of(storage, [key], since_ms)
+            recent = lfs_files_of(storage, [key], since_ms)
             new = {oid: recent[oid] for oid in set(recent).difference(old.inherited, old.own)}
             if len(old.inherited) + len(old.own) + len(new) == files:
                 for tally in tallies:
@@ -204,7 +213,7 @@ class FolderTallies:
                 self._lfs_files[key] = _Files(tallies, old.inherited, (*old.own, *new), counter)
                 return
         old.release()
-        self._lfs_files[key] = self._hold(tallies, *lookups.lfs_by_origin(storage, key), counter)
+        self._lfs_files[key] = self._hold(tallies, *lfs_by_origin(storage, key), counter)
 
     def _hold(
         self,

@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Callable, Collection
 from typing import TypeVar
 
-from quorepo.cluster.state.fork_lookups import pushed_packs
+from quorepo.cluster.state.lookups.forks import pushed_packs
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.forks import NeedsLongWalk
 from quorepo.rpc.edge.reads.question_workers import Questions

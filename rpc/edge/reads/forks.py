@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 
 from cachetools import LRUCache
 
-from quorepo.cluster.state.fork_lookups import ref_values
+from quorepo.cluster.state.lookups.forks import ref_values
 from quorepo.cluster.state.reader import StateReader
 from quorepo.rpc.edge.memory_caches import MemoryCaches
 from quorepo.rpc.edge.reads.repository_view import RepositoryView

@@ -10,11 +10,11 @@ import contextlib
 from collections.abc import Callable
 from sqlite3 import Connection
 
-from quorepo.cluster.state import moment_lookups, undo_lookups
-from quorepo.cluster.state.moment_lookups import Step
-from quorepo.cluster.state.recovery_schema import group_cut, repository_cut
-from quorepo.cluster.state.rewind_lookups import rewind_over
-from quorepo.cluster.state.timeline_lookups import last_counters
+from quorepo.cluster.state.lookups import moments, undo
+from quorepo.cluster.state.lookups.moments import Step
+from quorepo.cluster.state.lookups.rewinds import rewind_over
+from quorepo.cluster.state.lookups.timelines import last_counters
+from quorepo.cluster.state.machine.schema.recovery import group_cut, repository_cut
 from quorepo.rpc.edge.reads.repository_view import RepositoryView, Then
 from quorepo.storage.errors import Rejected
 from quorepo.storage.moments import Moment, undated_period
@@ -53,7 +53,7 @@ class MomentHistory:
         self._cut = repository_cut(state, self._id)
         # A quiet repository's refs lead further back, but older renames and restores left no trace.
         self._cut_ms = group_cut(state)[1]
-        self._first = undo_lookups.first_counter(state, self._id)
+        self._first = undo.first_counter(state, self._id)
 
     def then(self) -> Then:
         """Returns the repository as of the moment. Raises MomentNotKept, NotYet."""
@@ -64,12 +64,12 @@ class MomentHistory:
             raise self._refusal(cause, self._first)
         if self._step(counter).kind == "delete":
             raise self._refusal("it was deleted then", counter)
-        branches = moment_lookups.former_branches(state, self._id, counter, self._now)
+        branches = moments.former_branches(state, self._id, counter, self._now)
         head = branches[0][1] if branches else present.row.head
         if head is None:
             cause = "its default branch was set since, and quorepo before 0.5.0 kept no old value"
             raise self._refusal(cause, counter)
-        former = undo_lookups.former_values(state, self._id, counter, self._now)
+        former = undo.former_values(state, self._id, counter, self._now)
         # A stored object brings all that it refers to (storage/DESIGN.md, invariant 3), and an LFS
         # file stays as long as a blob names it.
         if any(oid and oid not in present.packs for oid in former.values()):
@@ -82,12 +82,12 @@ class MomentHistory:
             self._check_ancestor(*revision)
             return revision
         state, time_ms = self._state, self._moment.time_ms
-        if time_ms >= undo_lookups.log_time_ms(state):
+        if time_ms >= undo.log_time_ms(state):
             raise NotYet
         if rewind := rewind_over(state, self._id, time_ms):
             raise self._error(*undated_period(rewind.trusted_ms, rewind.to_ms))
-        incarnation, following = moment_lookups.timeline_at(state, time_ms)
-        counter = undo_lookups.counter_at(state, self._id, time_ms)
+        incarnation, following = moments.timeline_at(state, time_ms)
+        counter = undo.counter_at(state, self._id, time_ms)
         if counter is None:
             return incarnation, -1
         if (incarnation, counter) > self._present.row.revision or counter > self._now:
@@ -117,22 +117,22 @@ class MomentHistory:
             )
 
     def _step(self, counter: int) -> Step:
-        if (step := moment_lookups.step_at(self._state, self._id, counter)) is not None:
+        if (step := moments.step_at(self._state, self._id, counter)) is not None:
             return step
         assert self._cut is not None
-        following = moment_lookups.step_after(self._state, self._id, counter)
+        following = moments.step_after(self._state, self._id, counter)
         was_deleted = following is not None and following.kind == "undelete"
         return Step(counter, self._cut.time_ms, "delete" if was_deleted else "")
 
     def _oldest(self, counter: int) -> Step:
         """Returns the oldest step from `counter` on that can still be reconstructed."""
         state, span = self._state, (self._id, counter, self._now)
-        with contextlib.closing(moment_lookups.left_values(state, *span)) as values:
+        with contextlib.closing(moments.left_values(state, *span)) as values:
             pruned = next((at for at, oid in values if oid not in self._present.packs), counter)
-        unknown = [at for at, head in moment_lookups.former_branches(state, *span) if head is None]
+        unknown = [at for at, head in moments.former_branches(state, *span) if head is None]
         step = self._step(max([pruned, *unknown]))
         if step.kind == "delete":
-            return moment_lookups.step_after(state, self._id, step.counter) or step
+            return moments.step_after(state, self._id, step.counter) or step
         return step
 
     def _refusal(self, cause: str, counter: int) -> MomentNotKept:

@@ -14,8 +14,8 @@ from sqlite3 import Connection
 from typing import NamedTuple, TypeVar
 
 from quorepo.cluster.state.changes import Changes
+from quorepo.cluster.state.lookups.paths import counter_at_rename
 from quorepo.cluster.state.nonblocking_reader import Moment, NonblockingReader
-from quorepo.cluster.state.path_lookups import counter_at_rename
 from quorepo.cluster.state.rows import (
     KnownPacks,
     PathRow,

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Mapping
 
-from quorepo.cluster.state.machine import load_position
+from quorepo.cluster.state.machine.apply import load_position
 from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.core_client.client import Core

@@ -13,10 +13,10 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from sqlite3 import Connection
 
-from quorepo.cluster.state.moment_lookups import path_taken_until
-from quorepo.cluster.state.recovery_schema import repository_cut
-from quorepo.cluster.state.rewind_records import last_rewind
-from quorepo.cluster.state.undo_lookups import log_time_ms
+from quorepo.cluster.state.lookups.moments import path_taken_until
+from quorepo.cluster.state.lookups.undo import log_time_ms
+from quorepo.cluster.state.machine.rewind_records import last_rewind
+from quorepo.cluster.state.machine.schema.recovery import repository_cut
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.memory_caches import MemoryCaches
 from quorepo.rpc.edge.reads.moment_history import MomentHistory, NotYet

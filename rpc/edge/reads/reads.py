@@ -12,8 +12,8 @@ import functools
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from typing import Literal
 
-from quorepo.cluster.state.path_lookups import counter_at_rename
-from quorepo.cluster.state.path_schema import is_temporary
+from quorepo.cluster.state.lookups.paths import counter_at_rename
+from quorepo.cluster.state.machine.schema.paths import is_temporary
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import PackRow, PathRow, RepositoryRow, RepositorySnapshot
 from quorepo.internal.v1 import core_pb2

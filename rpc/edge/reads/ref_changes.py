@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from sqlite3 import Connection
 from typing import NamedTuple
 
-from quorepo.cluster.state.actor_labels import label_at
-from quorepo.cluster.state.undo_lookups import changes_before
+from quorepo.cluster.state.lookups.undo import changes_before
+from quorepo.cluster.state.machine.actor_labels import label_at
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView

@@ -11,9 +11,9 @@ from sqlite3 import Connection
 from typing import TypeVar
 
 from quorepo.cluster.state.changes import Changes
+from quorepo.cluster.state.machine.lookups.tier import tier_of
 from quorepo.cluster.state.nonblocking_reader import NonblockingReader
 from quorepo.cluster.state.reader import StateReader
-from quorepo.cluster.state.tier_lookups import tier_of
 from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S, Confirmations
 from quorepo.rpc.edge.reads.loads import Loads, NeedsLoad

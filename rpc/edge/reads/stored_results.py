@@ -10,8 +10,8 @@ import json
 from collections.abc import Sequence
 from sqlite3 import Connection
 
-from quorepo.cluster.state.caller_lookups import StoredResult, stored_results
-from quorepo.cluster.state.lookups import result_in
+from quorepo.cluster.state.lookups.by_key import result_in
+from quorepo.cluster.state.lookups.callers import StoredResult, stored_results
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.core_client.rejections import foreign_request
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE, States

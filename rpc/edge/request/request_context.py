@@ -17,8 +17,8 @@ import secrets
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Protocol, Self
 
-from quorepo.cluster.state.commands import is_foreign
 from quorepo.cluster.state.levels import LABEL_LEVEL
+from quorepo.cluster.state.machine.commands import is_foreign
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.request.conversation import Conversation
 from quorepo.rpc.edge.request.phases import Phases, current_phases

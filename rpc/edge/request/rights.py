@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Literal, NamedTuple, Protocol, cast, get_args
 
-from quorepo.cluster.state.access_lookups import GrantRow
+from quorepo.cluster.state.machine.lookups.access import GrantRow
 from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.names import normalize_path
 

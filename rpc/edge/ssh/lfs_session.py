@@ -13,7 +13,7 @@ import json
 import re
 from collections.abc import AsyncIterator
 
-from quorepo.cluster.state.lock_lookups import LockRow
+from quorepo.cluster.state.machine.lookups.locks import LockRow
 from quorepo.rpc.config.listener_config import AdvertiseSection
 from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.audit.auditor import Auditor

@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Container
 from sqlite3 import Connection
 from typing import Final
 
-from quorepo.cluster.state.pack_use import pack_use_after, pack_use_of
+from quorepo.cluster.state.lookups.pack_use import pack_use_after, pack_use_of
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import PackUse
 from quorepo.rpc.config.sections import StorageSection

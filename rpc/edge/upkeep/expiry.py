@@ -12,7 +12,7 @@ import math
 import time
 from functools import partial
 
-from quorepo.cluster.state.expiry_lookups import ExpiryRow, expiries_until
+from quorepo.cluster.state.machine.lookups.expiries import ExpiryRow, expiries_until
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.access.ref_rules import rules_for
 from quorepo.rpc.edge.background import IDLE, BackgroundJob, is_deletion_paused, leads

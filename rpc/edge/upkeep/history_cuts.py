@@ -6,7 +6,7 @@ import logging
 import math
 from datetime import UTC, datetime
 
-from quorepo.cluster.state.rewind_records import CLOCKS_AGREE_MS
+from quorepo.cluster.state.machine.rewind_records import CLOCKS_AGREE_MS
 from quorepo.rpc.config.sections import NodeSection, StorageSection
 from quorepo.rpc.edge.background import BackgroundJob, is_deletion_paused
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core

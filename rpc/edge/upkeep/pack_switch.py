@@ -17,9 +17,9 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterable, Itera
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
-from quorepo.cluster.state.pack_use import shared_packs
+from quorepo.cluster.state.lookups.pack_use import shared_packs
+from quorepo.cluster.state.machine.lookups.tier import tier_of
 from quorepo.cluster.state.rows import PackRow
-from quorepo.cluster.state.tier_lookups import tier_of
 from quorepo.cluster.tier.tier_config import TierSection
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.core_client.client import Core

@@ -30,10 +30,10 @@ from sqlite3 import Connection
 
 from cachetools import LRUCache
 
-from quorepo.cluster.state.lfs_lookups import lfs_files_page
-from quorepo.cluster.state.recovery_schema import repository_cut, retention_horizon_ms
+from quorepo.cluster.state.lookups.undo import log_time_ms
+from quorepo.cluster.state.machine.lookups.lfs import lfs_files_page
+from quorepo.cluster.state.machine.schema.recovery import repository_cut, retention_horizon_ms
 from quorepo.cluster.state.rows import PackRow, PackUse, PruneRoots
-from quorepo.cluster.state.undo_lookups import log_time_ms
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.sections import StorageSection
 from quorepo.rpc.edge.background import DeletionPaused, is_deletion_paused

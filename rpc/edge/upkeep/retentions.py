@@ -14,10 +14,10 @@ import time
 from sqlite3 import Connection
 
 from quorepo.cluster.state.levels import SINCE
-from quorepo.cluster.state.machine_tombstones import last_change_ms, tombstones_after, unemptied
-from quorepo.cluster.state.recovery_schema import retention_horizon_ms
+from quorepo.cluster.state.lookups.undo import log_time_ms
+from quorepo.cluster.state.machine.schema.recovery import retention_horizon_ms
+from quorepo.cluster.state.machine.tombstones import last_change_ms, tombstones_after, unemptied
 from quorepo.cluster.state.tombstone_watch import TombstoneWatch
-from quorepo.cluster.state.undo_lookups import log_time_ms
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.sections import NodeSection, StorageSection
 from quorepo.rpc.edge.background import BackgroundJob, is_deletion_paused

@@ -7,15 +7,15 @@ import logging
 from functools import partial
 from sqlite3 import Connection
 
-from quorepo.cluster.state import rewind_lookups
-from quorepo.cluster.state.access_schema import ID_BYTES
 from quorepo.cluster.state.levels import SINCE
-from quorepo.cluster.state.lfs_lookups import lfs_files_page
-from quorepo.cluster.state.lookups import repository_in
-from quorepo.cluster.state.recovery_schema import group_cut
-from quorepo.cluster.state.rewind_records import CLOCKS_AGREE_MS, last_rewind
-from quorepo.cluster.state.tier_lookups import has_row, stored_among, tier_of
-from quorepo.cluster.state.undo_lookups import log_time_ms
+from quorepo.cluster.state.lookups import rewinds
+from quorepo.cluster.state.lookups.by_key import repository_in
+from quorepo.cluster.state.lookups.undo import log_time_ms
+from quorepo.cluster.state.machine.lookups.lfs import lfs_files_page
+from quorepo.cluster.state.machine.lookups.tier import has_row, stored_among, tier_of
+from quorepo.cluster.state.machine.rewind_records import CLOCKS_AGREE_MS, last_rewind
+from quorepo.cluster.state.machine.schema.access import ID_BYTES
+from quorepo.cluster.state.machine.schema.recovery import group_cut
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.sections import StorageSection
 from quorepo.rpc.edge.background import is_deletion_paused
@@ -76,7 +76,7 @@ class TimeRewind:
             answer.to_time.FromMilliseconds(shown.to_ms)
             answer.trusted_time.FromMilliseconds(shown.trusted_ms)
             period = shown.trusted_ms, shown.from_ms if body and request.dry_run else shown.to_ms
-            for row in await self.directory.many_rows(rewind_lookups.issued_between, *period):
+            for row in await self.directory.many_rows(rewinds.issued_between, *period):
                 one = answer.issued.add(
                     user=row.user, kind=row.kind, id=row.digest[:ID_BYTES].hex()
                 )
@@ -90,7 +90,7 @@ class TimeRewind:
         def if_ahead(state: Connection) -> list[tuple[int, int]]:
             if (log_ms := log_time_ms(state)) <= now_ms + CLOCKS_AGREE_MS:
                 return []
-            return [(log_ms, rewind_lookups.last_trusted_ms(state, now_ms))]
+            return [(log_ms, rewinds.last_trusted_ms(state, now_ms))]
 
         ahead = await self.states.in_every_group(if_ahead)
         lasts = await self.states.in_every_group(lambda state: [last_rewind(state)])
@@ -118,7 +118,7 @@ class TimeRewind:
         self, state: Connection, now_ms: int, is_paused: bool
     ) -> list[tuple[str, str, bool]]:
         retention_ms = int(min(1000 * self.storage.undelete_retention_s, 2**62))
-        found = rewind_lookups.expired_early(state, now_ms, retention_ms, _TOMBSTONES_MAX)
+        found = rewinds.expired_early(state, now_ms, retention_ms, _TOMBSTONES_MAX)
         return [(key, path, is_paused and self._is_intact(state, key)) for key, path in found]
 
     def _is_intact(self, state: Connection, key: str) -> bool:
@@ -127,7 +127,7 @@ class TimeRewind:
         row, layout = repository_in(state, key), self.states.layout(GROUP_STORAGE)
         if row is None or not row.purge_ms or (row.deleted_ms or 0) <= group_cut(state)[1]:
             return False
-        packs = rewind_lookups.tombstone_packs(state, key)
+        packs = rewinds.tombstone_packs(state, key)
         files = {digest: [*layout.deleted_pack_paths(key, digest)] for digest in packs}
         for file in lfs_files_page(state, key, limit=-1):
             files[lfs_name(file.oid)] = [layout.lfs_path(file.oid)]

@@ -20,7 +20,7 @@ from urllib.parse import quote_from_bytes
 
 from aiohttp import web
 
-from quorepo.cluster.state.lfs_lookups import lfs_totals
+from quorepo.cluster.state.machine.lookups.lfs import lfs_totals
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.http.byte_ranges import asked_range, content_range
 from quorepo.rpc.edge.lfs.files import LfsFiles

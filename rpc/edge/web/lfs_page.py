@@ -9,8 +9,8 @@ import dataclasses
 
 from aiohttp import web
 
-from quorepo.cluster.state.lfs_lookups import lfs_totals
-from quorepo.cluster.state.lock_lookups import locks_from
+from quorepo.cluster.state.machine.lookups.lfs import lfs_totals
+from quorepo.cluster.state.machine.lookups.locks import locks_from
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.lfs.files import LfsFiles
 from quorepo.rpc.edge.reads.history import HistoryReads, head_of

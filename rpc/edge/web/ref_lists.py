@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from aiohttp import web
 
-from quorepo.cluster.state.recovery_schema import repository_cut
+from quorepo.cluster.state.machine.schema.recovery import repository_cut
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.reads.history import HistoryReads

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from sqlite3 import Connection
 
-from quorepo.cluster.state.recovery_schema import group_cut
+from quorepo.cluster.state.machine.schema.recovery import group_cut
 from quorepo.internal.v1.webhook_pb2 import Checkpoint, WebhookState
 from quorepo.rpc.edge.events.event_cursors import Cursor, continued, later, parsed
 from quorepo.rpc.edge.webhooks import records

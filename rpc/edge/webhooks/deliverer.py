@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state.machine.lookups import access
 from quorepo.rpc.edge.access.grants import former_role_on
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.outbound_policy import OutboundPolicy
@@ -162,4 +162,4 @@ class Deliverer:
         self._metrics.webhook_requests.labels("delivered").inc()
 
     def _path(self, repository_id: str) -> str:
-        return min(self._directory.rows(access_lookups.paths_of, repository_id), default="")
+        return min(self._directory.rows(access.paths_of, repository_id), default="")

@@ -9,9 +9,9 @@ from functools import partial
 from sqlite3 import Connection
 from typing import NamedTuple, cast
 
-from quorepo.cluster.state.path_lookups import PathChange, path_at
-from quorepo.cluster.state.path_schema import is_temporary
-from quorepo.cluster.state.purge_lookups import is_purged
+from quorepo.cluster.state.lookups.paths import PathChange, path_at
+from quorepo.cluster.state.lookups.purges import is_purged
+from quorepo.cluster.state.machine.schema.paths import is_temporary
 from quorepo.cluster.state.rows import TransactionRow
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.edge.access.ref_patterns import compile_patterns

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from sqlite3 import Connection
 
-from quorepo.cluster.state.tier_lookups import tier_of
+from quorepo.cluster.state.machine.lookups.tier import tier_of
 from quorepo.cluster.tier.tier_config import TierSection
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.states import GROUP_STORAGE

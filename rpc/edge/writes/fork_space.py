@@ -11,7 +11,7 @@ import os
 from collections.abc import AsyncIterator
 from sqlite3 import Connection
 
-from quorepo.cluster.state.lfs_lookups import lfs_totals
+from quorepo.cluster.state.machine.lookups.lfs import lfs_totals
 from quorepo.rpc.config.sections import NodeSection, StorageSection
 from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.reads.reads import Reads

@@ -22,8 +22,8 @@ from itertools import islice
 from sqlite3 import Connection
 from typing import Any, TypeVar
 
-from quorepo.cluster.state.landing_lookups import landed_among, left_by
-from quorepo.cluster.state.work_schema import WORK_LEVEL
+from quorepo.cluster.state.lookups.landing import landed_among, left_by
+from quorepo.cluster.state.machine.schema.work import WORK_LEVEL
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.sections import ApiSection, NodeSection
 from quorepo.rpc.edge.access.commit_keys import CommitKeys

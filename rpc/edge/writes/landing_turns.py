@@ -11,8 +11,8 @@ import asyncio
 import dataclasses
 from sqlite3 import Connection
 
-from quorepo.cluster.state.landing_lookups import Turn, turns_of
-from quorepo.cluster.state.work_schema import WORK_LEVEL
+from quorepo.cluster.state.lookups.landing import Turn, turns_of
+from quorepo.cluster.state.machine.schema.work import WORK_LEVEL
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.reads.states import States

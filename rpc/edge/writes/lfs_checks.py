@@ -12,9 +12,9 @@ import functools
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
-from quorepo.cluster.state.lfs_lookups import lfs_files_among, lfs_totals
-from quorepo.cluster.state.lock_lookups import locks_from, uses_lfs
-from quorepo.cluster.state.undo_lookups import tips_since_prune
+from quorepo.cluster.state.lookups.undo import tips_since_prune
+from quorepo.cluster.state.machine.lookups.lfs import lfs_files_among, lfs_totals
+from quorepo.cluster.state.machine.lookups.locks import locks_from, uses_lfs
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.listener_config import AdvertiseSection
 from quorepo.rpc.edge.access.guard import Guard

@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
-from quorepo.cluster.state.machine_repositories import head_problem
+from quorepo.cluster.state.machine.repositories import head_problem
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.git_settings import GitSection, is_hidden
 from quorepo.rpc.edge.access.access_changes import AccessChanges

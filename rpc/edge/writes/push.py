@@ -23,8 +23,8 @@ from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
-from quorepo.cluster.state.landing_lookups import former_tips
-from quorepo.cluster.state.purge_lookups import was_deleted_since
+from quorepo.cluster.state.lookups.landing import former_tips
+from quorepo.cluster.state.lookups.purges import was_deleted_since
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.config.sections import PushSection

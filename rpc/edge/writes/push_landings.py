@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from quorepo.cluster.state.work_schema import WORK_LEVEL
+from quorepo.cluster.state.machine.schema.work import WORK_LEVEL
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.sections import PushSection
 from quorepo.rpc.edge.core_client.rejections import Reverify

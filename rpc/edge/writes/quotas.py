@@ -14,12 +14,12 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from sqlite3 import Connection
 from typing import Any, NamedTuple, TypeVar
 
-from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state.access_lookups import PolicyRow
-from quorepo.cluster.state.access_schema import RULE
-from quorepo.cluster.state.change_lookups import changes_after
-from quorepo.cluster.state.recovery_schema import uses_access
-from quorepo.cluster.state.usage_lookups import files_of
+from quorepo.cluster.state.lookups.access_changes import changes_after
+from quorepo.cluster.state.lookups.usage import files_of
+from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.lookups.access import PolicyRow
+from quorepo.cluster.state.machine.schema.access import RULE
+from quorepo.cluster.state.machine.schema.recovery import uses_access
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.metrics import EdgeMetrics
@@ -209,11 +209,11 @@ class Quotas:
             return
         applied, changes = changes_after(directory, self._rules_index)
         if changes is None:
-            self._folders, pages = set(), access_lookups.policy_scope_pages(directory, RULE)
+            self._folders, pages = set(), access.policy_scope_pages(directory, RULE)
         else:
             pages = iter([[one.scope for one in changes if one.action.startswith(RULE)]])
         for scopes in pages:
-            rows = access_lookups.policies_on(directory, RULE, tuple(scopes))
+            rows = access.policies_on(directory, RULE, tuple(scopes))
             self._folders.difference_update(scopes)
             self._folders.update(quota.folder for quota in _quotas(rows))
         self._rules_index = applied
@@ -246,9 +246,7 @@ class Quotas:
         return result
 
     def _stored(self, path: str) -> list[Quota]:
-        return _quotas(
-            self._directory.rows(access_lookups.policies_on, RULE, Resource(path).scopes)
-        )
+        return _quotas(self._directory.rows(access.policies_on, RULE, Resource(path).scopes))
 
     def _release(self, tallies: FolderTallies, folder: str, ended: Collection[_Writer]) -> int:
         """Frees the room of the writes that are counted or over. Returns the bytes still held."""

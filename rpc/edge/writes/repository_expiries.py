@@ -6,8 +6,8 @@ import dataclasses
 import math
 from collections.abc import Sequence
 
-from quorepo.cluster.state.expiry_lookups import expiries_of
-from quorepo.cluster.state.machine_expiries import LIFE_MS_MAX
+from quorepo.cluster.state.machine.expiries import LIFE_MS_MAX
+from quorepo.cluster.state.machine.lookups.expiries import expiries_of
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.core_client.client import Core

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from quorepo.cluster.state.recovery_schema import uses_access
-from quorepo.cluster.state.restriction_lookups import all_grants_on
-from quorepo.cluster.state.work_schema import WORK_LEVEL
+from quorepo.cluster.state.lookups.restrictions import all_grants_on
+from quorepo.cluster.state.machine.schema.recovery import uses_access
+from quorepo.cluster.state.machine.schema.work import WORK_LEVEL
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.restrictions import Transfer
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core

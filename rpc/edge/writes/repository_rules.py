@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 
-from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state.access_schema import RULE
-from quorepo.cluster.state.path_schema import is_temporary
+from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.schema.access import RULE
+from quorepo.cluster.state.machine.schema.paths import is_temporary
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.ref_rules import RefRule, rules_for, who_can_push
@@ -286,7 +286,7 @@ class RepositoryRules:
     def _check_crossing(self, scopes: Iterable[str], what: str) -> None:
         ordered = tuple(sorted(scopes))
         for kind in (RULE, "callback"):
-            for row in self._directory.rows(access_lookups.policies_on, kind, ordered):
+            for row in self._directory.rows(access.policies_on, kind, ordered):
                 name = f"rule {row.name!r}" if kind == RULE else "the callback"
                 self._require_admin(row.scope, f"{name} on {row.scope!r}", what)
 

@@ -11,8 +11,8 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import TypeVar
 
-from quorepo.cluster.state.lfs_lookups import lfs_totals
-from quorepo.cluster.state.usage_lookups import counted_bytes
+from quorepo.cluster.state.lookups.usage import counted_bytes
+from quorepo.cluster.state.machine.lookups.lfs import lfs_totals
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.git_settings import GitSection, is_hidden
 from quorepo.rpc.edge.access.commit_keys import CommitKeys

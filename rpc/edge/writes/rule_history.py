@@ -7,10 +7,10 @@ import dataclasses
 from collections.abc import Sequence
 from sqlite3 import Connection
 
-from quorepo.cluster.state import undo_lookups
-from quorepo.cluster.state.history_details import rule_versions
-from quorepo.cluster.state.history_lookups import former_paths
-from quorepo.cluster.state.recovery_schema import group_cut
+from quorepo.cluster.state.lookups import undo
+from quorepo.cluster.state.lookups.history import former_paths
+from quorepo.cluster.state.machine.history_details import rule_versions
+from quorepo.cluster.state.machine.schema.recovery import group_cut
 from quorepo.rpc.edge.access.ref_rules import RefRule
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, States
@@ -34,7 +34,7 @@ async def held_under(
     def read(connection: Connection) -> set[bytes]:
         wanted = {(c.name, c.new) for c in changes if c.new and trusted.matches(c.name)}
         held: set[bytes] = set()
-        rows = undo_lookups.changes_before(connection, view.repository_id, view.row.counter + 1, 0)
+        rows = undo.changes_before(connection, view.repository_id, view.row.counter + 1, 0)
         with contextlib.closing(rows):
             for _counter, _position, name, old, _new, time_ms, *_ in rows:
                 if time_ms <= since_ms or len(held) == len(wanted):

@@ -15,9 +15,9 @@ import copy
 import dataclasses
 from collections.abc import AsyncIterator, Mapping, Sequence
 
-from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state.path_schema import is_temporary
-from quorepo.cluster.state.usage_lookups import counted_bytes
+from quorepo.cluster.state.lookups.usage import counted_bytes
+from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.schema.paths import is_temporary
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.ref_rules import RefRule, rules_for
 from quorepo.rpc.edge.callbacks.previews import Previews
@@ -189,7 +189,7 @@ class Gate:
                 await directory.confirm()
             if directory.is_cut_off:  # the proposal could outwait the cut
                 await self._reads.states.confirm()
-            paths = directory.rows(access_lookups.paths_of, reservation.repository_id)
+            paths = directory.rows(access.paths_of, reservation.repository_id)
         if proposal.final_path:
             resource = Resource(proposal.final_path)
             ctx.require("create", resource)

@@ -21,7 +21,7 @@ from support.git import refs_of
 from support.grpc_api import serving_api
 from support.waiting import PATIENCE_S
 
-from quorepo.cluster.state import listing_lookups
+from quorepo.cluster.state.lookups import listings
 from quorepo.rpc.edge.access import visible_repositories
 from quorepo.v1 import access_pb2, cluster_pb2, event_pb2, ref_pb2, repository_pb2
 
@@ -193,7 +193,7 @@ def test_a_search_ends_pages_early_at_readable_paths_and_builds_no_view(api, tea
         create(api, f"{team}/{name}")
         if "secret" in name:
             grant(api, user.user, "none", f"{team}/{name}")
-    monkeypatch.setattr(listing_lookups, "_SCANNED_MAX", 2)
+    monkeypatch.setattr(listings, "_SCANNED_MAX", 2)
     monkeypatch.setattr(visible_repositories, "_BATCHES_MAX", 1)
     monkeypatch.setattr(api.under_test.edge.reads, "_view", None)
     request, pages = PB.ListRepositoriesRequest(filter={"path_contains": "wanted"}), []
@@ -214,7 +214,7 @@ def test_a_path_narrows_the_deleted_even_if_the_node_ignores_it(api, client, tea
     page = api.call(api.repositories.ListDeletedRepositories, request)
     assert sorted(one.path for one in page.repositories) == paths[:2]
     monkeypatch.setattr(visible_repositories, "at_or_below", lambda _: [(b"", b"\xff")])
-    monkeypatch.setattr(listing_lookups, "_FOUND_MAX", 1)
+    monkeypatch.setattr(listings, "_FOUND_MAX", 1)
     monkeypatch.setattr(visible_repositories, "_BATCHES_MAX", 1)
     assert sorted(one.path for one in client.repositories.list_deleted(paths[0])) == paths[:2]
 
@@ -223,6 +223,6 @@ def test_a_page_ends_after_counting_many_refs(api, client, team, work, monkeypat
     work.commit("first")
     work.git("push", api.under_test.url(f"{team}/a"), "main", "main:other")
     create(api, f"{team}/b")
-    monkeypatch.setattr(listing_lookups, "_COUNTED_MAX", 1)
+    monkeypatch.setattr(listings, "_COUNTED_MAX", 1)
     pages = [page.items for page in client.repositories.list(f"{team}/").pages()]
     assert pages == [(client.repositories.get(f"{team}/{name}"),) for name in "ab"]

@@ -19,7 +19,6 @@ from support.lfs_http import Lfs
 
 import quorepo
 from quorepo import errors
-from quorepo.cluster.state import usage_lookups
 from quorepo.cluster.state.levels import level_of
 from quorepo.rpc.edge.reads import folder_tallies
 from quorepo.rpc.edge.reads.saved_totals import load_totals, save_totals
@@ -172,8 +171,10 @@ def test_the_running_count_follows_every_change_and_reads_the_folder_once(
     client.rules.set(f"{team}/", "*", max_total_bytes=10**9)
     repositories, app, away = client.repositories, f"{team}/app", f"{team}-away"
     first = filled(client, app)
-    scans, paths_below = [], usage_lookups.paths_below
-    monkeypatch.setattr(usage_lookups, "paths_below", lambda *a: scans.append(a) or paths_below(*a))
+    scans, paths_below = [], folder_tallies.paths_below
+    monkeypatch.setattr(
+        folder_tallies, "paths_below", lambda *a: scans.append(a) or paths_below(*a)
+    )
 
     def pass_s(seconds):
         api.under_test.core.ahead_ms += seconds * 1000

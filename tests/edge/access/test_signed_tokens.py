@@ -13,7 +13,7 @@ from support.git import refs_of
 from support.grpc_api import serving_api
 from support.issuers import KEYS, Platform, pem
 
-from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state.machine.lookups import access
 from quorepo.v1 import access_pb2, repository_pb2, user_pb2
 
 
@@ -229,7 +229,7 @@ def test_one_call_forks_and_answers_with_url_and_token(api, team, app, work):
 @pytest.mark.parametrize("changed", [{"maker_id": ""}, {"reach": []}])
 def test_the_signing_key_makes_no_token_without_a_maker_or_a_limit(api, app, changed):
     async def keys():
-        return api.under_test.edge.directory.rows(access_lookups.signing_key)
+        return api.under_test.edge.directory.rows(access.signing_key)
 
     claims = jwt.decode(mint(api, app), options={"verify_signature": False})
     [key] = api.under_test.do(keys())

@@ -18,7 +18,6 @@ from support.waiting import eventually
 
 import quorepo
 from quorepo import errors
-from quorepo.cluster.state import machine_erasure
 from quorepo.internal.v1.core_pb2 import CoreCondition
 from quorepo.rpc.edge.events.event_cursors import WHOLE, Cursor, Mark
 from quorepo.rpc.edge.grpc import repository_purge
@@ -351,7 +350,7 @@ def test_a_restore_starts_the_default_grace_again(api, client):
 
 @pytest.mark.usefixtures("long_ago")
 def test_every_reader_works_after_a_cut_or_names_it(client, run, monkeypatch):
-    monkeypatch.setattr(machine_erasure, "_ROWS_MAX", 1)
+    monkeypatch.setattr("quorepo.cluster.state.machine.erasure._ROWS_MAX", 1)
     _created, first, second, third = events(client, 4)
     assert "needs confirmation" in run("cluster cut-history --before now", False)
     told = run("cluster cut-history --before now --yes")

@@ -10,8 +10,8 @@ from support.levels import raise_level
 from support.state.state_log import transaction
 
 import quorepo
-from quorepo.cluster.state import caller_lookups, history_lookups
-from quorepo.cluster.state.shared_entries import share_entry
+from quorepo.cluster.state.lookups import callers, history
+from quorepo.cluster.state.machine.shared_entries import share_entry
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.events import event_stream
 from quorepo.rpc.edge.events.event_cursors import Cursor, Mark
@@ -70,7 +70,7 @@ def test_a_watcher_resumes_after_every_message(client, monkeypatch):
 
 
 def test_the_audit_pages_through_an_entry(client, monkeypatch):
-    monkeypatch.setattr(history_lookups, "_ROWS_AT_ONCE", 2)
+    monkeypatch.setattr(history, "_ROWS_AT_ONCE", 2)
     for size in (1, 2, 100):
         pages = client.audit.pages(APP, kinds=["change"], page_size=size)
         users = [one.user for page in pages for one in page.records if one.action == "update"]
@@ -81,6 +81,6 @@ def test_a_kept_answer_has_its_own_actor(node):
     for member in node.core.commands[-1].shared_entry.members:
         asked = member.command.request_id
         kept = node.edge.states.reader(1).read(
-            lambda state, a=asked: caller_lookups.stored_results(state, [a])
+            lambda state, a=asked: callers.stored_results(state, [a])
         )
         assert [one.actor for one in kept] == [member.command.actor]

@@ -14,8 +14,8 @@ from support.pages import Browser
 
 import quorepo
 from quorepo import errors
-from quorepo.cluster.state.expiry_lookups import expiries_until
 from quorepo.cluster.state.levels import level_of
+from quorepo.cluster.state.machine.lookups.expiries import expiries_until
 from quorepo.rpc.edge.core_client.rejections import NotDue
 from quorepo.v1 import repository_pb2
 

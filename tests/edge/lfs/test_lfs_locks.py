@@ -11,8 +11,8 @@ from support.lfs_http import Lfs, message
 from support.load.operators import ADA
 
 import quorepo
-from quorepo.cluster.state import machine_locks
-from quorepo.cluster.state.lock_lookups import locks_from
+from quorepo.cluster.state.machine import locks
+from quorepo.cluster.state.machine.lookups.locks import locks_from
 from quorepo.errors import ApiError
 from quorepo.types import FileAction
 
@@ -106,7 +106,7 @@ def test_bad_paths_and_too_many_locks_are_refused_with_the_cause(users, monkeypa
         assert (status, "a backslash or a drive" in text) == (400, True)
     assert "1024 bytes" in message(alice.locks("", {"path": "ä" * 513}))[1]
     assert alice.locks("", {"path": 1}).status == alice.locks("?limit=x").status == 400
-    monkeypatch.setattr(machine_locks, "LOCKS_MAX", 1)
+    monkeypatch.setattr(locks, "LOCKS_MAX", 1)
     alice.lock("ä" * 512)
     assert "1 locks, which is the limit" in message(alice.locks("", {"path": "b"}))[1]
 

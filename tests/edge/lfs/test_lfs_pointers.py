@@ -15,7 +15,7 @@ from support.lfs_pointers import oid, pointer
 from support.upkeep import looked_after, run_upkeep
 from support.waiting import eventually
 
-from quorepo.cluster.state.lfs_lookups import lfs_files_page
+from quorepo.cluster.state.machine.lookups.lfs import lfs_files_page
 from quorepo.rpc.edge.core_client.rejections import NeededAgain
 
 _HOUR_S = 3600

@@ -23,7 +23,7 @@ from support.raw_http import packet, request
 from support.waiting import PATIENCE_S, eventually
 
 from quorepo import errors
-from quorepo.cluster.state.eviction_lookups import least_recently_read
+from quorepo.cluster.state.lookups.eviction import least_recently_read
 from quorepo.internal.v1.core_pb2 import CoreCondition
 from quorepo.rpc.edge.mirrors import cache_space, eviction, forge_sessions
 from quorepo.rpc.edge.webhooks.records import waiting_since

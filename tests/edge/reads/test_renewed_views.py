@@ -7,7 +7,7 @@ from support.git import WorkTree, git, refs_of, use_ref_files
 from support.grpc_api import Api
 from support.upkeep import run_upkeep
 
-from quorepo.cluster.state import lookups
+from quorepo.cluster.state.lookups import by_key
 from quorepo.storage.git.protocol.ref_table import Block
 from quorepo.v1 import ref_pb2
 
@@ -31,7 +31,7 @@ def test_a_push_reads_one_row_of_packs_and_parses_no_other_ref(
     server, reads = api.under_test, api.under_test.edge.reads
     pack_rows, slow = [], []
 
-    def packs_in(*arguments, read=lookups.packs_in):
+    def packs_in(*arguments, read=by_key.packs_in):
         pack_rows.extend(rows := read(*arguments))
         return rows
 
@@ -40,8 +40,8 @@ def test_a_push_reads_one_row_of_packs_and_parses_no_other_ref(
         patch.setattr(owner, name, lambda *a, **k: slow.append(name) or function(*a, **k))
 
     with monkeypatch.context() as patch:
-        patch.setattr(lookups, "packs_in", packs_in)
-        note(lookups, "refs_in")
+        patch.setattr(by_key, "packs_in", packs_in)
+        note(by_key, "refs_in")
         note(Block, "rows")
         note(reads.states, "in_thread")
         for number in range(2):

@@ -215,7 +215,7 @@ def test_an_error_page_names_its_cause_and_no_more(api, admin, public, monkeypat
 def test_a_long_search_continues_on_the_next_page(api, admin, team, monkeypatch):
     for name in ("a", "wanted"):
         create(api, f"{team}/{name}")
-    monkeypatch.setattr("quorepo.cluster.state.listing_lookups._SCANNED_MAX", 1)
+    monkeypatch.setattr("quorepo.cluster.state.lookups.listings._SCANNED_MAX", 1)
     monkeypatch.setattr("quorepo.rpc.edge.access.visible_repositories._BATCHES_MAX", 1)
     first = admin.get(f"/{team}/?q=wanted")
     assert "No match so far" in first.text

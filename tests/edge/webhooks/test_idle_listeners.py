@@ -14,7 +14,7 @@ from support.waiting import PATIENCE_S, eventually
 from support.webhook_receiver import SECRET, receiving
 
 from quorepo import errors
-from quorepo.cluster.state import history_lookups
+from quorepo.cluster.state.lookups import history
 from quorepo.rpc.edge.access import guard
 from quorepo.rpc.edge.access.users_file import FileUsers
 from quorepo.rpc.edge.events.event_cursors import parsed
@@ -262,11 +262,11 @@ def test_a_path_narrows_the_audit_and_a_watch_from_the_beginning(
             for path in paths
         ]
 
-    reads = spy(history_lookups, "whole_entries")
+    reads = spy(history, "whole_entries")
     narrowed = audits()
     assert {count for *_, count in reads} == {1}
-    monkeypatch.setattr(history_lookups, "_REPOSITORIES_MAX", 0)
-    monkeypatch.setattr(history_lookups, "_ACCESS_ROWS_MAX", 0)
+    monkeypatch.setattr(history, "_REPOSITORIES_MAX", 0)
+    monkeypatch.setattr(history, "_ACCESS_ROWS_MAX", 0)
     assert all(narrowed)
     assert narrowed == audits()
     reads.clear()

@@ -9,7 +9,7 @@ from support.levels import raise_level
 from support.lfs_http import Lfs, message
 
 from quorepo import errors
-from quorepo.cluster.state.tier_lookups import backlog_after
+from quorepo.cluster.state.machine.lookups.tier import backlog_after
 from quorepo.internal.v1 import log_pb2
 from quorepo.types import FileAction, Signature
 

@@ -10,7 +10,7 @@ import pytest
 from support.git import WorkTree
 from support.grpc_api import Api
 
-from quorepo.cluster.state.machine import REQUEST_WINDOW_MS
+from quorepo.cluster.state.machine.apply import REQUEST_WINDOW_MS
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.request_ids import made_at_ms, new_request_uuid
 from quorepo.v1 import ref_pb2

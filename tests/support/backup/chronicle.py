@@ -12,9 +12,9 @@ from quorepo.cluster.backup.archive.unpacking import fetch_packs, fetched_paths,
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.core import GROUPS
 from quorepo.cluster.state.database import connect_reader
-from quorepo.cluster.state.export import export_lines
-from quorepo.cluster.state.machine import load_position
-from quorepo.cluster.state.pack_table import live_packs
+from quorepo.cluster.state.machine.apply import load_position
+from quorepo.cluster.state.machine.export import export_lines
+from quorepo.cluster.state.machine.lookups.pack_table import live_packs
 from support.git import git
 from support.repositories.packing import git_bytes
 

@@ -12,8 +12,8 @@ from quorepo.cluster.backup.archiver.led_group import LedGroup
 from quorepo.cluster.backup.archiver.own_timeline import OwnTimeline
 from quorepo.cluster.backup.backup_config import BackupSection
 from quorepo.cluster.state.database import connect_writer
-from quorepo.cluster.state.export import export_lines
 from quorepo.cluster.state.generations import create_first, state_path
+from quorepo.cluster.state.machine.export import export_lines
 from quorepo.internal.v1 import archiver_pb2, log_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout

@@ -27,7 +27,7 @@ import pytest
 import quorepo
 from quorepo.cluster.state import database
 from quorepo.cluster.state.levels import LEVEL
-from quorepo.cluster.state.migrations import migrate
+from quorepo.cluster.state.machine.schema.migrations import migrate
 from quorepo.internal.v1.log_pb2 import Command
 from quorepo.rpc.edge.grpc.integrations import _OwnerIndex
 from quorepo.rpc.edge.reads.folder_tallies import FolderTallies
@@ -55,10 +55,10 @@ LIMITS = {
     "cluster.packs.rate_limit._SCAN_SHARE": 1000,
     "cluster.packs.sweep._PAGE_ITEMS": 20,
     "cluster.members.member_calls._PAGE": 20,
-    "cluster.state.access_lookups._PAGE": 20,
-    "cluster.state.listing_lookups._FOUND_MAX": 20,
-    "cluster.state.machine_erasure._ROWS_MAX": 20,
-    "cluster.state.pack_table._PAGE_PACKS": 20,
+    "cluster.state.machine.lookups.access._PAGE": 20,
+    "cluster.state.lookups.listings._FOUND_MAX": 20,
+    "cluster.state.machine.erasure._ROWS_MAX": 20,
+    "cluster.state.machine.lookups.pack_table._PAGE_PACKS": 20,
     "cluster.state.tombstone_watch._FEW": 20,
     "cluster.disk.divergence._PAGE": 20,
     "rpc.edge.access.owners._COUNTED_MAX": 10,

@@ -25,7 +25,7 @@ from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.gate import pack_needs, packs_inside
 from quorepo.cluster.packs.pack_files import sweep_temporary
 from quorepo.cluster.raft.entries import COMMAND
-from quorepo.cluster.state.pack_table import live_packs
+from quorepo.cluster.state.machine.lookups.pack_table import live_packs
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.inventory import repository_ids, repository_packs
 from quorepo.storage.disk.layout import GroupLayout, pack_copies

@@ -9,10 +9,10 @@ from typing import Any
 
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.database import initialize
-from quorepo.cluster.state.effects import Applied
-from quorepo.cluster.state.export import export_lines
-from quorepo.cluster.state.machine import apply_entry
-from quorepo.cluster.state.shared_entries import share_entry
+from quorepo.cluster.state.machine.apply import apply_entry
+from quorepo.cluster.state.machine.effects import Applied
+from quorepo.cluster.state.machine.export import export_lines
+from quorepo.cluster.state.machine.shared_entries import share_entry
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import access_pb2, log_pb2
 from quorepo.storage.objectformat import ObjectFormat

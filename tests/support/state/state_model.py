@@ -9,7 +9,7 @@ from typing import Any
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from quorepo.cluster.state.machine import REQUEST_WINDOW_MS
+from quorepo.cluster.state.machine.apply import REQUEST_WINDOW_MS
 from quorepo.internal.v1 import log_pb2
 from support.state.state_log import Machine, oid, pack, pruning, replacement, result_of, transaction
 

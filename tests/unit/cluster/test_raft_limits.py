@@ -26,7 +26,7 @@ from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import Entry, GroupStart, LogExtent, Outcome, RaftConfig
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.snapshot.receiver import SnapshotReceiver
-from quorepo.cluster.state.pack_table import PackLocation
+from quorepo.cluster.state.machine.lookups.pack_table import PackLocation
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout

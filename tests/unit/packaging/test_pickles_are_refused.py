@@ -26,7 +26,7 @@ from quorepo.cluster.raft.entries import COMMAND, NO_OP, check_entry, decode_ent
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.raft.votes import VoteFile
 from quorepo.cluster.raft.wire import WireError, decode_message
-from quorepo.cluster.state.commands import decode_command
+from quorepo.cluster.state.machine.commands import decode_command
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.errors import ConfigError, FatalError
 

@@ -20,7 +20,7 @@ from quorepo.cluster.backup.archive.upkeep.base_intervals import all_logs
 from quorepo.cluster.backup.archive.upkeep.marked_objects import delete_pieces, listed_copies
 from quorepo.cluster.backup.archive.upkeep.read_once import ReadOnce, read_once
 from quorepo.cluster.backup.archive.vault import Archive, parallel_map
-from quorepo.cluster.state.machine import load_position
+from quorepo.cluster.state.machine.apply import load_position
 from quorepo.internal.v1 import archive_pb2, log_pb2
 from quorepo.storage.errors import InvalidArgument, NotFound, Rejected
 

@@ -19,12 +19,12 @@ from quorepo.cluster.backup.archive.replay import EMPTY, fetch_base
 from quorepo.cluster.backup.archive.timelines import groups_of, timeline_numbers
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.raft.interface import Entry
-from quorepo.cluster.state.commands import decode_command
 from quorepo.cluster.state.database import check_format, connect_writer
-from quorepo.cluster.state.effects import Applied
-from quorepo.cluster.state.export import export_lines
-from quorepo.cluster.state.lfs_lookups import live_lfs_rows
-from quorepo.cluster.state.machine import apply_entry
+from quorepo.cluster.state.machine.apply import apply_entry
+from quorepo.cluster.state.machine.commands import decode_command
+from quorepo.cluster.state.machine.effects import Applied
+from quorepo.cluster.state.machine.export import export_lines
+from quorepo.cluster.state.machine.lookups.lfs import live_lfs_rows
 from quorepo.internal.v1 import archive_pb2, log_pb2
 from quorepo.storage.errors import FatalError
 

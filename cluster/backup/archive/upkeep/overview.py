@@ -27,7 +27,7 @@ from quorepo.cluster.backup.archive.replay import (
 from quorepo.cluster.backup.archive.timelines import read_timeline, timeline_numbers
 from quorepo.cluster.backup.archive.upkeep.base_intervals import logs_of, segments_between
 from quorepo.cluster.backup.archive.vault import Archive
-from quorepo.cluster.state.commands import DIRECTORY_GROUP
+from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
 from quorepo.internal.v1 import archive_pb2
 
 Span = tuple[int, int]  # the first and the last log time

@@ -24,8 +24,8 @@ from support.load.operators import ADA
 from support.ssh import make_key
 
 from quorepo import errors
-from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state.access_schema import OPENPGP_CERTIFICATE, OPENPGP_KEY
+from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.schema.access import OPENPGP_CERTIFICATE, OPENPGP_KEY
 from quorepo.rpc.cli.doctor.secret_checks import check_secret_files
 from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.edge.access.commit_keys import ServerKeys
@@ -376,7 +376,7 @@ def test_openpgp_keys_of_users(api, admin, user, work, push, gpg):
     signed(work, "late", "HEAD", fingerprint, gpg.environment)
     assert "is unknown" in push("HEAD:main")["main"]
     for kind in (OPENPGP_CERTIFICATE, OPENPGP_KEY):
-        rows = api.under_test.edge.directory.many_rows(access_lookups.policies_on, kind, ("/",))
+        rows = api.under_test.edge.directory.many_rows(access.policies_on, kind, ("/",))
         assert api.under_test.do(rows) == []
 
 

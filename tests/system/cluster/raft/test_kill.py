@@ -18,7 +18,7 @@ from support.nodes.replicas import repository_id_of
 from support.state.state_log import command, statuses, transaction
 from support.waiting import PATIENCE_S, eventually
 
-from quorepo.cluster.state.shared_entries import results_in, share_entry
+from quorepo.cluster.state.machine.shared_entries import results_in, share_entry
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.core_client.client import CoreClient
 from quorepo.storage.failpoints import ENVIRONMENT_VARIABLE

@@ -26,7 +26,7 @@ from support.ssh import make_key, needs_openssh, ssh_command
 from support.waiting import PATIENCE_S, eventually
 
 import quorepo
-from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.reader import StateReader
 from quorepo.rpc.common.tokens import token_digest
 from quorepo.rpc.edge.access.users_file import load_users
@@ -222,7 +222,7 @@ def test_secrets_lie_in_private_folders_and_are_shown_nowhere(demo, tmp_path):
     url = bundle_url(demo, "n1", minted)
     assert download(demo, "n1", url) == 200
     with contextlib.closing(StateReader(GroupLayout(data_dir, 0))) as reader:
-        [key] = reader.read(access_lookups.signing_key)
+        [key] = reader.read(access.signing_key)
     holders = set()
     for file in data_dir.rglob("*"):
         with contextlib.suppress(FileNotFoundError, IsADirectoryError):

@@ -21,7 +21,7 @@ from quorepo.cluster.peer.certificates import load_credentials
 from quorepo.cluster.peer.join_token import read_join_token
 from quorepo.cluster.proposals import Answer
 from quorepo.cluster.raft.interface import Outcome
-from quorepo.cluster.state.commands import rejection
+from quorepo.cluster.state.machine.commands import rejection
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import (

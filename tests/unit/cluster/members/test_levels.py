@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from quorepo.cluster.state.levels import LEVEL, SINCE, Registration, Wait
+from quorepo.cluster.state.lookups.members import DesiredMembers
 from quorepo.cluster.state.member_levels import Levels
-from quorepo.cluster.state.members import DesiredMembers
 from quorepo.internal.v1 import log_pb2
 
 OLD = log_pb2.Command(transaction=log_pb2.Transaction())

@@ -9,8 +9,8 @@ from quorepo.cluster.members.membership import Rounds
 from quorepo.cluster.members.membership_steps import Step, expects, is_done, next_step, without
 from quorepo.cluster.raft.configuration import describe_change
 from quorepo.cluster.raft.interface import GroupStatus, ReplicaStatus
-from quorepo.cluster.state.machine_membership import CANCELLING, RUNNING
-from quorepo.cluster.state.members import ChangeRow, DesiredMembers
+from quorepo.cluster.state.lookups.members import ChangeRow, DesiredMembers
+from quorepo.cluster.state.machine.membership import CANCELLING, RUNNING
 from quorepo.internal.v1 import log_pb2
 
 ME = "n1@a"

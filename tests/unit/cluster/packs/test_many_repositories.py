@@ -23,7 +23,8 @@ from quorepo.cluster.packs.gate import StagedPackGate
 from quorepo.cluster.packs.inline_packs import restore_packs
 from quorepo.cluster.raft.entries import COMMAND, NO_OP
 from quorepo.cluster.replica_upkeep import ReplicaMaintenance
-from quorepo.cluster.state import pack_table, tombstone_watch
+from quorepo.cluster.state import tombstone_watch
+from quorepo.cluster.state.machine.lookups import pack_table
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.storage.disk.inventory import repository_ids

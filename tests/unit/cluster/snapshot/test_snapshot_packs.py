@@ -16,7 +16,7 @@ from quorepo.cluster.packs.exchange import PackLimits
 from quorepo.cluster.packs.rate_limit import RateLimit
 from quorepo.cluster.raft.interface import RaftConfig
 from quorepo.cluster.snapshot.receiver import SnapshotReceiver
-from quorepo.cluster.state.pack_table import PackLocation
+from quorepo.cluster.state.machine.lookups.pack_table import PackLocation
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.layout import ensure_repository
 from quorepo.storage.errors import StorageFull, Unavailable

@@ -20,7 +20,7 @@ from quorepo.cluster.raft.interface import RaftConfig
 from quorepo.cluster.snapshot import receiver as module
 from quorepo.cluster.snapshot.receiver import SnapshotReceiver
 from quorepo.cluster.snapshot.staging import FORMAT_VERSION
-from quorepo.cluster.state.pack_table import PackLocation
+from quorepo.cluster.state.machine.lookups.pack_table import PackLocation
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.disk.layout import GroupLayout

@@ -14,9 +14,9 @@ from google.protobuf.descriptor import FieldDescriptor as Field
 from support.state.state_log import REPOSITORY, Log, Machine, oid, transaction, update
 
 from quorepo.cluster import apply
-from quorepo.cluster.state.commands import check_command
 from quorepo.cluster.state.database import fatal_from_os
-from quorepo.cluster.state.machine import REQUEST_WINDOW_MS
+from quorepo.cluster.state.machine.apply import REQUEST_WINDOW_MS
+from quorepo.cluster.state.machine.commands import check_command
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import ensure_repositories
 from quorepo.storage.disk.unsynced_packs import store_pack, sync_packs
@@ -116,7 +116,7 @@ FORK_IN_LITTLE_MEMORY = """
 import sys
 from pathlib import Path
 from quorepo.cluster.state.database import connect_writer
-from quorepo.cluster.state.machine import apply_entry
+from quorepo.cluster.state.machine.apply import apply_entry
 from quorepo.cluster.raft.interface import Entry
 
 state = connect_writer(Path(sys.argv[1]))

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from quorepo.cluster.raft.interface import Entry
-from quorepo.cluster.state.machine import REQUEST_WINDOW_MS
+from quorepo.cluster.state.machine.apply import REQUEST_WINDOW_MS
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout

@@ -15,7 +15,7 @@ from support.state.state_log import (
     update,
 )
 
-from quorepo.cluster.state.machine import FIRST_SEEN_AHEAD_MS_MAX, REQUEST_WINDOW_MS
+from quorepo.cluster.state.machine.apply import FIRST_SEEN_AHEAD_MS_MAX, REQUEST_WINDOW_MS
 from quorepo.internal.v1 import log_pb2
 
 MAIN = "refs/heads/main"

@@ -2,8 +2,8 @@
 
 from support.state.state_log import Machine
 
-from quorepo.cluster.state.history_details import rule_versions
-from quorepo.cluster.state.machine_erasure import HISTORY_KEPT_MS_MIN
+from quorepo.cluster.state.machine.erasure import HISTORY_KEPT_MS_MIN
+from quorepo.cluster.state.machine.history_details import rule_versions
 from quorepo.internal.v1 import log_pb2
 from quorepo.internal.v1.access_pb2 import ChangeAccess
 from quorepo.v1.rule_pb2 import Rule

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 from support.state.state_log import Machine, result_of
 
-from quorepo.cluster.state.members import desired_members, join_tokens
+from quorepo.cluster.state.lookups.members import desired_members, join_tokens
 from quorepo.internal.v1 import log_pb2
 
 TOKEN = b"t" * 32

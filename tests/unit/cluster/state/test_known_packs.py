@@ -19,7 +19,7 @@ from support.state.state_log import (
     update,
 )
 
-from quorepo.cluster.state.lookups import packs_in, packs_now, repository_in
+from quorepo.cluster.state.lookups.by_key import packs_in, packs_now, repository_in
 from quorepo.cluster.state.rows import KnownPacks
 from quorepo.internal.v1 import log_pb2
 

@@ -6,23 +6,24 @@ import random
 import pytest
 from support.state.state_log import Machine
 
-from quorepo.cluster.state import listing_lookups, local_indexes
-from quorepo.cluster.state.formats import ACCESS_FORMAT
-from quorepo.cluster.state.key_ranges import contains, intersection, starting_with
-from quorepo.cluster.state.listing_lookups import (
+from quorepo.cluster.state.lookups import listings
+from quorepo.cluster.state.lookups.key_ranges import contains, intersection, starting_with
+from quorepo.cluster.state.lookups.listings import (
     Selection,
     granted_ranges,
     selected_paths,
     undeletable,
 )
-from quorepo.cluster.state.migrations import migrate
+from quorepo.cluster.state.machine.schema import local_indexes
+from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT
+from quorepo.cluster.state.machine.schema.migrations import migrate
 from quorepo.rpc.edge.request.rights import Resource
 
 
 @pytest.fixture
 def state(monkeypatch):
-    monkeypatch.setattr(listing_lookups, "_FOUND_MAX", 3)
-    monkeypatch.setattr(listing_lookups, "_SCANNED_MAX", 8)
+    monkeypatch.setattr(listings, "_FOUND_MAX", 3)
+    monkeypatch.setattr(listings, "_SCANNED_MAX", 8)
     with Machine() as machine:
         migrate(machine.connection, ACCESS_FORMAT)
         yield machine.connection

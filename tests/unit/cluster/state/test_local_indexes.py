@@ -7,11 +7,12 @@ import contextlib
 import pytest
 from support.state.state_log import Machine, pack, replacement, transaction, update
 
-from quorepo.cluster.state import local_indexes, purge_lookups
 from quorepo.cluster.state import store as store_module
 from quorepo.cluster.state.database import connect_writer
-from quorepo.cluster.state.formats import LFS_FORMAT
-from quorepo.cluster.state.migrations import migrate
+from quorepo.cluster.state.lookups import purges
+from quorepo.cluster.state.machine.schema import local_indexes
+from quorepo.cluster.state.machine.schema.formats import LFS_FORMAT
+from quorepo.cluster.state.machine.schema.migrations import migrate
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
 
@@ -59,8 +60,8 @@ def steps_of_purge_plan(forks, others):
         for n in range(others + 1):
             machine.apply(log_pb2.DeleteRepository(repository_id=f"r{n}", path=f"p{n}"))
         state.set_progress_handler(lambda: steps.append(1), 1)
-        assert purge_lookups.deleted_at_path(state, "p0") == ["r0"]
-        assert len(purge_lookups.sharing_repositories(state, "r0")) == forks
+        assert purges.deleted_at_path(state, "p0") == ["r0"]
+        assert len(purges.sharing_repositories(state, "r0")) == forks
         return len(steps)
 
 

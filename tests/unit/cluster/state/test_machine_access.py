@@ -6,8 +6,8 @@ import json
 import pytest
 from support.state.state_log import Machine, result_of
 
-from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state.machine import apply_entries
+from quorepo.cluster.state.machine.apply import apply_entries
+from quorepo.cluster.state.machine.lookups import access
 from quorepo.internal.v1 import log_pb2
 from quorepo.internal.v1.access_pb2 import ChangeAccess
 
@@ -62,7 +62,7 @@ def test_the_format_stays_until_a_change_of_access_is_committed(directory):
     assert (format_of(directory), directory.export()) == (2, before)
     directory.apply_entry(entry)
     assert format_of(directory) == 3
-    assert access_lookups.paths_of(directory.connection, "r1") == ["team/b"]
+    assert access.paths_of(directory.connection, "r1") == ["team/b"]
 
 
 def test_one_batch_gives_the_same_state_and_the_export_has_every_table(directory):
@@ -96,9 +96,9 @@ def test_a_lookup_takes_the_same_steps_for_few_and_for_many_users(directory):
     def steps():
         counted = []
         connection.set_progress_handler(lambda: counted.append(1), 1)
-        assert access_lookups.usable_credentials(connection, "token", digest("u1"))
-        assert access_lookups.groups_of(connection, "u1")
-        assert access_lookups.grants_on(connection, ("u1", "@anyone"), ("r1", "team/", "/"))
+        assert access.usable_credentials(connection, "token", digest("u1"))
+        assert access.groups_of(connection, "u1")
+        assert access.grants_on(connection, ("u1", "@anyone"), ("r1", "team/", "/"))
         connection.set_progress_handler(None, 1)
         return len(counted)
 

@@ -16,8 +16,8 @@ from support.state.state_log import (
     update,
 )
 
-from quorepo.cluster.state.commands import check_command
-from quorepo.cluster.state.machine import Position, load_position
+from quorepo.cluster.state.machine.apply import Position, load_position
+from quorepo.cluster.state.machine.commands import check_command
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import FatalError, InvalidArgument
 

@@ -17,10 +17,15 @@ from support.state.state_log import (
     update,
 )
 
-from quorepo.cluster.state import caller_lookups, machine_erasure
 from quorepo.cluster.state.generations import install
-from quorepo.cluster.state.machine import FIRST_SEEN_AHEAD_MS_MAX, REQUEST_WINDOW_MS, apply_entries
-from quorepo.cluster.state.recovery_schema import uses_access
+from quorepo.cluster.state.lookups import callers
+from quorepo.cluster.state.machine import erasure
+from quorepo.cluster.state.machine.apply import (
+    FIRST_SEEN_AHEAD_MS_MAX,
+    REQUEST_WINDOW_MS,
+    apply_entries,
+)
+from quorepo.cluster.state.machine.schema.recovery import uses_access
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
 from quorepo.internal.v1.access_pb2 import ChangeAccess
@@ -82,9 +87,9 @@ def test_the_first_command_of_level_6_migrates(old_format, body):
 def test_a_storage_group_of_format_4_knows_the_actor_of_a_request(machine):
     machine.apply(TIMELINE)
     machine.apply(transaction(update(MAIN, 1)), request=7)
-    assert [
-        kept.actor for kept in caller_lookups.stored_results(machine.connection, [request_id(7)])
-    ] == ["alice"]
+    assert [kept.actor for kept in callers.stored_results(machine.connection, [request_id(7)])] == [
+        "alice"
+    ]
 
 
 def test_one_batch_and_a_snapshot_give_the_same_state(machine, store, tmp_path):
@@ -109,7 +114,7 @@ def test_one_batch_and_a_snapshot_give_the_same_state(machine, store, tmp_path):
 
 
 def test_a_cut_keeps_the_grace_time_the_window_of_repeats_and_retired_files(machine):
-    assert machine_erasure.HISTORY_KEPT_MS_MIN >= REQUEST_WINDOW_MS + FIRST_SEEN_AHEAD_MS_MAX
+    assert erasure.HISTORY_KEPT_MS_MIN >= REQUEST_WINDOW_MS + FIRST_SEEN_AHEAD_MS_MAX
     machine.apply(transaction(update(MAIN, 1)))
     machine.log.now_ms += DAY_MS
     assert cut(machine, kept_ms=14 * DAY_MS).rows == 0
@@ -122,7 +127,7 @@ def test_a_cut_keeps_the_grace_time_the_window_of_repeats_and_retired_files(mach
 
 def test_a_tombstone_is_emptied_in_bounded_steps_once_it_has_expired(machine, monkeypatch):
     machine.apply(log_pb2.DeleteRepository(repository_id=REPOSITORY, retention_ms=3 * DAY_MS))
-    monkeypatch.setattr(machine_erasure, "_ROWS_MAX", 2)
+    monkeypatch.setattr(erasure, "_ROWS_MAX", 2)
     machine.log.now_ms += 2 * DAY_MS
     assert [cut(machine).rows for _ in range(4)] == [5, 2, 1, 0]
     assert counts(machine, *TABLES) == [0, 0, 0, 4, 1]
@@ -151,7 +156,7 @@ def test_the_creator_stays_and_an_older_ref_table_is_not_patched(machine, store,
 
 
 def test_a_cut_never_ends_inside_a_shared_entry(monkeypatch):
-    monkeypatch.setattr(machine_erasure, "_ROWS_MAX", 1)
+    monkeypatch.setattr(erasure, "_ROWS_MAX", 1)
     with Machine(1) as machine:
         for numbers in ((1, 2, 3), (4, 5)):
             pushes = (transaction(update(f"refs/tags/{n}", n)) for n in numbers)

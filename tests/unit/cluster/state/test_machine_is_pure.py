@@ -9,7 +9,8 @@ import quorepo.cluster.state
 
 FOLDER = Path(quorepo.cluster.state.__file__).parent
 PACKAGE = quorepo.cluster.state.__name__
-ROOTS = ("machine", "export", "levels")  # apply, the digest of its result, and what it accepts
+# Apply, the digest of its result, and what it accepts.
+ROOTS = ("machine.apply", "machine.export", "levels")
 IMPORTS = {
     "__future__",
     "collections",
@@ -51,22 +52,33 @@ def imported(node: ast.AST) -> list[str]:
     return []
 
 
-def modules_of_apply() -> dict[str, ast.Module]:
+def files_of(name: str) -> set[Path]:
+    """Returns the files that an import of a name in the folder runs, with those of its packages."""
+    path = Path(*name.split("."))
+    files = (
+        FOLDER / f"{part}{end}" for part in (path, *path.parents) for end in (".py", "/__init__.py")
+    )
+    return {file.relative_to(FOLDER) for file in files if file.is_file()}
+
+
+def modules_of_apply() -> dict[Path, ast.Module]:
     """Returns all modules of the folder that ROOTS import, directly or not."""
     trees = {}
-    pending = set(ROOTS)
+    pending = {file for root in ROOTS for file in files_of(root)}
     while pending:
         module = pending.pop()
-        trees[module] = ast.parse((FOLDER / f"{module}.py").read_text("utf-8"))
+        trees[module] = ast.parse((FOLDER / module).read_text("utf-8"))
         names = [name for node in ast.walk(trees[module]) for name in imported(node)]
-        inside = {name.split(".")[3] for name in names if name.startswith(f"{PACKAGE}.")}
-        pending |= inside - trees.keys()
+        inside = {
+            name.removeprefix(f"{PACKAGE}.") for name in names if name.startswith(f"{PACKAGE}.")
+        }
+        pending |= {file for name in inside for file in files_of(name)} - trees.keys()
     return trees
 
 
-def drop_other_queries(trees: dict[str, ast.Module]) -> None:
+def drop_other_queries(trees: dict[Path, ast.Module]) -> None:
     """Removes the functions of lookup modules that apply never names. Readers may use sets."""
-    lookups = [tree for name, tree in trees.items() if name.endswith(("_lookups", "_table"))]
+    lookups = [tree for path, tree in trees.items() if path.parent.name == "lookups"]
     unused = {
         node for tree in lookups for node in tree.body
         if isinstance(node, ast.FunctionDef) and not node.decorator_list
@@ -109,16 +121,17 @@ def problems(tree: ast.AST) -> list[str]:
 
 def test_machine_uses_nothing_but_state_and_entry() -> None:
     trees = modules_of_apply()
-    assert trees.keys() > {"pack_table", *(path.stem for path in FOLDER.glob("machine*.py"))}
+    machine = {path.relative_to(FOLDER) for path in FOLDER.glob("machine/**/*.py")}
+    assert trees.keys() == {Path("__init__.py"), Path("levels.py"), *machine}
     drop_other_queries(trees)
     assert [f"{name}, {one}" for name, tree in trees.items() for one in problems(tree)] == []
 
 
 def test_a_query_is_checked_if_apply_can_reach_it() -> None:
     queries = "def direct(): inner()\ndef inner(): set()\ndef of_readers(): set()"
-    trees = {"machine": ast.parse("a_lookups.direct()"), "a_lookups": ast.parse(queries)}
+    trees = {Path("apply.py"): ast.parse("a.direct()"), Path("lookups/a.py"): ast.parse(queries)}
     drop_other_queries(trees)
-    assert problems(trees["a_lookups"]) == ["line 2: call of set()"]
+    assert problems(trees[Path("lookups/a.py")]) == ["line 2: call of set()"]
 
 
 def test_the_check_sees_what_it_forbids() -> None:
@@ -151,6 +164,6 @@ def test_names_are_checked_without_state() -> None:
 
 
 def test_schema_has_no_defaults_that_depend_on_the_clock() -> None:
-    schema = (FOLDER / "schema.sql").read_text("utf-8").lower()
+    schema = (FOLDER / "machine/schema/schema.sql").read_text("utf-8").lower()
     assert "default" not in schema
     assert not any(word in schema for word in SQL_WORDS)

@@ -5,9 +5,9 @@ from collections.abc import Iterator
 import pytest
 from support.state.state_log import REPOSITORY, Machine, oid, pack, transaction, update
 
-from quorepo.cluster.state.export import export_lines
-from quorepo.cluster.state.landing_lookups import landed_among, turns_of
-from quorepo.cluster.state.machine_landing import LANDED_KEPT_MS
+from quorepo.cluster.state.lookups.landing import landed_among, turns_of
+from quorepo.cluster.state.machine.export import export_lines
+from quorepo.cluster.state.machine.landing import LANDED_KEPT_MS
 from quorepo.internal.v1 import log_pb2
 
 MAIN = b"refs/heads/main"

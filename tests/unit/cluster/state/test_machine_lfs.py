@@ -6,16 +6,21 @@ import pytest
 from support.state.lfs_files import adding, oid_of
 from support.state.state_log import REPOSITORY, Machine, pack, update
 
-from quorepo.cluster.state.formats import LFS_FORMAT, has_format
-from quorepo.cluster.state.lfs_lookups import (
+from quorepo.cluster.state.lookups.purges import sharing_repositories
+from quorepo.cluster.state.lookups.stored_files import (
+    must_hold,
+    stored_files,
+    stored_page,
+    stored_totals,
+)
+from quorepo.cluster.state.machine.lookups.lfs import (
     lfs_files_among,
     lfs_files_page,
     lfs_fingerprint,
     lfs_totals,
 )
-from quorepo.cluster.state.lock_lookups import locks_fingerprint
-from quorepo.cluster.state.purge_lookups import sharing_repositories
-from quorepo.cluster.state.stored_files import must_hold, stored_files, stored_page, stored_totals
+from quorepo.cluster.state.machine.lookups.locks import locks_fingerprint
+from quorepo.cluster.state.machine.schema.formats import LFS_FORMAT, has_format
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.lfs_files import lfs_name
 

@@ -2,8 +2,8 @@
 
 from support.state.state_log import REPOSITORY, Machine, update
 
-from quorepo.cluster.state.lock_lookups import locks_from
-from quorepo.cluster.state.recovery_schema import group_cut
+from quorepo.cluster.state.machine.lookups.locks import locks_from
+from quorepo.cluster.state.machine.schema.recovery import group_cut
 from quorepo.internal.v1 import log_pb2
 
 DAY_MS = 86_400_000

@@ -5,8 +5,8 @@ import json
 import pytest
 from support.state.state_log import Machine
 
-from quorepo.cluster.state import path_lookups
-from quorepo.cluster.state.recovery_schema import uses_access
+from quorepo.cluster.state.lookups import paths
+from quorepo.cluster.state.machine.schema.recovery import uses_access
 from quorepo.internal.v1 import log_pb2
 
 DAY_MS = 86_400_000
@@ -46,11 +46,11 @@ def test_the_format_stays_until_level_7():
 def test_a_path_leads_to_the_last_repository_that_left_it(directory):
     rename(directory, "a", "b")
     rename(directory, "b", "a")
-    assert path_lookups.renamed_from(directory.connection, "a") is None
-    assert path_lookups.renamed_from(directory.connection, "b") == ("a", "r1")
+    assert paths.renamed_from(directory.connection, "a") is None
+    assert paths.renamed_from(directory.connection, "b") == ("a", "r1")
     directory.apply(log_pb2.ReservePath(path="b", repository_id="r2", group=1))
     rename(directory, "b", "c", "r2")
-    assert path_lookups.renamed_from(directory.connection, "b") == ("c", "r2")
+    assert paths.renamed_from(directory.connection, "b") == ("c", "r2")
 
 
 def test_a_temporary_path_and_a_deleted_repository_leave_no_old_path(directory):
@@ -64,7 +64,7 @@ def test_a_temporary_path_and_a_deleted_repository_leave_no_old_path(directory):
 
 def test_an_undelete_records_the_path_that_a_broken_deletion_left(directory):
     directory.apply(log_pb2.ReservePath(path="b", repository_id="r1", group=1, tombstone=3))
-    assert path_lookups.release_after(directory.connection, "r1", 2).old_path == "a"
+    assert paths.release_after(directory.connection, "r1", 2).old_path == "a"
 
 
 def test_a_cut_takes_the_history_and_leaves_the_old_paths(directory):
@@ -75,4 +75,4 @@ def test_a_cut_takes_the_history_and_leaves_the_old_paths(directory):
     directory.apply(log_pb2.CutHistory(before_ms=2**62))
     assert [row[-2:] for row in rows(directory, "path_changes")] == [["b", "c"]]
     assert rows(directory, "renames_cut") == [[1, index]]
-    assert path_lookups.renamed_from(directory.connection, "a") == ("c", "r1")
+    assert paths.renamed_from(directory.connection, "a") == ("c", "r1")

@@ -3,13 +3,13 @@
 import pytest
 from support.state.state_log import REPOSITORY, Machine, result_of, transaction, update
 
-from quorepo.cluster.state import machine_rewind
-from quorepo.cluster.state.credential_lookups import login_period
 from quorepo.cluster.state.database import FORMAT_VERSION
-from quorepo.cluster.state.machine import apply_entries
-from quorepo.cluster.state.migrations import migrate
-from quorepo.cluster.state.rewind_lookups import last_trusted_ms
-from quorepo.cluster.state.undo_lookups import log_time_ms
+from quorepo.cluster.state.lookups.rewinds import last_trusted_ms
+from quorepo.cluster.state.lookups.undo import log_time_ms
+from quorepo.cluster.state.machine.apply import apply_entries
+from quorepo.cluster.state.machine.lookups.credentials import login_period
+from quorepo.cluster.state.machine.rewind import _PAST
+from quorepo.cluster.state.machine.schema.migrations import migrate
 from quorepo.internal.v1 import log_pb2
 from quorepo.internal.v1.access_pb2 import ChangeAccess
 
@@ -136,7 +136,7 @@ def test_no_column_with_a_time_is_forgotten():
             "SELECT t.name, c.name FROM sqlite_schema t, pragma_table_info(t.name) c"
             " WHERE c.name GLOB '*_ms'"
         ).fetchall()
-    others = {f"{t}.{c}" for t, c in columns if c not in machine_rewind._PAST.get(t, ())}
+    others = {f"{t}.{c}" for t, c in columns if c not in _PAST.get(t, ())}
     assert others == {
         # by statements of their own
         *("position.log_time_ms", "transactions.time_ms", "repositories.purge_ms", "ends.end_ms"),

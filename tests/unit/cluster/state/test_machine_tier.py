@@ -6,7 +6,7 @@ import pytest
 from support.state.lfs_files import adding, oid_of
 from support.state.state_log import REPOSITORY, Machine, pack, replacement, result_of, update
 
-from quorepo.cluster.state.tier_lookups import backlog_after, stored_after, tier_of
+from quorepo.cluster.state.machine.lookups.tier import backlog_after, stored_after, tier_of
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.lfs_files import lfs_name
 

@@ -15,8 +15,8 @@ from support.state.state_log import (
     update,
 )
 
-from quorepo.cluster.state import machine_tombstones
-from quorepo.cluster.state.recovery_schema import retention_horizon_ms
+from quorepo.cluster.state.machine import tombstones
+from quorepo.cluster.state.machine.schema.recovery import retention_horizon_ms
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.events.event_history import filled_with
 
@@ -45,9 +45,9 @@ def machine():
 def empty(machine, days_later=0, kept_ms=DAY_MS):
     machine.log.now_ms += days_later * DAY_MS
     state, now_ms = machine.connection, machine.log.now_ms
-    assert machine_tombstones.tombstones_after(state, "", 9) == [REPOSITORY]
+    assert tombstones.tombstones_after(state, "", 9) == [REPOSITORY]
     horizon_ms = retention_horizon_ms(state, now_ms, kept_ms)
-    found = machine_tombstones.unemptied(state, [FORK, REPOSITORY], now_ms, horizon_ms)
+    found = tombstones.unemptied(state, [FORK, REPOSITORY], now_ms, horizon_ms)
     body = log_pb2.EmptyTombstones(repository_ids=[FORK, "unknown", REPOSITORY], kept_ms=kept_ms)
     cut = result_of(machine.apply(body)).cut
     assert [key for key, is_due in found if is_due] == [REPOSITORY] * (cut.rows > 0)
@@ -55,7 +55,7 @@ def empty(machine, days_later=0, kept_ms=DAY_MS):
 
 
 def test_rows_go_in_bounded_steps_and_history_audit_and_forks_stay(machine, monkeypatch):
-    monkeypatch.setattr(machine_tombstones, "_ROWS_MAX", 4)
+    monkeypatch.setattr(tombstones, "_ROWS_MAX", 4)
     before = set(machine.export().splitlines())
     steps = [empty(machine, 4) for _ in range(4)]
     assert [(one.rows, one.more) for one in steps] == [(4, True), (4, True), (2, False), (0, False)]
@@ -76,7 +76,7 @@ def test_both_retentions_must_be_over_and_a_restore_restarts_them(machine):
 
 
 def test_a_half_emptied_repository_stays_deleted_if_log_time_moves_back(machine, monkeypatch):
-    monkeypatch.setattr(machine_tombstones, "_ROWS_MAX", 3)
+    monkeypatch.setattr(tombstones, "_ROWS_MAX", 3)
     assert empty(machine, 4).more
     machine.log.now_ms -= 4 * DAY_MS
     machine.connection.execute("UPDATE position SET log_time_ms = ?", (machine.log.now_ms,))

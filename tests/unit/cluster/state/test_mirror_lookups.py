@@ -3,10 +3,10 @@
 import msgspec
 from support.state.state_log import Machine
 
-from quorepo.cluster.state import mirror_lookups
-from quorepo.cluster.state.access_schema import MIRROR, MIRROR_ASKED, MIRROR_STATE
-from quorepo.cluster.state.formats import ACCESS_FORMAT
-from quorepo.cluster.state.migrations import migrate
+from quorepo.cluster.state.lookups import mirrors
+from quorepo.cluster.state.machine.schema.access import MIRROR, MIRROR_ASKED, MIRROR_STATE
+from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT
+from quorepo.cluster.state.machine.schema.migrations import migrate
 from quorepo.rpc.edge.mirrors.records import State, inheriting_record
 
 STATES = {
@@ -32,11 +32,11 @@ def steps_of_lookups(idle):
                 state.execute("INSERT INTO policies VALUES (?, ?, 'pull', ?)", row)
         state.set_progress_handler(lambda: steps.append(1), 1)
         troubled = [(path, "pull") for path, one in STATES.items() if one.is_troubled]
-        assert mirror_lookups.troubled(state) == troubled
-        assert mirror_lookups.any_sealed(state)
-        assert sorted(mirror_lookups.asked_after(state, 9)) == [*STATES]
-        assert [row.path for row in mirror_lookups.mirrors_below(state, "own/")] == [*STATES]
-        assert len(mirror_lookups.mirrors_in(state, [*STATES])) == len(STATES)
+        assert mirrors.troubled(state) == troubled
+        assert mirrors.any_sealed(state)
+        assert sorted(mirrors.asked_after(state, 9)) == [*STATES]
+        assert [row.path for row in mirrors.mirrors_below(state, "own/")] == [*STATES]
+        assert len(mirrors.mirrors_in(state, [*STATES])) == len(STATES)
         return len(steps)
 
 

@@ -19,8 +19,8 @@ from support.state.state_log import (
     update,
 )
 
-from quorepo.cluster.state.lookups import paths_alike_in
-from quorepo.cluster.state.pack_use import pack_use_after, pack_use_of
+from quorepo.cluster.state.lookups.by_key import paths_alike_in
+from quorepo.cluster.state.lookups.pack_use import pack_use_after, pack_use_of
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import RefRow
 from quorepo.cluster.state.store import StateStore

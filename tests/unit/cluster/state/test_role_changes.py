@@ -1,6 +1,6 @@
 """The comparison of roles that forks, moves, undeletions and restores share."""
 
-from quorepo.cluster.state.access_lookups import GrantRow
+from quorepo.cluster.state.machine.lookups.access import GrantRow
 from quorepo.cluster.state.role_changes import Gain, Place, gains
 
 SOURCE = ("id", "team/", "/")

@@ -17,9 +17,9 @@ from support.state.state_log import (
 )
 
 from quorepo.cluster import apply
-from quorepo.cluster.state.commands import REQUEST_WINDOW_MS, check_command
 from quorepo.cluster.state.levels import level_of
-from quorepo.cluster.state.shared_entries import MEMBERS_MAX, results_in, share_entry
+from quorepo.cluster.state.machine.commands import REQUEST_WINDOW_MS, check_command
+from quorepo.cluster.state.machine.shared_entries import MEMBERS_MAX, results_in, share_entry
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.logs import request_text

@@ -25,7 +25,7 @@ from support.state.state_log import (
 from support.state.swept_replica import stage_pack
 
 from quorepo.cluster.apply import DiskActions
-from quorepo.cluster.state.pack_table import pack_holders
+from quorepo.cluster.state.machine.lookups.pack_table import pack_holders
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout

@@ -16,7 +16,15 @@ from quorepo.cluster.backup.archive.faults import ArchiveUnavailable, ArchiveUnu
 from quorepo.cluster.backup.archive.needed_files import needed_files
 from quorepo.cluster.backup.archive.tier_store import Position, TierStore
 from quorepo.cluster.backup.archive.vault import Archive
-from quorepo.cluster.state import tier_lookups as lookups
+from quorepo.cluster.state.machine.lookups.tier import (
+    backlog_after,
+    has_row,
+    may_release,
+    rows_after,
+    stored_after,
+    stored_among,
+    tier_of,
+)
 from quorepo.cluster.tier import roll_call
 from quorepo.cluster.tier.expiry import Expiry, OwnCluster, refuse_outdated
 from quorepo.internal.v1 import log_pb2
@@ -47,7 +55,7 @@ class Cluster:
         return Expiry(self.store, self.id, own, wait_s)
 
     def position(self):
-        tier = lookups.tier_of(self.state)
+        tier = tier_of(self.state)
         return Position(tier.epoch, tier.stored_files)
 
     def push(self, key):
@@ -56,7 +64,7 @@ class Cluster:
         return pack
 
     def upload(self):
-        epoch, files = lookups.tier_of(self.state).epoch, lookups.backlog_after(self.state)
+        epoch, files = tier_of(self.state).epoch, backlog_after(self.state)
         for one in files:
             assert self.store.put(Blob.of_pack(one.file), self.group.places("", one.file.digest))
         names = [one.file.digest for one in files]
@@ -69,15 +77,15 @@ class Cluster:
 
     def plan(self):
         rows, after, now_ms = [], b"", self.group.log.now_ms
-        while page := lookups.rows_after(self.state, after, 1):
+        while page := rows_after(self.state, after, 1):
             ((after, is_stored),) = page
-            is_free = is_stored and lookups.may_release(self.state, after, now_ms, 0)
+            is_free = is_stored and may_release(self.state, after, now_ms, 0)
             rows.append((after, not is_free))
         return self.expiry.plan(rows)
 
     def release(self, names):
         assert not self.group.rejection(log_pb2.Release(tier_id=self.id, names=names))
-        return [name for name in names if not lookups.has_row(self.state, name)]
+        return [name for name in names if not has_row(self.state, name)]
 
     def expire(self):
         return self.expiry.run(self.plan(), self.release)
@@ -88,7 +96,7 @@ class Cluster:
     def check(self):
         """Each needed file that counts as stored can be read."""
         names = [file.digest for _, file in needed_files(self.state)]
-        for blob in map(Blob.of_pack, lookups.stored_among(self.state, names)):
+        for blob in map(Blob.of_pack, stored_among(self.state, names)):
             assert any(is_sound(self.store, blob, f"{blob.name}.{copy}") for copy in range(3))
 
 
@@ -105,7 +113,7 @@ def test_only_a_purge_frees_the_files_of_a_repository_that_can_be_undeleted(clus
     cluster.group.apply(log_pb2.PurgeRepository(repository_id=REPOSITORY))
     cluster.pieces()[0].unlink()  # a row without a copy goes too
     assert len(cluster.expire()) == 2
-    assert (cluster.pieces(), lookups.stored_after(cluster.state), cluster.expire()) == ([], [], [])
+    assert (cluster.pieces(), stored_after(cluster.state), cluster.expire()) == ([], [], [])
 
 
 def test_a_fork_and_an_upload_under_way_keep_their_files(cluster):
@@ -145,7 +153,7 @@ def test_a_push_of_the_same_pack_at_any_step_is_kept(cluster, pushes_at, stores_
     cluster.check()
     cluster.group.apply(cluster.upload())
     cluster.expire()
-    assert lookups.stored_among(cluster.state, [cluster.pack.digest])
+    assert stored_among(cluster.state, [cluster.pack.digest])
     cluster.check()
 
 
@@ -187,7 +195,7 @@ def test_the_next_run_ends_a_killed_run(cluster, is_released):
         cluster.expiry.run(cluster.plan(), release)
     assert len(cluster.pieces()) == 2
     cluster.expire()
-    assert (cluster.pieces(), lookups.stored_after(cluster.state)) == ([], [])
+    assert (cluster.pieces(), stored_after(cluster.state)) == ([], [])
 
 
 def test_a_restore_that_registers_before_the_marks_stops_the_deletion(cluster):

@@ -27,7 +27,7 @@ from quorepo.cluster.backup.archiver.led_group import StoredFilesLost
 from quorepo.cluster.backup.archiver.own_timeline import OwnTimeline
 from quorepo.cluster.backup.backup_config import StoreSection
 from quorepo.cluster.core_metrics import ClusterMetrics
-from quorepo.cluster.state.tier_lookups import stored_after, stored_among, tier_of
+from quorepo.cluster.state.machine.lookups.tier import stored_after, stored_among, tier_of
 from quorepo.cluster.tier import stores, tier_tasks, uploader
 from quorepo.cluster.tier.stores import TierAndArchive
 from quorepo.cluster.tier.tier_state import TierState

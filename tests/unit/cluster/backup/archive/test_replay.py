@@ -14,8 +14,8 @@ from quorepo.cluster.backup.archive.chain import Chain
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveUnusable
 from quorepo.cluster.backup.archive.replay import LATEST, Moment
 from quorepo.cluster.backup.archive.unpacking import fetch_packs, fetched_paths, plan_packs
-from quorepo.cluster.state.export import export_lines
-from quorepo.cluster.state.pack_table import live_packs
+from quorepo.cluster.state.machine.export import export_lines
+from quorepo.cluster.state.machine.lookups.pack_table import live_packs
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import NotFound
 

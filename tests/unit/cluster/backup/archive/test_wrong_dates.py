@@ -7,7 +7,7 @@ from quorepo.cluster.backup.archive.replay import Moment
 from quorepo.cluster.backup.archive.upkeep.archive_expiry import expire, plan_expiry
 from quorepo.cluster.backup.archive.upkeep.overview import overview
 from quorepo.cluster.backup.archive.upkeep.trial_report import last_verification
-from quorepo.cluster.state.rewind_records import last_rewind
+from quorepo.cluster.state.machine.rewind_records import last_rewind
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import NotFound
 

@@ -9,10 +9,10 @@ import pysequoia
 import pytest
 from support.backup.lost_cluster import LostCluster, id_of
 
-from quorepo.cluster.state.access_lookups import GrantRow
 from quorepo.cluster.state.database import FORMAT_VERSION
 from quorepo.cluster.state.levels import LEVEL
-from quorepo.cluster.state.migrations import migrate
+from quorepo.cluster.state.machine.lookups.access import GrantRow
+from quorepo.cluster.state.machine.schema.migrations import migrate
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.open_past import past_change
 from quorepo.rpc.edge.callbacks.records import record_of

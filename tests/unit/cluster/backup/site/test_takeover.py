@@ -24,7 +24,7 @@ from quorepo.cluster.members.formation import voter
 from quorepo.cluster.members.lost_majority import look, refuse_unfinished
 from quorepo.cluster.raft.entries import COMMAND, encode_entry
 from quorepo.cluster.raft.journal import Journal
-from quorepo.cluster.state.pack_table import live_packs
+from quorepo.cluster.state.machine.lookups.pack_table import live_packs
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.cli.main import root

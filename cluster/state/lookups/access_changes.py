@@ -1,0 +1,45 @@
+"""Tells which grants, users and policies changed after a log index of the directory. Only reads.
+
+The source is `access_history`. It has no row for the progress of a webhook or a mirror, nor for the
+path that a creation or an undeletion reserves.
+"""
+
+from __future__ import annotations
+
+from sqlite3 import Connection
+from typing import NamedTuple
+
+from quorepo.cluster.state.lookups.by_key import applied_index_in
+from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.recovery import group_cut
+
+_ROWS_MAX = 5000
+
+
+class AccessChange(NamedTuple):
+    """A change of a user, a grant, a policy or a repository's path."""
+
+    action: str  # for a policy: "KIND set" or "KIND remove"
+    subject: str  # a user, a group, an issuer, or a policy's name
+    scope: str
+
+
+def changes_after(directory: Connection, index: int) -> tuple[int, list[AccessChange] | None]:
+    """Returns the applied index, and the changes after `index` in log order.
+
+    None means that the caller must read everything again: `index` is 0, the history was cut or
+    replaced since, or there are too many changes.
+    """
+    applied = applied_index_in(directory)
+    if not 0 < index <= applied:
+        return applied, None
+    if not has_format(directory, ACCESS_FORMAT):
+        return applied, []
+    rows = directory.execute(
+        "SELECT action, subject, scope FROM access_history WHERE log_index > ?"
+        " ORDER BY log_index LIMIT ?",
+        (index, _ROWS_MAX),
+    ).fetchall()
+    # The cut is checked last, because the caller may read without a transaction.
+    is_whole = len(rows) < _ROWS_MAX and group_cut(directory)[0] <= index
+    return applied, [AccessChange._make(row) for row in rows] if is_whole else None

@@ -1,0 +1,73 @@
+"""Reads that narrow the state to one caller: which grants it had, and which requests it made."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection
+from sqlite3 import Connection
+from typing import NamedTuple
+
+from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
+from quorepo.cluster.state.machine.lookups.access import GrantRow
+from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, has_format
+from quorepo.internal.v1 import log_pb2
+
+
+class StoredResult(NamedTuple):
+    """The stored result of an earlier request, with who made it and what it changed."""
+
+    actor: str | None  # None: stored before level 7, by a command that left no history
+    scope: str
+    result: log_pb2.Result
+
+    @property
+    def repository_id(self) -> str:
+        """The repository that the command changed or renamed."""
+        return self.scope or self.result.path.repository_id
+
+
+def stored_at_ms(connection: Connection, request_id: bytes, scope: str) -> int | None:
+    """Returns when a command was applied or first seen, whichever is later, or None."""
+    query = "SELECT age_ms FROM requests WHERE request_id = ? AND scope = ?"
+    row = connection.execute(query, (request_id, scope)).fetchone()
+    return None if row is None else int(row[0])
+
+
+def ended_grants(
+    connection: Connection, subjects: tuple[str, ...], repository_id: str
+) -> list[GrantRow]:
+    """The grants that these subjects had on a repository when it was deleted."""
+    rows = connection.execute(
+        "SELECT subject, scope, role FROM json_each(?) CROSS JOIN ended_grants"
+        " ON subject = value AND scope = ?",
+        (json.dumps(subjects), repository_id),
+    )
+    return [GrantRow._make(row) for row in rows]
+
+
+def granted_since(
+    connection: Connection, subjects: tuple[str, ...], repository_id: str, log_index: int
+) -> list[str]:
+    """Returns the subjects that got a grant on the repository after a log entry."""
+    rows = connection.execute(
+        "SELECT DISTINCT subject FROM access_history WHERE scope = ? AND log_index > ?"
+        " AND action = 'grant' AND subject IN (SELECT value FROM json_each(?))",
+        (repository_id, log_index, json.dumps(subjects)),
+    )
+    return [subject for (subject,) in rows]
+
+
+def stored_results(connection: Connection, request_ids: Collection[bytes]) -> list[StoredResult]:
+    """Returns the results that a group stores under these request ids, the oldest first."""
+    (group,) = connection.execute("SELECT group_id FROM position").fetchone()
+    # A storage group of format 4 has the access tables too, but they stay empty.
+    has_access = group == DIRECTORY_GROUP and has_format(connection, ACCESS_FORMAT)
+    history = "access_history" if has_access else "transactions"
+    rows = connection.execute(
+        f"SELECT actor, requests.scope, result FROM requests LEFT JOIN {history}"  # noqa: S608
+        f" USING (log_index, request_id) WHERE request_id IN ({','.join('?' * len(request_ids))})"
+        " ORDER BY log_index",
+        tuple(request_ids),
+    )
+    found = [(actor, scope, log_pb2.Result.FromString(data)) for actor, scope, data in rows]
+    return [StoredResult(actor or r.asker.actor or None, scope, r) for actor, scope, r in found]

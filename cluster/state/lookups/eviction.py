@@ -1,0 +1,55 @@
+"""Queries before and after a cache evicts a repository. They only read.
+
+The tombstone of an evicted repository has a `purge_ms` of at most 0.
+"""
+
+from __future__ import annotations
+
+from sqlite3 import Connection
+
+from quorepo.cluster.state.machine.schema.access import MIRROR_STATE
+from quorepo.cluster.state.machine.schema.formats import LFS_FORMAT, has_format
+
+
+def least_recently_read(directory: Connection, folder: str, now_ms: int, idle_ms: int) -> list[str]:
+    """Returns the ids of a folder's idle repositories, the least recently read first."""
+    start, read = folder.removeprefix("/"), "json_extract(CAST(record AS TEXT), '$.read_ms')"
+    rows = directory.execute(
+        f"SELECT repository_id, coalesce(nullif({read}, 0), created_ms) AS read_ms"  # noqa: S608
+        " FROM paths LEFT JOIN policies ON (kind, scope, name) = (?, repository_id, 'pull')"
+        " WHERE path > ? AND path < ? AND abs(? - read_ms) > ? ORDER BY read_ms",
+        (MIRROR_STATE, start, f"{start}\U0010ffff", now_ms, idle_ms),
+    )
+    return [row[0] for row in rows]
+
+
+def evicted(storage: Connection) -> list[tuple[str, int, int]]:
+    """Returns the id, log time and log index of each eviction whose rows are still retained."""
+    return storage.execute(
+        "SELECT repository_id, deleted_ms, coalesce((SELECT log_index FROM transactions AS t"
+        " WHERE t.repository_id = r.repository_id ORDER BY counter DESC LIMIT 1), 0)"
+        " FROM repositories AS r WHERE purge_ms <= 0"
+    ).fetchall()
+
+
+def unshared_files(
+    storage: Connection, repository_id: str, deleted_ms: int
+) -> tuple[set[bytes], set[bytes]]:
+    """Returns an evicted repository's present and former packs, and its LFS files.
+
+    Leaves out those that another repository has or had, unless that was evicted no later.
+    """
+
+    def unshared(table: str, key: str) -> set[bytes]:
+        both = table, f"removed_{table}"
+        own = " UNION ".join(f"SELECT {key} FROM {t} WHERE repository_id = ?1" for t in both)  # noqa: S608
+        shared = " OR ".join(
+            f"EXISTS (SELECT 1 FROM {t} CROSS JOIN repositories USING (repository_id)"  # noqa: S608
+            f" WHERE {key} = own.{key} AND (purge_ms <= 0 AND deleted_ms <= ?2) IS NOT TRUE)"
+            for t in both
+        )
+        query = f"SELECT {key} FROM ({own}) AS own WHERE NOT ({shared})"  # noqa: S608
+        return {row[0] for row in storage.execute(query, (repository_id, deleted_ms))}
+
+    has_lfs = has_format(storage, LFS_FORMAT)
+    return unshared("packs", "digest"), unshared("lfs_files", "oid") if has_lfs else set()

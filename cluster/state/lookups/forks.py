@@ -1,0 +1,47 @@
+"""Queries that tell which objects a repository's refs have or had. They only read."""
+
+from __future__ import annotations
+
+from sqlite3 import Connection
+
+from quorepo.cluster.state.machine.schema.recovery import repository_cut
+
+
+def counter_at(connection: Connection, repository_id: str, time_ms: int) -> int:
+    """The revision counter at a time; 0 if the history begins later. Reads the history since."""
+    row = connection.execute(
+        "SELECT counter FROM transactions WHERE repository_id = ? AND time_ms <= ?"
+        " ORDER BY counter DESC LIMIT 1",
+        (repository_id, time_ms),
+    ).fetchone()
+    return 0 if row is None else int(row[0])
+
+
+def ref_values(
+    connection: Connection, repository_id: str, after: int | None, since_ms: int
+) -> set[bytes]:
+    """The ids that refs and a detached HEAD have, or had after `since_ms`.
+
+    `after`: the caller knows the ids up to this revision counter, so these may be left out.
+    """
+    query = "SELECT old_oid, new_oid FROM ref_changes WHERE repository_id = ?1 AND counter > ?2"
+    cut = repository_cut(connection, repository_id)
+    if after is None or (cut is not None and cut.counter > after):
+        # A fork's first refs have no row in the history until they move.
+        query += (
+            " UNION ALL SELECT oid, NULL FROM refs WHERE repository_id = ?1"
+            " UNION ALL SELECT detached_head, NULL FROM repositories WHERE repository_id = ?1"
+        )
+    first = counter_at(connection, repository_id, since_ms) if since_ms else 0
+    rows = connection.execute(query, (repository_id, max(after or 0, first)))
+    return {oid for row in rows for oid in row if oid}
+
+
+def pushed_packs(connection: Connection, repository_id: str) -> set[bytes]:
+    """The digests of the packs that a writer of this repository sent and no upkeep replaced."""
+    rows = connection.execute(
+        "SELECT digest FROM packs AS p JOIN transactions AS t USING (repository_id)"
+        " WHERE repository_id = ? AND t.counter = p.added_counter AND kind = 'update'",
+        (repository_id,),
+    )
+    return {digest for (digest,) in rows}

@@ -1,0 +1,172 @@
+"""Queries of the history in the order of the log. They only read."""
+
+from __future__ import annotations
+
+import bisect
+import heapq
+import itertools
+from collections.abc import Callable, Collection, Iterable, Iterator
+from sqlite3 import Connection, Row
+from typing import Any
+
+from quorepo.cluster.state.lookups.key_ranges import Range
+from quorepo.cluster.state.lookups.purges import purged_among
+from quorepo.cluster.state.lookups.timelines import timeline_of_entry, timeline_starts
+from quorepo.cluster.state.machine.actor_labels import label_at
+from quorepo.cluster.state.machine.history_details import FORMER_PATH_PREFIX, former_path
+from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.recovery import HistoryTable, whole_entries
+from quorepo.cluster.state.rows import TransactionRow
+
+_INDEX_MAX = 2**48
+_ROWS_AT_ONCE = 500
+# A path with more is read by the scan of the whole history, whose pages are bounded too.
+_REPOSITORIES_MAX, _ACCESS_ROWS_MAX = 5000, 50_000
+_IN_RANGE = "{0} >= {1}CAST(?1 AS TEXT) AND {0} < {1}CAST(?2 AS TEXT)"
+_LEFT_RANGE = "action IN ('rename', 'release') AND " + _IN_RANGE.format(
+    "detail", f"'{FORMER_PATH_PREFIX}' || "
+)
+
+# Gives the log indexes to read, in order. It may leave out those before its argument.
+Selection = Callable[[int], Iterable[int]]
+
+
+def transactions_after(
+    connection: Connection, log_index: int, count: int, only: str = ""
+) -> list[TransactionRow]:
+    """Returns `count` transactions after `log_index`, plus the rest of the last one's entry."""
+    starts, found = timeline_starts(connection), []
+    rows: list[Any] = []
+    if not only:
+        rows = whole_entries(connection, "transactions", log_index + 1, count).fetchall()
+    for index, _ in itertools.groupby(_indexes_of(connection, only, log_index + 1) if only else ()):
+        rows += whole_entries(connection, "transactions", index, 1)
+        if len(rows) >= count:
+            break
+    for index, of_entry in itertools.groupby(rows, lambda row: row[3]):
+        entry, timeline = list(of_entry), timeline_of_entry(starts, index)
+        for place, row in enumerate(entry):
+            repository_id, counter, kind, _, time_ms, actor, request_id = row
+            values = (index, repository_id, timeline, counter, kind, time_ms, actor, request_id)
+            label = label_at(connection, index, actor)
+            found.append(TransactionRow(*values, place, place == len(entry) - 1, label))
+    return found
+
+
+def history_from(
+    connection: Connection,
+    table: HistoryTable,
+    is_wanted: Callable[[int, int], bool],
+    selection: Selection | None = None,
+) -> Iterator[list[Row]]:
+    """The rows of each log entry, from the first for which `is_wanted(time_ms, log_index)` holds.
+
+    The rows' times never fall, so bisection over the log index needs no index on the time.
+    """
+
+    def rows(index: int, count: int) -> list[Row]:
+        cursor = whole_entries(connection, table, index, count)
+        return [Row(cursor, values) for values in cursor.fetchall()]
+
+    def is_reached(index: int) -> bool:
+        return all(is_wanted(row["time_ms"], row["log_index"]) for row in rows(index, 1))
+
+    index = bisect.bisect(range(_INDEX_MAX), False, key=is_reached)
+    if selection is not None:
+        yield from (rows(at, 1) for at, _ in itertools.groupby(selection(index)) if at >= index)
+        return
+    while found := rows(index, _ROWS_AT_ONCE):
+        for _, entry in itertools.groupby(found, lambda row: row["log_index"]):
+            yield list(entry)
+        index = found[-1]["log_index"] + 1
+
+
+def repositories_ever_at(
+    storage: Connection, directory: Connection, paths: Range
+) -> set[str] | None:
+    """Returns the ids of the repositories that have or had a path in the range; None if many."""
+    sources = [
+        (directory, f"repository_id FROM paths WHERE {_IN_RANGE.format('path', '')}"),
+        (storage, f"repository_id FROM repositories WHERE {_IN_RANGE.format('deleted_path', '')}"),
+    ]
+    if has_format(directory, ACCESS_FORMAT):
+        sources.append((directory, f"scope FROM access_history WHERE {_LEFT_RANGE}"))
+    found = set[str]()
+    for state, source in sources:
+        rows = state.execute(f"SELECT {source} LIMIT ?3", (*paths, _REPOSITORIES_MAX)).fetchall()
+        if len(rows) == _REPOSITORIES_MAX:
+            return None
+        found.update(*rows)
+    return found
+
+
+def select_transactions(storage: Connection, keys: Collection[str]) -> Selection:
+    """Selects the transactions of some repositories."""
+    return lambda first: heapq.merge(*(_indexes_of(storage, key, first) for key in keys))
+
+
+def select_purges(storage: Connection, keys: Collection[str]) -> Selection:
+    """Selects the purges of some repositories."""
+    return lambda _: sorted(purged_among(storage, list(keys)).values())
+
+
+def select_access(state: Connection, paths: Range, repository_id: str) -> Selection | None:
+    """Selects the access history of a range of paths and of a repository; None if it is long."""
+    query = " UNION ALL ".join(
+        f"SELECT log_index FROM access_history WHERE {wanted}"  # noqa: S608
+        for wanted in (_IN_RANGE.format("path", ""), _LEFT_RANGE, "scope = ?3")
+    )
+    values = *paths, repository_id or None, _ACCESS_ROWS_MAX
+    found = sorted(at for (at,) in state.execute(f"{query} LIMIT ?4", values))
+    return (lambda _: found) if len(found) < _ACCESS_ROWS_MAX else None
+
+
+def _indexes_of(storage: Connection, key: str, first: int) -> Iterator[int]:
+    """Yields the log index of each of a repository's transactions, from `first` on."""
+    query = "SELECT counter, log_index FROM transactions WHERE repository_id = ? AND counter >= ?"
+
+    def at(counter: int, order: str = "") -> Any:
+        return storage.execute(
+            f"{query} ORDER BY counter {order} LIMIT 1", (key, counter)
+        ).fetchone()
+
+    if (last := at(0, "DESC")) and last[1] >= first:
+        counter = bisect.bisect_left(range(last[0]), first, key=lambda each: at(each)[1])
+        while row := at(counter):
+            yield row[1]
+            counter = row[0] + 1
+
+
+def ref_changes(
+    connection: Connection, repository_id: str, counter: int
+) -> list[tuple[bytes, bytes | None, bytes | None]]:
+    """(name, old, new) of one transaction."""
+    return connection.execute(
+        "SELECT name, old_oid, new_oid FROM ref_changes WHERE repository_id = ? AND counter = ?"
+        " ORDER BY position",
+        (repository_id, counter),
+    ).fetchall()
+
+
+def former_values(
+    connection: Connection, repository_id: str, names: set[bytes]
+) -> dict[bytes, set[bytes]]:
+    """The values that these refs had, as far as the history goes back."""
+    found: dict[bytes, set[bytes]] = {}
+    query = "SELECT name, old_oid FROM ref_changes WHERE repository_id = ? AND old_oid IS NOT NULL"
+    for name, old in connection.execute(query, (repository_id,)):
+        if name in names:
+            found.setdefault(name, set()).add(old)
+    return found
+
+
+def former_paths(connection: Connection, repository_id: str) -> list[tuple[int, str]]:
+    """Returns (end time, path) for a repository's former paths, oldest first; none in format 2."""
+    if not has_format(connection, ACCESS_FORMAT):
+        return []
+    rows = connection.execute(
+        "SELECT time_ms, detail FROM access_history WHERE scope = ?"
+        " AND action IN ('rename', 'release') ORDER BY log_index",
+        (repository_id,),
+    )
+    return [(time_ms, former_path(detail)) for time_ms, detail in rows]

@@ -1,0 +1,75 @@
+"""Reads the commits that landed on a branch, and the queue of nodes (see machine/landing.py)."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from quorepo.cluster.state.machine.schema.formats import WORK_FORMAT, has_format
+
+_REFS_PER_REVISION_MAX = 4
+
+
+class Turn(NamedTuple):
+    """A node's position in the queue of nodes that wait to land commits on a branch."""
+
+    node: str
+    asked_index: int
+    turn_ms: int
+
+
+def turns_of(connection: sqlite3.Connection, repository_id: str, branch: bytes) -> list[Turn]:
+    """Returns the queue of nodes that wait to land on a branch. The first node has the turn."""
+    if not has_format(connection, WORK_FORMAT):
+        return []
+    rows = connection.execute(
+        "SELECT node, asked_index, turn_ms FROM landing_turns"
+        " WHERE repository_id = ? AND branch = ? ORDER BY asked_index, node",
+        (repository_id, branch),
+    )
+    return [Turn._make(row) for row in rows]
+
+
+def landed_among(
+    connection: sqlite3.Connection,
+    repository_id: str,
+    branch: bytes,
+    tip: bytes,
+    oids: Iterable[bytes],
+) -> dict[bytes, bytes] | None:
+    """Maps each pushed id to the commit that it landed as; None if the branch has left `tip`."""
+    key = repository_id, branch
+    found: dict[bytes, bytes] = {}
+    query = (
+        "SELECT pushed_oid, landed_oid FROM landed_commits"
+        " WHERE repository_id = ? AND branch = ? AND pushed_oid = ?"
+    )
+    for oid in oids if has_format(connection, WORK_FORMAT) else ():
+        found.update(connection.execute(query, (*key, oid)).fetchall())
+    now = connection.execute("SELECT oid FROM refs WHERE repository_id = ? AND name = ?", key)
+    return found if [row[0] for row in now] == [tip] else None
+
+
+def left_by(connection: sqlite3.Connection, repository_id: str, branch: bytes) -> Iterator[bytes]:
+    """The commits that the branch has pointed to and left. Reads the repository's history."""
+    query = "SELECT old_oid FROM ref_changes WHERE repository_id = ? AND name = ?"
+    return (oid for (oid,) in connection.execute(query, (repository_id, branch)) if oid)
+
+
+def former_tips(
+    connection: sqlite3.Connection, repository_id: str, counter: int
+) -> list[tuple[bytes, bytes]]:
+    """Returns a sample of the branches' former values as (branch, id), the newest first.
+
+    It looks 1 to 8, 16, 32 … revisions before `counter`.
+    """
+    steps = (*range(1, 8), *(2**power for power in range(3, counter.bit_length() + 1)))
+    counters = [max(1, counter + 1 - back) for back in steps]
+    rows = connection.execute(
+        "SELECT name, coalesce(old_oid, new_oid) FROM ref_changes WHERE repository_id = ?"
+        " AND counter IN (SELECT value FROM json_each(?)) AND position < ?"
+        " ORDER BY counter DESC, position",
+        (repository_id, str(counters), _REFS_PER_REVISION_MAX),
+    )
+    return [(name, oid) for name, oid in rows if name.startswith(b"refs/heads/")]

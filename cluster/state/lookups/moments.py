@@ -1,0 +1,118 @@
+"""Queries for reads as of a past time or revision; see also `lookups/undo.py`. They only read."""
+
+from __future__ import annotations
+
+import itertools
+from sqlite3 import Connection, Cursor
+from typing import NamedTuple
+
+from quorepo.cluster.state.machine.schema.formats import (
+    PATH_FORMAT,
+    RECOVERY_FORMAT,
+    WORK_FORMAT,
+    has_format,
+)
+from quorepo.cluster.state.machine.schema.recovery import FIRST_TIMELINE, group_cut
+
+
+class Step(NamedTuple):
+    """The revision, time and kind of one transaction in a repository's history."""
+
+    counter: int
+    time_ms: int
+    kind: str
+
+
+class Timeline(NamedTuple):
+    """A new history of the cluster, begun by a restore, recovery or takeover.
+
+    Writes that the previous timeline accepted between `kept_ms` and `begun_ms` are lost.
+    """
+
+    number: int
+    kept_ms: int  # of the last transaction that it took over
+    begun_ms: int
+
+
+def step_at(connection: Connection, repository_id: str, counter: int) -> Step | None:
+    """The last transaction up to a counter; None if it was cut."""
+    row = connection.execute(
+        "SELECT counter, time_ms, kind FROM transactions WHERE repository_id = ? AND counter <= ?"
+        " ORDER BY counter DESC LIMIT 1",
+        (repository_id, counter),
+    ).fetchone()
+    return None if row is None else Step._make(row)
+
+
+def step_after(connection: Connection, repository_id: str, counter: int) -> Step | None:
+    """The first transaction after a counter."""
+    row = connection.execute(
+        "SELECT counter, time_ms, kind FROM transactions WHERE repository_id = ? AND counter > ?"
+        " ORDER BY counter LIMIT 1",
+        (repository_id, counter),
+    ).fetchone()
+    return None if row is None else Step._make(row)
+
+
+def former_branches(
+    connection: Connection, repository_id: str, then: int, now: int
+) -> list[tuple[int, bytes | None]]:
+    """(counter, HEAD's branch before it) of each change of HEAD between two counters, in order.
+
+    None: the change came before level 9, which began to record the branch.
+    """
+    branch = "NULL"
+    if has_format(connection, WORK_FORMAT):
+        branch = "(SELECT head FROM former_heads WHERE repository_id = ?1 AND counter = t.counter)"
+    return connection.execute(
+        f"SELECT counter, {branch} FROM transactions AS t WHERE repository_id = ?1"  # noqa: S608
+        " AND counter > ?2 AND counter <= ?3 AND kind = 'head' ORDER BY counter",
+        (repository_id, then, now),
+    ).fetchall()
+
+
+def left_values(connection: Connection, repository_id: str, then: int, now: int) -> Cursor:
+    """(counter, id) of the values that refs left between two counters, the newest first."""
+    return connection.execute(
+        "SELECT counter, old_oid FROM ref_changes WHERE repository_id = ? AND counter > ?"
+        " AND counter <= ? AND old_oid IS NOT NULL ORDER BY counter DESC",
+        (repository_id, then, now),
+    )
+
+
+def timeline_at(connection: Connection, time_ms: int) -> tuple[int, Timeline | None]:
+    """The number of the timeline at a log time, and the timeline that followed it."""
+    number = FIRST_TIMELINE
+    if has_format(connection, RECOVERY_FORMAT):
+        rows = connection.execute(
+            "SELECT number, coalesce((SELECT time_ms FROM transactions"
+            "  WHERE log_index < timelines.log_index ORDER BY log_index DESC LIMIT 1), ?), time_ms"
+            " FROM timelines ORDER BY number",
+            (group_cut(connection)[1],),
+        )
+        for timeline in map(Timeline._make, rows.fetchall()):
+            if time_ms < timeline.begun_ms:
+                return number, timeline
+            number = timeline.number
+    return number, None
+
+
+def path_taken_until(connection: Connection, repository_id: str, path: str, time_ms: int) -> int:
+    """Returns when another repository last left `path`, if this repository got that path after
+    `time_ms`; 0 if none has left it since then. Reads the directory's state."""
+    if not has_format(connection, PATH_FORMAT):
+        return 0
+    own = connection.execute(
+        "SELECT old_path FROM path_changes WHERE repository_id = ? AND time_ms > ?"
+        " ORDER BY log_index LIMIT 1",
+        (repository_id, time_ms),
+    ).fetchone()
+    if own is None or own[0] == path:
+        return 0
+    rows = connection.execute(
+        "SELECT time_ms, old_path, repository_id FROM path_changes ORDER BY log_index DESC"
+    )
+    since = itertools.takewhile(lambda row: row[0] > time_ms, rows)
+    found = next((row[0] for row in since if row[1] == path and row[2] != repository_id), 0)
+    rows.close()
+    return int(found)

@@ -1,0 +1,119 @@
+"""Queries of the directory's renames (schema/paths.py). They only read, and find nothing before
+level 7."""
+
+from __future__ import annotations
+
+from sqlite3 import Connection
+from typing import NamedTuple
+
+from quorepo.cluster.state.machine.actor_labels import label_at
+from quorepo.cluster.state.machine.schema.formats import PATH_FORMAT, has_format
+
+
+class PathChange(NamedTuple):
+    """A recorded rename or removal of a repository's path: a row of `path_changes`."""
+
+    log_index: int
+    time_ms: int
+    actor: str
+    request_id: bytes
+    repository_id: str
+    tombstone: int
+    after_index: int
+    old_path: str
+    new_path: str
+    actor_label: str = ""
+
+
+def renamed_from(connection: Connection, path: str) -> tuple[str, str] | None:
+    """(present path, id) of the repository that a rename took from `path`."""
+    if not has_format(connection, PATH_FORMAT):
+        return None
+    found: tuple[str, str] | None = connection.execute(
+        "SELECT paths.path, repository_id FROM old_paths JOIN paths USING (repository_id)"
+        " WHERE old_paths.path = ?1 AND paths.path != ?1",
+        (path,),
+    ).fetchone()
+    return found
+
+
+def renames_after(
+    connection: Connection, log_index: int, limit: int, only: str = ""
+) -> list[PathChange]:
+    """Returns a page of the renames in log order, of all repositories or `only`.
+
+    One repository's last page ends with the newest rename of any, so that a cursor passes them.
+    """
+    wanted = "new_path != '' AND log_index > ?"
+    if not only:
+        return _changes(connection, wanted, (log_index,), limit)
+    newest = last_rename_before(connection, 2**62)  # first: the caller may have no transaction
+    own = _changes(connection, f"{wanted} AND repository_id = ?", (log_index, only), limit)
+    after = max(own[-1].log_index if own else log_index, newest - 1)
+    return own + _changes(connection, wanted, (after,), limit - len(own))
+
+
+def first_change(connection: Connection, repository_id: str) -> PathChange | None:
+    """Returns the oldest recorded change of a repository's path, or None."""
+    return next(iter(_changes(connection, "repository_id = ?", (repository_id,), 1)), None)
+
+
+def counter_at_rename(connection: Connection, repository_id: str) -> int:
+    """Returns the revision counter that a repository had at its last rename; 0 without one."""
+    if not has_format(connection, PATH_FORMAT):
+        return 0
+    found = connection.execute(
+        "SELECT tombstone - 1 FROM path_changes WHERE repository_id = ? AND new_path != ''"
+        " ORDER BY log_index DESC LIMIT 1",
+        (repository_id,),
+    ).fetchone()
+    return found[0] if found else 0
+
+
+def path_at(connection: Connection, repository_id: str, index: int) -> str:
+    """Returns the path that a repository had at an entry of the storage group.
+
+    The result is empty if the repository was not renamed since.
+    """
+    wanted = "repository_id = ? AND new_path != '' AND after_index >= ?"
+    return "".join(
+        each.old_path for each in _changes(connection, wanted, (repository_id, index), 1)
+    )
+
+
+def release_after(connection: Connection, repository_id: str, counter: int) -> PathChange | None:
+    """The release of the path that a repository had at the deletion with this revision counter."""
+    wanted = "repository_id = ? AND new_path = '' AND tombstone >= ?"
+    return next(iter(_changes(connection, wanted, (repository_id, counter), 1)), None)
+
+
+def renames_cut(connection: Connection) -> int:
+    """The log index of the newest rename that was cut from the history; 0 if none was."""
+    if not has_format(connection, PATH_FORMAT):
+        return 0
+    return connection.execute("SELECT max(log_index) FROM renames_cut").fetchone()[0] or 0
+
+
+def last_rename_before(connection: Connection, storage_index: int) -> int:
+    """The log index of the newest rename that precedes an entry of the storage group, or of the
+    newest rename that was cut; 0 without any."""
+    if not has_format(connection, PATH_FORMAT):
+        return 0
+    row = connection.execute(
+        "SELECT log_index FROM path_changes WHERE new_path != '' AND after_index < ?"
+        " ORDER BY log_index DESC LIMIT 1",
+        (storage_index,),
+    ).fetchone()
+    return renames_cut(connection) if row is None else int(row[0])
+
+
+def _changes(
+    connection: Connection, wanted: str, values: tuple[object, ...], limit: int
+) -> list[PathChange]:
+    if not has_format(connection, PATH_FORMAT):
+        return []
+    query = f"SELECT * FROM path_changes WHERE {wanted} ORDER BY log_index LIMIT ?"  # noqa: S608
+    rows = [PathChange(*row) for row in connection.execute(query, (*values, limit))]
+    return [
+        row._replace(actor_label=label_at(connection, row.log_index, row.actor)) for row in rows
+    ]

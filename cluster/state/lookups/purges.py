@@ -1,0 +1,113 @@
+"""Queries before and after the purge of a repository. They only read."""
+
+from __future__ import annotations
+
+import json
+from sqlite3 import Connection
+
+from quorepo.cluster.state.machine.lookups.pack_table import has_pack
+from quorepo.cluster.state.machine.schema.formats import LFS_FORMAT, RECOVERY_FORMAT, has_format
+
+_WITH_LFS_FILES = """UNION SELECT repository_id FROM lfs_files WHERE oid IN (
+    SELECT oid FROM lfs_files WHERE repository_id = ?1
+    UNION SELECT oid FROM removed_lfs_files WHERE repository_id = ?1
+)"""
+
+
+def is_purged(connection: Connection, repository_id: str) -> bool:
+    """Returns whether a repository was removed permanently."""
+    if not has_format(connection, RECOVERY_FORMAT):
+        return False
+    query = "SELECT 1 FROM purged WHERE repository_id = ?"
+    return connection.execute(query, (repository_id,)).fetchone() is not None
+
+
+def deleted_at_path(connection: Connection, path: str) -> list[str]:
+    """Returns the ids of the unpurged tombstones at a path; if all are purged, the newest's id."""
+    rows = connection.execute(
+        "SELECT repository_id FROM repositories WHERE deleted_ms IS NOT NULL AND deleted_path = ?"
+        " ORDER BY deleted_ms, repository_id",
+        (path,),
+    )
+    found = [row[0] for row in rows]
+    return [each for each in found if not is_purged(connection, each)] or found[-1:]
+
+
+def was_deleted_since(connection: Connection, path: str, since_ms: int) -> bool:
+    """Whether a repository at this path was deleted at that log time or later."""
+    query = "SELECT 1 FROM repositories WHERE deleted_ms >= ? AND deleted_path = ?"
+    return connection.execute(query, (since_ms, path)).fetchone() is not None
+
+
+def sharing_repositories(
+    connection: Connection, repository_id: str
+) -> list[tuple[str, str | None]]:
+    """(id, path of a tombstone) of the repositories that keep objects or LFS files of this one.
+
+    A fork counts without a common pack, because a consolidation keeps the objects.
+    """
+    with_files = _WITH_LFS_FILES if has_format(connection, LFS_FORMAT) else ""
+    rows = connection.execute(
+        f"""WITH RECURSIVE forks (id) AS (
+            SELECT ?1 UNION SELECT repository_id FROM repositories JOIN forks ON forked_from = id
+        ), own AS (
+            SELECT digest FROM packs WHERE repository_id = ?1
+            UNION SELECT digest FROM removed_packs WHERE repository_id = ?1
+        )
+        SELECT repository_id, iif(deleted_ms IS NULL, NULL, coalesce(deleted_path, ''))
+        FROM repositories WHERE repository_id != ?1 AND repository_id IN (
+            SELECT id FROM forks UNION SELECT repository_id FROM packs WHERE digest IN own
+            UNION SELECT repository_id FROM removed_packs WHERE digest IN own {with_files}
+        ) ORDER BY repository_id""",  # noqa: S608
+        (repository_id,),
+    ).fetchall()
+    return [row for row in rows if not is_purged(connection, row[0])]
+
+
+def last_purge_index(connection: Connection) -> int:
+    """The log index of the newest purge; 0 without one."""
+    if not has_format(connection, RECOVERY_FORMAT):
+        return 0
+    return connection.execute("SELECT max(log_index) FROM purged").fetchone()[0] or 0
+
+
+def purged_after(connection: Connection, log_index: int) -> dict[str, int]:
+    """Returns the log indexes of the purges after `log_index`, by repository id."""
+    if not has_format(connection, RECOVERY_FORMAT):
+        return {}
+    query = "SELECT repository_id, log_index FROM purged WHERE log_index > ?"
+    return dict(connection.execute(query, (log_index,)))
+
+
+def purged_among(connection: Connection, repository_ids: list[str]) -> dict[str, int]:
+    """Returns the log indexes of these repositories' purges, by repository id."""
+    if not has_format(connection, RECOVERY_FORMAT):
+        return {}
+    query = "SELECT value, log_index FROM json_each(?) CROSS JOIN purged ON repository_id = value"
+    return dict(connection.execute(query, (json.dumps(repository_ids),)))
+
+
+def last_erasure_index(connection: Connection) -> int:
+    """Returns the log index of the newest purge or `EndRetention`; 0 without one."""
+    return max(last_purge_index(connection), retention_ended_at(connection))
+
+
+def retention_ended_at(connection: Connection, after_index: int = 0) -> int:
+    """Returns the log index of the newest `EndRetention` after `after_index`; 0 without one."""
+    if not has_format(connection, RECOVERY_FORMAT):
+        return 0
+    query = "SELECT max(log_index) FROM access_history WHERE log_index > ? AND action = 'erase'"
+    return connection.execute(query, (after_index,)).fetchone()[0] or 0
+
+
+def is_erased(connection: Connection, repository_id: str, digest: bytes) -> bool:
+    """Tells whether the repository has lost the pack, and its retention was ended."""
+    query = "SELECT max(removed_ms) < 0 FROM removed_packs WHERE repository_id = ? AND digest = ?"
+    has_ended = connection.execute(query, (repository_id, digest)).fetchone()[0]
+    return bool(has_ended) and not has_pack(connection, repository_id, digest)
+
+
+def former_tips(connection: Connection, repository_id: str) -> list[tuple[bytes, bytes]]:
+    """Returns (name, object id) of the earlier values of a repository's refs."""
+    query = "SELECT name, old_oid FROM ref_changes WHERE repository_id = ? AND old_oid IS NOT NULL"
+    return connection.execute(query, (repository_id,)).fetchall()

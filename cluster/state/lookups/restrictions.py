@@ -1,0 +1,93 @@
+"""Reads the grants that `role_changes.py` compares, also those of deleted repositories."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection
+from sqlite3 import Connection
+
+from quorepo.cluster.state.machine.history_details import FORMER_PATH_PREFIX
+from quorepo.cluster.state.machine.lookups.access import GrantRow
+from quorepo.cluster.state.machine.schema.local_indexes import EXCLUSIONS
+
+_ON_SCOPES = "SELECT subject, scope, role FROM json_each(?) CROSS JOIN grants ON scope = value"
+
+
+def all_grants_on(directory: Connection, scopes: Collection[str], limit: int) -> list[GrantRow]:
+    """Returns the grants on exactly these scopes, in their order. A `limit` of -1 means all."""
+    rows = directory.execute(f"{_ON_SCOPES} LIMIT ?", (json.dumps([*scopes]), limit))
+    return [GrantRow._make(row) for row in rows]
+
+
+def exclusions_on(directory: Connection, scopes: Collection[str]) -> list[GrantRow]:
+    """Returns the grants of `none` on exactly these scopes."""
+    rows = directory.execute(f"{_ON_SCOPES} {EXCLUSIONS}", (json.dumps([*scopes]),))
+    return [GrantRow._make(row) for row in rows]
+
+
+def last_grants(directory: Connection, repository_id: str, undeleted_by: int) -> list[GrantRow]:
+    """Returns the own grants that a repository had when it was deleted.
+
+    `ended_grants` alone is wrong in two ways, which the history corrects as far as it reaches. It
+    keeps a `none` of an earlier deletion, even if that was revoked since. And an undeletion erases
+    its other rows before it can succeed. `undeleted_by` is the tombstone of the last undeletion
+    that succeeded, or 0.
+    """
+    key = (repository_id,)
+    roles = dict(directory.execute("SELECT subject, role FROM ended_grants WHERE scope = ?", key))
+    history = directory.execute(
+        "SELECT subject, detail FROM access_history"
+        " WHERE scope = ? AND action IN ('grant', 'revoke') ORDER BY log_index",
+        key,
+    )
+    is_erased = any(one > undeleted_by for one in last_undeletion(directory, repository_id))
+    for subject, role in dict(history).items():
+        if role and is_erased:
+            roles[subject] = role
+        elif roles.get(subject) != role:
+            roles.pop(subject, None)
+    # A deletion that was interrupted has not ended the grants.
+    roles.update(directory.execute("SELECT subject, role FROM grants WHERE scope = ?", key))
+    return [GrantRow(subject, repository_id, role) for subject, role in roles.items()]
+
+
+def last_undeletion(directory: Connection, repository_id: str) -> list[int]:
+    """Returns the tombstone with which the last undeletion reserved a path, if any did."""
+    query = "SELECT tombstone FROM buried WHERE repository_id = ?"
+    return [tombstone for (tombstone,) in directory.execute(query, (repository_id,))]
+
+
+def was_undeleted(storage: Connection, repository_id: str, tombstone: int) -> bool:
+    """Returns whether the undeletion with this tombstone succeeded."""
+    query = "SELECT kind FROM transactions WHERE repository_id = ? AND counter = ?"
+    return ("undelete",) in storage.execute(query, (repository_id, tombstone + 1)).fetchall()
+
+
+def last_released(directory: Connection, path: str) -> list[str]:
+    """Returns the id that gave up a path last, by rename or deletion, if the history has one."""
+    rows = directory.execute(
+        "SELECT scope FROM access_history WHERE action IN ('rename', 'release') AND detail = ?"
+        " ORDER BY log_index DESC LIMIT 1",
+        (FORMER_PATH_PREFIX + path,),
+    )
+    return [scope for (scope,) in rows]
+
+
+def last_undeletable(storage: Connection, path: str) -> list[str]:
+    """Returns the id that was deleted last at a path, of those that can still be undeleted."""
+    rows = storage.execute(
+        "SELECT repository_id FROM repositories WHERE deleted_path = ?"
+        " AND purge_ms > (SELECT log_time_ms FROM position) ORDER BY deleted_ms DESC LIMIT 1",
+        (path,),
+    )
+    return [repository_id for (repository_id,) in rows]
+
+
+def is_retained(storage: Connection, repository_id: str) -> bool:
+    """Returns whether a repository is alive, or can still be undeleted."""
+    rows = storage.execute(
+        "SELECT 1 FROM repositories WHERE repository_id = ?"
+        " AND (deleted_ms IS NULL OR purge_ms > (SELECT log_time_ms FROM position))",
+        (repository_id,),
+    )
+    return bool(rows.fetchall())

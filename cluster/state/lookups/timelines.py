@@ -1,0 +1,29 @@
+"""Which revisions and log indexes of earlier timelines lead to this state. Only reads."""
+
+from __future__ import annotations
+
+from sqlite3 import Connection
+
+from quorepo.cluster.state.machine.schema.formats import RECOVERY_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.recovery import FIRST_TIMELINE
+
+
+def timeline_starts(connection: Connection) -> dict[int, int]:
+    """The first log index of this timeline and of each of its ancestors, by number."""
+    starts = {FIRST_TIMELINE: 0}
+    if has_format(connection, RECOVERY_FORMAT):
+        starts.update(connection.execute("SELECT number, log_index FROM timelines"))
+    return starts
+
+
+def timeline_of_entry(starts: dict[int, int], log_index: int) -> int:
+    """The timeline that wrote an entry, and so the incarnation of the entry's revision."""
+    return max(number for number, start in starts.items() if start <= log_index)
+
+
+def last_counters(connection: Connection, repository_id: str) -> dict[int, int]:
+    """The counter at which each former incarnation of a repository ended."""
+    if not has_format(connection, RECOVERY_FORMAT):
+        return {}
+    query = "SELECT incarnation, last_counter FROM incarnations WHERE repository_id = ?"
+    return dict(connection.execute(query, (repository_id,)))

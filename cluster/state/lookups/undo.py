@@ -1,0 +1,91 @@
+"""Queries of one repository's history, from the present backwards. They only read.
+
+Their cost grows with the distance from the present, not with the repository's age.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from sqlite3 import Connection, Cursor
+
+from quorepo.cluster.state.machine.schema.recovery import repository_cut
+
+_OIDS_AT_ONCE = 10_000  # variables of one statement
+
+
+def log_time_ms(connection: Connection) -> int:
+    """The log time of the last applied entry."""
+    return int(connection.execute("SELECT log_time_ms FROM position").fetchone()[0])
+
+
+def first_counter(connection: Connection, repository_id: str) -> int:
+    """The counter of the oldest revision that the history leads back to."""
+    if cut := repository_cut(connection, repository_id):
+        return cut.counter
+    row = connection.execute(
+        "SELECT min(counter) FROM transactions WHERE repository_id = ?", (repository_id,)
+    ).fetchone()
+    return int(row[0])
+
+
+def counter_at(connection: Connection, repository_id: str, time_ms: int) -> int | None:
+    """The revision counter at a log time; None before the repository's creation, or a cut."""
+    row = connection.execute(
+        "SELECT counter FROM transactions WHERE repository_id = ? AND time_ms <= ?"
+        " ORDER BY counter DESC LIMIT 1",
+        (repository_id, time_ms),
+    ).fetchone()
+    if row is not None:
+        return int(row[0])
+    cut = repository_cut(connection, repository_id)
+    return cut.counter if cut and cut.time_ms <= time_ms else None
+
+
+def former_values(
+    connection: Connection, repository_id: str, then: int, now: int
+) -> dict[bytes, bytes | None]:
+    """The values at counter `then` of the refs that changed up to counter `now`, by name."""
+    rows = connection.execute(
+        # SQLite takes old_oid from the row that has the minimum.
+        "SELECT name, old_oid, min(counter) FROM ref_changes WHERE repository_id = ?"
+        " AND counter > ? AND counter <= ? GROUP BY name ORDER BY name",
+        (repository_id, then, now),
+    )
+    return {name: oid for name, oid, _ in rows}
+
+
+def tips_since_prune(
+    connection: Connection, repository_id: str, oids: Sequence[bytes]
+) -> set[bytes]:
+    """Returns the `oids` that were a ref's old value in a change after the last prune.
+
+    No prune can have dropped an object that they reach.
+    """
+    (pruned,) = connection.execute(
+        "SELECT counter FROM transactions WHERE repository_id = ? AND kind = 'prune'"
+        " ORDER BY counter DESC LIMIT 1",
+        (repository_id,),
+    ).fetchone() or (0,)
+    found: set[bytes] = set()
+    for start in range(0, len(oids), _OIDS_AT_ONCE):
+        some = oids[start : start + _OIDS_AT_ONCE]
+        rows = connection.execute(
+            "SELECT old_oid FROM ref_changes WHERE repository_id = ? AND counter > ?"  # noqa: S608
+            f" AND old_oid IN ({', '.join('?' * len(some))})",
+            (repository_id, pruned, *some),
+        )
+        found.update(oid for (oid,) in rows)
+    return found
+
+
+def changes_before(
+    connection: Connection, repository_id: str, counter: int, position: int
+) -> Cursor:
+    """Rows of (counter, position, name, old, new, time_ms, actor, log index), the newest first."""
+    return connection.execute(
+        "SELECT c.counter, position, name, old_oid, new_oid, time_ms, actor, log_index"
+        " FROM ref_changes AS c CROSS JOIN transactions USING (repository_id, counter)"
+        " WHERE c.repository_id = ? AND (c.counter, position) < (?, ?)"
+        " ORDER BY c.counter DESC, position DESC",
+        (repository_id, counter, position),
+    )

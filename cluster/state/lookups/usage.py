@@ -1,0 +1,133 @@
+"""Reads which files repositories use, and what changed about that. The lookups only read.
+
+A *file* is a pack or an LFS file, named by its SHA-256. A pack's size is its `counted_bytes`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection
+from sqlite3 import Connection
+
+from quorepo.cluster.state.machine.apply import Position
+from quorepo.cluster.state.machine.commands import FIRST_SEEN_AHEAD_MS_MAX, REQUEST_WINDOW_MS
+from quorepo.cluster.state.machine.rewind_records import last_rewind
+from quorepo.cluster.state.machine.schema.formats import LFS_FORMAT, PATH_FORMAT, has_format
+from quorepo.cluster.state.rows import PackRow
+from quorepo.internal.v1.log_pb2 import PackAddition
+
+_AMONG = "repository_id IN (SELECT value FROM json_each(?))"
+_ByOrigin = tuple[dict[bytes, int], dict[bytes, int]]  # inherited from a fork's source, and own
+_TRAILER_BYTES_MAX = 32
+_OVERHEAD_FACTOR_MAX = 16
+# `counted_bytes` of one row
+_COUNTED = (
+    f"max(min(pack_bytes, thin_bytes + {_TRAILER_BYTES_MAX}), pack_bytes / {_OVERHEAD_FACTOR_MAX})"
+)
+
+# ruff: noqa: S608 - only constants are put into the queries
+
+
+def counted_bytes(*packs: PackRow | PackAddition) -> int:
+    """Returns the size of packs for limits and quotas, without the delta bases that nodes appended.
+
+    A tiny delta can bring a huge base. So a fixed part of the stored size always counts, and a
+    limit still bounds the use of the disk.
+    """
+    sent = sum(min(pack.pack_bytes, pack.thin_bytes + _TRAILER_BYTES_MAX) for pack in packs)
+    return max(sent, sum(pack.pack_bytes for pack in packs) // _OVERHEAD_FACTOR_MAX)
+
+
+def living_among(storage: Connection, repository_ids: Collection[str]) -> set[str]:
+    """Those of the repositories that exist and are not deleted."""
+    query = f"SELECT repository_id FROM repositories WHERE {_AMONG} AND deleted_ms IS NULL"
+    return {row[0] for row in storage.execute(query, (json.dumps([*repository_ids]),))}
+
+
+def packs_of(storage: Connection, repository_ids: Collection[str]) -> dict[bytes, int]:
+    """The sizes of the repositories' packs."""
+    query = f"SELECT digest, {_COUNTED} FROM packs WHERE {_AMONG}"
+    return dict(storage.execute(query, (json.dumps([*repository_ids]),)))
+
+
+def lfs_files_of(
+    storage: Connection, repository_ids: Collection[str], since_ms: int = 0
+) -> dict[bytes, int]:
+    """The sizes of the repositories' LFS files that arrived at `since_ms` or later."""
+    if not has_format(storage, LFS_FORMAT):
+        return {}
+    query = f"SELECT oid, size FROM lfs_files WHERE {_AMONG} AND arrived_ms >= ?"
+    return dict(storage.execute(query, (json.dumps([*repository_ids]), since_ms)))
+
+
+def files_of(storage: Connection, repository_ids: Collection[str]) -> dict[bytes, int]:
+    """The sizes of all files of the repositories."""
+    return packs_of(storage, repository_ids) | lfs_files_of(storage, repository_ids)
+
+
+def packs_by_origin(storage: Connection, repository_ids: Collection[str]) -> dict[str, _ByOrigin]:
+    """Returns the sizes of each repository's packs."""
+    found: dict[str, _ByOrigin] = {key: ({}, {}) for key in repository_ids}
+    query = f"SELECT repository_id, added_counter > 0, digest, {_COUNTED} FROM packs WHERE {_AMONG}"
+    for key, is_own, digest, size in storage.execute(query, (json.dumps([*found]),)):
+        found[key][is_own][digest] = size
+    return found
+
+
+def lfs_by_origin(storage: Connection, repository_id: str) -> _ByOrigin:
+    """Returns the sizes of a repository's LFS files. The state must have that table."""
+    found: _ByOrigin = {}, {}
+    query = (
+        "SELECT arrived_ms > created_ms, oid, size FROM repositories"
+        " JOIN lfs_files USING (repository_id) WHERE repository_id = ?"
+    )
+    for is_own, oid, size in storage.execute(query, (repository_id,)):
+        found[is_own][oid] = size
+    return found
+
+
+def lfs_totals_of(storage: Connection, keys: Collection[str]) -> dict[str, tuple[int, int]]:
+    """Returns the change counter and the number of LFS files, for the repositories with any."""
+    if not has_format(storage, LFS_FORMAT):
+        return {}
+    query = f"SELECT repository_id, counter, files FROM lfs_totals WHERE {_AMONG} AND files"
+    return {row[0]: row[1:] for row in storage.execute(query, (json.dumps([*keys]),))}
+
+
+def changed_since(storage: Connection, then: Position, now: Position) -> set[str] | None:
+    """Returns the repositories that got a command since `then`; None if that is too long ago.
+
+    It reads the stored request results, because the history lacks the uploads of LFS files.
+    """
+    if 0 < then.applied_index < last_rewind(storage).log_index:
+        return None
+    rows = storage.execute(
+        "SELECT log_index, scope FROM requests WHERE age_ms BETWEEN ? AND ? AND log_index > ?",
+        (then.log_time_ms, now.log_time_ms + FIRST_SEEN_AHEAD_MS_MAX, then.applied_index),
+    ).fetchall()
+    # Log time also leaps after a quiet night, but then the next entry's answer is still there.
+    is_long_ago = now.log_time_ms - then.log_time_ms > REQUEST_WINDOW_MS
+    if is_long_ago and all(index != then.applied_index + 1 for index, _scope in rows):
+        return None
+    return {scope for _index, scope in rows}
+
+
+def moved_since(directory: Connection, log_index: int) -> set[str] | None:
+    """Returns the repositories that left a path after `log_index`; None without that history."""
+    if not has_format(directory, PATH_FORMAT):
+        return None
+    if directory.execute("SELECT 1 FROM renames_cut WHERE log_index > ?", (log_index,)).fetchone():
+        return None
+    query = "SELECT repository_id FROM path_changes WHERE log_index > ?"
+    return {row[0] for row in directory.execute(query, (log_index,))}
+
+
+def paths_below(directory: Connection, folder: str, after: str, limit: int) -> dict[str, str]:
+    """Returns a page of the paths in `team/` or `/` by repository id. Some may be only reserved."""
+    start = folder.removeprefix("/")
+    rows = directory.execute(
+        "SELECT repository_id, path FROM paths WHERE path > ? AND path < CAST(? AS TEXT)"
+        " ORDER BY path LIMIT ?",
+        (after or start, start.encode() + b"\xff", limit),
+    )
+    return dict(rows)

@@ -1,0 +1,1 @@
+"""The deterministic code: `apply.py`, and all of cluster/state that it imports."""

@@ -1,0 +1,471 @@
+"""Applies the command that changes users and their rights. Pure, see apply.py.
+
+The edge decides whether the caller may make a change. Apply checks only what could have changed
+since: that the user or the repository still exists, and that a name is still free.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from quorepo.cluster.state.machine.commands import ROLES, rejection
+from quorepo.cluster.state.machine.effects import Applied, Context
+from quorepo.cluster.state.machine.history_details import (
+    FORMER_PATH_PREFIX,
+    RULE_VERSION_LEVEL,
+    record_rule_version,
+)
+from quorepo.cluster.state.machine.level import level_reached
+from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.lookups.credentials import login_period
+from quorepo.cluster.state.machine.schema.access import (
+    BINDING,
+    ID_BYTES,
+    MIRROR,
+    MIRROR_ASKED,
+    MIRROR_STATE,
+    OPENPGP_CERTIFICATE,
+    OPENPGP_KEY,
+    RENEWAL_LEVEL,
+    RULE,
+    VALID_SINCE,
+    WEBHOOK,
+    WEBHOOK_CURSOR,
+    WEBHOOK_SKIP,
+    WEBHOOK_STATE,
+)
+from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, RECOVERY_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.migrations import migrate
+from quorepo.internal.v1 import access_pb2, log_pb2, webhook_pb2
+from quorepo.storage.errors import FatalError
+
+
+def change_access(context: Context, command: access_pb2.ChangeAccess) -> Applied:
+    """Makes one change and records it in the history."""
+    kind = command.WhichOneof("kind")
+    if kind is None:
+        raise FatalError("log entry has a change of access of no known kind")
+    migrate(context.connection, ACCESS_FORMAT)
+    if has_format(context.connection, RECOVERY_FORMAT):
+        _write(context, "DELETE FROM access_unused")
+    policy = command.set_policy
+    is_setting = policy.record and policy.kind != MIRROR_STATE
+    scope = policy.scope if is_setting else command.set_grant.scope
+    if scope and _is_being_evicted(context, scope):  # the setting would be lost
+        return _missing("a cache is evicting the repository; fetch it, and try again")
+    return _KINDS[kind](context, getattr(command, kind))
+
+
+def _is_being_evicted(context: Context, repository_id: str) -> bool:
+    """Whether a cache has marked the repository, and has not yet released its path."""
+    query = (
+        "SELECT 1 FROM policies JOIN paths ON repository_id = scope"
+        " WHERE kind = ? AND scope = ? AND instr(record, ?)"
+    )
+    values = MIRROR_STATE, repository_id, b'"is_evicted":true'
+    return context.connection.execute(query, values).fetchone() is not None
+
+
+def end_grants(context: Context, repository_id: str) -> None:
+    """Removes the grants on a deleted repository. Its rules stay, in case it is undeleted."""
+    if has_format(context.connection, ACCESS_FORMAT):
+        for statement in (
+            # An undeletion that fails comes here too, and must not uncover the events.
+            "DELETE FROM ended_grants WHERE scope = ? AND role != 'none'",
+            "INSERT OR REPLACE INTO ended_grants SELECT * FROM grants WHERE scope = ?",
+            "DELETE FROM grants WHERE scope = ?",
+        ):
+            _write(context, statement, repository_id)
+
+
+def note_rename(context: Context, command: log_pb2.RenamePath) -> None:
+    """Records a rename, because other grants and rules hold at the new path."""
+    if has_format(context.connection, ACCESS_FORMAT):
+        _done(context, "rename", "", command.repository_id, FORMER_PATH_PREFIX + command.path)
+
+
+def note_release(context: Context, command: log_pb2.ReleasePath) -> None:
+    """Records the path of a deleted repository, because an undelete may give it another."""
+    if has_format(context.connection, ACCESS_FORMAT):
+        _done(context, "release", "", command.repository_id, FORMER_PATH_PREFIX + command.path)
+
+
+def _add_user(context: Context, command: access_pb2.AddUser) -> Applied:
+    name = command.token.user
+    if _has_user(context, name):
+        return _exists(f"user {name!a} exists already")
+    if _has_issuer(context, name):  # the actor `NAME:x` would stand for both
+        return _exists(f"an issuer has the name {name!a}")
+    if not _store(context, command.token):
+        return _exists("this token is registered already")
+    _write(context, "INSERT INTO users VALUES (?, 0, ?)", name, context.time_ms)
+    if command.role:
+        _write(context, "INSERT INTO grants VALUES (?, '/', ?)", name, command.role)
+    scope = "/" if command.role else ""
+    return _done(context, "user add", name, scope, command.role, command.token)
+
+
+def _disable_user(context: Context, command: access_pb2.DisableUser) -> Applied:
+    name = command.user
+    if not _write(context, "UPDATE users SET disabled = ? WHERE name = ?", command.disabled, name):
+        return _no_user(name)
+    return _done(context, "user disable" if command.disabled else "user enable", name)
+
+
+def _remove_user(context: Context, command: access_pb2.RemoveUser) -> Applied:
+    if not _write(context, "DELETE FROM users WHERE name = ?", command.user):
+        return _no_user(command.user)
+    _write(context, "DELETE FROM credentials WHERE user = ?", command.user)
+    _drop_unowned_certificates(context)
+    _write(context, "DELETE FROM group_members WHERE user = ?", command.user)
+    _write(context, "DELETE FROM grants WHERE subject = ?", command.user)
+    _write(context, "DELETE FROM ended_grants WHERE subject = ?", command.user)
+    query = "DELETE FROM policies WHERE kind = ? AND scope = '/' AND name = ?"
+    _write(context, query, VALID_SINCE, command.user)
+    return _done(context, "user remove", command.user)
+
+
+def _add_credential(context: Context, command: access_pb2.AddCredential) -> Applied:
+    if not _has_user(context, command.user):
+        return _no_user(command.user)
+    [period] = login_period(context.connection, command.user)
+    verb = "update" if command.replaces else "add"
+    if command.replaces:
+        stored = access.certificate_of(context.connection, command.user, command.digest)
+        if not stored or hashlib.sha256(stored[0][0]).digest() != command.replaces:
+            return _exists("this key was changed or removed meanwhile; nothing was changed")
+        if command.label:
+            query = "UPDATE credentials SET label = ? WHERE digest = ?"
+            _write(context, query, command.label, command.digest)
+    elif command.renews and _renew(context, command):
+        verb = "renew"
+    elif not _store(context, command):
+        return _exists(f"this {command.kind} is registered already")
+    insert = "INSERT OR REPLACE INTO policies VALUES (?, '/', ?, ?)"
+    if period.until_ms < context.time_ms and level_reached(context) >= RENEWAL_LEVEL:
+        _write(context, insert, VALID_SINCE, command.user, b"%d" % context.time_ms)
+    if command.certificate:
+        name = command.digest.hex()
+        _write(context, insert, OPENPGP_CERTIFICATE, name.upper(), command.certificate)
+        for key_id in command.key_ids:
+            _write(context, insert, OPENPGP_KEY, f"{key_id}/{name.upper()}", command.digest)
+    named = command.digest[:ID_BYTES].hex()
+    return _done(context, f"{command.kind} {verb}", command.user, "", named, command)
+
+
+def _renew(context: Context, key: access_pb2.AddCredential) -> bool:
+    """Gives a user's key a later expiry, and returns whether it did."""
+    return _write(
+        context,
+        "UPDATE credentials SET expires_ms = ?1, created_ms = ?2, label = ?3 WHERE digest = ?4"
+        " AND user = ?5 AND kind = 'key' AND expires_ms != 0 AND (?1 = 0 OR ?1 > expires_ms)",
+        *(key.expires_ms, context.time_ms, key.label, key.digest, key.user),
+    )
+
+
+def _store(context: Context, credential: access_pb2.AddCredential) -> bool:
+    return _write(
+        context,
+        "INSERT OR IGNORE INTO credentials VALUES (?, ?, ?, ?, ?, ?, 0)",
+        *(credential.digest, credential.user, credential.kind, credential.label),
+        *(context.time_ms, credential.expires_ms),
+    )
+
+
+def _remove_credential(context: Context, command: access_pb2.RemoveCredential) -> Applied:
+    if not _write(
+        context,
+        "DELETE FROM credentials WHERE user = ? AND kind = ? AND substr(digest, 1, ?) = ?",
+        *(command.user, command.kind, ID_BYTES, command.id),
+    ):
+        return _missing(f"user {command.user!a} has no {command.kind} {command.id.hex()}")
+    _drop_unowned_certificates(context)
+    return _done(context, f"{command.kind} remove", command.user, "", command.id.hex())
+
+
+def _drop_unowned_certificates(context: Context) -> None:
+    query = "DELETE FROM policies WHERE kind = ? AND record NOT IN (SELECT digest FROM credentials)"
+    if _write(context, query, OPENPGP_KEY):
+        _write(
+            context,
+            "DELETE FROM policies WHERE kind = ?"
+            " AND name NOT IN (SELECT hex(record) FROM policies WHERE kind = ?)",
+            *(OPENPGP_CERTIFICATE, OPENPGP_KEY),
+        )
+
+
+def _note_use(context: Context, command: access_pb2.NoteUse) -> Applied:
+    context.connection.executemany(
+        "UPDATE credentials SET used_ms = ? WHERE digest = ?",
+        [(context.time_ms, digest) for digest in command.digests],
+    )
+    return _result(context)
+
+
+def _set_group_member(context: Context, command: access_pb2.SetGroupMember) -> Applied:
+    user, group = command.user, command.group
+    if not _has_user(context, user):
+        return _no_user(user)
+    if command.is_member:
+        _write(context, "INSERT OR IGNORE INTO group_members VALUES (?, ?)", user, group)
+        return _done(context, "group add", user, "", group)
+    if _write(context, "DELETE FROM group_members WHERE user = ? AND group_name = ?", user, group):
+        return _done(context, "group remove", user, "", group)
+    return _missing(f"user {user!a} is not in the group {group!a}")
+
+
+def _set_grant(context: Context, command: access_pb2.SetGrant) -> Applied:
+    subject, scope = command.subject, command.scope
+    path = _path(context, scope)
+    if not path:
+        return _missing("the repository was deleted")
+    if not command.role:
+        if _write(context, "DELETE FROM grants WHERE subject = ? AND scope = ?", subject, scope):
+            return _done(context, "revoke", subject, scope)
+        return _missing(f"{subject!a} has no grant on exactly {path!a}")
+    if not subject.startswith("@") and not _has_user(context, subject):
+        return _no_user(subject)
+    _write(context, "INSERT OR REPLACE INTO grants VALUES (?, ?, ?)", subject, scope, command.role)
+    return _done(context, "grant", subject, scope, command.role)
+
+
+def _revoke_below(context: Context, command: access_pb2.RevokeBelow) -> Applied:
+    subject, top = command.subject, _path(context, command.scope)
+    if not top:
+        return _missing("the repository was deleted")
+    rows = context.connection.execute(
+        "SELECT coalesce(path, scope) AS shown, scope, role"
+        " FROM grants LEFT JOIN paths ON repository_id = scope"
+        " WHERE subject = ? ORDER BY scope != '/', shown",  # folders before their contents
+        (subject,),
+    ).fetchall()
+    staying: dict[str, str] = {}  # roles by scope
+    seen = revoked = 0
+    for path, scope, role in rows:
+        is_below = top == "/" or (path.startswith(top) if top.endswith("/") else path == top)
+        seen += is_below
+        # A grant hides the grants above it, so its removal can widen a right.
+        if is_below and role != "none" and _inherited(staying, path) <= ROLES.index(role):
+            query = "DELETE FROM grants WHERE subject = ? AND scope = ?"
+            revoked += _write(context, query, subject, scope)
+        else:
+            staying[scope] = role
+    if not seen:
+        return _missing(f"{subject!a} has no grant on {top!a} or below it")
+    applied = _done(context, "revoke below", subject, command.scope, f"{revoked} of {seen} grants")
+    assert applied.result is not None
+    applied.result.access.revoked = revoked
+    return applied
+
+
+def _inherited(roles: Mapping[str, str], path: str) -> int:
+    """The rank of the role that the nearest folder gives a path."""
+    while path != "/":
+        path = path[: path.rfind("/", 0, -1) + 1] or "/"
+        if path in roles:
+            return ROLES.index(roles[path])
+    return 0
+
+
+def _set_policy(context: Context, command: access_pb2.SetPolicy) -> Applied:
+    path = _path(context, command.scope)
+    # A mirror or a webhook outlasts the deletion of its repository, which may be undone.
+    is_removal = command.kind in (MIRROR, WEBHOOK) and not command.record
+    if not (path or is_removal or command.kind == WEBHOOK_SKIP):
+        return _missing("the repository was deleted")
+    if command.kind == BINDING and not _has_issuer(context, issuer := command.name.split("/")[0]):
+        return _missing(f"issuer {issuer!a} does not exist")
+    is_mirror = command.kind in (MIRROR, MIRROR_STATE, MIRROR_ASKED)
+    if is_mirror and (settled := _of_mirror(context, command, path)) is not None:
+        return settled
+    if command.unique_url:
+        for row in access.policies_on(context.connection, WEBHOOK, (command.scope,)):
+            url = webhook_pb2.StoredWebhook.FromString(row.record).url.partition("?")[0]
+            if url == command.unique_url and row.name != command.name:
+                return _exists(f"webhook {row.name} on {path!a} already has this URL")
+    key = (command.kind, command.scope, command.name)
+    if command.expected_digest not in (b"", hashlib.sha256(_record(context, *key)).digest()):
+        return _exists(f"the {command.kind} on {path!a} was changed meanwhile; try again")
+    if command.record:
+        _write(context, "INSERT OR REPLACE INTO policies VALUES (?, ?, ?, ?)", *key, command.record)
+        if command.kind == RULE and level_reached(context) >= RULE_VERSION_LEVEL:
+            record_rule_version(context, command.record)
+        return _done(context, f"{command.kind} set", command.name, command.scope, command.summary)
+    if _write(context, "DELETE FROM policies WHERE kind = ? AND scope = ? AND name = ?", *key):
+        if command.kind == WEBHOOK:
+            _write(
+                context,
+                "DELETE FROM policies WHERE kind IN (?, ?, ?) AND scope = ? AND name GLOB ?",
+                *(WEBHOOK_CURSOR, WEBHOOK_SKIP, WEBHOOK_STATE, command.scope, f"{command.name}*"),
+            )
+        return _done(context, f"{command.kind} remove", command.name, command.scope)
+    if command.kind == BINDING:
+        return _missing(f"binding {command.name!a} does not exist")
+    named = f" for {command.name!a}" if command.name else ""
+    return _missing(f"there is no {command.kind}{named} on exactly {path!a}")
+
+
+def _note_deliveries(context: Context, command: access_pb2.NoteDeliveries) -> Applied:
+    statement = (
+        "INSERT OR REPLACE INTO policies SELECT ?, scope, name, ? FROM policies"
+        " WHERE kind = ? AND scope = ? AND name = ?"
+    )
+    for note in command.notes:
+        _write(context, statement, WEBHOOK_CURSOR, note.cursor, WEBHOOK, note.scope, note.name)
+        if note.HasField("state"):
+            _write(context, statement, WEBHOOK_STATE, note.state, WEBHOOK, note.scope, note.name)
+    return _result(context)
+
+
+def _of_mirror(context: Context, command: access_pb2.SetPolicy, path: str) -> Applied | None:
+    """Checks a command against the stored mirror, and updates the mirror's status rows. Returns
+    None if the caller is to go on as with any policy."""
+    key = (command.scope, command.name)
+    stored = _record(context, MIRROR, *key)
+    if command.kind == MIRROR and stored and command.record and not command.mirror_digest:
+        message = f"{path!a} has a pull mirror, or a mirror with this URL, already"
+        return _exists(f"{message}; `quorepo mirror resume` changes its credential or --overwrite")
+    if command.kind == MIRROR and not command.mirror_digest:  # it begins or ends
+        query = "DELETE FROM policies WHERE kind IN (?, ?) AND scope = ? AND name = ?"
+        _write(context, query, MIRROR_STATE, MIRROR_ASKED, *key)
+        return None
+    if not stored or hashlib.sha256(stored).digest() != command.mirror_digest:
+        return _missing(f"the mirror of {path!a} was changed or removed meanwhile")
+    if command.kind == MIRROR:
+        return None
+    before = hashlib.sha256(_record(context, command.kind, *key)).digest()
+    if command.expected_digest not in (b"", before):
+        return _exists(f"the state of the mirror of {path!a} was changed meanwhile")
+    note = b"%d" % context.log_index if command.kind == MIRROR_ASKED else command.record
+    _write(context, "INSERT OR REPLACE INTO policies VALUES (?, ?, ?, ?)", command.kind, *key, note)
+    return _result(context)
+
+
+def _set_issuer(context: Context, command: access_pb2.SetIssuer) -> Applied:
+    name = command.name
+    if command.refreshes:
+        stored = b"".join(access.issuer(context.connection, name))
+        if hashlib.sha256(stored).digest() != command.refreshes:
+            return _missing(f"issuer {name!a} was changed or removed meanwhile")
+        _write(context, "UPDATE issuers SET record = ? WHERE name = ?", command.record, name)
+        return _done(context, "issuer keys", name, "", command.summary)
+    if not command.record:
+        if _write(context, "DELETE FROM issuers WHERE name = ?", name):
+            _write(
+                context, "DELETE FROM policies WHERE kind = ? AND name GLOB ?", BINDING, f"{name}/*"
+            )
+            return _done(context, "issuer remove", name)
+        return _missing(f"issuer {name!a} does not exist")
+    if _has_user(context, name):
+        return _exists(f"a user has the name {name!a}")
+    if _has_issuer(context, name) and not command.replace:
+        return _exists(f"issuer {name!a} exists already")
+    _write(context, "INSERT OR REPLACE INTO issuers VALUES (?, ?)", name, command.record)
+    return _done(context, "issuer add", name, "", command.summary)
+
+
+def _revoke_issued(context: Context, command: access_pb2.RevokeIssued) -> Applied:
+    if not _has_issuer(context, command.issuer):
+        return _missing(f"issuer {command.issuer!a} does not exist")
+    if not command.sub:  # this row covers them all
+        _write(context, "DELETE FROM revocations WHERE issuer = ?", command.issuer)
+    _write(
+        context,
+        "INSERT OR REPLACE INTO revocations VALUES (?, ?, ?)",
+        *(command.issuer, command.sub, context.time_ms),
+    )
+    return _done(context, "issuer revoke", command.issuer, "", command.sub)
+
+
+def _set_signing_key(context: Context, command: access_pb2.SetSigningKey) -> Applied:
+    if command.replace:
+        _write(context, "INSERT OR REPLACE INTO signing_key VALUES (1, ?)", command.key)
+        return _done(context, "signing key rotate", "")
+    _write(context, "INSERT OR IGNORE INTO signing_key VALUES (1, ?)", command.key)
+    return _result(context)
+
+
+_KINDS: Mapping[str, Callable[[Context, Any], Applied]] = {
+    "add_user": _add_user,
+    "disable_user": _disable_user,
+    "remove_user": _remove_user,
+    "add_credential": _add_credential,
+    "remove_credential": _remove_credential,
+    "note_use": _note_use,
+    "set_group_member": _set_group_member,
+    "set_grant": _set_grant,
+    "revoke_below": _revoke_below,
+    "set_policy": _set_policy,
+    "note_deliveries": _note_deliveries,
+    "set_issuer": _set_issuer,
+    "revoke_issued": _revoke_issued,
+    "set_signing_key": _set_signing_key,
+}
+
+
+def _write(context: Context, statement: str, *values: object) -> bool:
+    """Runs an SQL statement, and returns whether it changed a row."""
+    return context.connection.execute(statement, values).rowcount > 0
+
+
+def _record(context: Context, kind: str, scope: str, name: str) -> bytes:
+    """The record of a policy; empty if there is none."""
+    query = "SELECT record FROM policies WHERE kind = ? AND scope = ? AND name = ?"
+    row = context.connection.execute(query, (kind, scope, name)).fetchone()
+    return bytes(row[0]) if row else b""
+
+
+def _has_user(context: Context, name: str) -> bool:
+    query = "SELECT 1 FROM users WHERE name = ?"
+    return context.connection.execute(query, (name,)).fetchone() is not None
+
+
+def _has_issuer(context: Context, name: str) -> bool:
+    query = "SELECT 1 FROM issuers WHERE name = ?"
+    return context.connection.execute(query, (name,)).fetchone() is not None
+
+
+def _path(context: Context, scope: str) -> str:
+    """Returns the path of a scope's folder or repository; empty if the repository has none."""
+    if scope.endswith("/"):
+        return scope
+    query = "SELECT min(path) FROM paths WHERE repository_id = ?"
+    return context.connection.execute(query, (scope,)).fetchone()[0] or ""
+
+
+def _done(
+    context: Context,
+    action: str,
+    subject: str,
+    scope: str = "",
+    detail: str = "",
+    added: access_pb2.AddCredential | None = None,
+) -> Applied:
+    _write(
+        context,
+        "INSERT INTO access_history VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
+        *(context.log_index, context.time_ms, context.actor, context.request_id),
+        *(action, subject, scope, _path(context, scope), detail),
+    )
+    return _result(context, added)
+
+
+def _result(context: Context, added: access_pb2.AddCredential | None = None) -> Applied:
+    result = access_pb2.AccessResult(log_index=context.log_index)
+    if added is not None:
+        result.digest, result.expires_ms = added.digest, added.expires_ms
+    return Applied(log_pb2.Result(access=result))
+
+
+def _no_user(name: str) -> Applied:
+    return _missing(f"user {name!a} does not exist")
+
+
+def _missing(message: str) -> Applied:
+    return Applied(rejection(log_pb2.REJECTION_REASON_ACCESS_NOT_FOUND, message))
+
+
+def _exists(message: str) -> Applied:
+    return Applied(rejection(log_pb2.REJECTION_REASON_ACCESS_EXISTS, message))

@@ -1,0 +1,46 @@
+"""Copies the refs of a fork that takes only some of them. Pure, see apply.py."""
+
+from __future__ import annotations
+
+import fnmatch
+import re
+import sqlite3
+from collections.abc import Iterator
+
+from quorepo.internal.v1 import log_pb2
+
+_REFS_AT_ONCE = 10_000
+_WILDCARD = re.compile(rb"[*?\[]")
+
+
+def matching(
+    connection: sqlite3.Connection, source_id: str, only: log_pb2.SomeRefs
+) -> Iterator[tuple[bytes, bytes]]:
+    """Yields (name, id) once for each ref that `only` selects. Reads only the names that start with
+    a glob's literal prefix."""
+    globs = [glob.encode() for glob in only.globs]
+    hidden = tuple(prefix + b"/" for prefix in only.hidden)
+    matches = re.compile("|".join(fnmatch.translate(g.decode("latin-1")) for g in globs)).match
+    covered = None
+    for start in sorted(_WILDCARD.split(glob)[0] for glob in globs):
+        if covered is None or not start.startswith(covered):
+            covered = start
+            for name, oid in _beginning_with(connection, source_id, start):
+                if matches(name.decode("latin-1")) and not (name + b"/").startswith(hidden):
+                    yield name, oid
+
+
+def _beginning_with(
+    connection: sqlite3.Connection, repository_id: str, start: bytes
+) -> Iterator[tuple[bytes, bytes]]:
+    """Yields the refs with a prefix. Reads in pages, so that the caller may write meanwhile."""
+    first = start
+    # UTF-8 has no byte 0xff, and every name begins with `refs/`.
+    end = start[:-1] + bytes([start[-1] + 1]) if start else b"\xff"
+    while rows := connection.execute(
+        "SELECT name, oid FROM refs WHERE repository_id = ? AND name >= ? AND name < ?"
+        " ORDER BY name LIMIT ?",
+        (repository_id, first, end, _REFS_AT_ONCE),
+    ).fetchall():
+        yield from rows
+        first = rows[-1][0] + b"\0"

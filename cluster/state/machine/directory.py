@@ -1,0 +1,185 @@
+"""Applies the directory's commands, which map paths to repositories and register nodes.
+
+Paths stand alone: `a` and `a/b` may both be repositories. For the path of a repository that is
+gone, the command with the newest revision of its tombstone wins (table `buried`). Pure, see
+apply.py.
+"""
+
+from __future__ import annotations
+
+from quorepo.cluster.state.machine.access import end_grants, note_release, note_rename
+from quorepo.cluster.state.machine.actor_labels import record_label
+from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP, rejection
+from quorepo.cluster.state.machine.effects import Applied, Context
+from quorepo.cluster.state.machine.schema.formats import PATH_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.paths import is_temporary
+from quorepo.internal.v1 import log_pb2
+
+
+def reserve_path(context: Context, command: log_pb2.ReservePath) -> Applied:
+    """Gives the path to the repository, or tells whose it is already (`created` false)."""
+    if not command.path or not command.repository_id or command.group == DIRECTORY_GROUP:
+        return _invalid(
+            f"path {command.path!a} for repository {command.repository_id!a}"
+            f" in group {command.group}"
+        )
+    holder = _holder(context, command.path)
+    if command.tombstone and (holder is None or holder[0] == command.repository_id):
+        if _newest(context, command.repository_id) > command.tombstone:
+            return _overtaken(command.repository_id)
+        context.connection.execute(
+            "INSERT OR REPLACE INTO buried (repository_id, tombstone) VALUES (?, ?)",
+            (command.repository_id, command.tombstone),
+        )
+        # A deletion or an earlier attempt may have left a path; a revived repository would have
+        # two.
+        left = context.connection.execute(
+            "DELETE FROM paths WHERE repository_id = ? RETURNING path", (command.repository_id,)
+        ).fetchall()
+        if left:
+            _record_release(context, command, min(left)[0])
+        end_grants(context, command.repository_id)
+    elif holder is not None:
+        return _path_result(command.path, *holder, created=False)
+    context.connection.execute(
+        "INSERT INTO paths (path, repository_id, group_id, created_ms) VALUES (?, ?, ?, ?)",
+        (command.path, command.repository_id, command.group, context.time_ms),
+    )
+    return _path_result(command.path, command.repository_id, command.group, created=True)
+
+
+def release_path(context: Context, command: log_pb2.ReleasePath) -> Applied:
+    """Frees the path while it still names the given repository."""
+    holder = _held(context, command)
+    if isinstance(holder, Applied):
+        return holder
+    context.connection.execute("DELETE FROM paths WHERE path = ?", (command.path,))
+    end_grants(context, command.repository_id)
+    note_release(context, command)
+    _record_release(context, command, command.path)
+    return _path_result(command.path, *holder, created=False)
+
+
+def rename_path(context: Context, command: log_pb2.RenamePath) -> Applied:
+    """Gives the repository another path, in one step: no reader finds it at both or at neither."""
+    if not command.new_path or command.new_path == command.path:
+        return _invalid(f"path {command.path!a} renamed to {command.new_path!a}")
+    holder = _held(context, command)
+    if isinstance(holder, Applied):
+        return holder
+    if _holder(context, command.new_path) is not None:
+        return Applied(
+            rejection(
+                log_pb2.REJECTION_REASON_PATH_EXISTS, f"path {command.new_path!a} is taken already"
+            )
+        )
+    context.connection.execute(
+        "UPDATE paths SET path = ? WHERE path = ?", (command.new_path, command.path)
+    )
+    note_rename(context, command)
+    _record_rename(context, command)
+    return _path_result(command.new_path, *holder, created=False)
+
+
+def register_node(context: Context, command: log_pb2.RegisterNode) -> Applied:
+    """Writes the node's addresses; the name is the key, the newest registration stands."""
+    if not command.name:
+        return _invalid("a node has an empty name")
+    context.connection.execute(
+        "INSERT OR REPLACE INTO nodes (name, replica_id, peer_address, http_url, grpc_address,"
+        " metrics_url, version, registered_ms) VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
+        (
+            command.name,
+            command.replica_id,
+            command.peer_address,
+            command.http_url,
+            command.grpc_address,
+            command.metrics_url,
+            command.version,
+            context.time_ms,
+        ),
+    )
+    return Applied(log_pb2.Result(node=log_pb2.NodeResult(name=command.name)))
+
+
+def _record_rename(context: Context, command: log_pb2.RenamePath) -> None:
+    """Leaves a row for watchers, and one for callers that still use the old path."""
+    old, new, key = command.path, command.new_path, command.repository_id
+    if not has_format(context.connection, PATH_FORMAT) or (is_temporary(old) and is_temporary(new)):
+        return
+    _record(context, key, command.tombstone, command.after_index, old, new)
+    if not is_temporary(old):
+        context.connection.execute("INSERT OR REPLACE INTO old_paths VALUES (?, ?)", (old, key))
+
+
+def _record_release(
+    context: Context, command: log_pb2.ReleasePath | log_pb2.ReservePath, path: str
+) -> None:
+    """Keeps a deletion's path for watchers, because an undelete takes it from the tombstone. The
+    repository's old paths lead nowhere any more, and neither does this path."""
+    if has_format(context.connection, PATH_FORMAT):
+        _record(context, command.repository_id, command.tombstone, 0, path, "")
+        context.connection.execute(
+            "DELETE FROM old_paths WHERE repository_id = ? OR path = ?",
+            (command.repository_id, path),
+        )
+
+
+def _record(context: Context, *change: str | int) -> None:
+    record_label(context)
+    context.connection.execute(
+        "INSERT INTO path_changes VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
+        (context.log_index, context.time_ms, context.actor, context.request_id, *change),
+    )
+
+
+def _holder(context: Context, path: str) -> tuple[str, int] | None:
+    row: tuple[str, int] | None = context.connection.execute(
+        "SELECT repository_id, group_id FROM paths WHERE path = ?", (path,)
+    ).fetchone()
+    return row
+
+
+def _held(
+    context: Context, command: log_pb2.ReleasePath | log_pb2.RenamePath
+) -> tuple[str, int] | Applied:
+    """Returns the id and group of the repository at the command's path, or the rejection."""
+    holder = _holder(context, command.path)
+    if holder is None or holder[0] != command.repository_id:
+        return Applied(
+            rejection(
+                log_pb2.REJECTION_REASON_PATH_NOT_FOUND,
+                f"path {command.path!a} does not name repository {command.repository_id!a}",
+            )
+        )
+    if command.tombstone and _newest(context, command.repository_id) > command.tombstone:
+        return _overtaken(command.repository_id)
+    return holder
+
+
+def _newest(context: Context, repository_id: str) -> int:
+    """Returns the newest tombstone counter with which the repository reserved a path, or 0."""
+    row = context.connection.execute(
+        "SELECT tombstone FROM buried WHERE repository_id = ?", (repository_id,)
+    ).fetchone()
+    return 0 if row is None else int(row[0])
+
+
+def _overtaken(repository_id: str) -> Applied:
+    return Applied(
+        rejection(
+            log_pb2.REJECTION_REASON_TOMBSTONE,
+            f"repository {repository_id!a} was buried again since, and has a path by that",
+        )
+    )
+
+
+def _path_result(path: str, repository_id: str, group: int, *, created: bool) -> Applied:
+    result = log_pb2.PathResult(
+        path=path, repository_id=repository_id, group=group, created=created
+    )
+    return Applied(log_pb2.Result(path=result))
+
+
+def _invalid(message: str) -> Applied:
+    return Applied(rejection(log_pb2.REJECTION_REASON_INVALID, message))

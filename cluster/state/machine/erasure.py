@@ -1,0 +1,221 @@
+"""Applies the commands that remove rows for good. Pure, see apply.py."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from quorepo.cluster.state.machine import expiries, landing, lfs, locks, repositories
+from quorepo.cluster.state.machine.actor_labels import cut_labels
+from quorepo.cluster.state.machine.commands import rejection
+from quorepo.cluster.state.machine.effects import Applied, Context
+from quorepo.cluster.state.machine.history_details import delete_rule_versions
+from quorepo.cluster.state.machine.schema.formats import (
+    LFS_FORMAT,
+    PATH_FORMAT,
+    RECOVERY_FORMAT,
+    WORK_FORMAT,
+    has_format,
+)
+from quorepo.cluster.state.machine.schema.migrations import migrate
+from quorepo.cluster.state.machine.schema.recovery import (
+    group_cut,
+    retention_horizon_ms,
+    whole_entries,
+)
+from quorepo.internal.v1 import log_pb2
+
+# The answer to a repeated request reads the history. See the two windows in apply.py.
+HISTORY_KEPT_MS_MIN = 26 * 60 * 60 * 1000
+_ROWS_MAX = 2000  # for one entry; only the rows of the last entry that it cuts may exceed it
+
+
+def purge(context: Context, command: log_pb2.PurgeRepository) -> Applied:
+    """Empties a deleted repository. Its tombstone stays, so that the id is never used again."""
+    connection, key = context.connection, (command.repository_id,)
+    repository = repositories.load(connection, command.repository_id)
+    if repository is None:
+        return repositories.not_found(command.repository_id)
+    if repository.deleted_ms is None:
+        message = f"repository {command.repository_id!a} is not deleted"
+        return Applied(rejection(log_pb2.REJECTION_REASON_NOT_DELETED, message))
+    migrate(connection, RECOVERY_FORMAT)
+    connection.execute(
+        "INSERT OR IGNORE INTO purged VALUES (?, ?, ?, ?)",
+        (*key, context.log_index, context.time_ms, context.actor),
+    )
+    connection.execute("DELETE FROM refs WHERE repository_id = ?", key)
+    connection.execute("DELETE FROM ref_changes WHERE repository_id = ?", key)
+    connection.execute("DELETE FROM packs WHERE repository_id = ?", key)
+    if has_format(connection, WORK_FORMAT):
+        connection.execute("DELETE FROM former_heads WHERE repository_id = ?", key)
+    while lfs.drop_some(context, command.repository_id):
+        pass
+    locks.drop_locks(context, command.repository_id)
+    landing.drop(context, command.repository_id)
+    expiries.drop(context, command.repository_id)
+    # Their retention is over. The rows keep the files while a snapshot in transit may name them.
+    connection.execute("UPDATE removed_packs SET removed_ms = 0 WHERE repository_id = ?", key)
+    connection.execute(
+        "UPDATE repositories SET purge_ms = NULL, description = '', detached_head = NULL"
+        " WHERE repository_id = ?",
+        key,
+    )
+    return Applied(repositories.repository_result(repository))
+
+
+def end_retention(context: Context, command: log_pb2.EndRetention) -> Applied:
+    """Lets the sweep and the tier remove the files that a repository has lost so far.
+
+    Their `removed_ms` becomes the negated log time, which lies before every horizon.
+    """
+    connection, key = context.connection, command.repository_id
+    repository = repositories.load(connection, key)
+    if repository is None:
+        return repositories.not_found(key)
+    if not command.only_time:
+        migrate(connection, RECOVERY_FORMAT)
+        for files in ("packs", "lfs_files") if has_format(connection, LFS_FORMAT) else ("packs",):
+            connection.execute(
+                f"UPDATE removed_{files} SET removed_ms = ?"  # noqa: S608
+                " WHERE repository_id = ? AND removed_ms > 0",
+                (-context.time_ms, key),
+            )
+        entry = context.log_index, context.time_ms, context.actor, context.request_id
+        connection.execute(
+            "INSERT INTO access_history VALUES (?, ?, ?, ?, 'erase', '', ?, ?, '')",
+            (*entry, key, command.repository_path),
+        )
+    return Applied(repositories.repository_result(repository))
+
+
+def cut_history(context: Context, command: log_pb2.CutHistory) -> Applied:
+    """Removes the oldest rows in log order, so that the rest of the history has no holes."""
+    connection, now_ms = context.connection, context.time_ms
+    migrate(connection, RECOVERY_FORMAT)
+    kept_ms = max(command.kept_ms, HISTORY_KEPT_MS_MIN)
+    before_ms = min(command.before_ms, retention_horizon_ms(connection, now_ms, kept_ms))
+    files_kept_ms = max(command.files_kept_ms, 0)
+    files_ms = min(before_ms, retention_horizon_ms(connection, now_ms, files_kept_ms))
+    rows = 0
+    for cut, horizon_ms in (
+        (_cut_access, before_ms),
+        (_cut_path_changes, before_ms),
+        (_cut_transactions, before_ms),
+        (cut_labels, before_ms),
+        (_cut_removed_packs, files_ms),
+        (lfs.cut_removed_files, files_ms),
+        (_empty_tombstones, files_ms),
+    ):
+        if rows < _ROWS_MAX:
+            rows += cut(context, horizon_ms, _ROWS_MAX - rows)
+    result = log_pb2.CutResult(rows=rows, more=rows >= _ROWS_MAX, before_ms=before_ms)
+    return Applied(log_pb2.Result(cut=result))
+
+
+def _cut_access(context: Context, before_ms: int, rows_max: int) -> int:
+    rows = _delete_oldest(context, "access_history", "request_id", before_ms, rows_max)
+    for index, time_ms, request_id in rows:
+        _note_cut(context, index, time_ms, request_id)
+    delete_rule_versions(context, (index for index, _, _ in rows))
+    return len(rows)
+
+
+def _cut_path_changes(context: Context, before_ms: int, rows_max: int) -> int:
+    """Deletes old history of path changes. Former paths stay, because clones use them for years."""
+    if not has_format(context.connection, PATH_FORMAT):
+        return 0
+    rows = _delete_oldest(context, "path_changes", "new_path", before_ms, rows_max)
+    for index, _, new_path in rows:
+        if new_path:
+            context.connection.execute("INSERT OR REPLACE INTO renames_cut VALUES (1, ?)", (index,))
+    return len(rows)
+
+
+def _delete_oldest(
+    context: Context, table: str, column: str, before_ms: int, rows_max: int
+) -> list[tuple[int, int, Any]]:
+    """Deletes up to `rows_max` of the oldest rows before `before_ms`. Returns the log index, the
+    time and `column` of each, in log order."""
+    execute = context.connection.execute
+    oldest = execute(
+        f"SELECT log_index, time_ms, {column} FROM {table} ORDER BY log_index LIMIT ?",  # noqa: S608
+        (rows_max,),
+    )
+    rows = [row for row in oldest if row[1] < before_ms]
+    for index, _, _ in rows:
+        execute(f"DELETE FROM {table} WHERE log_index = ?", (index,))  # noqa: S608
+    return rows
+
+
+def _cut_transactions(context: Context, before_ms: int, rows_max: int) -> int:
+    """Deletes old transactions by whole log entries, which `history_cut` and cursors name."""
+    execute, rows, last_index = context.connection.execute, 0, 0
+    oldest = whole_entries(context.connection, "transactions", 0, rows_max)
+    for repository_id, counter, kind, index, time_ms, actor, request_id in oldest.fetchall():
+        if time_ms >= before_ms or (rows >= rows_max and index != last_index):
+            break
+        last_index = index
+        for statement in (
+            "DELETE FROM ref_changes WHERE repository_id = ? AND counter = ?",
+            "DELETE FROM transactions WHERE repository_id = ? AND counter = ?",
+        ):
+            rows += execute(statement, (repository_id, counter)).rowcount
+        if kind == "head" and has_format(context.connection, WORK_FORMAT):
+            statement = "DELETE FROM former_heads WHERE repository_id = ? AND counter = ?"
+            execute(statement, (repository_id, counter))
+        execute(
+            "INSERT INTO cut_repositories VALUES (?1, ?2, ?3, ?4, ?5)"
+            " ON CONFLICT DO UPDATE SET counter = ?2, time_ms = ?3, to_empty = ?5",
+            (repository_id, counter, time_ms, actor, kind == "delete"),
+        )
+        _note_cut(context, index, time_ms, request_id)
+    return rows
+
+
+def _note_cut(context: Context, index: int, time_ms: int, request_id: bytes) -> None:
+    execute = context.connection.execute
+    if (
+        index > group_cut(context.connection)[0]
+    ):  # locks and transactions are cut one after the other
+        execute("INSERT OR REPLACE INTO history_cut VALUES (1, ?, ?)", (index, time_ms))
+    # A quiet group keeps answers beyond their window, and they would point to missing rows.
+    execute("DELETE FROM requests WHERE request_id = ? AND log_index = ?", (request_id, index))
+
+
+def _cut_removed_packs(context: Context, before_ms: int, rows_max: int) -> int:
+    """Deletes old rows of `removed_packs`. Erased rows stay as long as others, because a row tells
+    a node that was down to retire its pack."""
+    return context.connection.execute(
+        "DELETE FROM removed_packs WHERE (repository_id, digest, removed_counter) IN ("
+        " SELECT repository_id, digest, removed_counter FROM removed_packs"
+        " WHERE removed_ms < ?1 AND abs(removed_ms) < ?1"
+        " ORDER BY removed_ms, digest, repository_id, removed_counter LIMIT ?2)",
+        (before_ms, rows_max),
+    ).rowcount
+
+
+def _empty_tombstones(context: Context, before_ms: int, rows_max: int) -> int:
+    execute, rows = context.connection.execute, 0
+    expired = execute(
+        "SELECT repository_id FROM cut_repositories CROSS JOIN repositories USING (repository_id)"
+        " WHERE to_empty AND deleted_ms < ? AND coalesce(purge_ms, 0) <= ?"
+        " ORDER BY repository_id LIMIT ?",
+        (before_ms, context.time_ms, rows_max),
+    )
+    for (repository_id,) in expired.fetchall():
+        for table, key in (("refs", "name"), ("packs", "digest")):
+            rows += execute(
+                f"DELETE FROM {table} WHERE repository_id = ?1 AND {key} IN"  # noqa: S608
+                f" (SELECT {key} FROM {table} WHERE repository_id = ?1 ORDER BY {key} LIMIT ?2)",
+                (repository_id, rows_max - rows),
+            ).rowcount
+        rows += lfs.drop_some(context, repository_id, rows_max - rows)
+        if rows >= rows_max:
+            break
+        locks.drop_locks(context, repository_id)
+        landing.drop(context, repository_id)
+        expiries.drop(context, repository_id)
+        rows += execute(
+            "UPDATE cut_repositories SET to_empty = 0 WHERE repository_id = ?", (repository_id,)
+        ).rowcount
+    return rows

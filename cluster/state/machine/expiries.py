@@ -1,0 +1,61 @@
+"""Applies the commands on a repository's expiry. Pure, see apply.py.
+
+Apply only stores expiries. A leader proposes each deletion, and `problem_with_expiry` decides.
+"""
+
+from __future__ import annotations
+
+from quorepo.cluster.state.machine.commands import rejection
+from quorepo.cluster.state.machine.effects import Context
+from quorepo.cluster.state.machine.lookups.expiries import expiries_of
+from quorepo.cluster.state.machine.schema.formats import WORK_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.migrations import migrate
+from quorepo.internal.v1 import log_pb2
+
+LIFE_MS_MAX = 100 * 366 * 86_400_000
+
+
+def write(context: Context, repository_id: str, expiry: log_pb2.End) -> int:
+    """Sets or removes a live repository's expiry. Returns its log time, or 0 for none."""
+    if expiry.in_ms <= 0:
+        drop(context, repository_id)
+        return 0
+    migrate(context.connection, WORK_FORMAT)
+    end_ms = context.time_ms + min(expiry.in_ms, LIFE_MS_MAX)
+    context.connection.execute(
+        "INSERT OR REPLACE INTO ends VALUES (?, ?, ?, ?, 1)",
+        (repository_id, end_ms, context.actor, expiry.admin_of),
+    )
+    return end_ms
+
+
+def drop(context: Context, repository_id: str) -> None:
+    """Removes the expiry, if there is one."""
+    if has_format(context.connection, WORK_FORMAT):
+        context.connection.execute("DELETE FROM ends WHERE repository_id = ?", (repository_id,))
+
+
+def problem_with_expiry(context: Context, repository_id: str, end_ms: int) -> log_pb2.Result | None:
+    """Returns the refusal of a deletion for the expiry `end_ms`, or None if that expiry is due."""
+    expiry = expiries_of(context.connection, [repository_id]).get(repository_id)
+    if expiry is None or expiry.end_ms != end_ms:
+        return rejection(log_pb2.REJECTION_REASON_NOT_DUE, "the end was moved or lifted")
+    if end_ms > context.time_ms:
+        return rejection(log_pb2.REJECTION_REASON_NOT_DUE, "the end has not come in log time")
+    return None
+
+
+def follow(context: Context, repository_id: str, *, is_living: bool) -> None:
+    """Updates the expiry after a deletion or undeletion. A past expiry must not delete again."""
+    if has_format(context.connection, WORK_FORMAT):
+        execute = context.connection.execute
+        query = "DELETE FROM ends WHERE repository_id = ? AND end_ms <= ?"
+        execute(query, (repository_id, context.time_ms))
+        query = "UPDATE ends SET is_living = ? WHERE repository_id = ?"
+        execute(query, (int(is_living), repository_id))
+
+
+def drop_passed(context: Context) -> None:
+    """Drops past expiries when a timeline starts, so that restored repositories stay."""
+    if has_format(context.connection, WORK_FORMAT):
+        context.connection.execute("DELETE FROM ends WHERE end_ms <= ?", (context.time_ms,))

@@ -1,0 +1,61 @@
+"""What code needs to know about a row of `access_history`. Pure, see apply.py.
+
+A row's `detail` is shown in the audit log, and only this module takes it apart.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from sqlite3 import Connection
+
+from google.protobuf import text_format
+
+from quorepo.cluster.state.machine.effects import Context
+from quorepo.v1.rule_pb2 import Rule
+
+RULE_VERSION_LEVEL = 14
+# The detail of a rename or a release is this prefix and the former path. It is a stored format:
+# every release writes it in apply, and the index `former_paths` is searched by it.
+FORMER_PATH_PREFIX = "from "
+_RULE_VERSION = "rule version"  # a kind in `policies`; the scope is the history row's log index
+_KEY = "kind = ? AND scope = ? AND name = ?"
+
+# ruff: noqa: S608 - only constants are put into the queries
+
+
+def former_path(detail: str) -> str:
+    """Returns the path that a repository left in a rename or a release."""
+    return detail.removeprefix(FORMER_PATH_PREFIX)
+
+
+def record_rule_version(context: Context, record: bytes) -> None:
+    """Stores a rule's record for as long as the history has the entry that sets it."""
+    row = (*_key(context.log_index), record)
+    context.connection.execute("INSERT OR REPLACE INTO policies VALUES (?, ?, ?, ?)", row)
+
+
+def delete_rule_versions(context: Context, log_indexes: Iterable[int]) -> None:
+    """Deletes the versions that belong to these rows of the history."""
+    for index in log_indexes:
+        context.connection.execute(f"DELETE FROM policies WHERE {_KEY}", _key(index))
+
+
+def rule_versions(connection: Connection, scope: str, pattern: str) -> Iterator[tuple[int, Rule]]:
+    """Yields (time, rule) for each change of a rule, newest first. A removal is an empty rule."""
+    rows = connection.execute(
+        "SELECT log_index, time_ms, action, detail FROM access_history WHERE scope = ?"
+        " AND subject = ? AND action IN ('rule set', 'rule remove') ORDER BY log_index DESC",
+        (scope, pattern),
+    ).fetchall()
+    query = f"SELECT record FROM policies WHERE {_KEY}"
+    for index, time_ms, action, detail in rows:
+        if action == "rule remove":
+            yield time_ms, Rule()
+        elif stored := connection.execute(query, _key(index)).fetchone():
+            yield time_ms, Rule.FromString(stored[0])
+        else:  # set below RULE_VERSION_LEVEL, when only the summary was stored
+            yield time_ms, text_format.Parse(detail, Rule(), allow_unknown_field=True)
+
+
+def _key(log_index: int) -> tuple[str, str, str]:
+    return _RULE_VERSION, f"{log_index:020}", ""

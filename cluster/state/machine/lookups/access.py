@@ -1,0 +1,375 @@
+"""Reads of the directory's tables for users and their rights (schema/access.py).
+
+Every function needs a state that has these tables. The lookups that a
+request makes go by primary keys, so their cost does not depend on the number of users or grants.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterator
+from sqlite3 import Connection
+from typing import NamedTuple
+
+from quorepo.cluster.state.machine.schema.access import (
+    OPENPGP_CERTIFICATE,
+    OPENPGP_DIGEST_BYTES,
+    OPENPGP_KEY,
+)
+
+_SCOPES_MAX = 5000
+_PAGE = 1000
+
+# ruff: noqa: S608 - only constants are put into the queries
+
+
+class UserRow(NamedTuple):
+    """A user account: a row of `users`."""
+
+    name: str
+    disabled: int
+    created_ms: int
+
+
+class CredentialRow(NamedTuple):
+    """A user's token or key, identified by its digest: a row of `credentials`."""
+
+    digest: bytes
+    user: str
+    kind: str
+    label: str
+    created_ms: int
+    expires_ms: int
+    used_ms: int
+
+    @property
+    def is_openpgp(self) -> bool:
+        """Whether this is an OpenPGP key, which only signs and cannot log in."""
+        return len(self.digest) == OPENPGP_DIGEST_BYTES
+
+
+class GrantRow(NamedTuple):
+    """The role of a user or group on a repository or folder: a row of `grants`."""
+
+    subject: str
+    scope: str
+    role: str
+
+
+class PolicyRow(NamedTuple):
+    """A named setting of a repository or folder, such as a rule: a row of `policies`."""
+
+    scope: str
+    name: str
+    record: bytes
+
+
+def usable_credentials(connection: Connection, kind: str, start: bytes) -> list[CredentialRow]:
+    """The credentials of enabled users whose digest begins with `start`."""
+    rows = connection.execute(
+        "SELECT credentials.* FROM credentials JOIN users ON name = user"
+        " WHERE digest BETWEEN ? AND ? AND kind = ? AND NOT disabled",
+        (start, start.ljust(32, b"\xff"), kind),
+    )
+    return [CredentialRow._make(row) for row in rows]
+
+
+def commit_keys(
+    connection: Connection, key_ids: Collection[str], now_ms: int
+) -> list[tuple[str, bytes]]:
+    """(id, OpenPGP certificate) for the unexpired keys of enabled users among these ids. An SSH
+    key has its digest as its id, and an empty certificate."""
+    query = (
+        "SELECT k.record, c.record FROM policies k CROSS JOIN policies c"
+        " ON c.kind = ? AND c.scope = '/' AND c.name = hex(k.record)"
+        " WHERE k.kind = ? AND k.scope = '/' AND k.name BETWEEN ? AND ?"
+    )
+    found = []
+    for key_id in key_ids:
+        values = OPENPGP_CERTIFICATE, OPENPGP_KEY, f"{key_id}/", f"{key_id}/~"
+        for digest, content in [(bytes.fromhex(key_id), b""), *connection.execute(query, values)]:
+            for row in usable_credentials(connection, "key", digest):
+                if row.digest == digest and not 0 < row.expires_ms <= now_ms:
+                    found.append((key_id, content))
+    return found
+
+
+def certificate_of(connection: Connection, name: str, digest: bytes) -> list[tuple[bytes, int]]:
+    """A user's OpenPGP certificate with this fingerprint, and the credential's `expires_ms`."""
+    return connection.execute(
+        "SELECT record, expires_ms FROM credentials CROSS JOIN policies p"
+        " ON p.kind = ? AND scope = '/' AND name = hex(digest) WHERE user = ? AND digest = ?",
+        (OPENPGP_CERTIFICATE, name, digest),
+    ).fetchall()
+
+
+def owner_of(connection: Connection, digest: bytes) -> list[str]:
+    """The user that has this credential, usable or not."""
+    query = "SELECT user FROM credentials WHERE digest = ?"
+    return [name for (name,) in connection.execute(query, (digest,))]
+
+
+def publications(connection: Connection, scopes: tuple[str, ...], since_ms: int) -> list[int]:
+    """The times after `since_ms` of the changes that may have made a repository with these scopes
+    public. Reads as much history as that time has."""
+    rows = connection.execute(
+        "SELECT time_ms FROM access_history WHERE log_index > coalesce((SELECT log_index"
+        " FROM access_history WHERE time_ms <= ? ORDER BY log_index DESC LIMIT 1), 0)"
+        " AND scope IN (SELECT value FROM json_each(?))"
+        " AND (subject = '@anyone' OR action IN ('rename', 'release'))",
+        (since_ms, json.dumps(scopes)),
+    )
+    return [time_ms for (time_ms,) in rows]
+
+
+def credentials_of(connection: Connection, name: str) -> list[CredentialRow]:
+    """A user's tokens and keys, the oldest first."""
+    query = "SELECT * FROM credentials WHERE user = ? ORDER BY created_ms, digest"
+    return [CredentialRow._make(row) for row in connection.execute(query, (name,))]
+
+
+def user(connection: Connection, name: str) -> list[UserRow]:
+    """The user of this name."""
+    rows = connection.execute("SELECT * FROM users WHERE name = ?", (name,))
+    return [UserRow._make(row) for row in rows]
+
+
+def users(connection: Connection, group: str, after: str, limit: int) -> list[UserRow]:
+    """A page of a group's members by name; of all users if `group` is empty."""
+    query = "SELECT * FROM users WHERE name > :after ORDER BY name LIMIT :limit"
+    if group:
+        query = (
+            "SELECT users.* FROM group_members JOIN users ON name = user"
+            " WHERE group_name = :group AND user > :after ORDER BY user LIMIT :limit"
+        )
+    rows = connection.execute(query, {"group": group, "after": after, "limit": limit})
+    return [UserRow._make(row) for row in rows]
+
+
+def groups(connection: Connection, after: str, limit: int) -> list[tuple[str, int]]:
+    """A page of groups by name, each with its number of members."""
+    return connection.execute(
+        "SELECT group_name, count(*) FROM group_members WHERE group_name > ?"
+        " GROUP BY group_name ORDER BY group_name LIMIT ?",
+        (after, limit),
+    ).fetchall()
+
+
+def groups_of(connection: Connection, name: str) -> list[str]:
+    """The groups that a user is in."""
+    query = "SELECT group_name FROM group_members WHERE user = ? ORDER BY group_name"
+    return [group for (group,) in connection.execute(query, (name,))]
+
+
+def grants_on(
+    connection: Connection, subjects: tuple[str, ...], scopes: tuple[str, ...]
+) -> list[GrantRow]:
+    """The grants of these subjects on exactly these scopes."""
+    rows = connection.execute(
+        "SELECT subject, scope, role FROM json_each(?) AS a CROSS JOIN json_each(?) AS b"
+        " CROSS JOIN grants ON subject = a.value AND scope = b.value",
+        (json.dumps(subjects), json.dumps(scopes)),
+    )
+    return [GrantRow._make(row) for row in rows]
+
+
+def scopes_below(connection: Connection, path: str, kind: str = "") -> list[str] | None:
+    """Returns the scopes at or below a path that may have a policy of this kind, or else a grant.
+
+    Returns None for a large folder, which may have more repositories than the site has such rows.
+    """
+    if path == "/":
+        return None
+    rows = connection.execute(
+        "SELECT repository_id FROM paths WHERE path BETWEEN :path AND CAST(:end AS TEXT) UNION ALL"
+        f" SELECT scope FROM {'policies WHERE kind = :kind AND' if kind else 'grants WHERE'}"
+        f" scope BETWEEN :path AND CAST(:end AS TEXT) LIMIT {_SCOPES_MAX}",
+        {"path": path, "end": path.encode() + b"\xff" * path.endswith("/"), "kind": kind},
+    ).fetchall()
+    return [scope for (scope,) in rows] if len(rows) < _SCOPES_MAX else None
+
+
+def _source(table: str, scopes: Collection[str] | None) -> tuple[str, list[str]]:
+    """Returns a FROM clause for a table's rows on these scopes, or on all, and its parameters."""
+    if scopes is None:
+        return table, []
+    clause = f"(SELECT value FROM json_each(?)) CROSS JOIN {table} ON scope = value"
+    return clause, [json.dumps([*{*scopes}])]
+
+
+def grants_below(
+    connection: Connection, path: str, subject: str, after: tuple[str, str], limit: int
+) -> list[tuple[GrantRow, str]]:
+    """A page of the grants on `path` and below it, by (subject, scope), each with its path."""
+    start = path.removeprefix("/") if path.endswith("/") else None
+    grants, only = _source("grants", scopes_below(connection, path))
+    rows = connection.execute(
+        "SELECT subject, scope, role, coalesce(path, scope) AS shown"
+        f" FROM {grants} LEFT JOIN paths ON repository_id = scope"
+        " WHERE (subject, scope) > (?, ?) AND subject <= ?"
+        " AND (shown = ? OR substr(shown, 1, length(?)) = ?) ORDER BY subject, scope LIMIT ?",
+        (*only, *max(after, (subject, "")), subject or "\x7f", path, start, start, limit),
+    )
+    return [(GrantRow._make(row[:3]), row[3]) for row in rows]
+
+
+def grantees_around(
+    connection: Connection, path: str, scopes: tuple[str, ...], after: tuple[str, ...], limit: int
+) -> list[tuple[GrantRow, str, str]]:
+    """Returns a page of (grant, its path, user) for the grants on `scopes` and below `path`.
+
+    A group's grant has a row for each member. The order is (subject, scope, user).
+    """
+    start = path.removeprefix("/") if path.endswith("/") else None
+    below = scopes_below(connection, path)
+    grants, only = _source("grants", None if below is None else [*scopes, *below])
+    rows = connection.execute(
+        "SELECT subject, scope, role, coalesce(path, scope) AS shown, coalesce(user, subject) AS n"
+        f" FROM {grants} LEFT JOIN paths ON repository_id = scope"
+        " LEFT JOIN group_members ON group_name = subject"
+        " WHERE (subject, scope) >= (?, ?) AND (subject, scope, n) > (?, ?, ?)"
+        " AND (scope IN (SELECT value FROM json_each(?)) OR substr(shown, 1, length(?)) = ?)"
+        " ORDER BY subject, scope, n LIMIT ?",
+        (*only, *after[:2], *after, json.dumps(scopes), start, start, limit),
+    )
+    return [(GrantRow._make(row[:3]), row[3], row[4]) for row in rows]
+
+
+def admins_on(connection: Connection, scopes: tuple[str, ...]) -> list[str]:
+    """Returns the users and groups that are granted `admin` on exactly these scopes."""
+    grants, only = _source("grants", scopes)
+    query = f"SELECT subject FROM {grants} WHERE role = 'admin'"
+    return [subject for (subject,) in connection.execute(query, only)]
+
+
+def related_names(connection: Connection, subject: str) -> list[str]:
+    """Returns a user with its groups, or a group's members with all of their groups."""
+    members = [row.name for row in users(connection, subject, "", -1)] or [subject]
+    return [name for member in members for name in (member, *groups_of(connection, member))]
+
+
+def folder_policies_around(
+    connection: Connection, kind: str, path: str, scopes: tuple[str, ...]
+) -> list[PolicyRow]:
+    """Returns the policies of a kind on the folders among `scopes` and below `path`."""
+    if path == "/":
+        return policies_on_folders(connection, kind)
+    folders = {scope for scope in scopes if scope.endswith("/")}
+    if path.endswith("/"):
+        query = "SELECT scope FROM policies WHERE kind = ? AND scope > ? AND scope < ?"
+        end = f"{path[:-1]}0"  # "0" follows "/"
+        folders.update(scope for (scope,) in connection.execute(query, (kind, path, end)))
+    return policies_on(connection, kind, tuple(sorted(folders)))
+
+
+def paths_of(connection: Connection, repository_id: str) -> list[str]:
+    """The path that a repository has now."""
+    query = "SELECT path FROM paths WHERE repository_id = ?"
+    return [path for (path,) in connection.execute(query, (repository_id,))]
+
+
+def policies_on_folders(connection: Connection, kind: str) -> list[PolicyRow]:
+    """The policies of a kind, except those on single repositories."""
+    query = "SELECT scope FROM policies WHERE kind = ? AND substr(scope, -1) = '/'"
+    scopes = {scope for (scope,) in connection.execute(query, (kind,))}
+    return policies_on(connection, kind, tuple(sorted(scopes)))
+
+
+def policies_on(connection: Connection, kind: str, scopes: tuple[str, ...]) -> list[PolicyRow]:
+    """The rules or callbacks on exactly these scopes."""
+    rows = connection.execute(
+        "SELECT scope, name, record FROM json_each(?) CROSS JOIN policies"
+        " ON kind = ? AND scope = value",
+        (json.dumps(scopes), kind),
+    )
+    return [PolicyRow._make(row) for row in rows]
+
+
+def bindings_containing(connection: Connection, texts: tuple[str, ...]) -> list[PolicyRow]:
+    """Returns the bindings whose record contains one of the texts, to save parsing the others."""
+    rows = connection.execute(
+        "SELECT DISTINCT scope, name, record FROM json_each(?) CROSS JOIN policies"
+        " ON kind = 'binding' AND instr(record, CAST(value AS BLOB))",
+        (json.dumps(texts),),
+    )
+    return [PolicyRow._make(row) for row in rows]
+
+
+def policy_scopes(connection: Connection, kind: str, after: str, limit: int) -> list[str]:
+    """Returns a page of the scopes that have a policy of this kind."""
+    query = "SELECT DISTINCT scope FROM policies WHERE kind = ? AND scope > ? ORDER BY 1 LIMIT ?"
+    return [scope for (scope,) in connection.execute(query, (kind, after, limit))]
+
+
+def policy_scope_pages(connection: Connection, kind: str) -> Iterator[list[str]]:
+    """Yields all pages of `policy_scopes`."""
+    page = [""]
+    while page := policy_scopes(connection, kind, page[-1], _PAGE):
+        yield page
+
+
+def policies_with_paths(
+    connection: Connection, kind: str, scopes: Collection[str]
+) -> list[tuple[str, PolicyRow]]:
+    """Returns (path, policy) for the policies of a kind on these scopes.
+
+    A deleted repository's path is empty.
+    """
+    policies, only = _source("policies", scopes)
+    rows = connection.execute(
+        "SELECT coalesce(path, iif(scope LIKE '%/', scope, '')), scope, name, record"
+        f" FROM {policies} LEFT JOIN paths ON repository_id = scope WHERE kind = ? ORDER BY 1, 3",
+        (*only, kind),
+    )
+    return [(path, PolicyRow._make(row)) for path, *row in rows]
+
+
+def issuer(connection: Connection, name: str) -> list[bytes]:
+    """Returns a list with the named issuer's record; empty if there is no such issuer."""
+    query = "SELECT record FROM issuers WHERE name = ?"
+    return [record for (record,) in connection.execute(query, (name,))]
+
+
+def issuers(connection: Connection) -> list[bytes]:
+    """The records of all issuers, by name."""
+    return [record for (record,) in connection.execute("SELECT record FROM issuers ORDER BY name")]
+
+
+def policies_around(
+    connection: Connection,
+    kind: str,
+    path: str,
+    scopes: tuple[str, ...],
+    after: tuple[str, str],
+    limit: int,
+) -> list[tuple[str, str, bytes]]:
+    """A page of the policies on `scopes` and below `path`, as (path, name, record)."""
+    start = path.removeprefix("/") if path.endswith("/") else None
+    below = scopes_below(connection, path, kind)
+    policies, only = _source("policies", None if below is None else [*scopes, *below])
+    return connection.execute(
+        "SELECT coalesce(path, scope) AS shown, name, record"
+        f" FROM {policies} LEFT JOIN paths ON repository_id = scope"
+        " WHERE kind = ? AND (path IS NOT NULL OR scope LIKE '%/') AND (shown, name) > (?, ?)"
+        " AND (scope IN (SELECT value FROM json_each(?)) OR substr(shown, 1, length(?)) = ?)"
+        " ORDER BY shown, name LIMIT ?",
+        (*only, kind, *after, json.dumps(scopes), start, start, limit),
+    ).fetchall()
+
+
+def revocations(connection: Connection, name: str, sub: str) -> list[int]:
+    """The times at which an issuer's tokens for `sub` were revoked."""
+    query = "SELECT revoked_ms FROM revocations WHERE issuer = ? AND sub IN ('', ?)"
+    return [revoked_ms for (revoked_ms,) in connection.execute(query, (name, sub))]
+
+
+def revocations_ahead(connection: Connection, name: str, sub: str) -> list[int]:
+    """The times that such revocations had before log time was set back. They still cover the
+    tokens that were valid at those times, which an issuer with the same wrong clock has signed."""
+    query = "SELECT revoked_ms FROM revocations WHERE issuer > ? AND issuer < ? AND sub IN ('', ?)"
+    return [row[0] for row in connection.execute(query, (f"{name} ", f"{name}!", sub))]
+
+
+def signing_key(connection: Connection) -> list[bytes]:
+    """The cluster's key for tokens and bundle URLs."""
+    return [key for (key,) in connection.execute("SELECT key FROM signing_key")]

@@ -1,0 +1,46 @@
+"""Looks up when users' tokens and keys expire. Only reads."""
+
+from __future__ import annotations
+
+import math
+from sqlite3 import Connection
+from typing import NamedTuple
+
+from quorepo.cluster.state.machine.lookups.access import UserRow, credentials_of
+from quorepo.cluster.state.machine.schema.access import VALID_SINCE
+
+_EXPIRING = (
+    "FROM credentials CROSS JOIN users ON name = user"
+    " WHERE expires_ms > ? AND expires_ms <= ? AND NOT disabled"
+)
+
+
+class LoginPeriod(NamedTuple):
+    """The latest period in which a user has a valid token or SSH key without a gap."""
+
+    since_ms: int
+    until_ms: float  # infinite if a credential never expires; 0 if the user has none
+
+
+def login_period(connection: Connection, user: str) -> list[LoginPeriod]:
+    """Returns one row with the user's period."""
+    logins = (row for row in credentials_of(connection, user) if not row.is_openpgp)
+    until_ms = max((row.expires_ms or math.inf for row in logins), default=0)
+    # This is read last, because the caller may have no transaction, and must not miss a gap.
+    query = "SELECT record FROM policies WHERE kind = ? AND scope = '/' AND name = ?"
+    since = connection.execute(query, (VALID_SINCE, user)).fetchone()
+    return [LoginPeriod(int(since[0]) if since else 0, until_ms)]
+
+
+def expiring_users(
+    connection: Connection, from_ms: int, to_ms: int, after: str, limit: int
+) -> list[UserRow]:
+    """Returns a page of the enabled users who have a credential that expires in this period."""
+    query = f"SELECT DISTINCT users.* {_EXPIRING} AND +name > ? ORDER BY name LIMIT ?"
+    return [UserRow._make(row) for row in connection.execute(query, (from_ms, to_ms, after, limit))]
+
+
+def expiring_count(connection: Connection, from_ms: int, to_ms: int, life_ms: int) -> list[int]:
+    """Counts enabled users' credentials that expire in this period, after more than `life_ms`."""
+    query = f"SELECT count(*) {_EXPIRING} AND expires_ms - credentials.created_ms > ?"
+    return list(connection.execute(query, (from_ms, to_ms, life_ms)).fetchone())

@@ -1,0 +1,45 @@
+"""Reads the expiry times of repositories that are not deleted. Pure, see apply.py."""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from quorepo.cluster.state.machine.schema.formats import WORK_FORMAT, has_format
+
+_ROWS = "SELECT end_ms, repository_id, actor, admin_of FROM ends WHERE is_living"
+
+
+class ExpiryRow(NamedTuple):
+    """A repository's expiry: when it is to be deleted, and who decided that."""
+
+    end_ms: int
+    repository_id: str
+    actor: str
+    admin_of: str  # see `End` in log.proto
+
+
+def expiries_of(
+    connection: sqlite3.Connection, repository_ids: Sequence[str]
+) -> dict[str, ExpiryRow]:
+    """Returns the expiries of those repositories that have one."""
+    if not has_format(connection, WORK_FORMAT):
+        return {}
+    query = f"{_ROWS} AND repository_id IN (SELECT value FROM json_each(?))"  # noqa: S608
+    rows = map(ExpiryRow._make, connection.execute(query, (json.dumps(repository_ids),)))
+    return {row.repository_id: row for row in rows}
+
+
+def expiries_until(
+    connection: sqlite3.Connection, until_ms: int, after: tuple[int, str], limit: int
+) -> list[ExpiryRow]:
+    """Returns the expiries up to a time, earliest first. `after` is the last seen row's key."""
+    if not has_format(connection, WORK_FORMAT):
+        return []
+    query = (
+        f"{_ROWS} AND (end_ms, repository_id) > (?, ?) AND end_ms <= ?"
+        " ORDER BY end_ms, repository_id LIMIT ?"
+    )
+    return [*map(ExpiryRow._make, connection.execute(query, (*after, until_ms, limit)))]

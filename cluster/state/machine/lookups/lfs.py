@@ -1,0 +1,171 @@
+"""Queries about LFS files. They only read, and find nothing in a state of an older format."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Iterator, Sequence
+from sqlite3 import Connection
+from typing import NamedTuple
+
+from quorepo.cluster.state.machine.lookups.pack_table import PackLocation
+from quorepo.cluster.state.machine.schema.formats import LFS_FORMAT, has_format
+from quorepo.storage.disk.lfs_files import lfs_name
+from quorepo.storage.objectformat import ObjectFormat
+
+_OIDS_AT_ONCE = 500  # variables of one statement
+_PAGE_FILES = 1000
+_ROWS = "SELECT oid, size, arrived_ms FROM lfs_files WHERE repository_id = ?"
+# The rows of the repositories that live, or can be undeleted. CROSS JOIN: in this order.
+_HOLDERS = "FROM lfs_files AS f CROSS JOIN repositories AS r USING (repository_id)"
+_LIVE = "(r.deleted_ms IS NULL OR r.purge_ms > (SELECT log_time_ms FROM position))"
+
+
+class LfsRow(NamedTuple):
+    """An LFS file of a repository."""
+
+    oid: bytes
+    size: int
+    arrived_ms: int  # log time of the last upload
+
+
+class LfsTotals(NamedTuple):
+    """The number and the total size of a repository's LFS files."""
+
+    counter: int = 0  # grows with each change of the files
+    files: int = 0
+    bytes: int = 0
+    forked_bytes: int = 0  # the source's bytes at the fork
+
+
+def lfs_files_among(
+    connection: Connection, repository_id: str, oids: Iterable[bytes]
+) -> dict[bytes, LfsRow]:
+    """Those of the files that the repository has, by oid."""
+    if not has_format(connection, LFS_FORMAT):
+        return {}
+    return {
+        row[0]: LfsRow._make(row)
+        for some in _in_pieces(list(oids))
+        for row in connection.execute(
+            f"{_ROWS} AND oid IN ({', '.join('?' * len(some))})", (repository_id, *some)
+        )
+    }
+
+
+def lfs_files_page(
+    connection: Connection,
+    repository_id: str,
+    after: bytes = b"",
+    limit: int = _PAGE_FILES,
+    since_ms: int = 0,
+) -> list[LfsRow]:
+    """Returns a page of the repository's files by oid, of those that arrived from `since_ms` on."""
+    if not has_format(connection, LFS_FORMAT):
+        return []
+    query = f"{_ROWS} AND oid > ? AND arrived_ms >= ? ORDER BY oid LIMIT ?"
+    rows = connection.execute(query, (repository_id, after, since_ms, limit))
+    return list(map(LfsRow._make, rows))
+
+
+def lfs_totals(connection: Connection, repository_id: str) -> LfsTotals:
+    """Returns the count and bytes of a repository's LFS files. Reads one row."""
+    if not has_format(connection, LFS_FORMAT):
+        return LfsTotals()
+    query = "SELECT counter, files, bytes, forked_bytes FROM lfs_totals WHERE repository_id = ?"
+    return LfsTotals(*connection.execute(query, (repository_id,)).fetchone() or ())
+
+
+def lfs_fingerprint(connection: Connection, repository_id: str) -> tuple[int, bytes]:
+    """The counter of the repository's files, and a digest that is equal on all replicas at that
+    counter; empty if the repository never had a file."""
+    totals = lfs_totals(connection, repository_id)
+    if not totals.counter:
+        return 0, b""
+    digest = hashlib.sha256(b"%d %d %d %d" % totals)
+    for row in connection.execute(f"{_ROWS} ORDER BY oid", (repository_id,)):
+        digest.update(b"%b %d %d " % row)
+    return totals.counter, digest.digest()
+
+
+# ---- the files of a whole group, as another kind of pack
+
+
+def live_lfs_page(
+    connection: Connection, after_oid: bytes = b"", only: bytes | None = None
+) -> list[PackLocation]:
+    """The next files that a living or undeletable repository has, by oid; or `only` that file.
+    Each comes once, with one of its repositories. Empty at the end."""
+    if not has_format(connection, LFS_FORMAT):
+        return []
+    rows = connection.execute(
+        f"SELECT min(repository_id), r.object_format, oid, size {_HOLDERS} WHERE {_LIVE}"
+        f" AND oid > ? {'' if only is None else 'AND oid = ?'} GROUP BY oid ORDER BY oid LIMIT ?",
+        (after_oid, *(() if only is None else (only,)), _PAGE_FILES),
+    )
+    return [
+        PackLocation(holder, ObjectFormat.from_number(number), lfs_name(oid), b"", size, 0)
+        for holder, number, oid, size in rows
+    ]
+
+
+def live_lfs_files(connection: Connection) -> Iterator[PackLocation]:
+    """Yields each LFS file once that belongs to a repository that is live or can be undeleted."""
+    after = b""
+    while page := live_lfs_page(connection, after):
+        yield from page
+        after = page[-1].digest[1:]
+
+
+def live_lfs_rows(
+    connection: Connection, repository_id: str | None = None
+) -> Iterator[tuple[str, LfsRow]]:
+    """The files of all living or undeletable repositories, or of one, by oid; a shared file comes
+    with each of its repositories."""
+    if not has_format(connection, LFS_FORMAT):
+        return
+    only, values = (
+        ("", ()) if repository_id is None else ("AND repository_id = ?", (repository_id,))
+    )
+    query = f"SELECT repository_id, oid, size, arrived_ms {_HOLDERS} WHERE {_LIVE} {only}"
+    for holder, *row in connection.execute(f"{query} ORDER BY oid, repository_id", values):
+        yield holder, LfsRow._make(row)
+
+
+def live_lfs_totals(connection: Connection) -> tuple[int, int]:
+    """How many files `live_lfs_files` gives, and their bytes. SQLite reads the whole table."""
+    if not has_format(connection, LFS_FORMAT):
+        return 0, 0
+    count, size = connection.execute(
+        "SELECT count(*), coalesce(sum(size), 0)"  # noqa: S608
+        f" FROM (SELECT size {_HOLDERS} WHERE {_LIVE} GROUP BY oid)"
+    ).fetchone()
+    return count, size
+
+
+def disposable_lfs_files(
+    connection: Connection, among: Sequence[bytes], horizon_ms: int, first_index: int
+) -> dict[bytes, int]:
+    """The files `among` these that no repository needs, and that none has lost after log time
+    `horizon_ms` or by an entry after `first_index`. A purge has no such retention.
+
+    Each comes with the log time of its last purge or erasure, or 0.
+    """
+    if not has_format(connection, LFS_FORMAT):
+        return dict.fromkeys(among, 0)
+    removed = "FROM removed_lfs_files LEFT JOIN purged USING (repository_id) WHERE oid = column1"
+    return {
+        oid: purged_ms or 0
+        for some in _in_pieces(among)
+        for oid, purged_ms in connection.execute(
+            f"SELECT column1, (SELECT max(coalesce(time_ms, max(0, -removed_ms))) {removed})"  # noqa: S608
+            f" FROM (VALUES {', '.join(['(?)'] * len(some))}) WHERE NOT EXISTS"
+            f" (SELECT 1 {_HOLDERS} WHERE oid = column1 AND ({_LIVE} OR r.deleted_ms > ?))"
+            f" AND NOT EXISTS (SELECT 1 {removed}"
+            " AND (removed_ms > ? AND time_ms IS NULL OR removed_index > ?))",
+            (*some, horizon_ms, horizon_ms, first_index),
+        )
+    }
+
+
+def _in_pieces(oids: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
+    return (oids[start : start + _OIDS_AT_ONCE] for start in range(0, len(oids), _OIDS_AT_ONCE))

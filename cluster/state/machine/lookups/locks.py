@@ -1,0 +1,81 @@
+"""Queries about the locks of Git LFS. They only read, and find nothing in an older state."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from sqlite3 import Connection
+from typing import NamedTuple
+
+from quorepo.cluster.state.machine.schema.formats import LFS_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.recovery import group_cut
+
+_ROWS = "SELECT lock_id, path, owner, locked_ms FROM lfs_locks WHERE repository_id = ?"
+
+
+class LockRow(NamedTuple):
+    """A Git LFS lock on a path, which holds in all branches of one repository."""
+
+    lock_id: str
+    path: str
+    owner: str
+    locked_ms: int  # log time
+
+
+def find_lock(
+    connection: Connection, repository_id: str, lock_id: str = "", path: str = ""
+) -> LockRow | None:
+    """The lock that has this id, or this path; both if both are given."""
+    if not has_format(connection, LFS_FORMAT):
+        return None
+    query = f"{_ROWS} AND {'lock_id' if lock_id else 'path'} = ?"
+    row = connection.execute(query, (repository_id, lock_id or path)).fetchone()
+    return LockRow._make(row) if row and path in ("", row[1]) else None
+
+
+def locks_from(
+    connection: Connection, repository_id: str, first_path: str = "", limit: int = -1
+) -> list[LockRow]:
+    """The repository's locks in the order of their paths."""
+    if not has_format(connection, LFS_FORMAT):
+        return []
+    query = f"{_ROWS} AND path >= ? ORDER BY path LIMIT ?"
+    return list(map(LockRow._make, connection.execute(query, (repository_id, first_path, limit))))
+
+
+def lock_counts(connection: Connection, owners: set[str]) -> list[tuple[str, str, int]]:
+    """Returns (repository id, owner, count) for the locks of each `NAME` and `NAME:LABEL`."""
+    if not has_format(connection, LFS_FORMAT):
+        return []
+    query = (
+        "SELECT repository_id, owner, count(*) FROM lfs_locks WHERE owner >= ?1"
+        " AND owner < ?1 || ';' AND (owner = ?1 OR owner >= ?1 || ':') GROUP BY 2, 1"
+    )
+    return [row for owner in sorted(owners) for row in connection.execute(query, (owner,))]
+
+
+def locks_fingerprint(connection: Connection, repository_id: str) -> tuple[int, bytes]:
+    """A log index since which the repository's locks have not changed, and a digest that is equal
+    on all replicas that give this index; empty in an older state.
+
+    The index is that of the last change. If the history has lost that change, it is the cut's.
+    """
+    if not has_format(connection, LFS_FORMAT):
+        return 0, b""
+    query = "SELECT max(log_index) FROM access_history WHERE scope = ?"
+    index = connection.execute(query, (repository_id,)).fetchone()[0] or group_cut(connection)[0]
+    digest = hashlib.sha256()
+    for row in connection.execute(f"{_ROWS} ORDER BY path", (repository_id,)):
+        digest.update(json.dumps(row).encode())
+    return index, digest.digest()
+
+
+def uses_lfs(connection: Connection, repository_id: str) -> bool:
+    """Whether the repository has a lock, or ever had a file. Every push asks this."""
+    if not has_format(connection, LFS_FORMAT):
+        return False
+    query = (
+        "SELECT 1 FROM lfs_totals WHERE repository_id = ?1"
+        " UNION ALL SELECT 1 FROM lfs_locks WHERE repository_id = ?1 LIMIT 1"
+    )
+    return connection.execute(query, (repository_id,)).fetchone() is not None

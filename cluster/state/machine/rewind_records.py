@@ -1,0 +1,44 @@
+"""Reads when log time was set back, and the history that this changes. Pure, see apply.py."""
+
+from __future__ import annotations
+
+from sqlite3 import Connection
+
+from quorepo.cluster.state.machine.schema.formats import (
+    ACCESS_FORMAT,
+    PATH_FORMAT,
+    RECOVERY_FORMAT,
+    has_format,
+)
+from quorepo.internal.v1 import log_pb2
+
+REWIND = "rewind"  # a kind in `policies`, in every group
+CLOCKS_AGREE_MS = 60_000
+
+
+def rewinds(connection: Connection) -> list[log_pb2.Rewind]:
+    """Returns the group's rewinds, oldest first."""
+    if not has_format(connection, RECOVERY_FORMAT):
+        return []
+    query = "SELECT record FROM policies WHERE kind = ? ORDER BY scope, name"
+    return [log_pb2.Rewind.FromString(record) for (record,) in connection.execute(query, (REWIND,))]
+
+
+def last_rewind(connection: Connection) -> log_pb2.Rewind:
+    """Returns the group's last rewind, or an empty record."""
+    return (rewinds(connection) or [log_pb2.Rewind()])[-1]
+
+
+def history(connection: Connection) -> str:
+    """Returns a query of the group's changes after log index `:after`, whatever their table."""
+    (group,) = connection.execute("SELECT group_id FROM position").fetchone()
+    scopes = {"transactions": "repository_id"}  # of the stored answers
+    if has_format(connection, ACCESS_FORMAT):
+        scopes["access_history"] = "scope" if group else "''"
+    if has_format(connection, PATH_FORMAT):
+        scopes["path_changes"] = "''"
+    return " UNION ALL ".join(
+        f"SELECT log_index, time_ms, request_id, {scope} AS scope FROM {table}"  # noqa: S608
+        " WHERE log_index > :after"
+        for table, scope in scopes.items()
+    )

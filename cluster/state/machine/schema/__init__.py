@@ -1,0 +1,1 @@
+"""The tables of each state format, and the migrations between the formats."""

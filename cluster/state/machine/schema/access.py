@@ -1,0 +1,106 @@
+"""The directory's tables for users and their rights: state format 3. Pure, see apply.py.
+
+The first `ChangeAccess` entry adds them. So every replica migrates at the same index, and only
+after all members know level 5; until then a snapshot can go to a program that knows only format 2.
+
+A scope is `/`, a path with a slash at its end, or a repository id.
+"""
+
+from __future__ import annotations
+
+OUTSIDE_LEVEL = 10  # of webhooks, mirrors, and issuers with bindings: rows of `policies`
+TENANT_LEVEL = 11  # of rules that ban, `SetPolicy.expected_digest`, and tokens that also read
+FORGE_LEVEL = 12  # of mirrored folders, and of rules and keys for signatures
+EVICTION_LEVEL = 14  # of caches that evict
+UNIQUE_WEBHOOK_LEVEL = 14  # of `SetPolicy.unique_url`
+CACHE_LEVEL = 13  # of folders on demand, and of `expected_digest` for a mirror's state
+KEY_UPDATE_LEVEL = 13  # of `AddCredential.replaces`
+RENEWAL_LEVEL = 14  # of `AddCredential.renews` and `VALID_SINCE`
+# A kind in `policies`, on the scope `/` and named by a user. Its record is the time, in decimal
+# milliseconds, since which the user has had a valid credential without a gap. No row: always.
+VALID_SINCE = "valid since"
+RULE = "rule"  # a kind in `policies`, named by its ref pattern
+MIRROR = "mirror"
+# Notes lie beside a mirror under its name. They end with it, and the history does not have them.
+MIRROR_STATE = "mirror state"
+MIRROR_ASKED = "mirror asked"  # its record is the log index of the last request for a run
+BINDING = "binding"  # a kind in `policies`, on the scope `/` and with the name ISSUER/BINDING
+# Kinds in `policies`. A webhook's name is its id, and the name of a skip is WEBHOOK/DELIVERY.
+WEBHOOK, WEBHOOK_SKIP = "webhook", "webhook skip"
+WEBHOOK_CURSOR, WEBHOOK_STATE = "webhook cursor", "webhook state"
+# Kinds in `policies`, on the scope `/`, that end with their credential. A certificate is named by
+# its FINGERPRINT. Each of its keys has a row KEY_ID/FINGERPRINT, whose record is the digest.
+OPENPGP_CERTIFICATE, OPENPGP_KEY = "openpgp certificate", "openpgp key"
+OPENPGP_DIGEST_BYTES = 20  # its fingerprint; the digests of other credentials have 32 bytes
+ID_BYTES = 8  # the start of a credential's digest names it among the credentials of its user
+
+STATEMENTS = (
+    """CREATE TABLE users (
+        name        TEXT PRIMARY KEY,
+        disabled    INTEGER NOT NULL,
+        created_ms  INTEGER NOT NULL
+    ) STRICT, WITHOUT ROWID""",
+    """CREATE TABLE credentials (
+        digest      BLOB PRIMARY KEY,   -- SHA-256 of the token or the public key
+        user        TEXT NOT NULL,
+        kind        TEXT NOT NULL,      -- token, key
+        label       TEXT NOT NULL,
+        created_ms  INTEGER NOT NULL,
+        expires_ms  INTEGER NOT NULL,   -- 0: never
+        used_ms     INTEGER NOT NULL    -- a moment on the day of the last use; 0: never
+    ) STRICT, WITHOUT ROWID""",
+    "CREATE INDEX credentials_by_user ON credentials (user, digest)",
+    """CREATE TABLE group_members (
+        user        TEXT NOT NULL,
+        group_name  TEXT NOT NULL,      -- with its @
+        PRIMARY KEY (user, group_name)
+    ) STRICT, WITHOUT ROWID""",
+    "CREATE INDEX group_members_by_group ON group_members (group_name, user)",
+    """CREATE TABLE grants (
+        subject  TEXT NOT NULL,         -- a user, @group or @anyone
+        scope    TEXT NOT NULL,
+        role     TEXT NOT NULL,
+        PRIMARY KEY (subject, scope)
+    ) STRICT, WITHOUT ROWID""",
+    "CREATE INDEX grants_by_scope ON grants (scope, subject)",
+    """CREATE TABLE ended_grants (      -- of deleted repositories; they only filter events
+        subject  TEXT NOT NULL,
+        scope    TEXT NOT NULL,
+        role     TEXT NOT NULL,
+        PRIMARY KEY (subject, scope)
+    ) STRICT, WITHOUT ROWID""",
+    "CREATE INDEX ended_grants_by_scope ON ended_grants (scope, subject)",
+    """CREATE TABLE policies (
+        kind    TEXT NOT NULL,          -- rule, callback
+        scope   TEXT NOT NULL,
+        name    TEXT NOT NULL,          -- a rule's ref pattern
+        record  BLOB NOT NULL,          -- a serialized quorepo.v1.Rule or SetCallbackRequest
+        PRIMARY KEY (kind, scope, name)
+    ) STRICT, WITHOUT ROWID""",
+    """CREATE TABLE issuers (
+        name    TEXT PRIMARY KEY,
+        record  BLOB NOT NULL           -- a serialized quorepo.v1.Issuer
+    ) STRICT, WITHOUT ROWID""",
+    """CREATE TABLE revocations (       -- outlive their issuer, which may be added again
+        issuer      TEXT NOT NULL,
+        sub         TEXT NOT NULL,      -- empty: all
+        revoked_ms  INTEGER NOT NULL,
+        PRIMARY KEY (issuer, sub)
+    ) STRICT, WITHOUT ROWID""",
+    """CREATE TABLE signing_key (
+        singleton  INTEGER PRIMARY KEY CHECK (singleton = 1),
+        key        BLOB NOT NULL
+    ) STRICT""",
+    """CREATE TABLE access_history (
+        log_index   INTEGER PRIMARY KEY,
+        time_ms     INTEGER NOT NULL,
+        actor       TEXT NOT NULL,
+        request_id  BLOB NOT NULL,
+        action      TEXT NOT NULL,
+        subject     TEXT NOT NULL,      -- the user, group, issuer or ref pattern that changed
+        scope       TEXT NOT NULL,      -- empty: the change has none
+        path        TEXT NOT NULL,      -- the scope as people named it then
+        detail      TEXT NOT NULL
+    ) STRICT""",
+    "CREATE INDEX access_history_by_scope ON access_history (scope, log_index)",
+)

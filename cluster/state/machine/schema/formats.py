@@ -1,0 +1,20 @@
+"""The formats of a group's state that log entries migrate to. Pure, see apply.py.
+
+A format has the tables of all earlier formats; migrations.py adds them.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+
+ACCESS_FORMAT = 3
+RECOVERY_FORMAT = 4
+PATH_FORMAT = 5
+LFS_FORMAT = 6
+WORK_FORMAT = 7
+TIER_FORMAT = 8
+
+
+def has_format(connection: sqlite3.Connection, number: int) -> bool:
+    """Returns whether the state has this format or a later one."""
+    return bool(connection.execute("PRAGMA user_version").fetchone()[0] >= number)

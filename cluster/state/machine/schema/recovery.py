@@ -1,0 +1,129 @@
+"""The tables for timelines, purges and cuts of the history: state format 4. Pure, see apply.py.
+
+A group's first command of level 6 adds them, so every replica migrates at the same index.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from typing import Literal, NamedTuple
+
+from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, RECOVERY_FORMAT, has_format
+
+FIRST_TIMELINE = 1
+
+HistoryTable = Literal["transactions", "access_history", "purged"]
+
+STATEMENTS = (
+    """CREATE TABLE timelines (            -- those after the first
+        number             INTEGER PRIMARY KEY,
+        log_index          INTEGER NOT NULL,   -- of the entry that began it
+        time_ms            INTEGER NOT NULL,
+        cause              TEXT NOT NULL,      -- restore, recover, promote
+        former_cluster_id  TEXT NOT NULL
+    ) STRICT""",
+    """CREATE TABLE purged (
+        repository_id  TEXT PRIMARY KEY,
+        log_index      INTEGER NOT NULL,
+        time_ms        INTEGER NOT NULL,
+        actor          TEXT NOT NULL
+    ) STRICT, WITHOUT ROWID""",
+    "CREATE INDEX purged_by_index ON purged (log_index)",
+    """CREATE TABLE incarnations (         -- those that have ended
+        repository_id  TEXT NOT NULL,
+        incarnation    INTEGER NOT NULL,
+        last_counter   INTEGER NOT NULL,   -- higher counters belong to the lost branch
+        PRIMARY KEY (repository_id, incarnation)
+    ) STRICT, WITHOUT ROWID""",
+    """CREATE TABLE history_cut (          -- the newest row that left the group's history
+        singleton  INTEGER PRIMARY KEY CHECK (singleton = 1),
+        log_index  INTEGER NOT NULL,
+        time_ms    INTEGER NOT NULL
+    ) STRICT""",
+    """CREATE TABLE cut_repositories (     -- the newest transaction that left each repository
+        repository_id  TEXT PRIMARY KEY,
+        counter        INTEGER NOT NULL,
+        time_ms        INTEGER NOT NULL,
+        creator        TEXT NOT NULL,      -- the actor of its first transaction
+        to_empty       INTEGER NOT NULL    -- 1: it was a deletion; refs and packs are still there
+    ) STRICT, WITHOUT ROWID""",
+    "CREATE INDEX cut_repositories_to_empty ON cut_repositories (repository_id) WHERE to_empty",
+    """CREATE TABLE access_unused (        -- has its row until the first ChangeAccess
+        singleton  INTEGER PRIMARY KEY CHECK (singleton = 1)
+    ) STRICT""",
+)
+
+
+class RepositoryCut(NamedTuple):
+    """The newest transaction that was trimmed from a repository's history.
+
+    The revision that this transaction created can still be rebuilt from the remaining history.
+    """
+
+    counter: int
+    time_ms: int
+    creator: str
+
+
+def uses_access(connection: sqlite3.Connection) -> bool:
+    """Whether this state has applied a `ChangeAccess`. Format 4 has the tables in any case."""
+    if not has_format(connection, RECOVERY_FORMAT):
+        return has_format(connection, ACCESS_FORMAT)
+    return connection.execute("SELECT 1 FROM access_unused").fetchone() is None
+
+
+def current_timeline(connection: sqlite3.Connection) -> int:
+    """The number of the state's timeline. It is also the incarnation of every repository."""
+    if not has_format(connection, RECOVERY_FORMAT):
+        return FIRST_TIMELINE
+    return connection.execute("SELECT max(number) FROM timelines").fetchone()[0] or FIRST_TIMELINE
+
+
+def purged_repositories(connection: sqlite3.Connection) -> list[str]:
+    """The ids of the repositories that were removed for good."""
+    if not has_format(connection, RECOVERY_FORMAT):
+        return []
+    rows = connection.execute("SELECT repository_id FROM purged ORDER BY repository_id")
+    return [row[0] for row in rows]
+
+
+def retention_horizon_ms(connection: sqlite3.Connection, now_ms: int, retention_ms: int) -> int:
+    """The log time up to which a retention is over. A restore starts every retention again."""
+    horizon_ms = max(0, now_ms - retention_ms)
+    query = "SELECT 1 FROM timelines WHERE cause = 'restore' AND time_ms > ?"
+    if (
+        has_format(connection, RECOVERY_FORMAT)
+        and connection.execute(query, (horizon_ms,)).fetchone()
+    ):
+        return 0
+    return horizon_ms
+
+
+def whole_entries(
+    connection: sqlite3.Connection, table: HistoryTable, first_index: int, count: int
+) -> sqlite3.Cursor:
+    """Selects `count` history rows from `first_index` on, plus the rest of the last log entry."""
+    order = "log_index, repository_id, counter" if table == "transactions" else "log_index"
+    return connection.execute(
+        f"SELECT * FROM {table} WHERE log_index BETWEEN ?1 AND coalesce("  # noqa: S608
+        f" (SELECT log_index FROM {table} WHERE log_index >= ?1"
+        "  ORDER BY log_index LIMIT 1 OFFSET ?2),"
+        f" (SELECT max(log_index) FROM {table})) ORDER BY {order}",
+        (first_index, count - 1),
+    )
+
+
+def group_cut(connection: sqlite3.Connection) -> tuple[int, int]:
+    """(log index, log time) of the newest row that was cut from the history; zeros if none was."""
+    if not has_format(connection, RECOVERY_FORMAT):
+        return 0, 0
+    return connection.execute("SELECT log_index, time_ms FROM history_cut").fetchone() or (0, 0)
+
+
+def repository_cut(connection: sqlite3.Connection, repository_id: str) -> RepositoryCut | None:
+    """Where a repository's history was cut; None if it is whole."""
+    if not has_format(connection, RECOVERY_FORMAT):
+        return None
+    query = "SELECT counter, time_ms, creator FROM cut_repositories WHERE repository_id = ?"
+    row = connection.execute(query, (repository_id,)).fetchone()
+    return None if row is None else RepositoryCut._make(row)

@@ -1,0 +1,100 @@
+"""Finds and deletes the rows of deleted repositories after their retention. Pure, see apply.py.
+
+The tombstone itself, the ref log and the audit stay.
+"""
+
+from __future__ import annotations
+
+import json
+from sqlite3 import Connection
+
+from quorepo.cluster.state.machine.effects import Applied, Context
+from quorepo.cluster.state.machine.schema.formats import (
+    LFS_FORMAT,
+    RECOVERY_FORMAT,
+    WORK_FORMAT,
+    has_format,
+)
+from quorepo.cluster.state.machine.schema.recovery import group_cut, retention_horizon_ms
+from quorepo.internal.v1 import log_pb2
+
+# ruff: noqa: S608 - only constants are put into the queries
+
+_ROWS_MAX = 2000  # for one entry
+_TABLES = (  # each with the format that added it, and its key within a repository
+    (0, "packs", "digest"),
+    (0, "refs", "name"),
+    (0, "removed_packs", "digest, removed_counter"),
+    (LFS_FORMAT, "lfs_files", "oid"),
+    (LFS_FORMAT, "lfs_totals", "repository_id"),
+    (LFS_FORMAT, "removed_lfs_files", "oid"),
+    (LFS_FORMAT, "lfs_locks", "path"),
+    (WORK_FORMAT, "landed_commits", "branch, pushed_oid"),
+    (WORK_FORMAT, "landing_turns", "branch, node"),
+    (WORK_FORMAT, "ends", "repository_id"),
+)
+_AMONG = "FROM json_each(?) CROSS JOIN repositories AS r ON repository_id = value"
+_EXPIRED = "deleted_ms <= ? AND coalesce(purge_ms, 0) <= ?"
+
+
+def _tables(connection: Connection) -> list[tuple[str, str]]:
+    return [(table, key) for since, table, key in _TABLES if has_format(connection, since)]
+
+
+def tombstones_after(connection: Connection, after: str, limit: int) -> list[str]:
+    """Returns the ids of the next tombstones."""
+    rows = connection.execute(
+        "SELECT repository_id FROM repositories INDEXED BY repositories_deleted"
+        " WHERE deleted_ms IS NOT NULL AND repository_id > ? ORDER BY repository_id LIMIT ?",
+        (after, limit),
+    )
+    return [key for (key,) in rows]
+
+
+def deleted_before(connection: Connection, among: list[str], horizon_ms: int) -> list[str]:
+    """Returns which of these repositories were deleted at or before a log time."""
+    query = f"SELECT repository_id {_AMONG} WHERE deleted_ms <= ?"
+    return [key for (key,) in connection.execute(query, (json.dumps(among), horizon_ms))]
+
+
+def unemptied(
+    connection: Connection, among: list[str], now_ms: int, horizon_ms: int
+) -> list[tuple[str, int]]:
+    """Returns those repositories of `deleted_before` that still have rows, each with whether
+    `empty` would delete them."""
+    has_rows = " OR ".join(
+        f"EXISTS (SELECT 1 FROM {table} WHERE repository_id = r.repository_id)"
+        for table, _ in _tables(connection)
+    )
+    return connection.execute(
+        f"SELECT repository_id, {_EXPIRED} {_AMONG} WHERE deleted_ms <= ?1 AND ({has_rows})",
+        (horizon_ms, now_ms, json.dumps(among)),
+    ).fetchall()
+
+
+def last_change_ms(connection: Connection) -> int:
+    """Returns the log time of the last entry that may have started a retention, or 0."""
+    tables = ["transactions", *(["timelines"] if has_format(connection, RECOVERY_FORMAT) else [])]
+    queries = (f"SELECT time_ms FROM {table} ORDER BY log_index DESC LIMIT 1" for table in tables)
+    times: list[int] = [time_ms for query in queries for (time_ms,) in connection.execute(query)]
+    return max([group_cut(connection)[1], *times])
+
+
+def empty(context: Context, command: log_pb2.EmptyTombstones) -> Applied:
+    """Deletes some rows of the named repositories, and skips those that are still retained."""
+    execute, tables, rows = context.connection.execute, _tables(context.connection), 0
+    horizon_ms = retention_horizon_ms(context.connection, context.time_ms, max(command.kept_ms, 0))
+    for repository_id in command.repository_ids[:_ROWS_MAX]:
+        # Without `purge_ms` it can never be undeleted, even if log time is set back.
+        retire = f"UPDATE repositories SET purge_ms = NULL WHERE {_EXPIRED} AND repository_id = ?"
+        if not execute(retire, (horizon_ms, context.time_ms, repository_id)).rowcount:
+            continue
+        for table, key in tables:
+            rows += execute(
+                f"DELETE FROM {table} WHERE (repository_id, {key}) IN (SELECT repository_id, {key}"
+                f" FROM {table} WHERE repository_id = ? ORDER BY {key} LIMIT ?)",
+                (repository_id, _ROWS_MAX - rows),
+            ).rowcount
+        if rows == _ROWS_MAX:
+            break
+    return Applied(log_pb2.Result(cut=log_pb2.CutResult(rows=rows, more=rows == _ROWS_MAX)))
