@@ -2,11 +2,12 @@
 
 Order of evaluation:
 
-1. Every update is checked against the state before the transaction: its name, then its expected
-old value. 2. Deletes that passed count as done, wherever they stand in the list: one push may
-replace `a` by `a/b`. 3. Updates that create a ref are taken in the order of the command. Each must
-not conflict with a ref that stays or
-   with one created before it: `a` and `a/b` can't both exist.
+1. Every update is checked against the state before the transaction: first whether its proposer
+   marked it as `refused`, then its name, then its expected old value, unless it has `any_old`.
+2. Deletes that passed count as done, wherever they stand in the list: one push may replace `a` by
+   `a/b`.
+3. Updates that create a ref are taken in the order of the command. Each must not conflict with a
+   ref that stays or with one created before it: `a` and `a/b` can't both exist.
 4. When the transaction is atomic and any update was refused, the others are ATOMIC_ABORTED.
 
 git evaluates the non-atomic case one command at a time, so there a delete only helps the creates
