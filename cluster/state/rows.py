@@ -26,7 +26,7 @@ class PackRow(NamedTuple):
     object_count: int
     thin_bytes: int  # where the part that travelled from the client ends
     thin_object_count: int
-    added_counter: int  # revision counter of the transaction that added it; 0: the fork
+    added_counter: int  # revision counter of the transaction that added it, or INHERITED_COUNTER
     arrived_ms: int = 0  # log time at which its youngest object was pushed
 
 

@@ -8,6 +8,7 @@ from sqlite3 import Connection
 from quorepo.cluster.state.lookups.history import former_paths
 from quorepo.cluster.state.machine.lookups.access import GrantRow, paths_of
 from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.policy_kinds import CALLBACK, RULE
 from quorepo.cluster.state.role_changes import Place
 
 
@@ -53,8 +54,8 @@ def rules_in(directory: Connection, scopes: Iterable[str]) -> set[tuple[str, str
     A callback's record is left out, since a new secret makes no other callback.
     """
     query = (
-        "SELECT scope, trim(kind || ' ' || name), iif(kind = 'rule', record, x'') FROM policies"
-        " WHERE kind IN ('rule', 'callback') AND scope = ?"
+        f"SELECT scope, trim(kind || ' ' || name), iif(kind = '{RULE}', record, x'') FROM policies"  # noqa: S608
+        f" WHERE kind IN ('{RULE}', '{CALLBACK}') AND scope = ?"
     )
     if not has_format(directory, ACCESS_FORMAT):
         return set()

@@ -17,15 +17,26 @@ from quorepo.cluster.state.machine.apply import load_position
 from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.lookups.access import GrantRow
-from quorepo.cluster.state.machine.schema.access import ID_BYTES, OPENPGP_CERTIFICATE
+from quorepo.cluster.state.machine.schema.access import ID_BYTES
 from quorepo.cluster.state.machine.schema.formats import RECOVERY_FORMAT
 from quorepo.cluster.state.machine.schema.migrations import migrate
 from quorepo.cluster.state.machine.schema.paths import is_temporary
+from quorepo.cluster.state.machine.schema.policy_kinds import (
+    BINDING,
+    CALLBACK,
+    MIRROR,
+    OPENPGP_CERTIFICATE,
+    PAST,
+    WEBHOOK,
+)
 from quorepo.cluster.state.machine.schema.recovery import FIRST_TIMELINE, group_cut
+from quorepo.cluster.state.machine.schema.special_values import NEVER_EXPIRES
 from quorepo.cluster.state.role_changes import Place, gains
 from quorepo.internal.v1 import access_pb2
 from quorepo.storage.errors import Rejected
 from quorepo.storage.git.signatures.signature_formats import with_revocations
+
+# ruff: noqa: S608 - only constants are put into the queries
 
 _Changes = Iterator[tuple[str, Message | None]]  # for people, and for the state machine
 
@@ -160,7 +171,8 @@ class _Comparison:
         )
         for row in self._lacking(query):
             user, kind, digest, expires_ms = row
-            if kind == "key" and expires_ms and self._later.execute(renewed, row).fetchone():
+            is_renewable = kind == "key" and expires_ms != NEVER_EXPIRES
+            if is_renewable and self._later.execute(renewed, row).fetchone():
                 continue  # it keeps its earlier expiry
             removal = access_pb2.RemoveCredential(user=user, kind=kind, id=digest[:ID_BYTES])
             if self._happened(f"{kind} remove", user, "", removal.id.hex()):
@@ -265,11 +277,12 @@ class _Comparison:
 
     def _bindings(self) -> _Changes:
         """Yields removals of the bindings removed or changed since: a change may narrow one."""
-        for name, _ in self._lacking("SELECT name, record FROM policies WHERE kind = 'binding'"):
+        query = f"SELECT name, record FROM policies WHERE kind = '{BINDING}'"
+        for name, _ in self._lacking(query):
             issuer = name.partition("/")[0]
             causes = (("binding set", name), ("binding remove", name), ("issuer remove", issuer))
             if any(self._happened(*cause) for cause in causes):
-                removal = access_pb2.SetPolicy(kind="binding", scope="/", name=name)
+                removal = access_pb2.SetPolicy(kind=BINDING, scope="/", name=name)
                 yield f"binding {name} is removed", removal
 
     def _issuers(self) -> _Changes:
@@ -293,7 +306,7 @@ class _Comparison:
         if self._lacking("SELECT key FROM signing_key") and self._happened("signing key rotate"):
             for key in access.signing_key(self._later):
                 yield "the signing key is replaced", access_pb2.SetSigningKey(key=key, replace=True)
-        query = "SELECT scope, record FROM policies WHERE kind = 'callback'"
+        query = f"SELECT scope, record FROM policies WHERE kind = '{CALLBACK}'"
         later = dict(self._later.execute(query).fetchall())
         for scope, then in self._lacking(query):
             kept = self._narrowing.callback(then, later.get(scope, b""))
@@ -301,7 +314,7 @@ class _Comparison:
             if kept != then and self._happened(action, "", scope):
                 # A command would refuse the callback of a deleted repository.
                 self._own.execute(
-                    "UPDATE policies SET record = ? WHERE kind = 'callback' AND scope = ?",
+                    f"UPDATE policies SET record = ? WHERE kind = '{CALLBACK}' AND scope = ?",
                     (kept, scope),
                 )
                 where = self._path(scope) or scope
@@ -310,13 +323,13 @@ class _Comparison:
     def _pasts(self) -> _Changes:
         """Closes a repository's earlier moments to readers if its `past` policy changed later. It
         deletes the policy, because closed is the default."""
-        query = "SELECT scope, record FROM policies WHERE kind = 'past'"
+        query = f"SELECT scope, record FROM policies WHERE kind = '{PAST}'"
         later = dict(self._later.execute(query).fetchall())
         for scope, _ in self._lacking(query):
             if ("past set", "", scope) in self._events or (self._descends and scope in later):
                 # A command would refuse a deleted repository.
                 self._own.execute(
-                    "DELETE FROM policies WHERE kind = 'past' AND scope = ?", (scope,)
+                    f"DELETE FROM policies WHERE kind = '{PAST}' AND scope = ?", (scope,)
                 )
                 yield f"the past of {self._path(scope) or scope} is closed to its readers", None
 
@@ -324,7 +337,10 @@ class _Comparison:
         """Removes the webhooks and mirrors that were removed later, and updates changed webhooks,
         whose old URL or secret may have been given up. A changed mirror stays, because it waits for
         an admin, and its refs must stay shut."""
-        query = "SELECT kind, scope, name, record FROM policies WHERE kind IN ('webhook', 'mirror')"
+        query = (
+            "SELECT kind, scope, name, record FROM policies"
+            f" WHERE kind IN ('{WEBHOOK}', '{MIRROR}')"
+        )
         there = {row[:3]: row[3] for row in self._later.execute(query)}
         for kind, scope, name, _ in self._lacking(query):
             later, what = there.get((kind, scope, name)), f"{kind} {name} on "
@@ -333,11 +349,11 @@ class _Comparison:
             if (f"{kind} remove", name, scope) in self._events or (self._descends and not later):
                 self._own.execute(  # with its notes and skips
                     "DELETE FROM policies WHERE kind GLOB ?1 || '*' AND scope = ?2"
-                    " AND (name = ?3 OR (?1 = 'webhook' AND name GLOB ?3 || '/*'))",
+                    f" AND (name = ?3 OR (?1 = '{WEBHOOK}' AND name GLOB ?3 || '/*'))",
                     (kind, scope, name),
                 )
                 yield f"{what} is removed", None
-            elif kind == "webhook" and later and self._happened("webhook set", name, scope):
+            elif kind == WEBHOOK and later and self._happened("webhook set", name, scope):
                 self._own.execute(
                     "UPDATE policies SET record = ? WHERE kind = ? AND scope = ? AND name = ?",
                     (later, kind, scope, name),

@@ -16,6 +16,7 @@ from quorepo.cluster.backup.restore.archived_access import (
 from quorepo.cluster.backup.restore.draft import Draft
 from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
 from quorepo.cluster.state.machine.lookups.access import admins_on, paths_of
+from quorepo.cluster.state.machine.schema.policy_kinds import CALLBACK, RULE
 from quorepo.cluster.state.role_changes import Place, gains
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetGrant
 
@@ -76,7 +77,7 @@ def _as_if_named(directory: Connection, key: str, path: str) -> Iterator[None]:
 
 def lost_rules(own: Connection, later: Connection, moves: Sequence[Move]) -> Iterator[str]:
     """Describes the rules and callbacks that were set later, or that a repository moved under."""
-    query = "SELECT DISTINCT scope FROM policies WHERE kind IN ('rule', 'callback')"
+    query = f"SELECT DISTINCT scope FROM policies WHERE kind IN ('{RULE}', '{CALLBACK}')"  # noqa: S608
     scopes = [scope for (scope,) in later.execute(query)]
     for scope, what, _ in rules_in(later, scopes) - rules_in(own, scopes):
         for path in [scope] if scope.endswith("/") else paths_of(own, scope):

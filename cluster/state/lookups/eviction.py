@@ -1,14 +1,12 @@
-"""Queries before and after a cache evicts a repository. They only read.
-
-The tombstone of an evicted repository has a `purge_ms` of at most 0.
-"""
+"""Queries before and after a cache evicts a repository. They only read."""
 
 from __future__ import annotations
 
 from sqlite3 import Connection
 
-from quorepo.cluster.state.machine.schema.access import MIRROR_STATE
 from quorepo.cluster.state.machine.schema.formats import LFS_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.policy_kinds import MIRROR_STATE
+from quorepo.cluster.state.machine.schema.special_values import IS_EVICTED
 
 
 def least_recently_read(directory: Connection, folder: str, now_ms: int, idle_ms: int) -> list[str]:
@@ -26,9 +24,9 @@ def least_recently_read(directory: Connection, folder: str, now_ms: int, idle_ms
 def evicted(storage: Connection) -> list[tuple[str, int, int]]:
     """Returns the id, log time and log index of each eviction whose rows are still retained."""
     return storage.execute(
-        "SELECT repository_id, deleted_ms, coalesce((SELECT log_index FROM transactions AS t"
+        "SELECT repository_id, deleted_ms, coalesce((SELECT log_index FROM transactions AS t"  # noqa: S608
         " WHERE t.repository_id = r.repository_id ORDER BY counter DESC LIMIT 1), 0)"
-        " FROM repositories AS r WHERE purge_ms <= 0"
+        f" FROM repositories AS r WHERE {IS_EVICTED}"
     ).fetchall()
 
 
@@ -45,7 +43,7 @@ def unshared_files(
         own = " UNION ".join(f"SELECT {key} FROM {t} WHERE repository_id = ?1" for t in both)  # noqa: S608
         shared = " OR ".join(
             f"EXISTS (SELECT 1 FROM {t} CROSS JOIN repositories USING (repository_id)"  # noqa: S608
-            f" WHERE {key} = own.{key} AND (purge_ms <= 0 AND deleted_ms <= ?2) IS NOT TRUE)"
+            f" WHERE {key} = own.{key} AND ({IS_EVICTED} AND deleted_ms <= ?2) IS NOT TRUE)"
             for t in both
         )
         query = f"SELECT {key} FROM ({own}) AS own WHERE NOT ({shared})"  # noqa: S608

@@ -7,13 +7,14 @@ from sqlite3 import Connection
 from typing import NamedTuple
 
 from quorepo.cluster.state.lookups.by_key import applied_index_in
-from quorepo.cluster.state.machine.schema.access import MIRROR, MIRROR_ASKED, MIRROR_STATE
 from quorepo.cluster.state.machine.schema.local_indexes import (
     ASKED_MIRRORS,
     SEALED_MIRRORS,
     TROUBLED_MIRRORS,
 )
+from quorepo.cluster.state.machine.schema.policy_kinds import MIRROR, MIRROR_ASKED, MIRROR_STATE
 from quorepo.cluster.state.machine.schema.recovery import group_cut
+from quorepo.cluster.state.machine.schema.special_values import RETENTION_END_MS
 
 # ruff: noqa: S608 - only constants are put into the queries
 
@@ -129,6 +130,6 @@ def gone_for_good(connection: Connection, repository_ids: list[str], now_ms: int
     """Returns those of the repositories that nobody can undelete at log time `now_ms`."""
     query = (
         "SELECT repository_id FROM json_each(?) CROSS JOIN repositories ON repository_id = value"
-        " WHERE deleted_ms IS NOT NULL AND coalesce(purge_ms, 0) <= ?"
+        f" WHERE deleted_ms IS NOT NULL AND {RETENTION_END_MS} <= ?"
     )
     return [row[0] for row in connection.execute(query, (json.dumps(repository_ids), now_ms))]

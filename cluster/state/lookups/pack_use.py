@@ -6,6 +6,7 @@ import json
 import sqlite3
 from collections.abc import Sequence
 
+from quorepo.cluster.state.machine.schema.special_values import IS_INHERITED, IS_OWN
 from quorepo.cluster.state.rows import PackUse
 
 
@@ -39,9 +40,9 @@ def _pack_use(
     connection: sqlite3.Connection, condition: str, value: str, limit: int
 ) -> list[PackUse]:
     rows = connection.execute(
-        "SELECT repository_id, sum(added_counter > 0), sum((added_counter > 0) * pack_bytes),"  # noqa: S608
-        " sum((added_counter > 0) * max(0, pack_bytes - thin_bytes - 32)), counter,"
-        " min(arrived_ms), sum(added_counter = 0) FROM packs"
+        f"SELECT repository_id, sum({IS_OWN}), sum(({IS_OWN}) * pack_bytes),"  # noqa: S608
+        f" sum(({IS_OWN}) * max(0, pack_bytes - thin_bytes - 32)), counter,"
+        f" min(arrived_ms), sum({IS_INHERITED}) FROM packs"
         " JOIN repositories USING (repository_id)"
         f" WHERE {condition} AND deleted_ms IS NULL"
         " GROUP BY repository_id ORDER BY repository_id LIMIT ?",

@@ -7,6 +7,7 @@ from sqlite3 import Connection
 
 from quorepo.cluster.state.machine.lookups.pack_table import has_pack
 from quorepo.cluster.state.machine.schema.formats import LFS_FORMAT, RECOVERY_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.special_values import IS_ERASED
 
 _WITH_LFS_FILES = """UNION SELECT repository_id FROM lfs_files WHERE oid IN (
     SELECT oid FROM lfs_files WHERE repository_id = ?1
@@ -102,7 +103,7 @@ def retention_ended_at(connection: Connection, after_index: int = 0) -> int:
 
 def is_erased(connection: Connection, repository_id: str, digest: bytes) -> bool:
     """Tells whether the repository has lost the pack, and its retention was ended."""
-    query = "SELECT max(removed_ms) < 0 FROM removed_packs WHERE repository_id = ? AND digest = ?"
+    query = f"SELECT min({IS_ERASED}) FROM removed_packs WHERE repository_id = ? AND digest = ?"  # noqa: S608
     has_ended = connection.execute(query, (repository_id, digest)).fetchone()[0]
     return bool(has_ended) and not has_pack(connection, repository_id, digest)
 

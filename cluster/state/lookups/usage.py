@@ -13,6 +13,7 @@ from quorepo.cluster.state.machine.apply import Position
 from quorepo.cluster.state.machine.commands import FIRST_SEEN_AHEAD_MS_MAX, REQUEST_WINDOW_MS
 from quorepo.cluster.state.machine.rewind_records import last_rewind
 from quorepo.cluster.state.machine.schema.formats import LFS_FORMAT, PATH_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.special_values import IS_OWN
 from quorepo.cluster.state.rows import PackRow
 from quorepo.internal.v1.log_pb2 import PackAddition
 
@@ -68,7 +69,7 @@ def files_of(storage: Connection, repository_ids: Collection[str]) -> dict[bytes
 def packs_by_origin(storage: Connection, repository_ids: Collection[str]) -> dict[str, _ByOrigin]:
     """Returns the sizes of each repository's packs."""
     found: dict[str, _ByOrigin] = {key: ({}, {}) for key in repository_ids}
-    query = f"SELECT repository_id, added_counter > 0, digest, {_COUNTED} FROM packs WHERE {_AMONG}"
+    query = f"SELECT repository_id, {IS_OWN}, digest, {_COUNTED} FROM packs WHERE {_AMONG}"
     for key, is_own, digest, size in storage.execute(query, (json.dumps([*found]),)):
         found[key][is_own][digest] = size
     return found

@@ -20,15 +20,16 @@ from quorepo.cluster.state.machine.history_details import (
 from quorepo.cluster.state.machine.level import level_reached
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.lookups.credentials import login_period
-from quorepo.cluster.state.machine.schema.access import (
+from quorepo.cluster.state.machine.schema.access import ID_BYTES, RENEWAL_LEVEL
+from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, RECOVERY_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.migrations import migrate
+from quorepo.cluster.state.machine.schema.policy_kinds import (
     BINDING,
-    ID_BYTES,
     MIRROR,
     MIRROR_ASKED,
     MIRROR_STATE,
     OPENPGP_CERTIFICATE,
     OPENPGP_KEY,
-    RENEWAL_LEVEL,
     RULE,
     VALID_SINCE,
     WEBHOOK,
@@ -36,8 +37,7 @@ from quorepo.cluster.state.machine.schema.access import (
     WEBHOOK_SKIP,
     WEBHOOK_STATE,
 )
-from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, RECOVERY_FORMAT, has_format
-from quorepo.cluster.state.machine.schema.migrations import migrate
+from quorepo.cluster.state.machine.schema.special_values import NEVER_EXPIRES, NOT_YET
 from quorepo.internal.v1 import access_pb2, log_pb2, webhook_pb2
 from quorepo.storage.errors import FatalError
 
@@ -159,8 +159,9 @@ def _renew(context: Context, key: access_pb2.AddCredential) -> bool:
     """Gives a user's key a later expiry, and returns whether it did."""
     return _write(
         context,
-        "UPDATE credentials SET expires_ms = ?1, created_ms = ?2, label = ?3 WHERE digest = ?4"
-        " AND user = ?5 AND kind = 'key' AND expires_ms != 0 AND (?1 = 0 OR ?1 > expires_ms)",
+        "UPDATE credentials SET expires_ms = ?1, created_ms = ?2, label = ?3 WHERE digest = ?4"  # noqa: S608
+        f" AND user = ?5 AND kind = 'key' AND expires_ms != {NEVER_EXPIRES}"
+        f" AND (?1 = {NEVER_EXPIRES} OR ?1 > expires_ms)",
         *(key.expires_ms, context.time_ms, key.label, key.digest, key.user),
     )
 
@@ -168,7 +169,7 @@ def _renew(context: Context, key: access_pb2.AddCredential) -> bool:
 def _store(context: Context, credential: access_pb2.AddCredential) -> bool:
     return _write(
         context,
-        "INSERT OR IGNORE INTO credentials VALUES (?, ?, ?, ?, ?, ?, 0)",
+        f"INSERT OR IGNORE INTO credentials VALUES (?, ?, ?, ?, ?, ?, {NOT_YET})",  # noqa: S608
         *(credential.digest, credential.user, credential.kind, credential.label),
         *(context.time_ms, credential.expires_ms),
     )

@@ -1,7 +1,4 @@
-"""The readable names of the actors in a group's history. Pure, see apply.py.
-
-A label is a row of `policies` whose scope is its entry's log index, padded so that it sorts.
-"""
+"""The readable names of the actors in a group's history. Pure, see apply.py."""
 
 from __future__ import annotations
 
@@ -10,16 +7,15 @@ from sqlite3 import Connection
 from quorepo.cluster.state.machine.effects import Context
 from quorepo.cluster.state.machine.schema.formats import RECOVERY_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.migrations import migrate
+from quorepo.cluster.state.machine.schema.policy_kinds import ACTOR_LABEL
 from quorepo.cluster.state.machine.schema.recovery import group_cut
-
-_KIND = "actor label"
 
 
 def record_label(context: Context) -> None:
     """Stores the command's label, if it has one, beside the history row that it writes."""
     if context.actor_label:
         migrate(context.connection, RECOVERY_FORMAT)
-        row = (_KIND, f"{context.log_index:020}", context.actor, context.actor_label.encode())
+        row = (ACTOR_LABEL, f"{context.log_index:020}", context.actor, context.actor_label.encode())
         context.connection.execute("INSERT OR REPLACE INTO policies VALUES (?, ?, ?, ?)", row)
 
 
@@ -28,7 +24,7 @@ def label_at(connection: Connection, log_index: int, actor: str) -> str:
     if ":" not in actor or not has_format(connection, RECOVERY_FORMAT):
         return ""
     query = "SELECT record FROM policies WHERE kind = ? AND scope = ? AND name = ?"
-    row = connection.execute(query, (_KIND, f"{log_index:020}", actor)).fetchone()
+    row = connection.execute(query, (ACTOR_LABEL, f"{log_index:020}", actor)).fetchone()
     return "" if row is None else str(row[0], "utf-8")
 
 
@@ -37,5 +33,5 @@ def cut_labels(context: Context, _before_ms: int, rows_max: int) -> int:
     return context.connection.execute(
         "DELETE FROM policies WHERE (kind, scope, name) IN (SELECT kind, scope, name FROM policies"
         " WHERE kind = ? AND scope <= ? ORDER BY scope, name LIMIT ?)",
-        (_KIND, f"{group_cut(context.connection)[0]:020}", rows_max),
+        (ACTOR_LABEL, f"{group_cut(context.connection)[0]:020}", rows_max),
     ).rowcount

@@ -21,6 +21,7 @@ from quorepo.cluster.state.machine import chosen_refs, expiries, lfs, repositori
 from quorepo.cluster.state.machine.commands import rejection
 from quorepo.cluster.state.machine.effects import Applied, Context, next_checksum, object_format_of
 from quorepo.cluster.state.machine.repository_row import Repository
+from quorepo.cluster.state.machine.schema.special_values import INHERITED_COUNTER
 from quorepo.internal.v1 import log_pb2
 
 _REFS_AT_ONCE = 10_000
@@ -110,10 +111,10 @@ def fork(context: Context, command: log_pb2.ForkRepository) -> Applied:
             "INSERT INTO refs (repository_id, name, oid) VALUES (?, ?, ?)", chosen
         )
     connection.execute(
-        "INSERT INTO packs (repository_id, digest, index_digest, pack_bytes, index_bytes,"
+        "INSERT INTO packs (repository_id, digest, index_digest, pack_bytes, index_bytes,"  # noqa: S608
         " object_count, thin_bytes, thin_object_count, added_counter, arrived_ms)"
         " SELECT ?, digest, index_digest, pack_bytes, index_bytes, object_count, thin_bytes,"
-        " thin_object_count, 0, arrived_ms FROM packs WHERE repository_id = ?",
+        f" thin_object_count, {INHERITED_COUNTER}, arrived_ms FROM packs WHERE repository_id = ?",
         (fork_id, source.repository_id),
     )
     lfs.copy_files(context, source.repository_id, fork_id)

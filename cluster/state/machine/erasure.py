@@ -22,6 +22,13 @@ from quorepo.cluster.state.machine.schema.recovery import (
     retention_horizon_ms,
     whole_entries,
 )
+from quorepo.cluster.state.machine.schema.special_values import (
+    HAS_RETENTION,
+    PURGED_MS,
+    REMOVAL_OR_ERASURE_MS,
+    RETENTION_END_MS,
+    erased_at,
+)
 from quorepo.internal.v1 import log_pb2
 
 # The answer to a repeated request reads the history. See the two windows in apply.py.
@@ -54,7 +61,10 @@ def purge(context: Context, command: log_pb2.PurgeRepository) -> Applied:
     landing.drop(context, command.repository_id)
     expiries.drop(context, command.repository_id)
     # Their retention is over. The rows keep the files while a snapshot in transit may name them.
-    connection.execute("UPDATE removed_packs SET removed_ms = 0 WHERE repository_id = ?", key)
+    connection.execute(
+        f"UPDATE removed_packs SET removed_ms = {PURGED_MS} WHERE repository_id = ?",  # noqa: S608
+        key,
+    )
     connection.execute(
         "UPDATE repositories SET purge_ms = NULL, description = '', detached_head = NULL"
         " WHERE repository_id = ?",
@@ -64,10 +74,7 @@ def purge(context: Context, command: log_pb2.PurgeRepository) -> Applied:
 
 
 def end_retention(context: Context, command: log_pb2.EndRetention) -> Applied:
-    """Lets the sweep and the tier remove the files that a repository has lost so far.
-
-    Their `removed_ms` becomes the negated log time, which lies before every horizon.
-    """
+    """Lets the sweep and the tier remove the files that a repository has lost so far."""
     connection, key = context.connection, command.repository_id
     repository = repositories.load(connection, key)
     if repository is None:
@@ -77,8 +84,8 @@ def end_retention(context: Context, command: log_pb2.EndRetention) -> Applied:
         for files in ("packs", "lfs_files") if has_format(connection, LFS_FORMAT) else ("packs",):
             connection.execute(
                 f"UPDATE removed_{files} SET removed_ms = ?"  # noqa: S608
-                " WHERE repository_id = ? AND removed_ms > 0",
-                (-context.time_ms, key),
+                f" WHERE repository_id = ? AND {HAS_RETENTION}",
+                (erased_at(context.time_ms), key),
             )
         entry = context.log_index, context.time_ms, context.actor, context.request_id
         connection.execute(
@@ -186,9 +193,9 @@ def _cut_removed_packs(context: Context, before_ms: int, rows_max: int) -> int:
     """Deletes old rows of `removed_packs`. Erased rows stay as long as others, because a row tells
     a node that was down to retire its pack."""
     return context.connection.execute(
-        "DELETE FROM removed_packs WHERE (repository_id, digest, removed_counter) IN ("
+        "DELETE FROM removed_packs WHERE (repository_id, digest, removed_counter) IN ("  # noqa: S608
         " SELECT repository_id, digest, removed_counter FROM removed_packs"
-        " WHERE removed_ms < ?1 AND abs(removed_ms) < ?1"
+        f" WHERE removed_ms < ?1 AND {REMOVAL_OR_ERASURE_MS} < ?1"
         " ORDER BY removed_ms, digest, repository_id, removed_counter LIMIT ?2)",
         (before_ms, rows_max),
     ).rowcount
@@ -197,8 +204,8 @@ def _cut_removed_packs(context: Context, before_ms: int, rows_max: int) -> int:
 def _empty_tombstones(context: Context, before_ms: int, rows_max: int) -> int:
     execute, rows = context.connection.execute, 0
     expired = execute(
-        "SELECT repository_id FROM cut_repositories CROSS JOIN repositories USING (repository_id)"
-        " WHERE to_empty AND deleted_ms < ? AND coalesce(purge_ms, 0) <= ?"
+        "SELECT repository_id FROM cut_repositories CROSS JOIN repositories USING (repository_id)"  # noqa: S608
+        f" WHERE to_empty AND deleted_ms < ? AND {RETENTION_END_MS} <= ?"
         " ORDER BY repository_id LIMIT ?",
         (before_ms, context.time_ms, rows_max),
     )

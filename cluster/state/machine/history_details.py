@@ -11,13 +11,13 @@ from sqlite3 import Connection
 from google.protobuf import text_format
 
 from quorepo.cluster.state.machine.effects import Context
+from quorepo.cluster.state.machine.schema.policy_kinds import RULE_VERSION
 from quorepo.v1.rule_pb2 import Rule
 
 RULE_VERSION_LEVEL = 14
 # The detail of a rename or a release is this prefix and the former path. It is a stored format:
 # every release writes it in apply, and the index `former_paths` is searched by it.
 FORMER_PATH_PREFIX = "from "
-_RULE_VERSION = "rule version"  # a kind in `policies`; the scope is the history row's log index
 _KEY = "kind = ? AND scope = ? AND name = ?"
 
 # ruff: noqa: S608 - only constants are put into the queries
@@ -58,4 +58,4 @@ def rule_versions(connection: Connection, scope: str, pattern: str) -> Iterator[
 
 
 def _key(log_index: int) -> tuple[str, str, str]:
-    return _RULE_VERSION, f"{log_index:020}", ""
+    return RULE_VERSION, f"{log_index:020}", ""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from quorepo.cluster.state.machine.commands import rejection
 from quorepo.cluster.state.machine.effects import Applied, Context
 from quorepo.cluster.state.machine.membership import keep_learner
+from quorepo.cluster.state.machine.schema.special_values import NOT_YET
 from quorepo.internal.v1 import log_pb2
 
 LEARNER_MARK = "+learner"  # ends the column `node` of a token whose node stays a learner
@@ -22,8 +23,8 @@ def add_join_token(context: Context, command: log_pb2.AddJoinToken) -> Applied:
         (context.time_ms - _REMEMBERED_MS,),
     )
     context.connection.execute(
-        "INSERT OR IGNORE INTO join_tokens (token_digest, node, expires_ms, actor, created_ms,"
-        " used_by, used_key, used_ms) VALUES (?, ?, ?, ?, ?, '', x'', 0)",
+        "INSERT OR IGNORE INTO join_tokens (token_digest, node, expires_ms, actor, created_ms,"  # noqa: S608
+        f" used_by, used_key, used_ms) VALUES (?, ?, ?, ?, ?, '', x'', {NOT_YET})",
         (
             command.token_digest,
             command.node + (LEARNER_MARK if command.keep_learner else ""),

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from quorepo.cluster.state.machine.commands import rejection
 from quorepo.cluster.state.machine.effects import Applied, Context
-from quorepo.cluster.state.machine.schema.access import RENEWAL_LEVEL, VALID_SINCE
+from quorepo.cluster.state.machine.schema.access import RENEWAL_LEVEL
 from quorepo.cluster.state.machine.schema.formats import PATH_FORMAT
 from quorepo.cluster.state.machine.schema.migrations import migrate
 from quorepo.cluster.state.machine.schema.paths import PATH_LEVEL
+from quorepo.cluster.state.machine.schema.policy_kinds import VALID_SINCE
 from quorepo.internal.v1 import log_pb2
 
 

@@ -14,6 +14,7 @@ from quorepo.cluster.state.machine.effects import Applied, Context
 from quorepo.cluster.state.machine.lookups.lfs import lfs_files_among, lfs_files_page, lfs_totals
 from quorepo.cluster.state.machine.schema.formats import LFS_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.migrations import migrate
+from quorepo.cluster.state.machine.schema.special_values import REMOVAL_OR_ERASURE_MS
 from quorepo.internal.v1 import log_pb2
 
 _OID_BYTES = 32
@@ -96,9 +97,9 @@ def cut_removed_files(context: Context, before_ms: int, rows_max: int) -> int:
     if not has_format(context.connection, LFS_FORMAT):
         return 0
     return context.connection.execute(
-        "DELETE FROM removed_lfs_files WHERE (repository_id, oid) IN ("
+        "DELETE FROM removed_lfs_files WHERE (repository_id, oid) IN ("  # noqa: S608
         " SELECT repository_id, oid FROM removed_lfs_files"
-        " WHERE removed_ms < ?1 AND abs(removed_ms) < ?1"  # negative: see `end_retention`
+        f" WHERE removed_ms < ?1 AND {REMOVAL_OR_ERASURE_MS} < ?1"
         " ORDER BY removed_ms, repository_id, oid LIMIT ?2)",
         (before_ms, rows_max),
     ).rowcount

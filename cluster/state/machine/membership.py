@@ -9,6 +9,7 @@ from __future__ import annotations
 from quorepo.cluster.state.machine.commands import rejection
 from quorepo.cluster.state.machine.effects import Applied, Context
 from quorepo.cluster.state.machine.level import level_reached
+from quorepo.cluster.state.machine.schema.special_values import NOT_YET
 from quorepo.internal.v1 import log_pb2
 
 RUNNING, CANCELLING, DONE, CANCELLED = 1, 2, 3, 4
@@ -53,9 +54,9 @@ def begin_change(context: Context, command: log_pb2.BeginMembershipChange) -> Ap
             )
         )
     is_new = context.connection.execute(
-        "INSERT OR IGNORE INTO membership_changes (change_id, kind, node, replica_id,"
+        "INSERT OR IGNORE INTO membership_changes (change_id, kind, node, replica_id,"  # noqa: S608
         " former_replica_id, peer_address, keep_learner, forced, actor, state, begun_index,"
-        " started_ms, ended_ms) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, 0)",
+        f" started_ms, ended_ms) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, {NOT_YET})",
         (
             context.request_id,
             command.kind,
@@ -103,7 +104,7 @@ def end_change(context: Context, command: log_pb2.EndMembershipChange) -> Applie
         return _invalid("only a node that comes can be taken back")
     if state != (CANCELLING if wanted == CANCELLED else RUNNING):
         return _no_change(f"change {command.change_id.hex()} of the members has ended")
-    ended_ms = 0 if wanted == CANCELLING else context.time_ms
+    ended_ms = NOT_YET if wanted == CANCELLING else context.time_ms
     context.connection.execute(
         "UPDATE membership_changes SET state = ?, ended_ms = ? WHERE change_id = ?",
         (wanted, ended_ms, command.change_id),

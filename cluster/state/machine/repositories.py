@@ -20,6 +20,7 @@ from quorepo.cluster.state.machine.commands import rejection
 from quorepo.cluster.state.machine.effects import Applied, Context, next_checksum, object_format_of
 from quorepo.cluster.state.machine.repository_row import Repository
 from quorepo.cluster.state.machine.schema.recovery import current_timeline
+from quorepo.cluster.state.machine.schema.special_values import EVICTED_MS
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.git.protocol.refnames import check_ref_name
 
@@ -225,7 +226,7 @@ def delete(context: Context, command: log_pb2.DeleteRepository) -> Applied:
     tombstone = dataclasses.replace(
         repository,
         deleted_ms=context.time_ms,
-        purge_ms=0 if command.evict else purge_ms,  # see lookups/eviction.py
+        purge_ms=EVICTED_MS if command.evict else purge_ms,
         deleted_path=command.path or None,
     )
     tombstone = advance(context, tombstone, "delete", [])

@@ -13,15 +13,10 @@ from quorepo.cluster.state.machine.commands import (
     rejection,
 )
 from quorepo.cluster.state.machine.effects import Applied, Context
-from quorepo.cluster.state.machine.rewind_records import (
-    CLOCKS_AGREE_MS,
-    REWIND,
-    history,
-    last_rewind,
-)
-from quorepo.cluster.state.machine.schema.access import VALID_SINCE
+from quorepo.cluster.state.machine.rewind_records import CLOCKS_AGREE_MS, history, last_rewind
 from quorepo.cluster.state.machine.schema.formats import RECOVERY_FORMAT, WORK_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.migrations import migrate
+from quorepo.cluster.state.machine.schema.policy_kinds import REWIND, VALID_SINCE
 from quorepo.internal.v1 import log_pb2
 
 # The columns that say when something happened. `users.created_ms` is left out, because the owner
@@ -140,7 +135,7 @@ def _move_deadlines(context: Context, command: log_pb2.RewindTime) -> None:
 
 def _move_past(context: Context, to_ms: int) -> None:
     """Dates what happened in the future to `to_ms`. That keeps the history in order, and ends no
-    retention early. A negative time marks an erasure, and keeps its sign."""
+    retention early. A negative time marks an erasure (`erased_at`), and keeps its sign."""
     execute = context.connection.execute
     after = _last_index(context, to_ms)
     execute("UPDATE transactions SET time_ms = ? WHERE log_index > ?", (to_ms, after))

@@ -10,9 +10,9 @@ from quorepo.cluster.state.machine.schema.formats import (
     RECOVERY_FORMAT,
     has_format,
 )
+from quorepo.cluster.state.machine.schema.policy_kinds import REWIND
 from quorepo.internal.v1 import log_pb2
 
-REWIND = "rewind"  # a kind in `policies`, in every group
 CLOCKS_AGREE_MS = 60_000
 
 

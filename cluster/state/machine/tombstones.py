@@ -16,6 +16,7 @@ from quorepo.cluster.state.machine.schema.formats import (
     has_format,
 )
 from quorepo.cluster.state.machine.schema.recovery import group_cut, retention_horizon_ms
+from quorepo.cluster.state.machine.schema.special_values import RETENTION_END_MS
 from quorepo.internal.v1 import log_pb2
 
 # ruff: noqa: S608 - only constants are put into the queries
@@ -34,7 +35,7 @@ _TABLES = (  # each with the format that added it, and its key within a reposito
     (WORK_FORMAT, "ends", "repository_id"),
 )
 _AMONG = "FROM json_each(?) CROSS JOIN repositories AS r ON repository_id = value"
-_EXPIRED = "deleted_ms <= ? AND coalesce(purge_ms, 0) <= ?"
+_EXPIRED = f"deleted_ms <= ? AND {RETENTION_END_MS} <= ?"
 
 
 def _tables(connection: Connection) -> list[tuple[str, str]]:

@@ -16,23 +16,26 @@ import time
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.lookups.access import CredentialRow
 from quorepo.cluster.state.machine.schema.access import (
-    BINDING,
     CACHE_LEVEL,
     EVICTION_LEVEL,
     FORGE_LEVEL,
     ID_BYTES,
     KEY_UPDATE_LEVEL,
-    MIRROR,
-    MIRROR_STATE,
     OUTSIDE_LEVEL,
     RENEWAL_LEVEL,
-    RULE,
     TENANT_LEVEL,
     UNIQUE_WEBHOOK_LEVEL,
+)
+from quorepo.cluster.state.machine.schema.paths import is_temporary
+from quorepo.cluster.state.machine.schema.policy_kinds import (
+    BINDING,
+    CALLBACK,
+    MIRROR,
+    MIRROR_STATE,
+    RULE,
     WEBHOOK,
     WEBHOOK_SKIP,
 )
-from quorepo.cluster.state.machine.schema.paths import is_temporary
 from quorepo.cluster.state.machine.schema.work import WORK_LEVEL
 from quorepo.internal.v1.access_pb2 import (
     AccessResult,
@@ -50,7 +53,6 @@ from quorepo.rpc.edge.access.mirror_records import decoded
 from quorepo.rpc.edge.access.path_limits import has_ban
 from quorepo.rpc.edge.access.ref_rules import has_quota, is_about_signatures
 from quorepo.rpc.edge.background import BackgroundJob, is_deletion_paused
-from quorepo.rpc.edge.callbacks.records import KIND
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import check_result, foreign_request
 from quorepo.rpc.edge.reads.directory import Directory
@@ -261,5 +263,5 @@ def _level_of(change: ChangeAccess) -> int:
         return OUTSIDE_LEVEL
     if policy.kind == RULE and has_quota(Rule.FromString(policy.record)):
         return WORK_LEVEL
-    renames = policy.kind == KIND and StoredCallback.FromString(policy.record).callback.renames
+    renames = policy.kind == CALLBACK and StoredCallback.FromString(policy.record).callback.renames
     return 7 if renames or change.HasField("revoke_below") else 0

@@ -12,14 +12,14 @@ from typing import get_args
 
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.lookups.access import GrantRow, folder_policies_around
-from quorepo.cluster.state.machine.schema.access import MIRROR
+from quorepo.cluster.state.machine.schema.policy_kinds import CALLBACK, MIRROR
 from quorepo.rpc.edge.access.bindings import conditions_text, stored_bindings
 from quorepo.rpc.edge.access.grants import grants_on, may
 from quorepo.rpc.edge.access.mirror_records import decoded, is_sealed, nearest_folder
 from quorepo.rpc.edge.access.owners import Owners
 from quorepo.rpc.edge.access.signed_tokens import Reach
 from quorepo.rpc.edge.access.users_file import UsersFile
-from quorepo.rpc.edge.callbacks.records import KIND, Callback
+from quorepo.rpc.edge.callbacks.records import Callback
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import ALLOWED, ANYONE, Action, Identity, Resource, highest
 from quorepo.v1.access_pb2 import AccessEntry, Issuer
@@ -85,7 +85,7 @@ class AccessList:
                 found += self._limited(entry, resource, binding.repositories, binding.operations)
                 await asyncio.sleep(0)
         around = resource.path, resource.scopes
-        for row in await directory.many_rows(folder_policies_around, KIND, *around):
+        for row in await directory.many_rows(folder_policies_around, CALLBACK, *around):
             callback = Callback.of(row)
             if callback.authenticates and not self.owners.why_stopped(callback, resource.path):
                 entry = AccessEntry(kind="callback", name=row.scope, reason="whoever it accepts")

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from quorepo.cluster.state.machine.lookups import access
-from quorepo.cluster.state.machine.schema.access import BINDING
+from quorepo.cluster.state.machine.schema.policy_kinds import BINDING
 from quorepo.rpc.common.labels import safe_label
 from quorepo.rpc.edge.access.owner_claims import (
     ONLY_PEOPLE,

@@ -10,7 +10,7 @@ import msgspec
 
 from quorepo.cluster.state.lookups.mirrors import any_sealed
 from quorepo.cluster.state.machine.lookups.access import policies_on
-from quorepo.cluster.state.machine.schema.access import MIRROR
+from quorepo.cluster.state.machine.schema.policy_kinds import MIRROR
 from quorepo.rpc.edge.access.ref_patterns import compile_patterns
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import Resource

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.schema.policy_kinds import PAST
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
 from quorepo.rpc.edge.access.grants import grants_on, is_public, may
 from quorepo.rpc.edge.access.path_limits import bans_on
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import ANYONE, Identity, Resource
 
-_KIND = "past"  # in the table `policies`
 _CLOSED, _TO_READERS, _TO_ANYONE = "closed", "open to readers", "open to anyone"
 # A grace lasts one to two of these. It ends in steps, so that one walk serves all reads of a step.
 _GRACE_STEP_MS = 300_000
@@ -21,7 +21,7 @@ def is_past_open(directory: Directory, resource: Resource) -> bool:
     A past that was opened in private is closed while the repository is public, however it became
     so: nobody has decided to publish that past.
     """
-    rows = directory.rows(access.policies_on, _KIND, (resource.repository_id,))
+    rows = directory.rows(access.policies_on, PAST, (resource.repository_id,))
     setting = rows[0].record.decode() if rows and not directory.is_stale else _CLOSED
     is_open = setting == _TO_ANYONE or (
         setting == _TO_READERS and not is_public(directory, resource)
@@ -59,6 +59,6 @@ def past_change(resource: Resource, *, is_open: bool, to_anyone: bool) -> Change
     """The change that opens or closes a repository's past."""
     setting = _CLOSED if not is_open else _TO_ANYONE if to_anyone else _TO_READERS
     policy = SetPolicy(
-        kind=_KIND, scope=resource.repository_id, record=setting.encode(), summary=setting
+        kind=PAST, scope=resource.repository_id, record=setting.encode(), summary=setting
     )
     return ChangeAccess(set_policy=policy)

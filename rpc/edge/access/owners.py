@@ -14,16 +14,17 @@ from typing import Literal, NamedTuple
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.lookups.credentials import login_period
 from quorepo.cluster.state.machine.schema.access import RENEWAL_LEVEL
+from quorepo.cluster.state.machine.schema.policy_kinds import CALLBACK
 from quorepo.rpc.edge.access.grants import administers, may
 from quorepo.rpc.edge.access.path_limits import Ban, bans_on, may_change
 from quorepo.rpc.edge.access.users_file import UsersFile
 from quorepo.rpc.edge.background import IDLE, BackgroundJob
-from quorepo.rpc.edge.callbacks.records import KIND, Callback
+from quorepo.rpc.edge.callbacks.records import Callback
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import EVERYTHING, Action, Identity, Resource
 from quorepo.storage.errors import PermissionDenied, Unauthenticated, Unavailable
 
-Kind = Literal["callback", "webhook", "mirror"]
+Kind = Literal["callback", "webhook", "mirror"]  # those of policy_kinds.py that have an owner
 _BANS: dict[Kind, Ban] = {
     "callback": "no_callbacks",
     "webhook": "no_webhooks",
@@ -162,8 +163,8 @@ class Owners:
 
     async def _count_stopped(self) -> object:
         read, (after, count) = self._directory.many_rows, self._counted
-        scopes = await read(access.policy_scopes, KIND, after, _COUNTED_MAX)
-        for path, row in await read(access.policies_with_paths, KIND, scopes):
+        scopes = await read(access.policy_scopes, CALLBACK, after, _COUNTED_MAX)
+        for path, row in await read(access.policies_with_paths, CALLBACK, scopes):
             count += bool(path and self.why_stopped(Callback.of(row)))
             await asyncio.sleep(0)
         if len(scopes) < _COUNTED_MAX:

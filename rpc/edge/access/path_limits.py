@@ -6,7 +6,7 @@ from typing import Literal, get_args
 
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.lookups.access import PolicyRow
-from quorepo.cluster.state.machine.schema.access import RULE
+from quorepo.cluster.state.machine.schema.policy_kinds import RULE
 from quorepo.rpc.edge.access.grants import administers
 from quorepo.rpc.edge.access.ref_rules import has_quota
 from quorepo.rpc.edge.reads.directory import Directory

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from urllib.parse import quote, unquote
 
 from quorepo.cluster.state.machine.lookups import access
-from quorepo.cluster.state.machine.schema.access import MIRROR, RULE
+from quorepo.cluster.state.machine.schema.policy_kinds import MIRROR, RULE
 from quorepo.rpc.edge.access.grants import may, subjects_of
 from quorepo.rpc.edge.access.mirror_records import PULL, decoded
 from quorepo.rpc.edge.access.ref_patterns import compile_patterns, is_literal, starts_of

@@ -6,11 +6,10 @@ import dataclasses
 
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.lookups.access import PolicyRow
+from quorepo.cluster.state.machine.schema.policy_kinds import CALLBACK
 from quorepo.internal.v1.callback_pb2 import StoredCallback
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.v1 import callback_pb2
-
-KIND = "callback"  # in the table `policies`
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -70,10 +69,10 @@ def authenticating(directory: Directory) -> list[Callback]:
 
 
 def _on(directory: Directory, scopes: tuple[str, ...]) -> list[Callback]:
-    rows = directory.rows(access.policies_on, KIND, scopes)
+    rows = directory.rows(access.policies_on, CALLBACK, scopes)
     return sorted(map(Callback.of, rows), key=lambda callback: scopes.index(callback.scope))
 
 
 def _authenticating(directory: Directory) -> list[Callback]:
-    found = map(Callback.of, directory.rows(access.policies_on_folders, KIND))
+    found = map(Callback.of, directory.rows(access.policies_on_folders, CALLBACK))
     return sorted((each for each in found if each.authenticates), key=lambda c: -len(c.scope))

@@ -11,7 +11,8 @@ from typing import Protocol
 
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.lookups.access import GrantRow
-from quorepo.cluster.state.machine.schema.access import BINDING, TENANT_LEVEL
+from quorepo.cluster.state.machine.schema.access import TENANT_LEVEL
+from quorepo.cluster.state.machine.schema.policy_kinds import BINDING
 from quorepo.internal.v1 import access_pb2 as entries
 from quorepo.internal.v1.access_pb2 import AccessResult, ChangeAccess
 from quorepo.rpc.config.listener_config import AdvertiseSection

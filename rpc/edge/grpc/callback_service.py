@@ -6,12 +6,13 @@ from urllib.parse import urlsplit
 
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.lookups.access import PolicyRow
+from quorepo.cluster.state.machine.schema.policy_kinds import CALLBACK
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
 from quorepo.internal.v1.callback_pb2 import StoredCallback
 from quorepo.rpc.config.sections import CallbacksSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.owners import Owners, owner_name
-from quorepo.rpc.edge.callbacks.records import KIND, Callback, callbacks_on, record_of
+from quorepo.rpc.edge.callbacks.records import Callback, callbacks_on, record_of
 from quorepo.rpc.edge.grpc.access_service import AccessCalls
 from quorepo.rpc.edge.grpc.conversions import PageKey, page_size
 from quorepo.rpc.edge.grpc.error_status import Context
@@ -90,7 +91,7 @@ class CallbackService(callback_pb2_grpc.CallbackServiceServicer):
         sees_tokens = authenticates or any(callback.authenticates for callback in former)
         if sees_tokens and not self._guard.may(caller(), "admin"):
             raise PermissionDenied("only an admin of '/' manages a callback that authenticates")
-        return self._access_calls.in_place_of_stored(KIND, scope)
+        return self._access_calls.in_place_of_stored(CALLBACK, scope)
 
     async def ListCallbacks(
         self, request: callback_pb2.ListCallbacksRequest, context: Context
@@ -102,7 +103,7 @@ class CallbackService(callback_pb2_grpc.CallbackServiceServicer):
         size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
         rows = await self._directory.many_rows(
             access.policies_around,
-            KIND,
+            CALLBACK,
             resource.path,
             resource.scopes[:1],
             (after, ""),

@@ -12,7 +12,7 @@ from quorepo.cluster.state.lookups.access_changes import changes_after
 from quorepo.cluster.state.lookups.by_key import applied_index_in
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.lookups.access import PolicyRow, policies_with_paths
-from quorepo.cluster.state.machine.schema.access import RULE
+from quorepo.cluster.state.machine.schema.policy_kinds import CALLBACK, RULE, WEBHOOK
 from quorepo.internal.v1.webhook_pb2 import StoredWebhook
 from quorepo.rpc.edge.access.grants import administers
 from quorepo.rpc.edge.access.mirror_records import decoded
@@ -149,7 +149,7 @@ class Integrations:
         return Integration(
             kind=found.kind,
             path=found.path,
-            id=found.row.name if found.kind == "webhook" else "",
+            id=found.row.name if found.kind == WEBHOOK else "",
             url=found.url,
             problem=self._problem(found) if found.path else "its repository is deleted",
         )
@@ -159,7 +159,7 @@ class Integrations:
         warnings = []
         for one in found:
             if one.path and (why := self._problem(one, banned)):
-                effect = _effect(Callback.of(one.row)) if one.kind == "callback" else ""
+                effect = _effect(Callback.of(one.row)) if one.kind == CALLBACK else ""
                 stops = (
                     f"stops for {banned.path!r}" if banned and not self._problem(one) else "stops"
                 )
@@ -177,7 +177,7 @@ class Integrations:
     def _problem(self, found: Found, banned: Resource | None = None) -> str:
         if not found.owner:
             return ""
-        if found.kind == "callback" and (why := self._owners.why_stopped(Callback.of(found.row))):
+        if found.kind == CALLBACK and (why := self._owners.why_stopped(Callback.of(found.row))):
             return why
         try:
             owner = self._owners.admin_of(
@@ -201,10 +201,10 @@ def _all_on(state: Connection, scopes: tuple[str, ...]) -> list[Found]:
 
 
 def _parsed(kind: Kind, path: str, row: PolicyRow) -> Found:
-    if kind == "webhook":
+    if kind == WEBHOOK:
         stored = StoredWebhook.FromString(row.record)
         return Found(kind, path, row, shown_url(stored), stored.owner)
-    record = Callback.of(row) if kind == "callback" else decoded(row.record)
+    record = Callback.of(row) if kind == CALLBACK else decoded(row.record)
     return Found(kind, path, row, record.url, record.owner)
 
 

@@ -11,7 +11,8 @@ import msgspec
 
 from quorepo.cluster.state.levels import FINISH_UPGRADE
 from quorepo.cluster.state.lookups.mirrors import mirrors_below
-from quorepo.cluster.state.machine.schema.access import MIRROR, MIRROR_ASKED, OUTSIDE_LEVEL
+from quorepo.cluster.state.machine.schema.access import OUTSIDE_LEVEL
+from quorepo.cluster.state.machine.schema.policy_kinds import MIRROR, MIRROR_ASKED
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
 from quorepo.rpc.common.defaults import FOLDER_WAIT_S, MIRROR_INTERVAL_S
 from quorepo.rpc.config.sections import ImportsSection

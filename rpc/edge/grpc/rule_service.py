@@ -5,7 +5,7 @@ from __future__ import annotations
 from google.protobuf import text_format
 
 from quorepo.cluster.state.machine.lookups import access
-from quorepo.cluster.state.machine.schema.access import RULE
+from quorepo.cluster.state.machine.schema.policy_kinds import RULE
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
 from quorepo.rpc.edge.access.commit_keys import ServerKeys
 from quorepo.rpc.edge.access.grants import widest_administered

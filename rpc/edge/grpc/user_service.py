@@ -18,6 +18,7 @@ from quorepo.cluster.state.machine.schema.access import (
     OPENPGP_DIGEST_BYTES,
     RENEWAL_LEVEL,
 )
+from quorepo.cluster.state.machine.schema.special_values import NEVER_EXPIRES
 from quorepo.internal.v1 import access_pb2 as entries
 from quorepo.rpc.common.defaults import TOKEN_TTL_S
 from quorepo.rpc.common.public_keys import (
@@ -401,7 +402,9 @@ class UserService(user_pb2_grpc.UserServiceServicer):
             kind="token",
             digest=options.sha256 or token_digest(token),
             label=_label(options.label),
-            expires_ms=0 if options.never_expires else self._directory.now_ms() + ttl_ms,
+            expires_ms=(
+                NEVER_EXPIRES if options.never_expires else self._directory.now_ms() + ttl_ms
+            ),
         )
 
     async def _add_another(

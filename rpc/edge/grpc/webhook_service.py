@@ -6,7 +6,7 @@ import hashlib
 from urllib.parse import urlsplit
 
 from quorepo.cluster.state.machine.lookups import access
-from quorepo.cluster.state.machine.schema.access import WEBHOOK, WEBHOOK_SKIP
+from quorepo.cluster.state.machine.schema.policy_kinds import WEBHOOK, WEBHOOK_SKIP
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
 from quorepo.internal.v1.webhook_pb2 import StoredWebhook, WebhookState
 from quorepo.rpc.config.sections import CallbacksSection

@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager
 
 from quorepo.cluster.state.lookups import mirrors
 from quorepo.cluster.state.lookups.access_changes import changes_after
-from quorepo.cluster.state.machine.schema.access import MIRROR
+from quorepo.cluster.state.machine.schema.policy_kinds import MIRROR
 from quorepo.rpc.edge.mirrors.permits import Permits
 from quorepo.rpc.edge.mirrors.records import Mirror
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from quorepo.cluster.state.lookups.eviction import least_recently_read
 from quorepo.cluster.state.lookups.usage import files_of
 from quorepo.cluster.state.machine.lookups.access import policies_on
-from quorepo.cluster.state.machine.schema.access import WEBHOOK_STATE
+from quorepo.cluster.state.machine.schema.policy_kinds import WEBHOOK_STATE
 from quorepo.internal.v1.webhook_pb2 import WebhookState
 from quorepo.rpc.edge.background import DeletionPaused, is_deletion_paused
 from quorepo.rpc.edge.imports.fetching import SourceFailed

@@ -14,7 +14,7 @@ import msgspec
 from cachetools import TTLCache
 
 from quorepo.cluster.state.lookups.mirrors import other_settings
-from quorepo.cluster.state.machine.schema.access import MIRROR, MIRROR_STATE
+from quorepo.cluster.state.machine.schema.policy_kinds import MIRROR, MIRROR_STATE
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
 from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.mirror_records import PULL, digest_of, folder_of

@@ -16,7 +16,7 @@ from collections.abc import Collection, Sequence
 
 from cachetools import LRUCache
 
-from quorepo.cluster.state.machine.schema.access import MIRROR_ASKED
+from quorepo.cluster.state.machine.schema.policy_kinds import MIRROR_ASKED
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
 from quorepo.rpc.config.sections import ImportsSection, NodeSection
 from quorepo.rpc.edge.access.access_changes import AccessChanges

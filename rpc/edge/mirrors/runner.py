@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from quorepo.cluster.state.lookups.mirrors import counters, gone_for_good
 from quorepo.cluster.state.lookups.undo import log_time_ms
-from quorepo.cluster.state.machine.schema.access import MIRROR
+from quorepo.cluster.state.machine.schema.policy_kinds import MIRROR
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.access.access_changes import AccessChanges

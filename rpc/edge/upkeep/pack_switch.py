@@ -19,6 +19,7 @@ from weakref import WeakValueDictionary
 
 from quorepo.cluster.state.lookups.pack_use import shared_packs
 from quorepo.cluster.state.machine.lookups.tier import tier_of
+from quorepo.cluster.state.machine.schema.special_values import INHERITED_COUNTER
 from quorepo.cluster.state.rows import PackRow
 from quorepo.cluster.tier.tier_config import TierSection
 from quorepo.internal.v1 import log_pb2
@@ -173,7 +174,7 @@ class PackSwitch:
         return [
             PackSize(
                 row.digest, row.object_count, row.pack_bytes, row.arrived_ms,
-                is_inherited=not row.added_counter, is_shared=row.digest in shared,
+                is_inherited=row.added_counter == INHERITED_COUNTER, is_shared=row.digest in shared,
             )
             for row in rows
         ]  # fmt: skip

@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 
 from cachetools import LRUCache
 
+from quorepo.cluster.state.machine.schema.special_values import INHERITED_COUNTER
 from quorepo.rpc.config.sections import StorageSection
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
@@ -90,7 +91,7 @@ class Repacks:
         objects_min = max(CHANGES_OBJECTS_MIN, _CHECKED_PART_MIN * total)
         due = []
         for row in rows:
-            if not row.added_counter or row.object_count < objects_min:
+            if row.added_counter == INHERITED_COUNTER or row.object_count < objects_min:
                 continue
             checked_at = self._checked.get((repository_id, row.digest))
             if has_turn:

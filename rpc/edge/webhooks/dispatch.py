@@ -15,7 +15,7 @@ from collections.abc import Callable
 from functools import partial
 
 from quorepo.cluster.state.lookups.purges import last_purge_index, purged_after
-from quorepo.cluster.state.machine.schema.access import WEBHOOK
+from quorepo.cluster.state.machine.schema.policy_kinds import WEBHOOK
 from quorepo.internal.v1.access_pb2 import ChangeAccess, NoteDeliveries, SetPolicy
 from quorepo.internal.v1.webhook_pb2 import Checkpoint
 from quorepo.rpc.config.sections import NodeSection

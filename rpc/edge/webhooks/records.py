@@ -8,14 +8,14 @@ from collections.abc import Container
 from sqlite3 import Connection
 
 from quorepo.cluster.state.machine.lookups.access import scopes_below
-from quorepo.cluster.state.machine.schema.access import (
+from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.local_indexes import NOTABLE_WEBHOOKS
+from quorepo.cluster.state.machine.schema.policy_kinds import (
     WEBHOOK,
     WEBHOOK_CURSOR,
     WEBHOOK_SKIP,
     WEBHOOK_STATE,
 )
-from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, has_format
-from quorepo.cluster.state.machine.schema.local_indexes import NOTABLE_WEBHOOKS
 from quorepo.internal.v1.webhook_pb2 import StoredWebhook, WebhookState
 
 STUCK_MS = 300_000

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from quorepo.cluster.state.machine.schema.access import WEBHOOK, WEBHOOK_SKIP
+from quorepo.cluster.state.machine.schema.policy_kinds import WEBHOOK, WEBHOOK_SKIP
 from quorepo.internal.v1.webhook_pb2 import Checkpoint
 from quorepo.rpc.edge.events.event_cursors import Cursor, CursorOutOfRange, later
 from quorepo.rpc.edge.events.event_stream import EventStream

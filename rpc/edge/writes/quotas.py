@@ -18,7 +18,7 @@ from quorepo.cluster.state.lookups.access_changes import changes_after
 from quorepo.cluster.state.lookups.usage import files_of
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.lookups.access import PolicyRow
-from quorepo.cluster.state.machine.schema.access import RULE
+from quorepo.cluster.state.machine.schema.policy_kinds import RULE
 from quorepo.cluster.state.machine.schema.recovery import uses_access
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.background import BackgroundJob

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 
 from quorepo.cluster.state.machine.lookups import access
-from quorepo.cluster.state.machine.schema.access import RULE
 from quorepo.cluster.state.machine.schema.paths import is_temporary
+from quorepo.cluster.state.machine.schema.policy_kinds import CALLBACK, RULE
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.ref_rules import RefRule, rules_for, who_can_push
@@ -285,7 +285,7 @@ class RepositoryRules:
 
     def _check_crossing(self, scopes: Iterable[str], what: str) -> None:
         ordered = tuple(sorted(scopes))
-        for kind in (RULE, "callback"):
+        for kind in (RULE, CALLBACK):
             for row in self._directory.rows(access.policies_on, kind, ordered):
                 name = f"rule {row.name!r}" if kind == RULE else "the callback"
                 self._require_admin(row.scope, f"{name} on {row.scope!r}", what)

@@ -13,6 +13,7 @@ from typing import TypeVar
 
 from quorepo.cluster.state.lookups.usage import counted_bytes
 from quorepo.cluster.state.machine.lookups.lfs import lfs_totals
+from quorepo.cluster.state.machine.schema.special_values import INHERITED_COUNTER
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.git_settings import GitSection, is_hidden
 from quorepo.rpc.edge.access.commit_keys import CommitKeys
@@ -123,7 +124,8 @@ class RuleChecker:
         if view is None:
             return counted_bytes(*new)
         lfs = await self.states.in_group(view.group, lambda c: lfs_totals(c, view.repository_id))
-        packs = counted_bytes(*new, *(pack for pack in view.pack_rows if pack.added_counter))
+        own_packs = (pack for pack in view.pack_rows if pack.added_counter != INHERITED_COUNTER)
+        packs = counted_bytes(*new, *own_packs)
         return packs + max(0, lfs.bytes - lfs.forked_bytes)
 
     def note_full(self, view: RepositoryView | None) -> None:

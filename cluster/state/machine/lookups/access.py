@@ -11,11 +11,13 @@ from collections.abc import Collection, Iterator
 from sqlite3 import Connection
 from typing import NamedTuple
 
-from quorepo.cluster.state.machine.schema.access import (
+from quorepo.cluster.state.machine.schema.access import OPENPGP_DIGEST_BYTES
+from quorepo.cluster.state.machine.schema.policy_kinds import (
+    BINDING,
     OPENPGP_CERTIFICATE,
-    OPENPGP_DIGEST_BYTES,
     OPENPGP_KEY,
 )
+from quorepo.cluster.state.machine.schema.special_values import NEVER_EXPIRES
 
 _SCOPES_MAX = 5000
 _PAGE = 1000
@@ -89,7 +91,7 @@ def commit_keys(
         values = OPENPGP_CERTIFICATE, OPENPGP_KEY, f"{key_id}/", f"{key_id}/~"
         for digest, content in [(bytes.fromhex(key_id), b""), *connection.execute(query, values)]:
             for row in usable_credentials(connection, "key", digest):
-                if row.digest == digest and not 0 < row.expires_ms <= now_ms:
+                if row.digest == digest and not NEVER_EXPIRES < row.expires_ms <= now_ms:
                     found.append((key_id, content))
     return found
 
@@ -289,7 +291,7 @@ def bindings_containing(connection: Connection, texts: tuple[str, ...]) -> list[
     """Returns the bindings whose record contains one of the texts, to save parsing the others."""
     rows = connection.execute(
         "SELECT DISTINCT scope, name, record FROM json_each(?) CROSS JOIN policies"
-        " ON kind = 'binding' AND instr(record, CAST(value AS BLOB))",
+        f" ON kind = '{BINDING}' AND instr(record, CAST(value AS BLOB))",
         (json.dumps(texts),),
     )
     return [PolicyRow._make(row) for row in rows]

@@ -7,7 +7,8 @@ from sqlite3 import Connection
 from typing import NamedTuple
 
 from quorepo.cluster.state.machine.lookups.access import UserRow, credentials_of
-from quorepo.cluster.state.machine.schema.access import VALID_SINCE
+from quorepo.cluster.state.machine.schema.policy_kinds import VALID_SINCE
+from quorepo.cluster.state.machine.schema.special_values import NEVER_EXPIRES
 
 _EXPIRING = (
     "FROM credentials CROSS JOIN users ON name = user"
@@ -25,7 +26,8 @@ class LoginPeriod(NamedTuple):
 def login_period(connection: Connection, user: str) -> list[LoginPeriod]:
     """Returns one row with the user's period."""
     logins = (row for row in credentials_of(connection, user) if not row.is_openpgp)
-    until_ms = max((row.expires_ms or math.inf for row in logins), default=0)
+    expiries = (math.inf if row.expires_ms == NEVER_EXPIRES else row.expires_ms for row in logins)
+    until_ms = max(expiries, default=0)
     # This is read last, because the caller may have no transaction, and must not miss a gap.
     query = "SELECT record FROM policies WHERE kind = ? AND scope = '/' AND name = ?"
     since = connection.execute(query, (VALID_SINCE, user)).fetchone()

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from quorepo.cluster.state.machine.lookups.pack_table import PackLocation
 from quorepo.cluster.state.machine.schema.formats import LFS_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.special_values import ERASURE_MS
 from quorepo.storage.disk.lfs_files import lfs_name
 from quorepo.storage.objectformat import ObjectFormat
 
@@ -157,7 +158,7 @@ def disposable_lfs_files(
         oid: purged_ms or 0
         for some in _in_pieces(among)
         for oid, purged_ms in connection.execute(
-            f"SELECT column1, (SELECT max(coalesce(time_ms, max(0, -removed_ms))) {removed})"  # noqa: S608
+            f"SELECT column1, (SELECT max(coalesce(time_ms, {ERASURE_MS})) {removed})"  # noqa: S608
             f" FROM (VALUES {', '.join(['(?)'] * len(some))}) WHERE NOT EXISTS"
             f" (SELECT 1 {_HOLDERS} WHERE oid = column1 AND ({_LIVE} OR r.deleted_ms > ?))"
             f" AND NOT EXISTS (SELECT 1 {removed}"

@@ -4,6 +4,9 @@ The first `ChangeAccess` entry adds them. So every replica migrates at the same 
 after all members know level 5; until then a snapshot can go to a program that knows only format 2.
 
 A scope is `/`, a path with a slash at its end, or a repository id.
+
+policy_kinds.py lists all that `policies` holds. The comments inside the statements name only the
+first kinds: SQLite stores them in every state file, so they stay as they were released.
 """
 
 from __future__ import annotations
@@ -16,21 +19,6 @@ UNIQUE_WEBHOOK_LEVEL = 14  # of `SetPolicy.unique_url`
 CACHE_LEVEL = 13  # of folders on demand, and of `expected_digest` for a mirror's state
 KEY_UPDATE_LEVEL = 13  # of `AddCredential.replaces`
 RENEWAL_LEVEL = 14  # of `AddCredential.renews` and `VALID_SINCE`
-# A kind in `policies`, on the scope `/` and named by a user. Its record is the time, in decimal
-# milliseconds, since which the user has had a valid credential without a gap. No row: always.
-VALID_SINCE = "valid since"
-RULE = "rule"  # a kind in `policies`, named by its ref pattern
-MIRROR = "mirror"
-# Notes lie beside a mirror under its name. They end with it, and the history does not have them.
-MIRROR_STATE = "mirror state"
-MIRROR_ASKED = "mirror asked"  # its record is the log index of the last request for a run
-BINDING = "binding"  # a kind in `policies`, on the scope `/` and with the name ISSUER/BINDING
-# Kinds in `policies`. A webhook's name is its id, and the name of a skip is WEBHOOK/DELIVERY.
-WEBHOOK, WEBHOOK_SKIP = "webhook", "webhook skip"
-WEBHOOK_CURSOR, WEBHOOK_STATE = "webhook cursor", "webhook state"
-# Kinds in `policies`, on the scope `/`, that end with their credential. A certificate is named by
-# its FINGERPRINT. Each of its keys has a row KEY_ID/FINGERPRINT, whose record is the digest.
-OPENPGP_CERTIFICATE, OPENPGP_KEY = "openpgp certificate", "openpgp key"
 OPENPGP_DIGEST_BYTES = 20  # its fingerprint; the digests of other credentials have 32 bytes
 ID_BYTES = 8  # the start of a credential's digest names it among the credentials of its user
 

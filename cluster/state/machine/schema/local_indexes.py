@@ -8,21 +8,28 @@ from __future__ import annotations
 import sqlite3
 
 from quorepo.cluster.state.machine.schema import formats
+from quorepo.cluster.state.machine.schema.policy_kinds import (
+    MIRROR,
+    MIRROR_ASKED,
+    MIRROR_STATE,
+    WEBHOOK_STATE,
+)
+from quorepo.cluster.state.machine.schema.special_values import IS_EVICTED
 
 _RETAINED = "WHERE purge_ms IS NOT NULL"
 # A query must repeat an index's condition. Without the `+`, SQLite would prepare every statement
 # with `kind = ?` again for each call, to see whether the index applies.
 EXCLUSIONS = "WHERE +role = 'none'"
-ASKED_MIRRORS = "WHERE +kind = 'mirror asked'"
-SEALED_MIRRORS = """WHERE +kind = 'mirror' AND instr(record, '"is_sealed":true')"""
-TROUBLED_MIRRORS = """WHERE +kind = 'mirror state' AND instr(record, '"is_failing":true')
+ASKED_MIRRORS = f"WHERE +kind = '{MIRROR_ASKED}'"
+SEALED_MIRRORS = f"""WHERE +kind = '{MIRROR}' AND instr(record, '"is_sealed":true')"""
+TROUBLED_MIRRORS = f"""WHERE +kind = '{MIRROR_STATE}' AND instr(record, '"is_failing":true')
     + (instr(record, '"left_alone_count":') != instr(record, '"left_alone_count":0'))
     + (instr(record, '"warning":') != instr(record, '"warning":""'))"""
 # The states that do not begin with `WebhookState.is_routine`.
-NOTABLE_WEBHOOKS = "WHERE +kind = 'webhook state' AND substr(record, 1, 2) != x'3801'"
+NOTABLE_WEBHOOKS = f"WHERE +kind = '{WEBHOOK_STATE}' AND substr(record, 1, 2) != x'3801'"
 # By name: the format that added the table, and the definition. A changed index needs a new name.
 _INDEXES = {
-    "evicted": (0, "repositories (purge_ms) WHERE purge_ms <= 0"),
+    "evicted": (0, f"repositories (purge_ms) WHERE {IS_EVICTED}"),
     "forks": (0, "repositories (forked_from) WHERE forked_from IS NOT NULL"),
     "deleted_paths": (0, "repositories (deleted_path) WHERE deleted_path IS NOT NULL"),
     "retained_paths": (0, f"repositories (deleted_path, purge_ms) {_RETAINED}"),

@@ -1,6 +1,7 @@
 -- The state of one group: what its log says, up to applied_index. One schema for the directory (group 0: paths,
 -- nodes) and for storage groups (the rest). Everything here is replicated and deterministic, except table `local`.
 -- Times are log time, Unix ms. Object ids, ref names and digests are raw bytes. Written by cluster/state/machine/ only.
+-- special_values.py explains zero and negative values. SQLite stores the comments inside a statement, so leave them.
 
 CREATE TABLE position (
     singleton            INTEGER PRIMARY KEY CHECK (singleton = 1),

@@ -25,7 +25,7 @@ from support.ssh import make_key
 
 from quorepo import errors
 from quorepo.cluster.state.machine.lookups import access
-from quorepo.cluster.state.machine.schema.access import OPENPGP_CERTIFICATE, OPENPGP_KEY
+from quorepo.cluster.state.machine.schema.policy_kinds import OPENPGP_CERTIFICATE, OPENPGP_KEY
 from quorepo.rpc.cli.doctor.secret_checks import check_secret_files
 from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.edge.access.commit_keys import ServerKeys

@@ -12,7 +12,7 @@ from support.repositories.large_shapes import cpu_s
 from support.waiting import eventually
 
 from quorepo import Client
-from quorepo.cluster.state.machine.schema.access import MIRROR, MIRROR_STATE
+from quorepo.cluster.state.machine.schema.policy_kinds import MIRROR, MIRROR_STATE
 from quorepo.rpc.edge.mirrors.records import State, inheriting_record
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.types import MirrorFolder

@@ -4,9 +4,9 @@ import msgspec
 from support.state.state_log import Machine
 
 from quorepo.cluster.state.lookups import mirrors
-from quorepo.cluster.state.machine.schema.access import MIRROR, MIRROR_ASKED, MIRROR_STATE
 from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT
 from quorepo.cluster.state.machine.schema.migrations import migrate
+from quorepo.cluster.state.machine.schema.policy_kinds import MIRROR, MIRROR_ASKED, MIRROR_STATE
 from quorepo.rpc.edge.mirrors.records import State, inheriting_record
 
 STATES = {
