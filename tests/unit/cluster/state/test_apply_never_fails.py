@@ -101,7 +101,7 @@ def test_packs_of_more_repositories_than_open_files_are_synced(layout):
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
 
-def test_a_core_without_a_free_descriptor_is_started_again():
+def test_running_out_of_descriptors_exits_with_a_code_that_allows_a_restart():
     fatal = fatal_from_os(OSError(errno.EMFILE, "Too many open files"), "applying")
     assert fatal.exit_code == FatalError.EXIT_BUG
 

@@ -134,13 +134,13 @@ def cut(entries: Sequence[Entry], places: Sequence[int]) -> list[Sequence[Entry]
 
 @settings(max_examples=40, deadline=None)
 @given(planned=steps, places=st.lists(st.integers(1, 20), max_size=6))
-def test_batches_leave_no_trace(
+def test_batch_boundaries_do_not_affect_the_state(
     planned: list[tuple[Body | None, int, int]], places: list[int]
 ) -> None:
     check_batches(log_of(planned), places)
 
 
-def test_level_9_takes_any_value_and_gives_the_same_state() -> None:
+def test_random_level_9_commands_give_the_same_state_in_any_batches() -> None:
     states = b""
     for seed in range(8):
         rng, log = random.Random(seed), Log()

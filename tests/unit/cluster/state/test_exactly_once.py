@@ -44,7 +44,7 @@ def test_window_is_at_least_an_hour_and_survives_a_clock_an_hour_off(machine: Ma
         assert machine.rejection(body, first_seen_ms=machine.log.now_ms + skew_ms) == 0
 
 
-def test_repeat_gets_the_first_answer_and_changes_nothing(machine: Machine) -> None:
+def test_retry_gets_the_first_result_and_changes_nothing(machine: Machine) -> None:
     body = transaction(update(MAIN, 1), packs=[pack(1)])
     first = machine.apply(body, request=7, first_seen_ms=START_MS)
     machine.push(update(MAIN, 2, 1))
@@ -55,20 +55,20 @@ def test_repeat_gets_the_first_answer_and_changes_nothing(machine: Machine) -> N
     assert (machine.refs(), machine.repository()) == before
 
 
-def test_refusals_are_repeated_too(machine: Machine) -> None:
+def test_retry_of_a_rejected_request_gets_the_same_rejection(machine: Machine) -> None:
     missing = transaction(update(MAIN, 1), create=False)
     first = machine.apply(missing, request=7, first_seen_ms=START_MS)
     machine.push(update(MAIN, 1))
     assert machine.apply(missing, request=7, first_seen_ms=START_MS).result == first.result
 
 
-def test_request_ids_belong_to_a_repository(machine: Machine) -> None:
+def test_same_request_id_is_applied_once_per_repository(machine: Machine) -> None:
     for repository_id in ("a", "b"):
         body = transaction(update(MAIN, 1), repository_id=repository_id)
         assert result_of(machine.apply(body, request=7)).transaction.created
 
 
-def test_verified_again_may_be_proposed_again(machine: Machine) -> None:
+def test_request_id_can_be_proposed_again_after_reverify(machine: Machine) -> None:
     machine.push(update(MAIN, 1))
     machine.connection.execute("UPDATE repositories SET prune_epoch = 3")
     old = transaction(update(MAIN, 2, 1), prune_epoch=0)
@@ -82,7 +82,7 @@ def test_verified_again_may_be_proposed_again(machine: Machine) -> None:
     assert late.result == done.result
 
 
-def test_unknown_request_from_before_the_window_is_unknown(machine: Machine) -> None:
+def test_new_request_from_before_the_window_is_answered_as_expired(machine: Machine) -> None:
     body = transaction(update(MAIN, 1))
     edge = machine.log.now_ms - REQUEST_WINDOW_MS
     assert machine.rejection(body, request=7, first_seen_ms=edge - 1) == EXPIRED
@@ -91,7 +91,7 @@ def test_unknown_request_from_before_the_window_is_unknown(machine: Machine) -> 
     assert machine.rejection(body, request=8, first_seen_ms=edge) == 0
 
 
-def test_request_from_the_far_future_is_unknown(machine: Machine) -> None:
+def test_request_from_the_far_future_is_answered_as_expired(machine: Machine) -> None:
     body = transaction(update(MAIN, 1))
     limit = machine.log.now_ms + FIRST_SEEN_AHEAD_MS_MAX
     assert machine.rejection(body, request=7, first_seen_ms=limit + 1) == EXPIRED
@@ -99,7 +99,7 @@ def test_request_from_the_far_future_is_unknown(machine: Machine) -> None:
 
 
 @pytest.mark.parametrize("ahead_ms", [0, HOUR_MS, FIRST_SEEN_AHEAD_MS_MAX])
-def test_answer_is_kept_until_a_repeat_would_be_expired(machine: Machine, ahead_ms: int) -> None:
+def test_result_is_kept_until_a_retry_would_be_expired(machine: Machine, ahead_ms: int) -> None:
     """Also when the clock of the node that saw the request first is ahead of log time."""
     first_seen_ms = machine.log.now_ms + ahead_ms
     body = transaction(update(MAIN, 1))
@@ -127,7 +127,7 @@ def test_answer_is_kept_for_a_window_after_it_was_given(machine: Machine) -> Non
     assert machine.apply(body, request=7, first_seen_ms=first_seen_ms).result == first.result
 
 
-def test_old_answers_go_a_few_per_entry(machine: Machine) -> None:
+def test_each_entry_deletes_at_most_eight_expired_results(machine: Machine) -> None:
     for number in range(50):
         machine.push(update(f"refs/heads/{number}", 1))
     machine.log.now_ms += REQUEST_WINDOW_MS + 1
@@ -138,7 +138,7 @@ def test_old_answers_go_a_few_per_entry(machine: Machine) -> None:
     assert counts == [50, 42, 34, 26, 18, 10, 2, 0]
 
 
-def test_directory_remembers_requests_of_all_paths_together() -> None:
+def test_retry_of_a_directory_command_gets_the_first_result() -> None:
     with Machine(group=0) as directory:
         body = log_pb2.ReservePath(path="app", repository_id="a1", group=1)
         first = directory.apply(body, request=7, first_seen_ms=START_MS)

@@ -45,7 +45,9 @@ def forks(log):
     return [log.command(command) for command in commands]
 
 
-def test_forks_get_their_names_after_one_round_of_syncs(layout, store, log, synced):
+def test_a_batch_of_forks_syncs_each_path_once_and_the_parent_folder_last(
+    layout, store, log, synced
+):
     store.apply_batch(forks(log), DiskActions(layout))
     shared = layout.pack_paths(REPOSITORY, PACK.digest)
     own = ("", "/objects", "/objects/pack")

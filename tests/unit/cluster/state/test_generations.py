@@ -72,7 +72,7 @@ def test_damaged_current_is_fatal(layout: GroupLayout, content: bytes) -> None:
         StateStore.open(layout)
 
 
-def test_missing_state_file_is_fatal_and_not_made_anew(layout: GroupLayout) -> None:
+def test_missing_state_file_is_fatal_and_not_recreated(layout: GroupLayout) -> None:
     StateStore.open(layout).close()
     state_path(layout, 1).unlink()
     with pytest.raises(FatalError) as caught:
@@ -160,7 +160,7 @@ def test_crash_before_the_switch_leaves_the_old_generation(
     reopened.close()
 
 
-def test_current_is_made_durable_before_it_is_believed(
+def test_state_folder_is_synced_before_current_is_read(
     layout: GroupLayout, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A process may have died between the rename of CURRENT and the sync of its folder; what it
@@ -182,7 +182,7 @@ def test_current_is_made_durable_before_it_is_believed(
     assert did[:2] == [layout.state_dir, "read"]
 
 
-def test_unsound_file_is_not_installed(
+def test_damaged_or_foreign_state_file_is_not_installed(
     layout: GroupLayout, store: StateStore, tmp_path: Path
 ) -> None:
     fill(store, 50)

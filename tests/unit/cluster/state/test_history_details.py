@@ -24,7 +24,7 @@ def kinds(directory):
     return [kind for (kind,) in directory.connection.execute("SELECT kind FROM policies")]
 
 
-def test_summaries_count_only_below_level_14_where_nothing_new_is_stored():
+def test_rule_versions_come_from_summaries_only_below_level_14():
     with Machine(0) as directory:
         directory.apply(log_pb2.RaiseLevel(level=13))
         set_rule(directory, LAX, 'pushers: "ada" require_signatures: true')

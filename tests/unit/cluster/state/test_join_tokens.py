@@ -41,7 +41,7 @@ def use(
     )
 
 
-def test_a_token_is_used_once_and_a_repeat_is_the_same_use(directory: Machine) -> None:
+def test_a_token_admits_one_replica_and_accepts_its_retry(directory: Machine) -> None:
     directory.apply(added())
     for _ in range(2):  # the answer was lost, the newcomer asks again
         assert result_of(directory.apply(use())).node.name == "n4"
@@ -64,7 +64,7 @@ def test_a_token_for_a_learner_keeps_its_node_a_learner(directory: Machine, node
     assert desired_members(directory.connection).kept_learners == {"n4@d1"}
 
 
-def test_what_is_not_known_or_over_lets_nobody_in(directory: Machine) -> None:
+def test_unknown_expired_and_malformed_tokens_are_rejected(directory: Machine) -> None:
     assert directory.rejection(use()) == UNKNOWN
     directory.apply(added(expires_ms=1))
     assert directory.rejection(use()) == EXPIRED
@@ -73,7 +73,7 @@ def test_what_is_not_known_or_over_lets_nobody_in(directory: Machine) -> None:
     )
 
 
-def test_a_token_for_a_name_is_for_no_other(directory: Machine) -> None:
+def test_a_token_for_one_node_name_rejects_other_names(directory: Machine) -> None:
     directory.apply(added(node="n4"))
     assert directory.rejection(use("n5@d1")) == NODE
     assert result_of(directory.apply(use(taken=True))).node.name == "n4"

@@ -63,7 +63,7 @@ def commands(machine: Machine, chance: random.Random) -> Iterator[object]:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_packs_that_are_carried_forward_are_those_of_a_fresh_read(seed: int) -> None:
+def test_incremental_read_of_packs_equals_a_full_read(seed: int) -> None:
     applied = set()
     with Machine() as machine:
         machine.push(update("refs/heads/main", 1), packs=[pack(0)])

@@ -90,7 +90,7 @@ def test_a_snapshot_puts_more_forks_into_place_than_a_file_has_links(replica):
     assert files_of(replica.layout, FORKS) == [3, 3, 3]
 
 
-def test_a_restore_does_so_too(replica, tmp_path):
+def test_a_restore_installs_more_forks_than_a_file_has_links(replica, tmp_path):
     replica.fork(*FORKS)
     fetched, layout = tmp_path / "fetched", GroupLayout(tmp_path / "restored", 1)
     fetched.mkdir()
@@ -106,7 +106,7 @@ def test_a_restore_does_so_too(replica, tmp_path):
 
 
 @pytest.mark.parametrize("part", [0, 1], ids=["pack", "index"])
-def test_a_damaged_file_is_not_copied_and_stops_nothing(replica, part):
+def test_a_damaged_pack_is_reported_as_lost_instead_of_copied(replica, part):
     replica.fork(*FORKS[:4])
     with replica.layout.pack_paths(REPOSITORY, DIGEST)[part].open("r+b") as file:
         file.write(b"X")
@@ -125,7 +125,7 @@ def test_a_copy_that_does_not_fit_is_left_to_the_repair(replica, monkeypatch):
     assert not list(replica.layout.copies.iterdir())
 
 
-def test_a_copy_goes_with_its_last_fork(replica):
+def test_a_copy_is_swept_only_after_its_last_fork_is_removed(replica):
     replica.fork(*FORKS[:6])
     for name, removed in ((FORKS[4], 0), (FORKS[5], 5)):  # with HEAD and config
         shutil.rmtree(replica.layout.repository(name))

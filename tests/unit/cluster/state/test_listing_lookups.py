@@ -53,7 +53,7 @@ def selection_of(state, prefix=""):
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_batches_add_up_to_the_selection(state, seed):
+def test_paged_listings_return_exactly_the_granted_repositories(state, seed):
     rng = random.Random(seed)
     if seed % 2:
         local_indexes.create_missing(state)

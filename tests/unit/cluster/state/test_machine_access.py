@@ -82,7 +82,7 @@ def test_one_batch_gives_the_same_state_and_the_export_has_every_table(directory
     assert set(directory.connection.execute(tables)) - old <= exported
 
 
-def test_a_grant_that_a_deletion_or_a_removal_overtook_is_refused(directory):
+def test_a_grant_for_a_deleted_repository_or_missing_user_is_rejected(directory):
     directory.apply(user("ada"))
     directory.apply(log_pb2.ReleasePath(path="team/app", repository_id="r1"))
     for subject, scope in (("ada", "r1"), ("bob", "/")):

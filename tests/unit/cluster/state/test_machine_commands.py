@@ -102,7 +102,7 @@ def reserve(path: str, repository_id: str = "a1", group: int = 1) -> log_pb2.Res
     return log_pb2.ReservePath(path=path, repository_id=repository_id, group=group)
 
 
-def test_path_belongs_to_who_came_first(directory: Machine) -> None:
+def test_first_reservation_of_a_path_wins(directory: Machine) -> None:
     first = result_of(directory.apply(reserve("team/app", "a1"))).path
     second = result_of(directory.apply(reserve("team/app", "b2", group=2))).path
     assert (first.created, first.repository_id, first.group) == (True, "a1", 1)
@@ -128,7 +128,7 @@ def test_incomplete_reservation_is_refused(directory: Machine, body: log_pb2.Res
     assert directory.rejection(body) == log_pb2.REJECTION_REASON_INVALID
 
 
-def test_newest_registration_of_a_node_stands(directory: Machine) -> None:
+def test_registering_a_node_again_replaces_its_row(directory: Machine) -> None:
     for url in ("http://127.0.0.1:1", "http://127.0.0.1:2"):
         body = log_pb2.RegisterNode(name="n1", replica_id="n1@d", http_url=url)
         assert result_of(directory.apply(body)).node.name == "n1"
@@ -218,7 +218,7 @@ def test_replica_does_not_guess_at_unknown_commands(machine: Machine, data: byte
         check_command(data, 1)
 
 
-def test_proposer_checks_what_no_state_would_accept() -> None:
+def test_check_command_rejects_a_wrong_group_and_malformed_ids() -> None:
     good = command(DELETE, 1, first_seen_ms=0)
     check_command(good.SerializeToString(), 1)
     with pytest.raises(InvalidArgument, match="group 0"):

@@ -72,7 +72,7 @@ def test_head_is_detached_and_attached_again(machine: Machine) -> None:
         (head_to(OTHER, expected_branch=MAIN), ""),
     ],
 )
-def test_head_is_changed_only_as_asked(
+def test_set_head_is_validated_and_a_rejection_changes_nothing(
     machine: Machine, command: log_pb2.SetHead, reason: str
 ) -> None:
     before = machine.repository()
@@ -99,7 +99,7 @@ def test_read_only_repository_refuses_pushes_and_heads(machine: Machine) -> None
     machine.push(update("refs/heads/b", 2))
 
 
-def test_settings_that_are_so_already_make_no_revision(machine: Machine) -> None:
+def test_unchanged_settings_make_no_revision(machine: Machine) -> None:
     for wanted in (2, 2):
         body = log_pb2.UpdateRepository(repository_id=REPOSITORY, description="a forge")
         assert result_of(machine.apply(body)).repository.revision.counter == wanted
@@ -144,7 +144,7 @@ def test_deletion_is_final_once_its_retention_is_over(machine: Machine, retentio
 # ---- forks
 
 
-def test_fork_begins_as_its_source_and_goes_its_own_way(machine: Machine) -> None:
+def test_fork_copies_its_source_and_then_changes_independently(machine: Machine) -> None:
     applied = machine.apply(log_pb2.ForkRepository(repository_id="fork", source_id=REPOSITORY))
     answer = result_of(applied).repository
     assert (answer.revision.counter, answer.source_revision.counter) == (0, 1)
@@ -173,7 +173,7 @@ def test_fork_of_some_refs_takes_those_that_match_at_its_index(machine: Machine)
     assert machine.repository("fork")["detached_head"] is None
 
 
-def test_fork_of_nothing_and_fork_over_something_are_refused(machine: Machine) -> None:
+def test_fork_of_a_missing_source_or_to_an_existing_id_is_rejected(machine: Machine) -> None:
     refused = {
         ("fork", "nothing"): log_pb2.REJECTION_REASON_REPOSITORY_NOT_FOUND,
         (REPOSITORY, REPOSITORY): log_pb2.REJECTION_REASON_REPOSITORY_EXISTS,
@@ -189,7 +189,7 @@ def test_fork_of_nothing_and_fork_over_something_are_refused(machine: Machine) -
 # ---- what a transaction answers
 
 
-def test_answer_of_a_transaction_comes_back_with_its_first_result(machine: Machine) -> None:
+def test_retried_transaction_returns_the_answer_of_its_first_attempt(machine: Machine) -> None:
     body = transaction(update("refs/heads/b", 2))
     body.answer = b"first"
     assert result_of(machine.apply(body, request=7)).transaction.answer == b"first"

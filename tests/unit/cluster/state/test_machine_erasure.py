@@ -113,7 +113,7 @@ def test_one_batch_and_a_snapshot_give_the_same_state(machine, store, tmp_path):
         assert received.export() == machine.export()
 
 
-def test_a_cut_keeps_the_grace_time_the_window_of_repeats_and_retired_files(machine):
+def test_history_truncation_respects_the_grace_time_retry_window_and_file_retention(machine):
     assert erasure.HISTORY_KEPT_MS_MIN >= REQUEST_WINDOW_MS + FIRST_SEEN_AHEAD_MS_MAX
     machine.apply(transaction(update(MAIN, 1)))
     machine.log.now_ms += DAY_MS
@@ -136,7 +136,7 @@ def test_a_tombstone_is_emptied_in_bounded_steps_once_it_has_expired(machine, mo
     assert counts(machine, *TABLES, "repositories") == [0, 0, 0, 0, 0, 1]
 
 
-def test_apply_refuses_a_prune_that_reaches_into_the_cut(machine):
+def test_a_prune_that_needs_truncated_history_is_rejected(machine):
     moved_ms = machine.log.now_ms
     machine.apply(transaction(update("refs/tags/a", 0, 1)))
     machine.log.now_ms += 2 * DAY_MS
@@ -147,7 +147,9 @@ def test_apply_refuses_a_prune_that_reaches_into_the_cut(machine):
     assert not result_of(machine.apply(later)).HasField("rejection")
 
 
-def test_the_creator_stays_and_an_older_ref_table_is_not_patched(machine, store, reader):
+def test_truncated_history_keeps_the_creator_and_gives_no_partial_ref_changes(
+    machine, store, reader
+):
     cut(machine)
     store.apply_batch(machine.log.entries, RecordingFiles())
     assert reader.creator(REPOSITORY) == "alice"
@@ -167,7 +169,7 @@ def test_a_cut_never_ends_inside_a_shared_entry(monkeypatch):
             assert counts(machine, "transactions", "ref_changes") == [left, left]
 
 
-def test_a_label_leaves_the_history_with_its_change(machine):
+def test_history_truncation_deletes_the_actor_labels_of_its_entries(machine):
     machine.apply(transaction(update(MAIN, 1)), label="former name")
     machine.log.now_ms += 10 * DAY_MS
     machine.apply(transaction(update("refs/heads/new", 1)), label="present name")

@@ -134,7 +134,7 @@ def test_a_query_is_checked_if_apply_can_reach_it() -> None:
     assert problems(trees[Path("lookups/a.py")]) == ["line 2: call of set()"]
 
 
-def test_the_check_sees_what_it_forbids() -> None:
+def test_purity_check_detects_each_forbidden_construct() -> None:
     for line in (
         "import time",
         "import random",
@@ -155,7 +155,7 @@ def test_the_check_sees_what_it_forbids() -> None:
         assert problems(ast.parse(line)), line
 
 
-def test_names_are_checked_without_state() -> None:
+def test_ref_name_validation_imports_only_re() -> None:
     """refnames.py decides verdicts too: it may import `re` and nothing else."""
     for path in PURE_MODULES_ELSEWHERE:
         for node in ast.walk(ast.parse(path.read_text("utf-8"))):

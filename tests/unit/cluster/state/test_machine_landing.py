@@ -32,7 +32,7 @@ def landed(machine: Machine, tip: int) -> dict[bytes, bytes] | None:
     return landed_among(machine.connection, REPOSITORY, MAIN, oid(tip), map(oid, range(100, 110)))
 
 
-def test_ids_are_recorded_only_with_the_move_and_go_when_they_are_old(machine: Machine) -> None:
+def test_only_a_successful_landing_records_commit_ids_and_they_expire(machine: Machine) -> None:
     land(machine, 2, 1)
     land(machine, 3, 1)
     assert (landed(machine, 2), landed(machine, 1)) == ({oid(102): oid(2)}, None)
@@ -41,7 +41,7 @@ def test_ids_are_recorded_only_with_the_move_and_go_when_they_are_old(machine: M
     assert landed(machine, 4) == {oid(104): oid(4)}
 
 
-def test_nodes_that_lose_stand_in_line_until_they_win(machine: Machine) -> None:
+def test_nodes_with_a_stale_landing_stay_queued_in_order_until_they_land(machine: Machine) -> None:
     for node in ("n3", "n2", "n3"):
         land(machine, 2, 9, node)
     assert [turn.node for turn in turns_of(machine.connection, REPOSITORY, MAIN)] == ["n3", "n2"]
@@ -49,7 +49,7 @@ def test_nodes_that_lose_stand_in_line_until_they_win(machine: Machine) -> None:
     assert [turn.node for turn in turns_of(machine.connection, REPOSITORY, MAIN)] == ["n2"]
 
 
-def test_an_export_has_the_rows_until_a_purge(machine: Machine) -> None:
+def test_landing_rows_are_exported_until_the_repository_is_purged(machine: Machine) -> None:
     def rows() -> int:
         return sum(line.startswith(b'["land') for line in export_lines(machine.connection))
 

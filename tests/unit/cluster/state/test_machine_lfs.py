@@ -50,7 +50,9 @@ def test_an_older_state_has_no_files_until_its_first_entry_migrates_it(machine: 
     assert state.execute("PRAGMA user_version").fetchone() == (6,)
 
 
-def test_a_file_counts_once_arrives_anew_and_makes_no_revision(machine: Machine) -> None:
+def test_uploading_a_file_again_renews_its_arrival_but_not_totals_or_revision(
+    machine: Machine,
+) -> None:
     before = machine.repository()
     machine.apply(adding(b"one", b"", b"one"))
     first = lfs_fingerprint(machine.connection, REPOSITORY)
@@ -72,7 +74,9 @@ def test_the_fingerprint_shows_a_row_that_the_log_did_not_write(machine: Machine
     assert (changed[0], changed[1] != digest) == (counter, True)
 
 
-def test_an_index_stands_for_one_set_of_locks_also_after_a_cut(machine: Machine) -> None:
+def test_lock_fingerprints_with_equal_indexes_match_across_history_truncation(
+    machine: Machine,
+) -> None:
     """Else a replica that is behind would pass for one that has diverged."""
     state, seen = machine.connection, {}
     cut = log_pb2.CutHistory(before_ms=machine.log.now_ms + 100 * DAY_MS)
@@ -101,7 +105,9 @@ def test_an_index_stands_for_one_set_of_locks_also_after_a_cut(machine: Machine)
     assert (changed[0], changed[1] != digest) == (index, True)
 
 
-def test_what_could_make_apply_fail_is_refused(machine: Machine) -> None:
+def test_invalid_files_and_uploads_to_unwritable_repositories_are_rejected(
+    machine: Machine,
+) -> None:
     invalid = log_pb2.REJECTION_REASON_INVALID
     for oid, size, reason in (
         (b"short", 1, invalid),

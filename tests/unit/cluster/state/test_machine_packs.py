@@ -82,7 +82,7 @@ def test_pack_that_is_removed_and_added_stays() -> None:
         assert applied.retire_packs == tuple((REPOSITORY, pack(n).digest) for n in (1, 3))
 
 
-def test_push_beside_a_replacement_keeps_its_pack() -> None:
+def test_replacement_keeps_the_pack_of_a_concurrent_push() -> None:
     with Machine() as machine:
         pushed(machine, 2)
         machine.push(update(MAIN, 3, 2), packs=[pack(3)])
@@ -154,7 +154,7 @@ def test_replacement_of_another_epoch_is_refused() -> None:
         assert machine.rejection(replacement([2, 3], [10], prune_epoch=1)) == 0
 
 
-def test_unknown_deleted_and_other_format_are_told_apart() -> None:
+def test_replacement_distinguishes_missing_deleted_and_other_format_repositories() -> None:
     with Machine() as machine:
         body = replacement([1], [9])
         assert machine.rejection(body) == log_pb2.REJECTION_REASON_REPOSITORY_NOT_FOUND
@@ -211,7 +211,7 @@ def test_removed_pack_moves_to_retired_and_can_come_back(
     assert retired_packs(layout) == {first}
 
 
-def test_many_removed_packs_wait_for_the_disk_as_often_as_one(
+def test_removing_many_packs_takes_as_many_syncs_as_removing_one(
     layout: GroupLayout, store: StateStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Every write of the group waits for it: 200 packs once took half a second."""
@@ -264,7 +264,7 @@ def test_crash_between_commit_and_retirement_is_repaired_by_the_next_start(
     assert retired_packs(layout) == {first, second}
 
 
-def test_pack_of_two_repositories_leaves_only_the_one(
+def test_replacing_a_shared_pack_keeps_it_in_the_other_repository(
     layout: GroupLayout, store: StateStore
 ) -> None:
     files = DiskActions(layout)
@@ -281,7 +281,9 @@ def test_pack_of_two_repositories_leaves_only_the_one(
     assert retired_packs(layout) == {first}
 
 
-def test_layout_of_an_older_version_gets_its_folder(layout: GroupLayout, store: StateStore) -> None:
+def test_missing_folder_for_retired_packs_is_created(
+    layout: GroupLayout, store: StateStore
+) -> None:
     Path(layout.retired_pack_folder).rmdir()
     assert retired_packs(layout) == set()
     stage(layout, 1)
@@ -309,7 +311,7 @@ steps = st.lists(
 
 @settings(max_examples=20, deadline=None)
 @given(planned=steps, batch=st.integers(1, 4), deaths=st.lists(st.integers(1, 40), max_size=4))
-def test_folder_is_what_the_table_says_after_any_deaths(
+def test_pack_files_match_the_table_after_crashes_at_any_failpoint(
     planned: list[tuple[str, int, int]], batch: int, deaths: list[int]
 ) -> None:
     """Entries in batches, dying at the nth failpoint again and again, replayed from where the
@@ -404,7 +406,7 @@ def test_a_removed_pack_that_a_power_cut_left_in_two_folders_counts_as_held_once
     assert packs_anywhere(layout) == {digest}
 
 
-def test_a_start_spends_nothing_on_what_was_deleted_before(
+def test_a_start_syncs_nothing_for_earlier_deletions(
     layout: GroupLayout, store: StateStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A state remembers every repository and pack that ever was: ten thousand deletions made each

@@ -43,7 +43,7 @@ def test_the_format_stays_until_level_7():
         assert rows(directory, "old_paths") == [["b", "r1"]]
 
 
-def test_a_path_leads_to_the_last_repository_that_left_it(directory):
+def test_a_former_path_resolves_to_the_repository_last_renamed_from_it(directory):
     rename(directory, "a", "b")
     rename(directory, "b", "a")
     assert paths.renamed_from(directory.connection, "a") is None
@@ -67,7 +67,7 @@ def test_an_undelete_records_the_path_that_a_broken_deletion_left(directory):
     assert paths.release_after(directory.connection, "r1", 2).old_path == "a"
 
 
-def test_a_cut_takes_the_history_and_leaves_the_old_paths(directory):
+def test_history_truncation_deletes_old_renames_but_keeps_former_paths(directory):
     rename(directory, "a", "b")
     ((index, *_),) = rows(directory, "path_changes")
     directory.log.now_ms += 10 * DAY_MS

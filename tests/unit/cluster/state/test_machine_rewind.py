@@ -59,7 +59,7 @@ def test_log_time_goes_back_once_and_only_to_the_time_of_a_majority(machine):
 
 
 @pytest.mark.parametrize("jump_ms", [5 * HOUR, YEAR])
-def test_a_retry_gets_its_answer_or_expires_even_when_its_date_comes(machine, jump_ms):
+def test_a_retry_is_never_applied_again_after_a_rewind(machine, jump_ms):
     seen = {}
     for request, step_ms in enumerate((0, jump_ms, 3 * HOUR)):
         step(machine, step_ms)
@@ -116,7 +116,7 @@ def test_the_start_of_a_jump_is_found_after_its_first_dates_have_passed(machine)
     assert last_trusted_ms(machine.connection, machine.log.now_ms - 5 * HOUR) == before_ms
 
 
-def test_a_gap_in_credentials_does_not_stay_in_the_future():
+def test_a_rewind_moves_a_future_valid_since_to_the_new_log_time():
     token = {"user": "alice", "kind": "token", "digest": b"a" * 32, "expires_ms": 1}
     with Machine(0) as machine:
         machine.apply(log_pb2.RaiseLevel(level=14))
@@ -129,7 +129,7 @@ def test_a_gap_in_credentials_does_not_stay_in_the_future():
         assert period.since_ms == log_time_ms(machine.connection)
 
 
-def test_no_column_with_a_time_is_forgotten():
+def test_every_time_column_is_rewound_or_a_listed_exception():
     with Machine() as machine:
         migrate(machine.connection, FORMAT_VERSION)
         columns = machine.connection.execute(

@@ -50,7 +50,7 @@ def release(machine, *names):
     return result_of(machine.apply(command)).tier.files
 
 
-def test_the_files_from_before_wait_too_but_do_not_count_as_new():
+def test_enabling_the_tier_adds_existing_files_to_the_backlog_but_not_as_new():
     with Machine() as machine:
         machine.push(update("refs/heads/main", 1), packs=[pack(1)])
         machine.apply(adding(CONTENT))
@@ -84,7 +84,7 @@ def test_the_backlog_follows_pushes_forks_merges_and_purges(machine):
         assert rows(machine) == (waiting, {ONE})
 
 
-def test_copies_that_were_seen_before_an_expiry_do_not_count(machine):
+def test_stored_command_of_an_earlier_epoch_is_rejected(machine):
     release(machine)
     assert machine.rejection(stored(ONE)) == log_pb2.REJECTION_REASON_REVERIFY
     assert rows(machine) == ({ONE}, set())

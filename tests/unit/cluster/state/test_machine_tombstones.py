@@ -54,7 +54,7 @@ def empty(machine, days_later=0, kept_ms=DAY_MS):
     return cut
 
 
-def test_rows_go_in_bounded_steps_and_history_audit_and_forks_stay(machine, monkeypatch):
+def test_emptying_deletes_in_bounded_steps_and_keeps_history_audit_and_forks(machine, monkeypatch):
     monkeypatch.setattr(tombstones, "_ROWS_MAX", 4)
     before = set(machine.export().splitlines())
     steps = [empty(machine, 4) for _ in range(4)]

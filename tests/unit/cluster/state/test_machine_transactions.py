@@ -89,7 +89,7 @@ VERDICTS = [
     [case[1:] for case in VERDICTS],
     ids=[case[0] for case in VERDICTS],
 )
-def test_each_ref_has_its_own_verdict(
+def test_refs_of_a_non_atomic_push_succeed_or_fail_individually(
     seeded: Machine,
     updates: list[log_pb2.RefUpdate],
     verdicts: list[str],
@@ -130,7 +130,7 @@ def test_atomic_is_all_or_nothing(
     assert seeded.connection.execute("SELECT count(*) FROM packs").fetchone() == (0,)
 
 
-def test_stale_and_conflict_say_with_what(seeded: Machine) -> None:
+def test_rejected_refs_report_the_actual_value_or_the_conflicting_name(seeded: Machine) -> None:
     stale, gone, below, above = seeded.push(
         update(A, 5, 2),
         update(C, 5, 1),
@@ -236,7 +236,9 @@ def test_push_creates_the_repository_with_its_packs(machine: Machine) -> None:
     assert not machine.push(update(A, 2, 1)).created
 
 
-def test_a_transaction_that_must_create_does_not_touch_what_is_there(seeded: Machine) -> None:
+def test_must_create_rejects_an_existing_repository_and_leaves_it_unchanged(
+    seeded: Machine,
+) -> None:
     """An import beside a push that made the repository a moment before."""
     before, refs = seeded.repository(), seeded.refs()
     refused = seeded.rejection(transaction(update(C, 5), must_create=True))

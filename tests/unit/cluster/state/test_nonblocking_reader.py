@@ -50,7 +50,7 @@ def reserve(path: str, repository: str = REPOSITORY) -> log_pb2.ReservePath:
     return log_pb2.ReservePath(path=path, repository_id=repository, group=1)
 
 
-def test_no_state_yet_cannot_be_said(glance: NonblockingReader) -> None:
+def test_reads_return_none_before_a_state_exists(glance: NonblockingReader) -> None:
     assert glance.moment() is None
     assert glance.repository(REPOSITORY) is None
 
@@ -61,7 +61,7 @@ def test_a_closed_reader_opens_no_file_again(writer, glance):
     assert glance.moment() is None
 
 
-def test_the_moment_stays_while_nothing_changes_and_every_commit_ends_it(
+def test_the_moment_changes_with_every_commit_and_not_between_commits(
     writer: Writer, glance: NonblockingReader, reader: StateReader
 ) -> None:
     writer.apply(transaction(update(MAIN, 1)))
@@ -77,7 +77,7 @@ def test_the_moment_stays_while_nothing_changes_and_every_commit_ends_it(
     assert glance.moment() not in seen
 
 
-def test_a_small_repository_is_seen_whole_and_a_larger_one_left_to_a_reader(
+def test_snapshot_returns_none_above_the_ref_limit_or_after_deletion(
     writer: Writer, glance: NonblockingReader, reader: StateReader
 ) -> None:
     writer.apply(transaction(update(MAIN, 1), update("refs/heads/other", 2)))
@@ -90,7 +90,7 @@ def test_a_small_repository_is_seen_whole_and_a_larger_one_left_to_a_reader(
     assert glance.snapshot(REPOSITORY, refs_max=2) is None
 
 
-def test_another_generation_is_followed(
+def test_reader_switches_to_a_newly_installed_generation(
     writer: Writer, glance: NonblockingReader, layout: GroupLayout
 ) -> None:
     writer.apply(transaction(update(MAIN, 1)))
@@ -107,7 +107,7 @@ def test_another_generation_is_followed(
     assert new.counter == 1
 
 
-def test_what_is_in_the_way_is_left_to_a_reader(
+def test_damaged_current_missing_file_or_wrong_disk_returns_none(
     writer: Writer, glance: NonblockingReader, layout: GroupLayout
 ) -> None:
     writer.apply(transaction(update(MAIN, 1)))
@@ -124,7 +124,7 @@ def test_what_is_in_the_way_is_left_to_a_reader(
     assert glance.moment() is None
 
 
-def test_a_path_is_looked_up_again_when_the_core_has_counted(
+def test_a_path_stays_cached_until_the_change_counter_advances(
     layout: GroupLayout, writer: Writer, tmp_path: Path
 ) -> None:
     directory_layout = GroupLayout(layout.data_dir, 0)
@@ -157,7 +157,9 @@ def test_a_path_is_looked_up_again_when_the_core_has_counted(
     directory.store.close()
 
 
-def test_a_path_names_what_both_groups_say_now(layout: GroupLayout, writer: Writer) -> None:
+def test_path_lookup_follows_changes_of_the_directory_and_the_storage_group(
+    layout: GroupLayout, writer: Writer
+) -> None:
     directory_layout = GroupLayout(layout.data_dir, 0)
     directory_layout.create()
     directory = Writer(directory_layout)

@@ -22,7 +22,7 @@ def test_no_pack_that_is_needed_is_ever_lost(seed: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(12, 600, 98))  # all at once come near the timeout
-def test_nor_in_hundreds_of_other_histories(first: int) -> None:
+def test_no_needed_pack_is_lost_in_hundreds_of_random_histories(first: int) -> None:
     for seed in range(first, first + 98):
         run(seed)
 

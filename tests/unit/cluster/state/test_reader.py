@@ -94,7 +94,9 @@ def test_repository_is_read_with_all_it_has(writer: Writer, reader: StateReader)
     assert reader.ref(REPOSITORY, b"refs/heads/none") is None
 
 
-def test_unknown_and_deleted_repositories(writer: Writer, reader: StateReader) -> None:
+def test_unknown_and_deleted_repositories_have_no_refs_or_packs(
+    writer: Writer, reader: StateReader
+) -> None:
     writer.apply(
         transaction(update(MAIN, 1), packs=[pack(1)]),
         log_pb2.DeleteRepository(repository_id=REPOSITORY),
@@ -112,7 +114,7 @@ def test_unknown_and_deleted_repositories(writer: Writer, reader: StateReader) -
     assert [change.new_oid for change in reader.ref_changes(REPOSITORY)] == [oid(1)]
 
 
-def test_ref_changes_tell_who_and_when(writer: Writer, reader: StateReader) -> None:
+def test_ref_changes_have_their_actor_and_time(writer: Writer, reader: StateReader) -> None:
     writer.apply(transaction(update(MAIN, 1)), transaction(update(MAIN, 0, 1)))
     first, second = reader.ref_changes(REPOSITORY)
     assert (first.counter, first.log_index, first.actor) == (1, 1, "alice")
@@ -193,7 +195,7 @@ def test_configuration_is_the_newest_applied_one(writer: Writer, reader: StateRe
 # ---- the directory
 
 
-def test_paths_by_prefix_in_byte_order(directory: tuple[Writer, StateReader]) -> None:
+def test_paths_are_listed_by_prefix_in_byte_order(directory: tuple[Writer, StateReader]) -> None:
     writer, reader = directory
     paths = ["a", "team", "team/app", "team/zoo", "team\U0010ffff/x", "teams", "é"]
     for number, path in enumerate(paths):
@@ -213,7 +215,9 @@ def test_paths_by_prefix_in_byte_order(directory: tuple[Writer, StateReader]) ->
     assert reader.paths_of("id2") == [row]
 
 
-def test_paths_that_differ_in_case_alone(directory: tuple[Writer, StateReader]) -> None:
+def test_paths_alike_finds_paths_that_differ_only_in_case(
+    directory: tuple[Writer, StateReader],
+) -> None:
     writer, reader = directory
     alike = ["team/app", "Team/App", "TEAM/APP", "team/ÅPP", "team/åpp"]
     for path in [*alike, "team/apps", "team", "Team/Ap", "team/app/x"]:
@@ -224,7 +228,7 @@ def test_paths_that_differ_in_case_alone(directory: tuple[Writer, StateReader]) 
     assert reader.paths_alike("team/apps") == reader.paths_alike("none") == []
 
 
-def test_looking_for_them_costs_the_same_however_many_paths_there_are(
+def test_cost_of_paths_alike_does_not_grow_with_the_number_of_paths(
     directory: tuple[Writer, StateReader],
 ) -> None:
     writer, reader = directory
@@ -258,7 +262,9 @@ def test_looking_for_them_costs_the_same_however_many_paths_there_are(
     assert steps() <= few + 1
 
 
-def test_nodes_by_name(directory: tuple[Writer, StateReader]) -> None:
+def test_nodes_are_listed_by_name_with_their_registered_fields(
+    directory: tuple[Writer, StateReader],
+) -> None:
     writer, reader = directory
     for name in ("n2", "n1"):
         writer.apply(
@@ -332,7 +338,7 @@ def test_readers_see_committed_batches_only(writer: Writer, reader: StateReader)
     assert reads > 0
 
 
-def test_reader_holds_nothing_between_calls(writer: Writer, reader: StateReader) -> None:
+def test_reader_holds_no_transaction_between_calls(writer: Writer, reader: StateReader) -> None:
     """A held read transaction would keep the write-ahead log from being reset."""
     writer.apply(transaction(update(MAIN, 1)))
     rows = reader.refs(REPOSITORY)
@@ -347,7 +353,7 @@ def test_reader_cannot_write(writer: Writer, reader: StateReader) -> None:
         connection.execute("DELETE FROM refs")
 
 
-def test_reader_goes_on_after_its_writer_is_gone(writer: Writer, reader: StateReader) -> None:
+def test_reader_still_works_after_the_writer_closes(writer: Writer, reader: StateReader) -> None:
     writer.apply(transaction(update(MAIN, 1)))
     assert reader.applied_index() == 1
     writer.store.close()
@@ -384,7 +390,9 @@ def test_use_of_packs_is_counted_for_living_repositories(
     assert reader.read(lambda state: pack_use_of(state, ["c" * 32, "d" * 32])) == found[2:]
 
 
-def test_roots_of_a_prune_are_those_of_one_moment(writer: Writer, reader: StateReader) -> None:
+def test_prune_roots_have_the_tips_and_the_values_replaced_since_a_time(
+    writer: Writer, reader: StateReader
+) -> None:
     assert reader.prune_roots(REPOSITORY, 0) is None
     writer.apply(transaction(update(MAIN, 1), packs=[pack(1)]))
     writer.log.now_ms += 1000
@@ -407,7 +415,7 @@ def test_roots_of_a_prune_are_those_of_one_moment(writer: Writer, reader: StateR
     assert roots.deleted
 
 
-def test_news_for_a_prune_are_all_that_refs_were_made_to_point_to_since(
+def test_prune_changes_list_every_ref_target_since_a_revision(
     writer: Writer, reader: StateReader
 ) -> None:
     assert reader.prune_changes(REPOSITORY, 0) is None
@@ -423,9 +431,7 @@ def test_news_for_a_prune_are_all_that_refs_were_made_to_point_to_since(
         assert news.packs == (pack(1).digest, pack(2).digest)
 
 
-def test_changes_are_those_since_a_revision_of_the_same_state(
-    writer: Writer, reader: StateReader
-) -> None:
+def test_changes_since_returns_all_ref_changes_or_none(writer: Writer, reader: StateReader) -> None:
     writer.apply(
         transaction(update(MAIN, 1), update("refs/tags/v1", 2), packs=[pack(1)]),
         transaction(update(MAIN, 3, 1), packs=[pack(2)]),

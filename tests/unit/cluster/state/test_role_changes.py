@@ -11,7 +11,7 @@ def gained(target, *grants):
     return gains(Place.of(SOURCE, rows), Place.of(target, rows))
 
 
-def test_a_restriction_that_stays_behind_is_a_gain_that_nobody_chose():
+def test_moving_out_of_a_restricted_folder_is_a_gain_that_the_target_did_not_grant():
     grants = "bob id read", "bob / write", "@all / read", "@all team/ none"
     assert gained(("other/", "/"), *grants) == [
         Gain("@all", "none", "read", "team/", "/", is_from_target=False),

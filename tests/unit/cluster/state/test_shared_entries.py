@@ -99,7 +99,7 @@ def test_a_push_is_applied_once_wherever_it_is_repeated(machine):
     assert machine.repository()["counter"] == 3
 
 
-def test_objects_that_were_verified_before_a_prune_stay_out(machine):
+def test_a_member_with_objects_verified_before_a_prune_must_reverify(machine):
     machine.push(update("refs/heads/a", 1), packs=[pack(1)])
     machine.apply(pruning([1], [2], computed_from=1, before_ms=machine.log.now_ms))
     applied = share(machine, push("a", old=1), push("b", 2), packs=[inline(b"objects")])

@@ -81,7 +81,7 @@ def listed(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         pytest.param([[replacement([1], [9])], [push("new")]], id="push of what was replaced"),
     ],
 )
-def test_no_repository_is_searched_for_a_pack_that_another_one_has(
+def test_promoting_a_shared_pack_scans_no_unrelated_repository(
     layout: GroupLayout, store: StateStore, listed: list[str], batches: list[list[Body]]
 ) -> None:
     log = Log()
@@ -101,7 +101,7 @@ def test_no_repository_is_searched_for_a_pack_that_another_one_has(
             assert path.read_bytes() == each.digest
 
 
-def test_pack_of_repositories_that_came_and_went_is_found_without_a_question(
+def test_pack_of_a_deleted_repository_is_promoted_without_querying_its_holders(
     layout: GroupLayout,
 ) -> None:
     """Deleted repositories stay in the state: a template that is pushed to each new one has as many

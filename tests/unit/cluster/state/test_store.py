@@ -69,7 +69,7 @@ def _position(store: StateStore) -> tuple[int, int, int, bytes | None]:
     return store.applied_index, store.applied_term, store.log_time_ms, store.configuration
 
 
-def test_skipped_entries_have_no_result_but_a_place(store: StateStore) -> None:
+def test_already_applied_entries_are_skipped_and_return_none(store: StateStore) -> None:
     entries = pushes(2)
     store.apply_batch(entries[:2], RecordingFiles())
     files = RecordingFiles()
@@ -141,7 +141,7 @@ def test_failed_promotion_leaves_exactly_the_state_before(
     reopened.close()
 
 
-def test_keyboard_interrupt_rolls_back_and_passes(store: StateStore) -> None:
+def test_keyboard_interrupt_rolls_back_and_propagates(store: StateStore) -> None:
     files = RecordingFiles(fail_at=1, error=KeyboardInterrupt())
     with pytest.raises(KeyboardInterrupt):
         store.apply_batch(pushes(1), files)
@@ -190,7 +190,7 @@ def test_deletion_is_durable_before_its_files_are_retired(store: StateStore) -> 
     assert syncs[1] == syncs[0] + 1
 
 
-def test_retired_packs_stay_named(store: StateStore) -> None:
+def test_packs_of_a_deleted_repository_stay_in_the_table(store: StateStore) -> None:
     log = Log()
     log.command(transaction(update(MAIN, 1), packs=[pack(1), pack(2)]))
     log.command(transaction(update(MAIN, 1), packs=[pack(1)], repository_id="a"))
@@ -202,7 +202,7 @@ def test_retired_packs_stay_named(store: StateStore) -> None:
     }
 
 
-def test_sync_writes_something_each_time(layout: GroupLayout, store: StateStore) -> None:
+def test_every_sync_appends_to_the_write_ahead_log(layout: GroupLayout, store: StateStore) -> None:
     """An update that changes no byte would commit nothing, and fsync nothing."""
     store.apply_batch(pushes(1), RecordingFiles())
     wal = store.path.with_name(store.path.name + "-wal")
@@ -224,7 +224,7 @@ def test_sync_commits_with_an_fsync(store: StateStore) -> None:
     assert steps == ["PRAGMA synchronous=FULL", "COMMIT", "PRAGMA synchronous=NORMAL"]
 
 
-def test_closed_store_refuses(store: StateStore) -> None:
+def test_apply_on_a_closed_store_is_fatal(store: StateStore) -> None:
     store.close()
     with pytest.raises(FatalError, match="closed"):
         store.apply_batch(pushes(1), RecordingFiles())
@@ -242,7 +242,7 @@ def test_second_writer_is_fatal_not_waiting_for_ever(
     other.close()
 
 
-def test_another_checksum_than_the_proposer_had_is_told_and_changes_no_result(
+def test_checksum_mismatch_with_the_proposer_is_reported_and_changes_no_result(
     store: StateStore,
 ) -> None:
     log = Log()
@@ -269,7 +269,7 @@ def test_another_checksum_than_the_proposer_had_is_told_and_changes_no_result(
     assert told == [REPOSITORY]
 
 
-def test_full_disk_ends_the_process_for_now_and_leaves_the_state_before(
+def test_full_disk_is_fatal_with_its_own_exit_code_and_rolls_back(
     layout: GroupLayout, store: StateStore
 ) -> None:
     entries = pushes(1)

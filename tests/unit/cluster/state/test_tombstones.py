@@ -29,7 +29,7 @@ def rename(path: str, new_path: str, tombstone: int) -> log_pb2.RenamePath:
     )
 
 
-def test_an_older_tombstone_does_not_come_back() -> None:
+def test_undelete_of_an_outdated_tombstone_is_rejected() -> None:
     with Machine() as machine:
         machine.push(update("refs/heads/main", 1))
         assert machine.rejection(BURY) == log_pb2.REJECTION_REASON_REPOSITORY_EXISTS
@@ -41,7 +41,7 @@ def test_an_older_tombstone_does_not_come_back() -> None:
         assert [kind for (kind,) in kinds] == ["update", "delete", "undelete"]
 
 
-def test_a_repository_that_never_was_can_be_buried() -> None:
+def test_burying_an_unused_id_prevents_its_creation() -> None:
     """So a path that a creation reserved and left is free again."""
     with Machine() as machine:
         assert result_of(machine.apply(BURY)).repository.revision.counter == 1
@@ -55,7 +55,7 @@ def test_a_repository_that_never_was_can_be_buried() -> None:
         assert machine.rejection(undelete(1)) == log_pb2.REJECTION_REASON_RETENTION_OVER
 
 
-def test_a_slow_deletion_leaves_the_path_to_what_was_taken_back() -> None:
+def test_commands_with_an_outdated_tombstone_cannot_change_an_undeleted_path() -> None:
     """It was lost: the repository lived on without a path."""
     with Machine(group=0) as directory:
         directory.apply(reserve("a", 0))
@@ -67,7 +67,7 @@ def test_a_slow_deletion_leaves_the_path_to_what_was_taken_back() -> None:
         assert directory.rejection(release("b", 5)) == 0
 
 
-def test_what_is_taken_back_has_one_path() -> None:
+def test_reserving_a_path_for_an_undelete_releases_the_former_path() -> None:
     with Machine(group=0) as directory:
         directory.apply(reserve("a", 0))
         directory.apply(reserve("b", 3))
