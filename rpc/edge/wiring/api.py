@@ -10,7 +10,13 @@ from quorepo.rpc.edge.grpc.interceptor import Methods
 from quorepo.rpc.edge.grpc.lfs_service import LfsService
 from quorepo.rpc.edge.grpc.ref_log import RefLog
 from quorepo.rpc.edge.grpc.ref_service import RefService
+from quorepo.rpc.edge.grpc.repository_creation import CreationCalls
+from quorepo.rpc.edge.grpc.repository_deletion import DeletionCalls
+from quorepo.rpc.edge.grpc.repository_downloads import DownloadCalls
+from quorepo.rpc.edge.grpc.repository_maintenance import MaintenanceCalls
+from quorepo.rpc.edge.grpc.repository_queries import QueryCalls
 from quorepo.rpc.edge.grpc.repository_service import RepositoryService
+from quorepo.rpc.edge.grpc.repository_updates import UpdateCalls
 from quorepo.rpc.edge.wiring.read_path import ReadPath
 
 
@@ -101,17 +107,75 @@ def _ref_service(parts: ReadPath) -> RefService:
 
 
 def _repository_service(parts: ReadPath) -> RepositoryService:
-    return RepositoryService(
+    return RepositoryService(  # type: ignore[abstract]  # its constructor sets the handlers
+        _creation_calls(parts),
+        QueryCalls(
+            expiries=parts.expiries,
+            guard=parts.guard,
+            reads=parts.reads,
+            views=parts.views,
+            visible_refs=parts.visible_refs,
+            visible_repositories=parts.visible_repositories,
+            advertise=parts.config.advertise,
+        ),
+        UpdateCalls(
+            access_changes=parts.access_changes,
+            core=parts.core,
+            guard=parts.guard,
+            reads=parts.reads,
+            retries=parts.retries,
+            repositories=parts.repositories,
+            repository_rules=parts.repository_rules,
+            restrictions=parts.restrictions,
+            path_warnings=parts.path_warnings,
+            views=parts.views,
+            visible_repositories=parts.visible_repositories,
+            origins=parts.origins,
+        ),
+        DeletionCalls(
+            expiries=parts.expiries,
+            guard=parts.guard,
+            purges=parts.purges,
+            reads=parts.reads,
+            retries=parts.retries,
+            repositories=parts.repositories,
+            repository_rules=parts.repository_rules,
+            restrictions=parts.restrictions,
+            path_warnings=parts.path_warnings,
+            views=parts.views,
+            visible_repositories=parts.visible_repositories,
+            origins=parts.origins,
+        ),
+        MaintenanceCalls(
+            guard=parts.guard,
+            history=parts.history,
+            erasures=parts.erasures,
+            reads=parts.reads,
+            retries=parts.retries,
+            maintenance=parts.maintenance,
+            views=parts.views,
+            tasks=parts.tasks,
+            origins=parts.origins,
+            api=parts.config.api,
+        ),
+        DownloadCalls(
+            guard=parts.guard,
+            history=parts.history,
+            reads=parts.reads,
+            views=parts.views,
+            api=parts.config.api,
+        ),
+    )
+
+
+def _creation_calls(parts: ReadPath) -> CreationCalls:
+    return CreationCalls(
         access_changes=parts.access_changes,
         commit_names=parts.commit_names,
-        core=parts.core,
         expiries=parts.expiries,
         fork_space=parts.fork_space,
         guard=parts.guard,
-        history=parts.history,
         minter=parts.minter,
-        purges=parts.purges,
-        erasures=parts.erasures,
         reads=parts.reads,
         retries=parts.retries,
         repositories=parts.repositories,
@@ -119,13 +183,9 @@ def _repository_service(parts: ReadPath) -> RepositoryService:
         restrictions=parts.restrictions,
         path_warnings=parts.path_warnings,
         separate_forks=parts.separate_forks,
-        maintenance=parts.maintenance,
         views=parts.views,
         visible_refs=parts.visible_refs,
-        visible_repositories=parts.visible_repositories,
         tasks=parts.tasks,
         origins=parts.origins,
-        advertise=parts.config.advertise,
-        api=parts.config.api,
         limits=parts.config.limits,
     )

@@ -17,7 +17,7 @@ from support.load.operators import ADA
 
 import quorepo
 from quorepo import errors
-from quorepo.rpc.edge.grpc import repository_service
+from quorepo.rpc.edge.grpc import repository_maintenance
 from quorepo.types import FileAction
 
 LARGE = hashlib.shake_256(b"large").digest(700_000)  # several chunks
@@ -185,7 +185,7 @@ def test_fsck_lists_the_missing_files_of_the_history_but_no_problem(
     assert (report.problems, report.missing_lfs_file_count) == ((), 1)
 
     times_s = iter([600, 1e-9])  # the deadline ends between the two checks
-    monkeypatch.setattr(repository_service, "time_left_s", lambda *_: next(times_s))
+    monkeypatch.setattr(repository_maintenance, "time_left_s", lambda *_: next(times_s))
     late = client.repositories.fsck(path)
     assert (late.objects, late.missing_lfs_file_count) == (report.objects, None)
 
