@@ -54,10 +54,13 @@ from quorepo.cluster.members.member_watch import MemberWatch
 from quorepo.cluster.members.membership import Membership
 from quorepo.cluster.members.registration import form_before, registration
 from quorepo.cluster.node_report import NodeReport
-from quorepo.cluster.packs.exchange import PackExchange
+from quorepo.cluster.packs.exchange import PackLimits, PeerLinks
+from quorepo.cluster.packs.file_threads import FileThreads
 from quorepo.cluster.packs.gate import StagedPackGate
 from quorepo.cluster.packs.merged_packs import MergedPacks
+from quorepo.cluster.packs.receiver import PackReceiver
 from quorepo.cluster.packs.replacements import ReplacementChecks
+from quorepo.cluster.packs.sender import PackSender
 from quorepo.cluster.peer.clients import PeerAddress, PeerClients
 from quorepo.cluster.peer.peer_server import PeerServer
 from quorepo.cluster.peer.raft_transport import PeerTransport
@@ -262,7 +265,7 @@ class _Core:
         transport = self._transport = self._make_transport(handshake, roster)
         checks = ReplacementChecks(disk.layouts, disk.held, settings.limits, self._metrics)
         stack.push_async_callback(checks.close)
-        packs = self._make_exchange(disk, checks, transport)
+        files, sender, receiver = self._make_exchange(disk, checks, transport)
         apply = ApplyThread(disk.stores, disk.layouts, _end_process, self._metrics, disk.held)
         handshake.on_change = apply.on_change = settings.on_change
         maintenance = ReplicaMaintenance(
@@ -271,7 +274,8 @@ class _Core:
             disk=disk,
             probe=self._probe,
             apply=apply,
-            packs=packs,
+            packs=receiver,
+            files=files,
             clients=self._clients,
             raft=settings.raft,
             retention=settings.retention,
@@ -280,23 +284,15 @@ class _Core:
             pack_sources=self._pack_sources,
         )
         loop, level = asyncio.get_running_loop(), settings.formation.level
-        gate = StagedPackGate(disk.held, packs, loop, self._pack_sources, checks, level)
+        gate = StagedPackGate(disk.held, receiver, loop, self._pack_sources, checks, level)
         host = self._make_host(disk, apply, gate, transport, maintenance)
         gate.packs_arrived = host.packs_arrived
-        driver = ProposalDriver(
-            host,
-            packs,
-            identity.replica_id,
-            self._metrics,
-            self._levels,
-            settings.raft.command_bytes_max,
-            lambda group: disk.stores[group].log_time_ms,
-        )
+        driver = self._make_driver(host, disk, sender, receiver)
         self._host = self._view.host = host
         self._view.maintenance = maintenance
         self._view.unheard = transport.unheard
         self._view.unstable = transport.unstable
-        self._view.narrow_links = packs.narrow_links
+        self._view.narrow_links = sender.narrow_links
         self._members.verify_here = maintenance.verify
         self._open_admission(stack, disk, driver)
         self._open_membership(stack, host, disk, driver)
@@ -304,19 +300,21 @@ class _Core:
         transport.start(host, boot)
         apply.start(host.applied)
         host.start()
-        peers.serve(transport, packs, roster, maintenance.source, maintenance.verify)
-        self._service.serve(host, driver, packs, disk.stores, checks, self._view.describe_replica)
-        lfs = self._service.lfs = LfsCopies(driver, packs, disk.layouts)
+        peers.serve(transport, receiver, sender, roster, maintenance.source, maintenance.verify)
+        self._service.serve(
+            host, driver, receiver, disk.stores, checks, self._view.describe_replica
+        )
+        lfs = self._service.lfs = LfsCopies(driver, sender, receiver, files, disk.layouts)
         # The parts stop in reverse order: callers first, then the parts that they call.
         stack.callback(apply.stop)
         stack.callback(host.stop)
-        for close in (packs.close, transport.close, gate.close, driver.close, maintenance.close):
+        for close in (files.close, transport.close, gate.close, driver.close, maintenance.close):
             stack.push_async_callback(close)
         stack.push_async_callback(lfs.close)
         self._background.spawn(self._register(driver), "register")
         self._begin_work(handshake, maintenance, host, boot)
         self._rely_on(
-            self._open_tier(stack, disk, apply, packs, maintenance), checks, gate, maintenance
+            self._open_tier(stack, disk, apply, receiver, maintenance), checks, gate, maintenance
         )
 
     def _log_time_ms(self) -> int:
@@ -327,7 +325,7 @@ class _Core:
         stack: contextlib.AsyncExitStack,
         disk: NodeDisk,
         apply: ApplyThread,
-        packs: PackExchange,
+        packs: PackReceiver,
         maintenance: ReplicaMaintenance,
     ) -> Loader:
         settings = self._settings
@@ -502,16 +500,37 @@ class _Core:
 
     def _make_exchange(
         self, disk: NodeDisk, checks: ReplacementChecks, transport: PeerTransport
-    ) -> PackExchange:
-        return PackExchange(
-            clients=self._clients,
+    ) -> tuple[FileThreads, PackSender, PackReceiver]:
+        limits = PackLimits()
+        files = FileThreads(limits.threads, _end_process)
+        links = PeerLinks(
+            self._clients, lambda node: node in map(node_of_replica, transport.unreached())
+        )
+        sender = PackSender(links, files, disk.layouts, self._metrics, limits)
+        receiver = PackReceiver(
+            links=links,
+            files=files,
             layouts=disk.layouts,
             held=disk.held,
             metrics=self._metrics,
-            on_fatal=_end_process,
+            limits=limits,
             check_replacement=checks.check_staged,
             check_space=disk.space.check_taken_over,
-            is_unreached=lambda node: node in map(node_of_replica, transport.unreached()),
+        )
+        return files, sender, receiver
+
+    def _make_driver(
+        self, host: RaftHost, disk: NodeDisk, sender: PackSender, receiver: PackReceiver
+    ) -> ProposalDriver:
+        return ProposalDriver(
+            host,
+            sender,
+            receiver,
+            self._formation.identity.replica_id,
+            self._metrics,
+            self._levels,
+            self._settings.raft.command_bytes_max,
+            lambda group: disk.stores[group].log_time_ms,
         )
 
     def _make_transport(self, handshake: DiskHandshake, roster: Roster) -> PeerTransport:

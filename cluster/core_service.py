@@ -27,9 +27,9 @@ from quorepo.cluster.lfs_copies import LfsCopies
 from quorepo.cluster.members.admission import Admission
 from quorepo.cluster.members.member_calls import MemberCalls
 from quorepo.cluster.node_phase import NodePhase
-from quorepo.cluster.packs.exchange import PackExchange
 from quorepo.cluster.packs.gate import pack_header
 from quorepo.cluster.packs.merged_packs import MergedPacks
+from quorepo.cluster.packs.receiver import PackReceiver
 from quorepo.cluster.packs.replacements import ReplacementChecks, replacement_of
 from quorepo.cluster.proposals import Answer, ProposalDriver
 from quorepo.cluster.raft.host import RaftHost
@@ -134,7 +134,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
         self._deadline_s_max = deadline_s_max
         self._host: RaftHost | None = None
         self._driver: ProposalDriver | None = None
-        self._packs: PackExchange | None = None
+        self._packs: PackReceiver | None = None
         self._checks: ReplacementChecks | None = None
         self._stores: Mapping[int, StateStore] = {}
         self.fence: Fence | None = None
@@ -154,7 +154,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
         self,
         host: RaftHost,
         driver: ProposalDriver,
-        packs: PackExchange,
+        packs: PackReceiver,
         stores: Mapping[int, StateStore],
         checks: ReplacementChecks,
         describe_replica: Callable[[core_pb2.CoreGroupStatus], None] = lambda group: None,

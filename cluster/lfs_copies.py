@@ -17,8 +17,10 @@ from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 
 from quorepo.cluster.packs.copies import Copies
-from quorepo.cluster.packs.exchange import PackExchange
+from quorepo.cluster.packs.file_threads import FileThreads
 from quorepo.cluster.packs.gate import lfs_need, pack_header
+from quorepo.cluster.packs.receiver import PackReceiver
+from quorepo.cluster.packs.sender import PackSender
 from quorepo.cluster.packs.transfers import Progress
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.proposals import ProposalDriver
@@ -43,10 +45,17 @@ class LfsCopies:
     """Replicates uploaded LFS files to a majority of the voters. Runs in the core's event loop."""
 
     def __init__(
-        self, driver: ProposalDriver, packs: PackExchange, layouts: Mapping[int, GroupLayout]
+        self,
+        driver: ProposalDriver,
+        sender: PackSender,
+        receiver: PackReceiver,
+        files: FileThreads,
+        layouts: Mapping[int, GroupLayout],
     ) -> None:
         self._driver = driver
-        self._packs = packs
+        self._sender = sender
+        self._receiver = receiver
+        self._files = files
         self._layouts = layouts
         self._uploads: dict[str, _Upload] = {}
         # A client that loses its connection uploads again. That upload joins these copies.
@@ -62,11 +71,11 @@ class LfsCopies:
     async def replicate_files(self, request: core_pb2.ReplicateLfsFilesRequest) -> None:
         """Stores small files here and on a majority, at the same time. Raises QuorepoError."""
         files = peer_pb2.StageLfsFilesRequest(group=request.group, files=request.files)
-        copy = functools.partial(self._packs.stage_lfs_files, request=files)
+        copy = functools.partial(self._sender.stage_lfs_files, request=files)
         copies = self._driver.copies(request.group, "LFS file", copy)
         elsewhere = asyncio.ensure_future(self._driver.replicate(copies, request.timeout_ms / 1000))
         try:
-            await self._packs.keep_lfs_files(files)
+            await self._receiver.keep_lfs_files(files)
             await elsewhere
         finally:
             elsewhere.cancel()
@@ -95,7 +104,9 @@ class LfsCopies:
     def _begin(self, name: str, header: peer_pb2.PackHeader) -> _Upload:
         idle_timer = asyncio.get_running_loop().call_later(_SILENT_S, self._end, name)
         copies = self._driver.copies_of(header, "LFS file")
-        upload = self._uploads[name] = _Upload(header, self._packs, copies, idle_timer)
+        upload = self._uploads[name] = _Upload(
+            header, self._sender, self._files, copies, idle_timer
+        )
         for replica in copies.status().configuration.replicas:
             if replica.votes and replica.stores_packs and replica.replica_id not in copies.holders:
                 upload.stream_to(replica, self._layouts[header.group].quarantine / name)
@@ -103,7 +114,7 @@ class LfsCopies:
 
     async def _finish(self, name: str, header: peer_pb2.PackHeader, timeout_s: float) -> None:
         """Waits until a majority has the whole file. Slower streams go on in the background."""
-        await self._packs.adopt(header)
+        await self._receiver.adopt(header)
         key = header.group, header.digest
         if (upload := self._uploads.get(name)) is None:  # repeated, or this core has just started
             copies = self._finishing.get(key) or self._driver.copies_of(header, "LFS file")
@@ -132,12 +143,14 @@ class _Upload:
     def __init__(
         self,
         header: peer_pb2.PackHeader,
-        packs: PackExchange,
+        sender: PackSender,
+        files: FileThreads,
         copies: Copies,
         idle_timer: asyncio.TimerHandle,
     ) -> None:
         self._header = header
-        self._packs = packs
+        self._sender = sender
+        self._files = files
         self._readable = 0
         self._grew = asyncio.Event()
         self.copies = copies
@@ -191,7 +204,7 @@ class _Upload:
     async def _stream(self, descriptor: int, peer: PeerAddress, progress: Progress) -> None:
         batches = self._read(descriptor)
         try:
-            await self._packs.stream(peer, self._header, batches, progress, self._is_grown)
+            await self._sender.stream(peer, self._header, batches, progress, self._is_grown)
         except QuorepoError as error:
             log.info(
                 "could not stream an LFS file to a peer",
@@ -205,7 +218,7 @@ class _Upload:
             while self._readable <= sent:
                 await self._grew.wait()
             size = min(self._readable - sent, _READ_BYTES)
-            batch = await self._packs.read_file(os.pread, descriptor, size, sent)
+            batch = await self._files.read(os.pread, descriptor, size, sent)
             if not batch:
                 raise Unavailable("the upload became shorter while it was read")
             yield batch

@@ -65,9 +65,7 @@ class Answer:
 
 
 class PackStager(Protocol):
-    """Copies a local pack to another node; see cluster/packs/exchange.py."""
-
-    async def keep(self, header: peer_pb2.PackHeader, data: bytes) -> None: ...
+    """Copies a local pack to another node; see cluster/packs/sender.py."""
 
     async def stage(
         self, peer: PeerAddress, header: peer_pb2.PackHeader, progress: Progress
@@ -80,6 +78,12 @@ class PackStager(Protocol):
         progress: Progress,
         header: peer_pb2.PackHeader,
     ) -> None: ...
+
+
+class LocalPacks(Protocol):
+    """Stores packs on this node; see cluster/packs/receiver.py."""
+
+    async def keep(self, header: peer_pb2.PackHeader, data: bytes) -> None: ...
 
     def fetched_at(self, group: int) -> float: ...
 
@@ -100,6 +104,7 @@ class ProposalDriver:
         self,
         host: RaftHost,
         stager: PackStager,
+        local_packs: LocalPacks,
         replica_id: str,
         observer: ProposalObserver,
         levels: Levels | None = None,
@@ -113,6 +118,7 @@ class ProposalDriver:
         """
         self._host = host
         self._stager = stager
+        self._local_packs = local_packs
         self._replica_id = replica_id
         self._observer = observer
         self._levels = levels
@@ -170,7 +176,7 @@ class ProposalDriver:
         try:
             for need in pack_needs(plain):
                 if need.digest in taken:
-                    await self._stager.keep(pack_header(group, need), taken[need.digest])
+                    await self._local_packs.keep(pack_header(group, need), taken[need.digest])
                     await self.replicate_pack(group, need, deadline - time.monotonic())
         except QuorepoError as error:
             return Answer(Outcome.NOT_APPLIED, reason=str(error))
@@ -221,7 +227,7 @@ class ProposalDriver:
 
     def is_fetching(self, group: int) -> bool:
         """Whether files that this replica lacks are arriving."""
-        return time.monotonic() < self._stager.fetched_at(group) + _FETCH_PAUSE_S
+        return time.monotonic() < self._local_packs.fetched_at(group) + _FETCH_PAUSE_S
 
     def copying_voters(self, group: int) -> list[str]:
         """Returns the voters that are behind but make progress; none without a leader."""

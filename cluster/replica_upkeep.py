@@ -17,9 +17,10 @@ from quorepo.cluster.disk.disk_watch import DiskWatch
 from quorepo.cluster.disk.divergence import Doubts, fingerprints
 from quorepo.cluster.disk.opening import NodeDisk
 from quorepo.cluster.disk.stored_sizes import StoredSizes
-from quorepo.cluster.packs.exchange import PackExchange
+from quorepo.cluster.packs.file_threads import FileThreads
 from quorepo.cluster.packs.pack_repair import PackRepair
 from quorepo.cluster.packs.rate_limit import ScanPace
+from quorepo.cluster.packs.receiver import PackReceiver
 from quorepo.cluster.packs.scrub import Scrubber
 from quorepo.cluster.packs.sweep import Retention, Sweeper
 from quorepo.cluster.peer.clients import PeerAddress, PeerClients
@@ -53,7 +54,8 @@ class ReplicaMaintenance:
         disk: NodeDisk,
         probe: DiskProbe,
         apply: ApplyThread,
-        packs: PackExchange,
+        packs: PackReceiver,
+        files: FileThreads,
         clients: PeerClients,
         raft: RaftConfig,
         retention: Retention,
@@ -69,6 +71,7 @@ class ReplicaMaintenance:
         self._held, self._raft = disk.held, raft
         self._retention, self._metrics = retention, metrics
         self._node, self._packs, self._sources = replica_id.partition("@")[0], packs, pack_sources
+        self._files = files
         self.scrub: Scrubber | None = None  # both: once `work` was called
         self.sweeper: Sweeper | None = None
         self.archive_pin: ArchivePin | None = None  # set both before `work`
@@ -92,6 +95,7 @@ class ReplicaMaintenance:
             locks=self.locks,
             apply=apply,
             packs=packs,
+            files=files,
             held=disk.held,
             clients=clients,
             space=space,
@@ -104,6 +108,7 @@ class ReplicaMaintenance:
             layouts=layouts,
             held=disk.held,
             packs=packs,
+            files=files,
             sources=pack_sources,
             bytes_per_s=raft.snapshot_bytes_per_s,
             interval_s=_REPAIR_INTERVAL_S,
@@ -168,6 +173,7 @@ class ReplicaMaintenance:
             layouts=self._layouts,
             held=self._held,
             packs=self._packs,
+            files=self._files,
             repair=self._repair,
             sources=self._sources,
             schedule=Schedule(data_dir, "scrub", self._retention.scrub_interval_s),

@@ -100,7 +100,7 @@ def pack_header(group: int, need: PackNeed | PackLocation) -> peer_pb2.PackHeade
 
 
 class PackFetcher(Protocol):
-    """Fetches a pack from the first of the given nodes that has it; see `PackExchange`."""
+    """Fetches a pack from the first of the given nodes that has it; see `PackReceiver`."""
 
     async def fetch(self, peers: Sequence[PeerAddress], header: peer_pb2.PackHeader) -> None: ...
 

@@ -2,7 +2,7 @@
 
 An incoming pack is written under a temporary name, checked, synced and renamed.
 
-Blocking code for the threads of `packs.PackExchange`. Knows nothing of the network. Names of the
+Blocking code for the threads of `FileThreads`. Knows nothing of the network. Names of the
 folders come from `storage.layout`; the temporary names `stage-<uuid>-*.tmp` are owned here.
 """
 

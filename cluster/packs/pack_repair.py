@@ -22,9 +22,10 @@ from typing import Any
 
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.packs.durable_packs import DurablePacks
-from quorepo.cluster.packs.exchange import PackExchange
+from quorepo.cluster.packs.file_threads import FileThreads
 from quorepo.cluster.packs.gate import pack_header
 from quorepo.cluster.packs.rate_limit import RateLimit, ScanPace
+from quorepo.cluster.packs.receiver import PackReceiver
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.state.lookups.stored_files import (
     must_hold,
@@ -84,7 +85,8 @@ class PackRepair:
         *,
         layouts: Mapping[int, GroupLayout],
         held: DurablePacks,
-        packs: PackExchange,
+        packs: PackReceiver,
+        files: FileThreads,
         sources: Callable[[int, str], Sequence[PeerAddress]],
         bytes_per_s: int,
         interval_s: float,
@@ -95,6 +97,7 @@ class PackRepair:
         self._readers = {group: StateReader(layout) for group, layout in layouts.items()}
         self._held = held
         self._packs = packs
+        self._files = files
         self._sources = sources
         self._pace = RateLimit(bytes_per_s)
         self._interval_s = interval_s
@@ -223,10 +226,10 @@ class PackRepair:
         header = pack_header(group, location)
         outcome = "failed"
         try:
-            if not await self._packs.write_file(self._put_in_place, group, location):
+            if not await self._files.write(self._put_in_place, group, location):
                 self._held.discard(group, location.digest)
                 await self._packs.fetch(self._sources(group, ""), header, pace=self._pace)
-                if not await self._packs.write_file(self._put_in_place, group, location):
+                if not await self._files.write(self._put_in_place, group, location):
                     raise Unavailable("the pack was fetched, but its repository moved meanwhile")
             outcome = "restored"
             await self._in_thread(self._take_back_if_gone, group, location)

@@ -29,10 +29,11 @@ from typing import Any
 
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.packs.durable_packs import DurablePacks
-from quorepo.cluster.packs.exchange import PackExchange
+from quorepo.cluster.packs.file_threads import FileThreads
 from quorepo.cluster.packs.gate import pack_header
 from quorepo.cluster.packs.pack_repair import PackRepair
 from quorepo.cluster.packs.rate_limit import RateLimit, ScanPace
+from quorepo.cluster.packs.receiver import PackReceiver
 from quorepo.cluster.packs.transfers import SMALL_BYTES_MAX
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.raft.host import RaftHost
@@ -77,7 +78,8 @@ class Scrubber:
         host: RaftHost,
         layouts: Mapping[int, GroupLayout],
         held: DurablePacks,
-        packs: PackExchange,
+        packs: PackReceiver,
+        files: FileThreads,
         repair: PackRepair,
         sources: Callable[[int, str], Sequence[PeerAddress]],
         schedule: Schedule,
@@ -90,6 +92,7 @@ class Scrubber:
         self._readers = {group: StateReader(layout) for group, layout in layouts.items()}
         self._held = held
         self._packs = packs
+        self._files = files
         self._repair = repair
         self._sources = sources
         self._schedule = schedule
@@ -262,7 +265,7 @@ class Scrubber:
         unhealed = {fault.group for fault in report.faults if not fault.healed}
         for group, layout in self._layouts.items():
             if group not in unhealed:
-                await self._packs.write_file(_unmark, layout)
+                await self._files.write(_unmark, layout)
         left = sum(not fault.healed for fault in report.faults)
         self._metrics.scrub_faults_left.set(left)
         return left
@@ -294,7 +297,7 @@ class Scrubber:
         )
         if kind == "damaged":
             try:
-                await self._packs.write_file(_mark, self._layouts[group])
+                await self._files.write(_mark, self._layouts[group])
                 await self._heal(group, location)
                 fault.healed = True
             except (QuorepoError, OSError) as error:
@@ -364,7 +367,7 @@ class Scrubber:
                 await self._fetch_again(group, location)
                 for path in layout.pack_paths(location.repository_id, location.digest):
                     (layout.copies / path.name).unlink(missing_ok=True)  # it may be damaged
-            await self._packs.write_file(_replace, layout, location)
+            await self._files.write(_replace, layout, location)
         log.warning(
             "a damaged pack was replaced by another node's copy",
             extra=fields(

@@ -60,7 +60,7 @@ VerifyHandler = Callable[[core_pb2.CoreVerifyRequest], Awaitable[core_pb2.CoreNo
 
 
 class PackHandler(Protocol):
-    """Handles the peers' calls that send or fetch packs; see cluster/packs/exchange.py."""
+    """Handles the peers' calls that bring packs to this node; see cluster/packs/receiver.py."""
 
     async def receive(
         self,
@@ -78,6 +78,10 @@ class PackHandler(Protocol):
     async def keep_lfs_files(
         self, request: peer_pb2.StageLfsFilesRequest, *, from_peer: bool
     ) -> None: ...
+
+
+class FetchHandler(Protocol):
+    """Handles the peers' calls that fetch packs from this node; see cluster/packs/sender.py."""
 
     async def serve_batch(self, request: peer_pb2.FetchPacksRequest) -> list[bytes]: ...
 
@@ -147,6 +151,7 @@ class PeerServer:
         self,
         transport: PeerTransport,
         packs: PackHandler,
+        fetches: FetchHandler,
         roster: Roster,
         snapshots: SnapshotHandler | None = None,
         verify: VerifyHandler | None = None,
@@ -155,6 +160,7 @@ class PeerServer:
         self._service.roster = roster
         self._service.transport = transport
         self._service.packs = packs
+        self._service.fetches = fetches
         self._service.snapshots = snapshots
         self._service.verify = verify
 
@@ -239,6 +245,7 @@ class _PeerService(peer_pb2_grpc.PeerServicer):
         self.roster: Roster | None = None
         self.transport: PeerTransport | None = None
         self.packs: PackHandler | None = None
+        self.fetches: FetchHandler | None = None
         self.snapshots: SnapshotHandler | None = None
         self.verify: VerifyHandler | None = None
 
@@ -286,20 +293,20 @@ class _PeerService(peer_pb2_grpc.PeerServicer):
         request: peer_pb2.FetchPackRequest,
         context: Context,
     ) -> None:
-        if self.packs is None:
+        if self.fetches is None:
             await _not_formed(context)
         try:
-            await self.packs.serve_fetch(request, context.write)
+            await self.fetches.serve_fetch(request, context.write)
         except (QuorepoError, FatalError) as error:
             await _abort(context, error)
 
     async def FetchPacks(
         self, request: peer_pb2.FetchPacksRequest, context: Context
     ) -> peer_pb2.FetchPacksResponse:
-        if self.packs is None:
+        if self.fetches is None:
             await _not_formed(context)
         try:
-            return peer_pb2.FetchPacksResponse(contents=await self.packs.serve_batch(request))
+            return peer_pb2.FetchPacksResponse(contents=await self.fetches.serve_batch(request))
         except (QuorepoError, FatalError) as error:
             await _abort(context, error)
 

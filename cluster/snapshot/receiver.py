@@ -40,14 +40,12 @@ from grpc import aio
 from quorepo.cluster.apply import ApplyThread
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.packs.durable_packs import DurablePacks, PackLost
-from quorepo.cluster.packs.exchange import (
-    DERIVED_INDEX_BYTES_MIN,
-    FETCH_BATCH_BYTES_MAX,
-    PackExchange,
-)
+from quorepo.cluster.packs.exchange import DERIVED_INDEX_BYTES_MIN, FETCH_BATCH_BYTES_MAX
+from quorepo.cluster.packs.file_threads import FileThreads
 from quorepo.cluster.packs.gate import pack_header
 from quorepo.cluster.packs.pack_files import is_on_disk
 from quorepo.cluster.packs.rate_limit import RateLimit
+from quorepo.cluster.packs.receiver import PackReceiver
 from quorepo.cluster.packs.transfers import SMALL_BYTES_MAX
 from quorepo.cluster.peer.clients import TRANSFER_S_MAX, PeerAddress, PeerClients, from_rpc_error
 from quorepo.cluster.raft.group import RaftGroup
@@ -100,7 +98,8 @@ class SnapshotReceiver:
         stores: MutableMapping[int, StateStore],
         locks: Mapping[int, asyncio.Lock],
         apply: ApplyThread,
-        packs: PackExchange,
+        packs: PackReceiver,
+        files: FileThreads,
         held: DurablePacks,
         clients: PeerClients,
         space: DiskReserve,
@@ -119,6 +118,7 @@ class SnapshotReceiver:
         self._locks = locks
         self._apply = apply
         self._packs = packs
+        self._files = files
         self._held = held
         self._clients = clients
         self._space = space
@@ -197,7 +197,7 @@ class SnapshotReceiver:
         sources = self._sources(offer)
         await self._check_room(0)
         manifest = await self._open(sources[0], group, offer.index_min)
-        staged = await self._packs.write_file(StagedSnapshot.begin, self._layouts[group], manifest)
+        staged = await self._files.write(StagedSnapshot.begin, self._layouts[group], manifest)
         log.info(
             "receiving a snapshot",
             extra=fields(
@@ -216,7 +216,7 @@ class SnapshotReceiver:
             await self._check_room(manifest.database_bytes - staged.received_bytes)
             if not staged.complete:
                 await self._read(sources[0], staged, pace)
-                await self._packs.write_file(staged.verify)
+                await self._files.write(staged.verify)
             progress.bytes_done, progress.doing = manifest.database_bytes, "packs"
             packs = await self._in_thread(staged.distinct_packs)
             self._wanted[group] = frozenset(pack.digest for pack in packs)
@@ -297,7 +297,7 @@ class SnapshotReceiver:
         size = sum(map(len, batch))
         await pace(size)
         self._space.check_new(size)
-        await self._packs.write_file(staged.write, batch)
+        await self._files.write(staged.write, batch)
         self._metrics.snapshot_bytes.labels(staged.manifest.group, "received").inc(size)
         if (progress := self._progress.get(staged.manifest.group)) is not None:
             progress.bytes_done += size

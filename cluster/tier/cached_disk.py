@@ -16,7 +16,7 @@ from typing import NamedTuple, Protocol, TypeVar
 from quorepo.cluster.apply import ApplyThread
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.disk.opening import NodeDisk
-from quorepo.cluster.packs.exchange import FileThreads
+from quorepo.cluster.packs.file_threads import FileThreads
 from quorepo.cluster.state.machine.lookups.tier import Tier
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import log_pb2

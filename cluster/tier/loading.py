@@ -19,8 +19,8 @@ import uuid
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from pathlib import Path
 
-from quorepo.cluster.packs.exchange import PackExchange
 from quorepo.cluster.packs.gate import pack_header
+from quorepo.cluster.packs.receiver import PackReceiver
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.raft.interface import PackNeed
 from quorepo.cluster.state.machine.lookups.pack_table import has_pack, pack_holders
@@ -84,7 +84,7 @@ class Loader:
         self,
         disk: CachedDisk,
         evictor: Evictor,
-        packs: PackExchange,
+        packs: PackReceiver,
         sources: Callable[[int, str], Sequence[PeerAddress]],
     ) -> None:
         self._disk, self._evictor, self._packs, self._sources = disk, evictor, packs, sources

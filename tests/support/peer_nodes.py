@@ -16,7 +16,10 @@ from prometheus_client import CollectorRegistry
 
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.packs.durable_packs import DurablePacks
-from quorepo.cluster.packs.exchange import PackExchange, PackLimits
+from quorepo.cluster.packs.exchange import PackLimits, PeerLinks
+from quorepo.cluster.packs.file_threads import FileThreads
+from quorepo.cluster.packs.receiver import PackReceiver
+from quorepo.cluster.packs.sender import PackSender
 from quorepo.cluster.peer.certificates import Credentials
 from quorepo.cluster.peer.clients import Keepalive, PeerAddress, PeerClients
 from quorepo.cluster.peer.link import TransportLimits
@@ -159,13 +162,18 @@ class Node:
         self.held = DurablePacks.scan({GROUP: self.layout})
         self.fatal: list[FatalError] = []
         self.clients = PeerClients(self.credentials, KEEPALIVE)
-        self.packs = PackExchange(
-            clients=self.clients,
-            layouts={GROUP: self.layout},
+        pack_limits = pack_limits or PackLimits(retry_interval_s=0.01)
+        layouts = {GROUP: self.layout}
+        links = PeerLinks(self.clients)
+        self.files = FileThreads(pack_limits.threads, self.fatal.append)
+        self.sender = PackSender(links, self.files, layouts, self.metrics, pack_limits)
+        self.receiver = PackReceiver(
+            links=links,
+            files=self.files,
+            layouts=layouts,
             held=self.held,
             metrics=self.metrics,
-            on_fatal=self.fatal.append,
-            limits=pack_limits or PackLimits(retry_interval_s=0.01),
+            limits=pack_limits,
         )
         self.port = 0
 
@@ -204,7 +212,7 @@ class Node:
         self.transport.start(self.inbox)
         if self.direct:
             self.transport.listen("127.0.0.1", 0)
-        self.server.serve(self.transport, self.packs, roster)
+        self.server.serve(self.transport, self.receiver, self.sender, roster)
 
     async def stop(self) -> None:
         """As a process that ends; `start` brings a new one up on the same port."""
@@ -214,7 +222,7 @@ class Node:
     async def close(self) -> None:
         await self.stop()
         await self.clients.close()
-        await self.packs.close()
+        await self.files.close()
 
 
 class Proxy:

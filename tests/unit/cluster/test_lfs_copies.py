@@ -33,8 +33,10 @@ class Peers:
             for name in (*VOTERS, "learner")
         ]
         status = SimpleNamespace(leader="leader", configuration=SimpleNamespace(replicas=replicas))
-        self.driver = ProposalDriver(SimpleNamespace(status=lambda _: status), self, "me", None)
-        self.copies = LfsCopies(self.driver, self, {1: layout})
+        self.driver = ProposalDriver(
+            SimpleNamespace(status=lambda _: status), self, self, "me", None
+        )
+        self.copies = LfsCopies(self.driver, self, self, self, {1: layout})
 
     def tell(self, readable: int) -> asyncio.Task[None]:
         request = core_pb2.ReplicateLfsUploadRequest(
@@ -54,7 +56,7 @@ class Peers:
     async def adopt(self, header) -> None:
         pass
 
-    async def read_file(self, function, *arguments):
+    async def read(self, function, *arguments):
         return function(*arguments)
 
     async def stream(self, peer, header, batches, progress, is_grown) -> None:

@@ -81,7 +81,8 @@ class Ignored:
 
 def driver(host: FakeHost, stager: FakeStager | None = None) -> ProposalDriver:
     any_host: Any = host
-    return ProposalDriver(any_host, stager or FakeStager(), ME, Ignored())
+    stager = stager or FakeStager()
+    return ProposalDriver(any_host, stager, stager, ME, Ignored())
 
 
 def command(packs: int = 0) -> log_pb2.Command:
@@ -252,7 +253,7 @@ class NarrowStager(FakeStager):
 @pytest.mark.parametrize("can_pull", [True, False], ids=["new", "older"])
 async def test_one_of_a_learners_slow_copies_goes_on_and_the_others_pull_if_they_can(can_pull):
     stager = NarrowStager((ME, OTHER, THIRD), can_pull)
-    learner = ProposalDriver(FakeHost(APPLIED), stager, "far@d", Ignored())
+    learner = ProposalDriver(FakeHost(APPLIED), stager, stager, "far@d", Ignored())
     large = dataclasses.replace(NEED, pack_bytes=10**8)
     copying = asyncio.create_task(learner.replicate_pack(1, large, 60))
     await stager.cancelled.wait()

@@ -393,7 +393,7 @@ async def test_snapshot_fetches_max_is_how_many_packs_are_pulled_at_once(
     receiver = SnapshotReceiver(
         replica_id="n2@d2", layouts={GROUP: GroupLayout(tmp_path, GROUP)}, stores={}, locks={},
         apply=nothing, packs=packs, held=DurablePacks(), clients=nothing, space=space,
-        config=configured(snapshot_fetches_max=key),
+        files=nothing, config=configured(snapshot_fetches_max=key),
         metrics=ClusterMetrics(CollectorRegistry()), on_fatal=lambda error: None,
     )  # fmt: skip
     progress = receiver._progress[GROUP] = core_pb2.CatchUpProgress()

@@ -221,7 +221,7 @@ async def test_a_node_tells_of_a_page_and_compares_what_differed_when_it_applied
         apply=cast("Any", apply), packs=nothing, clients=nothing, raft=RaftConfig(),
         retention=Retention(sweep=False, retired_s=0, quarantine_s=0), on_fatal=nothing,
         metrics=ClusterMetrics(CollectorRegistry()), pack_sources=lambda group, replica: [],
-        probe=nothing,
+        probe=nothing, files=nothing,
     )  # fmt: skip
     for work in upkeep.work(nothing).values():
         work.close()

@@ -458,7 +458,7 @@ async def test_a_pack_leaves_a_command_that_must_not_hold_it(
     stager = Stager()
     levels = Levels()
     levels.cluster = reached
-    driver = ProposalDriver(host, stager, "n1@a", Ignored(), levels, bytes_max)
+    driver = ProposalDriver(host, stager, stager, "n1@a", Ignored(), levels, bytes_max)
     answer = await driver.propose(GROUP, command(push(1)), 10.0)
     assert answer.outcome is Outcome.APPLIED
     (proposed,) = host.proposed
@@ -470,7 +470,8 @@ async def test_a_pack_leaves_a_command_that_must_not_hold_it(
 
 async def test_a_pack_that_could_not_be_taken_out_was_certainly_not_applied() -> None:
     host: Any = Host()
-    driver = ProposalDriver(host, Stager(Unavailable("disk")), "n1@a", Ignored(), Levels(), 1000)
+    stager = Stager(Unavailable("disk"))
+    driver = ProposalDriver(host, stager, stager, "n1@a", Ignored(), Levels(), 1000)
     answer = await driver.propose(GROUP, command(push(1)), 10.0)
     assert (answer.outcome, answer.reason, host.proposed) == (Outcome.NOT_APPLIED, "disk", [])
 

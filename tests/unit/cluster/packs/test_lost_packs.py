@@ -32,7 +32,7 @@ DELETE = log_pb2.DeleteRepository(repository_id=REPOSITORY, retention_ms=DAY_MS)
 
 
 class Others:
-    """PackExchange as far as it is used here; the other nodes have the pack once `reachable`."""
+    """Stands in for PackReceiver and FileThreads; others have the pack once `reachable`."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -46,7 +46,7 @@ class Others:
         self._node.stage(header.digest)
         self.fetched += 1
 
-    async def write_file(self, function: Callable[..., Any], *arguments: Any) -> Any:
+    async def write(self, function: Callable[..., Any], *arguments: Any) -> Any:
         return await asyncio.to_thread(function, *arguments)
 
 
@@ -74,7 +74,7 @@ class Node:
 
     def _repair(self) -> PackRepair:
         return PackRepair(
-            layouts={GROUP: self.layout}, held=self.held, packs=self.others,  # type: ignore[arg-type]
+            layouts={GROUP: self.layout}, held=self.held, packs=self.others, files=self.others,
             sources=lambda group, replica: [], bytes_per_s=0, interval_s=3600,
             metrics=ClusterMetrics(CollectorRegistry()),
         )  # fmt: skip

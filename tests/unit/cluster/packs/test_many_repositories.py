@@ -61,9 +61,10 @@ class Template(SweptReplica):
         self.replica_log.drop_prefix(entry.index, entry.index)
 
     def repair(self, fetch=None):
-        packs = SimpleNamespace(write_file=asyncio.to_thread, fetch=fetch)
+        packs = SimpleNamespace(fetch=fetch)
         return pack_repair.PackRepair(
             layouts={GROUP: self.layout}, held=self.held, packs=packs, sources=lambda *_: [],
+            files=SimpleNamespace(write=asyncio.to_thread),
             bytes_per_s=0, interval_s=60, metrics=ClusterMetrics(CollectorRegistry()),
         )  # fmt: skip
 

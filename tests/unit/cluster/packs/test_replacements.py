@@ -498,26 +498,26 @@ async def test_nobody_vouches_for_a_replacement_of_a_pack_that_it_lacks(
 async def test_peer_refuses_a_wrong_replacement_and_takes_a_right_one(
     tmp_path: Path, setup: Setup
 ) -> None:
-    sender, receiver = Node(tmp_path, "n1"), Node(tmp_path, "n2")
+    source, target = Node(tmp_path, "n1"), Node(tmp_path, "n2")
     result = setup.merged()
     for path in setup.layout.quarantine_paths(result.digest):
-        (sender.layout.quarantine / path.name).write_bytes(path.read_bytes())
-    await sender.packs.adopt(header_of(result, setup.command(result)))
-    await sender.start()
-    await receiver.start()
+        (source.layout.quarantine / path.name).write_bytes(path.read_bytes())
+    await source.receiver.adopt(header_of(result, setup.command(result)))
+    await source.start()
+    await target.start()
     try:
         header = header_of(result, setup.command(result))
         with pytest.raises(InvalidArgument, match="takes no packs that replace"):
-            await sender.packs.stage(receiver.peer, header)
-        receiver.packs._check_replacement = setup.checks.check_staged
-        await sender.packs.stage(receiver.peer, header)
+            await source.sender.stage(target.peer, header)
+        target.receiver._check_replacement = setup.checks.check_staged
+        await source.sender.stage(target.peer, header)
         assert setup.observed.outcomes == ["passed"]
         header.replacement = setup.command(result, setup.digests[:2]).SerializeToString()
         with pytest.raises(InvalidArgument, match="does not replace"):
-            await sender.packs.stage(receiver.peer, header)
+            await source.sender.stage(target.peer, header)
     finally:
-        await sender.stop()
-        await receiver.stop()
+        await source.stop()
+        await target.stop()
         await setup.checks.close()
 
 

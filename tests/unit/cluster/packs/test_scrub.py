@@ -51,7 +51,7 @@ def index_of(content: bytes) -> bytes:
 
 
 class Others:
-    """PackExchange as far as it is used here: every other node has `copies`."""
+    """Stands in for PackReceiver and FileThreads: every other node has `copies`."""
 
     def __init__(self, layout: GroupLayout, held: DurablePacks) -> None:
         self._layout, self._held = layout, held
@@ -69,7 +69,7 @@ class Others:
         self._held.add(GROUP, header.digest)
         self.fetched.append(header.digest)
 
-    async def write_file(self, function: Callable[..., Any], *arguments: Any) -> Any:
+    async def write(self, function: Callable[..., Any], *arguments: Any) -> Any:
         return function(*arguments)
 
 
@@ -100,7 +100,7 @@ class Node:
         store.close()
         metrics = ClusterMetrics(self.registry)
         self.repair = PackRepair(
-            layouts={GROUP: self.layout}, held=self.held, packs=self.others,  # type: ignore[arg-type]
+            layouts={GROUP: self.layout}, held=self.held, packs=self.others, files=self.others,
             sources=lambda group, replica: [], bytes_per_s=0, interval_s=60, metrics=metrics,
         )  # fmt: skip
         self.scrubber = self.another_start(metrics)
@@ -111,7 +111,7 @@ class Node:
         """What a start of the node makes of the same disk."""
         return Scrubber(
             node="n1", host=Host(), layouts={GROUP: self.layout},  # type: ignore[arg-type]
-            held=self.held, packs=self.others, repair=self.repair,  # type: ignore[arg-type]
+            held=self.held, packs=self.others, files=self.others, repair=self.repair,
             sources=lambda group, replica: [], bytes_per_s=bytes_per_s, metrics=metrics,
             schedule=Schedule(self.layout.data_dir, "scrub", interval_s),
         )  # fmt: skip
@@ -183,7 +183,7 @@ def configured(
             apply=SimpleNamespace(), packs=packs, clients=nothing,  # type: ignore[arg-type]
             raft=RaftConfig(), retention=started[0].retention,
             metrics=ClusterMetrics(CollectorRegistry()), on_fatal=nothing,
-            pack_sources=lambda group, replica: [], probe=nothing,
+            pack_sources=lambda group, replica: [], probe=nothing, files=packs,
         )  # fmt: skip
         for work in upkeep.work(host).values():
             work.close()

@@ -14,7 +14,7 @@ import pytest
 import pytest_asyncio
 from support.peer_nodes import Lab, Node, Pack, make_pack, wait_until
 
-from quorepo.cluster.packs import derived_files, exchange, transfers
+from quorepo.cluster.packs import derived_files, receiver, transfers
 from quorepo.cluster.packs.durable_packs import PackLost
 from quorepo.cluster.packs.exchange import PackLimits
 from quorepo.cluster.packs.transfers import Progress
@@ -63,7 +63,7 @@ async def assert_lacks(node: Node, pack: Pack) -> None:
 async def test_staged_pack_is_held_there(lab: Lab, pack: Pack) -> None:
     one, two = await lab.node("n1"), await lab.node("n2")
     pack.put(one.layout)
-    await one.packs.stage(two.peer, pack.header)
+    await one.sender.stage(two.peer, pack.header)
     assert_holds(two, pack)
     assert counted(one, "stage_out") == counted(two, "stage_in") == 1
     assert copied_bytes(two, "stage_in") == len(pack.pack) + len(pack.index)
@@ -81,12 +81,12 @@ async def test_derived_files_come_with_their_pack(lab, way, monkeypatch):
     for kind, content in files.items():
         one.layout.quarantine_derived(digest, kind).write_bytes(content)
     if way == "staged":
-        await one.packs.stage(two.peer, pack.header)
+        await one.sender.stage(two.peer, pack.header)
     else:
         ensure_repository(one.layout, "a1b2", ObjectFormat.SHA1)
         promote_pack(one.layout, "a1b2", digest)
         pack.header.repository_id = "a1b2"
-        await two.packs.fetch([one.peer], pack.header)
+        await two.receiver.fetch([one.peer], pack.header)
     came = {path.suffix[1:]: path.read_bytes() for path in two.layout.quarantine.iterdir()}
     del files["changes4"]
     assert came == {"pack": b"pack", "idx": bytes(100_000), **files}
@@ -102,22 +102,22 @@ async def test_a_derived_file_of_an_unknown_kind_is_dropped(lab):
 async def test_fetched_pack_is_held_here(lab: Lab, pack: Pack) -> None:
     one, two = await lab.node("n1"), await lab.node("n2")
     pack.put(one.layout)
-    await two.packs.fetch([one.peer], pack.header)
+    await two.receiver.fetch([one.peer], pack.header)
     assert_holds(two, pack)
-    await two.packs.fetch([], pack.header)  # held: nobody is asked
+    await two.receiver.fetch([], pack.header)  # held: nobody is asked
 
 
 async def test_pack_that_is_held_is_not_sent_again(lab: Lab) -> None:
     one, two = await lab.node("n1"), await lab.node("n2")
     big = make_pack(bytes(30_000_000), b"index")
     big.put(one.layout)
-    await one.packs.stage(two.peer, big.header)
+    await one.sender.stage(two.peer, big.header)
     before = copied_bytes(one, "stage_out")
-    await one.packs.stage(two.peer, big.header)
+    await one.sender.stage(two.peer, big.header)
     assert counted(one, "stage_out", "already_held") == 1
     assert copied_bytes(one, "stage_out") - before < 10_000_000
     SMALL.put(one.layout)
-    await one.packs.stage(two.peer, SMALL.header)  # the channel is still fine
+    await one.sender.stage(two.peer, SMALL.header)  # the channel is still fine
     assert two.held.digests(1) == {big.header.digest, SMALL.header.digest}
 
 
@@ -125,12 +125,12 @@ async def test_a_pack_that_the_disk_lost_is_taken_again(lab: Lab) -> None:
     """It was said to be held, and a push could be acknowledged that no disk had."""
     one, two = await lab.node("n1"), await lab.node("n2")
     LARGE.put(one.layout)
-    await one.packs.stage(two.peer, LARGE.header)
+    await one.sender.stage(two.peer, LARGE.header)
     for node in (one, two):
         for path in node.layout.quarantine_paths(LARGE.header.digest):
             path.unlink()
-    await one.packs.keep(LARGE.header, LARGE.pack + LARGE.index)
-    await one.packs.stage(two.peer, LARGE.header)
+    await one.receiver.keep(LARGE.header, LARGE.pack + LARGE.index)
+    await one.sender.stage(two.peer, LARGE.header)
     for node in (one, two):
         assert all(p.exists() for p in node.layout.quarantine_paths(LARGE.header.digest))
 
@@ -145,26 +145,26 @@ async def test_other_bytes_are_refused_and_nothing_is_left(lab: Lab, pack: Pack,
     content[-1] ^= 1
     damaged.write_bytes(content)
     with pytest.raises(InvalidArgument, match="announced was"):
-        await one.packs.stage(two.peer, pack.header)
+        await one.sender.stage(two.peer, pack.header)
     await assert_lacks(two, pack)
     with pytest.raises(Unavailable, match="announced was"):
-        await two.packs.fetch([one.peer], pack.header)
+        await two.receiver.fetch([one.peer], pack.header)
     await assert_lacks(two, pack)
     pack.put(one.layout)
-    await one.packs.stage(two.peer, pack.header)
+    await one.sender.stage(two.peer, pack.header)
     assert_holds(two, pack)
 
 
 async def test_pack_that_is_not_there_is_said_to_be_not_there(lab: Lab) -> None:
     one, two = await lab.node("n1"), await lab.node("n2")
     with pytest.raises(NotFound, match=SMALL.header.digest.hex()):
-        await one.packs.stage(two.peer, SMALL.header)
+        await one.sender.stage(two.peer, SMALL.header)
     with pytest.raises(Unavailable, match="is not on this node"):
-        await two.packs.fetch([one.peer], SMALL.header)
+        await two.receiver.fetch([one.peer], SMALL.header)
     SMALL.put(one.layout)
     one.layout.quarantine_paths(SMALL.header.digest)[0].write_bytes(b"short")
     with pytest.raises(NotFound, match="5 bytes here, 3004 were expected"):
-        await one.packs.stage(two.peer, SMALL.header)
+        await one.sender.stage(two.peer, SMALL.header)
 
 
 async def test_a_pack_is_lost_only_if_who_should_have_it_says_so(lab: Lab) -> None:
@@ -176,9 +176,9 @@ async def test_a_pack_is_lost_only_if_who_should_have_it_says_so(lab: Lab) -> No
     damaged.write_bytes(bytes(len(LARGE.pack)))
     for peers in ([one.peer, two.peer, away], [two.peer, one.peer]):
         with pytest.raises(PackLost, match=LARGE.header.digest.hex()):
-            await three.packs.fetch(peers, LARGE.header)
+            await three.receiver.fetch(peers, LARGE.header)
     with pytest.raises(Unavailable) as caught:
-        await three.packs.fetch([away, one.peer], LARGE.header)
+        await three.receiver.fetch([away, one.peer], LARGE.header)
     assert not isinstance(caught.value, PackLost)
     await assert_lacks(three, LARGE)
 
@@ -254,14 +254,14 @@ async def test_promoted_pack_is_fetched_from_its_repository(lab: Lab) -> None:
     header.repository_id = "a1b2"
     pack, _index = one.layout.quarantine_paths(header.digest)
     pack.rename(one.layout.pack_paths("a1b2", header.digest)[0])  # half-way through a promotion
-    await two.packs.fetch([one.peer], header)
+    await two.receiver.fetch([one.peer], header)
     assert_holds(two, SMALL)
     promote_pack(one.layout, "a1b2", header.digest)
     third = await lab.node("n3")
-    await third.packs.fetch([one.peer], header)
+    await third.receiver.fetch([one.peer], header)
     assert_holds(third, SMALL)
     fourth = await lab.node("n4")
-    await one.packs.stage(fourth.peer, SMALL.header)  # found without its repository's id too
+    await one.sender.stage(fourth.peer, SMALL.header)  # found without its repository's id too
     assert_holds(fourth, SMALL)
 
 
@@ -271,7 +271,7 @@ async def test_interrupted_fetch_goes_on_where_it_stopped(lab: Lab) -> None:
     LARGE.put(two.layout)
     proxy = await lab.proxy(lambda: one.port)
     proxy.cut_after_bytes = 3_000_000
-    await three.packs.fetch([one.through(proxy), two.peer], LARGE.header)
+    await three.receiver.fetch([one.through(proxy), two.peer], LARGE.header)
     assert_holds(three, LARGE)
     total = len(LARGE.pack) + len(LARGE.index)
     # How much the first one wrote says nothing: buffers on the way may have taken all of it.
@@ -284,24 +284,24 @@ async def test_one_bad_source_does_not_spoil_a_fetch(lab: Lab) -> None:
     one.layout.quarantine_paths(SMALL.header.digest)[0].write_bytes(bytes(len(SMALL.pack)))
     SMALL.put(two.layout)
     dead = PeerAddress("n9", "127.0.0.1:1")
-    await three.packs.fetch([dead, one.peer, two.peer], SMALL.header)
+    await three.receiver.fetch([dead, one.peer, two.peer], SMALL.header)
     assert_holds(three, SMALL)
 
 
 async def test_fetch_without_any_source_gives_up(lab: Lab) -> None:
     node = await lab.node("n1")
     with pytest.raises(Unavailable, match=r"n9 at 127\.0\.0\.1:1"):
-        await node.packs.fetch([PeerAddress("n9", "127.0.0.1:1")], SMALL.header)
+        await node.receiver.fetch([PeerAddress("n9", "127.0.0.1:1")], SMALL.header)
     with pytest.raises(Unavailable, match="no peer"):
-        await node.packs.fetch([], SMALL.header)
+        await node.receiver.fetch([], SMALL.header)
     await assert_lacks(node, SMALL)
 
 
 async def test_concurrent_arrivals_of_one_pack_share_a_transfer(lab: Lab) -> None:
     one, two = await lab.node("n1"), await lab.node("n2")
     LARGE.put(one.layout)
-    fetches = [two.packs.fetch([one.peer], LARGE.header) for _ in range(5)]
-    stages = [one.packs.stage(two.peer, LARGE.header) for _ in range(3)]
+    fetches = [two.receiver.fetch([one.peer], LARGE.header) for _ in range(5)]
+    stages = [one.sender.stage(two.peer, LARGE.header) for _ in range(3)]
     await asyncio.gather(*fetches, *stages)
     assert_holds(two, LARGE)
     assert counted(two, "fetch_in") + counted(two, "stage_in") == 1
@@ -317,10 +317,10 @@ async def test_a_fetch_without_bytes_gives_way_to_a_staged_copy(lab: Lab, monkey
         asked.set()
         await asyncio.Event().wait()
 
-    monkeypatch.setattr(two.packs, "_fetch_from", silent)
-    fetch = asyncio.ensure_future(two.packs.fetch([one.peer], LARGE.header))
+    monkeypatch.setattr(two.receiver, "_fetch_from", silent)
+    fetch = asyncio.ensure_future(two.receiver.fetch([one.peer], LARGE.header))
     await asked.wait()
-    await one.packs.stage(two.peer, LARGE.header)
+    await one.sender.stage(two.peer, LARGE.header)
     await fetch
     assert_holds(two, LARGE)
 
@@ -334,8 +334,8 @@ async def test_cancelled_transfers_leave_nothing(lab: Lab) -> None:
         return bool(list(two.layout.quarantine.glob("stage-*-pack.tmp")))
 
     for transfer in (
-        one.packs.stage(two.peer, big.header),
-        two.packs.fetch([one.peer], big.header),
+        one.sender.stage(two.peer, big.header),
+        two.receiver.fetch([one.peer], big.header),
     ):
         task = asyncio.ensure_future(transfer)
         await wait_until(arriving)
@@ -343,7 +343,7 @@ async def test_cancelled_transfers_leave_nothing(lab: Lab) -> None:
         with pytest.raises(asyncio.CancelledError):
             await task
         await assert_lacks(two, big)
-    await two.packs.fetch([one.peer], big.header)
+    await two.receiver.fetch([one.peer], big.header)
     assert_holds(two, big)
 
 
@@ -357,12 +357,12 @@ async def test_full_disk_is_told_and_survived(lab: Lab, monkeypatch: pytest.Monk
     with monkeypatch.context() as patch:
         patch.setattr("os.fsync", full)
         with pytest.raises(StorageFull, match="no room"):
-            await one.packs.stage(two.peer, SMALL.header)
+            await one.sender.stage(two.peer, SMALL.header)
         with pytest.raises(StorageFull, match="no room"):
-            await two.packs.fetch([one.peer], SMALL.header)
+            await two.receiver.fetch([one.peer], SMALL.header)
     assert two.fatal == []
     await assert_lacks(two, SMALL)
-    await one.packs.stage(two.peer, SMALL.header)
+    await one.sender.stage(two.peer, SMALL.header)
     assert_holds(two, SMALL)
 
 
@@ -376,12 +376,12 @@ async def test_pack_ends_where_the_disk_fills_while_it_arrives(lab: Lab) -> None
         if len(asked) > 2:  # somebody else writes too
             raise StorageFull("below the reserve")
 
-    two.packs._check_space = check
+    two.receiver._check_space = check
     with pytest.raises(StorageFull, match="below the reserve"):
-        await one.packs.stage(two.peer, LARGE.header)
+        await one.sender.stage(two.peer, LARGE.header)
     assert asked[0] == len(LARGE.pack) + len(LARGE.index)
     assert len(asked) == 3
-    assert two.packs.lacks_room == {1}
+    assert two.receiver.lacks_room == {1}
     await assert_lacks(two, LARGE)
 
 
@@ -397,10 +397,10 @@ async def test_a_pack_without_room_waits_for_evictions(lab: Lab) -> None:
     async def make_room(size_bytes: int) -> None:
         freed.append(size_bytes)
 
-    two.packs._check_space, two.packs.make_room = check, make_room
-    await one.packs.stage(two.peer, LARGE.header)
+    two.receiver._check_space, two.receiver.make_room = check, make_room
+    await one.sender.stage(two.peer, LARGE.header)
     assert_holds(two, LARGE)
-    assert not two.packs.lacks_room
+    assert not two.receiver.lacks_room
 
 
 async def test_room_for_one_pack_is_not_promised_to_two(lab: Lab) -> None:
@@ -417,15 +417,15 @@ async def test_room_for_one_pack_is_not_promised_to_two(lab: Lab) -> None:
         if size_bytes > 1.5 * len(LARGE.pack):
             raise StorageFull("below the reserve")
 
-    two.packs._check_space = check
-    first = asyncio.ensure_future(two.packs.fetch([one.peer], LARGE.header, pace=pace))
-    await wait_until(lambda: bool(two.packs._arrivals))
+    two.receiver._check_space = check
+    first = asyncio.ensure_future(two.receiver.fetch([one.peer], LARGE.header, pace=pace))
+    await wait_until(lambda: bool(two.receiver._arrivals))
     with pytest.raises(StorageFull, match="below the reserve"):
-        await two.packs.fetch([one.peer], other.header)
+        await two.receiver.fetch([one.peer], other.header)
     goes_on.set()
     await first
     assert_holds(two, LARGE)
-    await two.packs.fetch([one.peer], other.header)
+    await two.receiver.fetch([one.peer], other.header)
     assert two.held.has(1, other.header.digest)
 
 
@@ -435,21 +435,21 @@ async def test_disk_error_is_fatal_for_the_receiver(lab: Lab, edge: str) -> None
     SMALL.put(one.layout)
     with failpoints.enabled(f"peer.stage.{edge}", "error"):
         with pytest.raises(Unavailable, match="going down"):
-            await one.packs.stage(two.peer, SMALL.header)
+            await one.sender.stage(two.peer, SMALL.header)
         assert [error.exit_code for error in two.fatal] == [FatalError.EXIT_IO_ERROR]
         with pytest.raises(FatalError, match="check the disk"):
-            await two.packs.fetch([one.peer], SMALL.header)
+            await two.receiver.fetch([one.peer], SMALL.header)
     assert not two.held.has(1, SMALL.header.digest)
-    await two.packs.fetch([one.peer], SMALL.header)  # as after a restart: it is written anew
+    await two.receiver.fetch([one.peer], SMALL.header)  # as after a restart: it is written anew
     assert_holds(two, SMALL)
 
 
 async def test_adopted_pack_is_held_only_when_it_is_there(lab: Lab) -> None:
     node = await lab.node("n1")
     with pytest.raises(NotFound):
-        await node.packs.adopt(SMALL.header)
+        await node.receiver.adopt(SMALL.header)
     SMALL.put(node.layout)
-    await node.packs.adopt(SMALL.header)
+    await node.receiver.adopt(SMALL.header)
     assert node.held.has(1, SMALL.header.digest)
 
 
@@ -461,21 +461,21 @@ async def test_sending_can_be_paced(lab: Lab) -> None:
     async def pace(size: int) -> None:
         paces.append(size)
 
-    one.packs._pace = pace
-    await two.packs.fetch([one.peer], LARGE.header)
+    one.sender._pace = pace
+    await two.receiver.fetch([one.peer], LARGE.header)
     assert sum(paces) == len(LARGE.pack) + len(LARGE.index)
 
 
 async def test_a_pull_succeeds_only_if_the_pack_is_on_that_disk(lab):
     one, two, three = [await lab.node(name) for name in ("n1", "n2", "n3")]
     with pytest.raises(Unavailable):
-        await one.packs.pull(three.peer, two.peer, Progress(), LARGE.header)
+        await one.sender.pull(three.peer, two.peer, Progress(), LARGE.header)
     LARGE.put(two.layout)
-    await one.packs.pull(three.peer, two.peer, Progress(), LARGE.header)
+    await one.sender.pull(three.peer, two.peer, Progress(), LARGE.header)
     assert_holds(three, LARGE)
     three.layout.quarantine_paths(LARGE.header.digest)[0].unlink()
     with pytest.raises(NotFound):
-        await one.packs.pull(three.peer, two.peer, Progress(), LARGE.header)
+        await one.sender.pull(three.peer, two.peer, Progress(), LARGE.header)
 
 
 @pytest.mark.parametrize("cause", ["silent", "unreached"])
@@ -483,19 +483,19 @@ async def test_a_sender_that_stalls_does_not_hold_up_a_fetch(lab, monkeypatch, c
     monkeypatch.setattr(transfers, "_LOOK_INTERVAL_S", 0.01)
     one, two, three = [await lab.node(name) for name in ("n1", "n2", "n3")]
     SMALL.put(two.layout)
-    three.packs._is_unreached = lambda node: cause == "unreached" and node == "n1"
-    three.packs._limits = PackLimits(silence_s=0.05 if cause == "silent" else 3600)
+    three.receiver._links._is_unreached = lambda node: cause == "unreached" and node == "n1"
+    three.receiver._limits = PackLimits(silence_s=0.05 if cause == "silent" else 3600)
     call = one.clients.stub(three.peer).StagePack()
     await call.write(peer_pb2.StagePackRequest(header=SMALL.header))
     assert "no progress" in await call.details()
-    three.packs._limits = PackLimits()
-    await three.packs.fetch([two.peer], SMALL.header)
+    three.receiver._limits = PackLimits()
+    await three.receiver.fetch([two.peer], SMALL.header)
     assert three.held.has(1, SMALL.header.digest)
 
 
 @pytest.mark.parametrize("is_grown", [True, False])
 async def test_a_fetch_waits_for_a_stream_unless_its_client_holds_it_up(lab, monkeypatch, is_grown):
-    monkeypatch.setattr(exchange, "_GROWN_WAIT_S", 0)
+    monkeypatch.setattr(receiver, "_GROWN_WAIT_S", 0)
     one, two, resume = await lab.node("n1"), await lab.node("n2"), asyncio.Event()
     SMALL.put(one.layout)
 
@@ -505,10 +505,10 @@ async def test_a_fetch_waits_for_a_stream_unless_its_client_holds_it_up(lab, mon
         yield SMALL.index
 
     stream = asyncio.create_task(
-        one.packs.stream(two.peer, SMALL.header, batches(), Progress(), lambda: is_grown)
+        one.sender.stream(two.peer, SMALL.header, batches(), Progress(), lambda: is_grown)
     )
-    await wait_until(lambda: any(incoming.received_bytes for incoming in two.packs._streams))
-    fetch = asyncio.create_task(two.packs.fetch([one.peer], SMALL.header))
+    await wait_until(lambda: any(incoming.received_bytes for incoming in two.receiver._streams))
+    fetch = asyncio.create_task(two.receiver.fetch([one.peer], SMALL.header))
     await (asyncio.sleep(0) if is_grown else fetch)
     resume.set()
     await asyncio.gather(stream, fetch)
@@ -524,7 +524,7 @@ async def start_slow_fetch(node, source):
         if len(chunks) > 1:
             await asyncio.Event().wait()
 
-    fetch = asyncio.create_task(node.packs.fetch([source.peer], LARGE.header, pace=pace))
+    fetch = asyncio.create_task(node.receiver.fetch([source.peer], LARGE.header, pace=pace))
     await wait_until(lambda: len(chunks) > 1)
     return fetch
 
@@ -534,14 +534,14 @@ async def test_a_fetch_gives_way_to_a_late_pull(lab):
     LARGE.put(far.layout)
     LARGE.put(near.layout)
     fetch = await start_slow_fetch(node, far)
-    await far.packs.pull(node.peer, near.peer, Progress(), LARGE.header)
+    await far.sender.pull(node.peer, near.peer, Progress(), LARGE.header)
     await fetch
     assert node.held.has(1, LARGE.header.digest)
     assert counted(near, "fetch_out") == 1
 
 
 async def test_a_fetch_gives_way_to_a_stream_that_reports_its_whole_file_late(lab, monkeypatch):
-    monkeypatch.setattr(exchange, "_GROWN_WAIT_S", 0)
+    monkeypatch.setattr(receiver, "_GROWN_WAIT_S", 0)
     one, two = await lab.node("n1"), await lab.node("n2")
     LARGE.put(one.layout)
     grown = asyncio.Event()
@@ -552,9 +552,9 @@ async def test_a_fetch_gives_way_to_a_stream_that_reports_its_whole_file_late(la
         yield LARGE.pack[100:] + LARGE.index
 
     stream = asyncio.create_task(
-        one.packs.stream(two.peer, LARGE.header, batches(), Progress(), grown.is_set)
+        one.sender.stream(two.peer, LARGE.header, batches(), Progress(), grown.is_set)
     )
-    await wait_until(lambda: two.packs._streams)
+    await wait_until(lambda: two.receiver._streams)
     fetch = await start_slow_fetch(two, one)
     grown.set()
     await asyncio.gather(stream, fetch)

@@ -47,7 +47,8 @@ async def pull(source, node):
     """Returns the digests that no node has."""
     receiver = SnapshotReceiver(
         replica_id=node.replica_id, layouts={GROUP: node.layout}, stores={}, locks={}, apply=None,
-        packs=node.packs, held=node.held, clients=node.clients, config=RaftConfig(),
+        packs=node.receiver, files=node.files, held=node.held, clients=node.clients,
+        config=RaftConfig(),
         space=SimpleNamespace(check_new=int), metrics=node.metrics, on_fatal=pytest.fail,
     )  # fmt: skip
     progress = receiver._progress[GROUP] = core_pb2.CatchUpProgress()
@@ -64,7 +65,7 @@ async def refuse(*_):
 
 async def test_small_packs_come_in_batches_and_survive_a_power_cut(nodes, tmp_path):
     source, node = nodes
-    source.packs.serve_fetch, worst = refuse, random.Random(0)
+    source.sender.serve_fetch, worst = refuse, random.Random(0)
     worst.choice = lambda options: options[1]  # loses all that is not synced
     with ForgetfulFolder(node.layout.state_dir, tmp_path, worst) as disk:
         assert not await pull(source, node)
@@ -77,7 +78,7 @@ async def test_small_packs_come_in_batches_and_survive_a_power_cut(nodes, tmp_pa
 
 async def test_a_peer_without_batches_gives_its_packs_singly(nodes):
     source, node = nodes
-    source.packs.serve_batch = refuse
+    source.sender.serve_batch = refuse
     assert not await pull(source, node)
     assert node.held.digests(GROUP) == set(DIGESTS)
 
@@ -100,7 +101,7 @@ async def test_a_batch_whose_sync_fails_leaves_nothing(nodes, monkeypatch):
     monkeypatch.setattr(os, "fsync", fail)
     with pytest.raises(StorageFull):
         await pull(source, node)
-    await node.packs.close()
+    await node.files.close()
     assert (node.held.digests(GROUP), list(node.layout.quarantine.iterdir())) == (set(), [])
 
 

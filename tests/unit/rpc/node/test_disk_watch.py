@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from quorepo.cluster.packs.exchange import FileThreads
+from quorepo.cluster.packs.file_threads import FileThreads
 from quorepo.cluster.raft.durable import fatal_on_os_error
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.raft.recovery import damaged

@@ -1,0 +1,81 @@
+"""Runs the core's file operations in threads, so that no fsync holds up its event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+from collections.abc import (
+    Callable,
+)
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, TypeVar
+
+from quorepo.storage.errors import (
+    NO_ROOM,
+    DamagedPack,
+    FatalError,
+    StorageFull,
+    Unavailable,
+)
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+
+class FileThreads:
+    """Runs the event loop's file operations in threads, and turns OSError into quorepo's errors."""
+
+    def __init__(self, threads: int, on_fatal: Callable[[FatalError], None]) -> None:
+        """`on_fatal` is called for a disk error after which this process must not go on."""
+        self._executor = ThreadPoolExecutor(threads, thread_name_prefix="packs")
+        self._on_fatal = on_fatal
+
+    async def close(self) -> None:
+        """Waits for the running file operations; later calls raise Unavailable."""
+        await asyncio.get_running_loop().run_in_executor(None, self._executor.shutdown)
+
+    async def read(self, function: Callable[..., T], *arguments: Any) -> T:
+        """Runs a read in a thread. An error is not fatal, since another node has the pack too."""
+        try:
+            return await self._run(function, *arguments)
+        except OSError as error:
+            log.error("pack not readable", extra=fields(error=str(error)))
+            kind = DamagedPack if error.errno == errno.EIO else Unavailable
+            raise kind(f"the pack cannot be read here: {error}") from error
+
+    async def write(self, function: Callable[..., T], *arguments: Any) -> T:
+        """Runs a write in a thread. Raises StorageFull for a full disk and Unavailable without file
+        descriptors; any other OSError ends the process (`on_fatal`)."""
+        try:
+            return await self._run(function, *arguments)
+        except OSError as error:
+            if error.errno in NO_ROOM:
+                raise StorageFull(f"no room for the pack: {error.strerror}") from error
+            if error.errno in (errno.EMFILE, errno.ENFILE):
+                raise Unavailable(f"no file can be opened now: {error.strerror}") from error
+            fatal = FatalError(
+                f"writing a pack failed: {error}; check the disk below data_dir",
+                exit_code=FatalError.EXIT_IO_ERROR,
+            )
+            fatal.__cause__ = error  # `on_fatal` tells a failed disk from a permission by this
+            self._on_fatal(fatal)
+            raise fatal from error
+
+    def soon(self, function: Callable[[], None]) -> None:
+        """Runs `function`, which closes files, in a thread. Does not wait, because the caller may
+        be in the middle of a cancellation."""
+        try:
+            self._executor.submit(function)
+        except RuntimeError:  # closed meanwhile
+            function()
+
+    async def _run(self, function: Callable[..., T], *arguments: Any) -> T:
+        loop = asyncio.get_running_loop()
+        try:
+            future = loop.run_in_executor(self._executor, function, *arguments)
+        except RuntimeError as error:
+            raise Unavailable("this node is shutting down") from error
+        return await future

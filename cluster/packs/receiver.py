@@ -1,0 +1,546 @@
+"""Brings packs and LFS files into this node's quarantine: its own, staged ones and fetched ones.
+
+A pack is held once both files are durable in quarantine under their digest. One class owns all
+arrivals, because they share the disk's space, and a fetch gives way to a staged copy of its pack.
+Must not know of Raft or of what is in a pack.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import hashlib
+import logging
+import math
+import random
+import time
+from collections.abc import (
+    AsyncIterable,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
+from typing import Any
+
+import grpc
+from grpc import aio
+
+from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.packs.derived_files import IncomingDerived
+from quorepo.cluster.packs.durable_packs import DurablePacks, PackLost
+from quorepo.cluster.packs.exchange import (
+    FETCH_BATCH_BYTES_MAX,
+    UNARY_BYTES_PER_S_MIN,
+    PackLimits,
+    PeerLinks,
+    RateLimit,
+    layout_of,
+    observe,
+    reading,
+)
+from quorepo.cluster.packs.file_threads import FileThreads
+from quorepo.cluster.packs.incoming_pack import IncomingPack
+from quorepo.cluster.packs.pack_files import (
+    check_header,
+    is_on_disk,
+    stage_small,
+    writer_for,
+)
+from quorepo.cluster.peer.clients import TRANSFER_S_MAX, PeerAddress, from_rpc_error
+from quorepo.internal.v1 import peer_pb2
+from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.disk.lfs_files import (
+    check_content,
+    described,
+    lfs_name,
+    store_lfs_files,
+)
+from quorepo.storage.errors import (
+    CorruptPack,
+    InvalidArgument,
+    NotFound,
+    QuorepoError,
+    StorageFull,
+    Unavailable,
+)
+from quorepo.storage.logs import Work, fields, work_for
+
+log = logging.getLogger(__name__)
+
+# What a peer answers that does not have the pack, or not as it should be.
+_LACKS_IT = (grpc.StatusCode.NOT_FOUND, grpc.StatusCode.DATA_LOSS)
+_GROWN_WAIT_S = 5.0  # for a stream to say that no client holds it up any more
+_GROWN_POLL_S = 0.01
+_PULL_REPORT_S = 1.0
+
+
+class PackReceiver:
+    """Receives and fetches packs, and stores them durably. Runs in the core's event loop."""
+
+    def __init__(
+        self,
+        *,
+        links: PeerLinks,
+        files: FileThreads,
+        layouts: Mapping[int, GroupLayout],
+        held: DurablePacks,
+        metrics: ClusterMetrics,
+        limits: PackLimits,
+        rng: random.Random | None = None,
+        check_replacement: Callable[[peer_pb2.PackHeader], Awaitable[None]] | None = None,
+        check_space: Callable[[int], None] = lambda size_bytes: None,
+    ) -> None:
+        """`check_replacement(header)` returns once a staged pack that is to replace others was
+        found right, and raises a QuorepoError otherwise; without it such packs are refused.
+        """
+        self._links = links
+        self._layouts = dict(layouts)
+        self._held = held
+        self._metrics = metrics
+        self._files = files
+        self._limits = limits
+        self._rng = rng or random.Random()  # noqa: S311 - jitter, not a secret
+        self._check_replacement = check_replacement
+        self._check_space = check_space  # raises StorageFull when so many bytes may not come in
+        # With a tier: returns when evictions have freed so many bytes, or cannot.
+        self.make_room: Callable[[int], Awaitable[None]] | None = None
+        self.lacks_room: set[int] = set()  # groups whose last pack had no room on this disk
+        self._arrivals: dict[tuple[int, bytes], asyncio.Future[None]] = {}
+        self._coming: set[IncomingPack] = set()
+        self._streams: dict[IncomingPack, tuple[int, bytes]] = {}  # of growing files
+        self._fetches: list[tuple[int, bytes]] = []
+        self._running_fetches: dict[tuple[int, bytes], tuple[IncomingPack, asyncio.Timeout]] = {}
+        self._fetched_at: dict[int, float] = {}  # by group
+        # Once glibc has freed a block of this size, it keeps smaller blocks for reuse. Without
+        # that, each chunk gets fresh pages, which is a fifth of a transfer's CPU.
+        bytes(8 * self._limits.batch_bytes)
+
+    # ---- files that are on this disk or in memory
+
+    async def adopt(self, header: peer_pb2.PackHeader) -> None:
+        """Records as held a pack that a worker of this node has put durably into quarantine.
+
+        Raises NotFound when it is not there with the announced sizes.
+        """
+        check_header(header, self._limits.pack_bytes_max)
+        if self._held.has(header.group, header.digest, header.repository_id):
+            return
+        async with reading(self._files, self._layouts, header):
+            self._held.add(header.group, header.digest)
+
+    async def keep(self, header: peer_pb2.PackHeader, data: bytes) -> None:
+        """Writes `data`, a pack followed by its index, durably into this node's quarantine.
+
+        Raises InvalidArgument, CorruptPack, StorageFull, FatalError.
+        """
+        check_header(header, self._limits.pack_bytes_max)
+        layout = layout_of(self._layouts, header.group)
+        async with self._arriving(header):
+            if not await self._has(layout, header):
+                async with self._incoming_pack(layout, header, "keep") as incoming:
+                    await incoming.feed(data)
+                    await incoming.finish()
+
+    async def keep_lfs_files(
+        self, request: peer_pb2.StageLfsFilesRequest, *, from_peer: bool = False
+    ) -> None:
+        """Stores the files durably. Checks those `from_peer`; this node's edge has checked its own.
+
+        Raises InvalidArgument, StorageFull, FatalError.
+        """
+        group, layout = request.group, layout_of(self._layouts, request.group)
+        contents = {file.oid: file.content for file in request.files}
+        size, action = sum(map(len, contents.values())), "stage_in" if from_peer else "keep"
+
+        def store() -> None:
+            for oid, content in contents.items() if from_peer else ():
+                check_content(oid, len(content), hashlib.sha256(content).digest(), len(content))
+            store_lfs_files(layout, contents)
+
+        with observe(self._metrics, action):
+            self._check_room(group, size)
+            # A fetch for the gate waits for these bytes. These bytes wait for no fetch.
+            keys = [(group, lfs_name(oid)) for oid in contents]
+            with self._announced([key for key in keys if key not in self._arrivals]):
+                await self._files.write(store)
+                for key in keys:
+                    self._held.add(*key)
+        self._metrics.pack_bytes.labels(action).inc(size)
+
+    # ---- packs that a peer stages
+
+    async def receive(
+        self,
+        requests: AsyncIterator[peer_pb2.StagePackRequest],
+        enough: Callable[[], Awaitable[Any]],
+        sender: str,
+    ) -> peer_pb2.StagePackResponse:
+        """Answers a StagePack call once the pack is durable here.
+
+        `enough()` tells the sender that the rest is not wanted. Raises InvalidArgument,
+        CorruptPack, StorageFull, FatalError; nothing of the pack is left then.
+        """
+        try:
+            with observe(self._metrics, "stage_in") as outcome:
+                response = await self._receive(requests, sender)
+                if response.already_held:
+                    outcome.word = "already_held"
+        except aio.AioRpcError as error:
+            raise Unavailable(error.details() or "") from error
+        except QuorepoError:
+            await self._drain(requests, enough)
+            raise
+        if response.already_held:
+            await self._drain(requests, enough)
+        return response
+
+    async def _receive(
+        self, requests: AsyncIterator[peer_pb2.StagePackRequest], sender: str
+    ) -> peer_pb2.StagePackResponse:
+        first = await anext(requests, None)
+        if first is None or first.WhichOneof("kind") != "header":
+            raise InvalidArgument("the first message has to be the header")
+        header = first.header
+        work_for(Work(header.request_id))  # this task ends with the call
+        check_header(header, self._limits.pack_bytes_max)
+        already_held = await self._take_in(header, requests, sender)
+        if header.replacement:
+            # It is stored but not yet acknowledged (cluster/DESIGN.md, invariant 7).
+            if self._check_replacement is None:
+                raise InvalidArgument("this node takes no packs that replace others")
+            await self._check_replacement(header)
+        log.debug(
+            "pack staged",
+            extra=fields(pack=header.digest, bytes=header.pack_bytes, already_held=already_held),
+        )
+        return peer_pb2.StagePackResponse(already_held=already_held)
+
+    async def _take_in(
+        self,
+        header: peer_pb2.PackHeader,
+        requests: AsyncIterator[peer_pb2.StagePackRequest],
+        sender: str,
+    ) -> bool:
+        """Stores a staged pack durably; true when it was here before."""
+        layout = layout_of(self._layouts, header.group)
+        if not header.growing:
+            self._interrupt_fetch(header, 0)
+        async with self._arriving(header):
+            if await self._has(layout, header):
+                return True
+            async with self._incoming_pack(layout, header, "stage_in") as incoming:
+                await self._fill(incoming, header, sender, requests)
+        return False
+
+    async def _drain(
+        self,
+        requests: AsyncIterator[peer_pb2.StagePackRequest],
+        enough: Callable[[], Awaitable[Any]],
+    ) -> None:
+        """Tells the sender to stop, and discards its requests in flight before it is answered.
+
+        An answer that comes while the sender writes is lost: grpc.aio replaces the status by
+        INTERNAL when a write fails. So the response headers tell it to stop first.
+        """
+        await enough()
+        drained_bytes = 0
+        async for request in requests:
+            drained_bytes += len(request.chunk) + len(request.derived.data)
+            if drained_bytes > self._limits.drain_bytes_max:
+                return
+
+    # ---- fetching
+
+    async def fetch(
+        self,
+        peers: Sequence[PeerAddress],
+        header: peer_pb2.PackHeader,
+        *,
+        pace: RateLimit | None = None,
+    ) -> None:
+        """Brings a pack into this node's quarantine from the first of `peers` that gives it; the
+        first of them should have it.
+
+        Concurrent fetches of one pack share one transfer, and an interrupted one goes on where it
+        stopped, at the next peer too. `pace` slows the arrival down. Raises PackLost,
+        Unavailable, StorageFull, FatalError.
+        """
+        check_header(header, self._limits.pack_bytes_max)
+        layout = layout_of(self._layouts, header.group)
+        key = (header.group, header.digest)
+        self._fetches.append(key)
+        try:
+            await self._await_streams(key)
+            while not await self._fetch_unless_staged(layout, peers, header, pace):
+                await asyncio.sleep(self._limits.retry_interval_s)  # the other copy gets its turn
+                await self._await_streams(key)
+        finally:
+            self._fetches.remove(key)
+
+    async def fetch_batch(
+        self, peer: PeerAddress, request: peer_pb2.FetchPacksRequest, pace: RateLimit
+    ) -> set[bytes] | None:
+        """Brings small packs durably into quarantine, and returns the digests of those that came;
+        None if the call failed. Raises StorageFull, Unavailable, FatalError."""
+        group, call = request.group, self._links.stub(peer).FetchPacks(request)
+        timeout_s = self._limits.silence_s + FETCH_BATCH_BYTES_MAX / UNARY_BYTES_PER_S_MIN
+        try:
+            contents = list((await self._links.watchdog(peer.node, timeout_s).wait(call)).contents)
+        except aio.AioRpcError as error:  # an older peer, too
+            log.info("fetching packs one by one", extra=fields(why=error.details(), peer=peer.node))
+            return None
+        finally:
+            call.cancel()
+        self._fetched_at[group] = self._links.received_at[peer.node] = time.monotonic()
+        await pace(size := sum(map(len, contents)))
+        await self._await_room(functools.partial(self._check_room, group), size)
+        packs = zip(request.packs, contents, strict=False)
+        staged = await self._files.write(stage_small, layout_of(self._layouts, group), packs)
+        self._metrics.packs.labels("fetch_in", "ok").inc(len(staged))
+        for digest in staged:
+            self._held.add(group, digest)
+        self._metrics.pack_bytes.labels("fetch_in").inc(size)
+        return staged
+
+    async def serve_pull(
+        self,
+        request: peer_pb2.PullPackRequest,
+        write: Callable[[peer_pb2.PullPackResponse], Awaitable[Any]],
+    ) -> None:
+        """Answers a PullPack call. Raises as `fetch`."""
+        header, source = request.pack, PeerAddress(request.source_node, request.source_address)
+        work_for(Work(header.request_id))  # this task ends with the call
+        # If the entry overtook this call, the gate fetches from the leader, perhaps over the link.
+        self._interrupt_fetch(header, header.pack_bytes // 2)
+        fetch, told = asyncio.create_task(self.fetch([source], header)), None
+        try:
+            while not fetch.done():
+                if told != self.fetched_at(header.group):
+                    told = self.fetched_at(header.group)
+                    await write(peer_pb2.PullPackResponse())
+                await asyncio.wait([fetch], timeout=_PULL_REPORT_S)
+            await fetch
+        finally:
+            fetch.cancel()
+        if not await self._has(layout_of(self._layouts, header.group), header):
+            raise NotFound(f"{described(header.digest)} was lost here")
+
+    def fetched_at(self, group: int) -> float:
+        """Returns when bytes of a file last came that this node waited for (`time.monotonic`)."""
+        return self._fetched_at.get(group, -math.inf)
+
+    async def _fetch_unless_staged(
+        self,
+        layout: GroupLayout,
+        peers: Sequence[PeerAddress],
+        header: peer_pb2.PackHeader,
+        pace: RateLimit | None,
+    ) -> bool:
+        """Fetches a pack; returns False if it gave way to a staged, streamed or pulled copy.
+
+        An entry can overtake the start of that copy, and the pack would then cross the link twice.
+        """
+        key = (header.group, header.digest)
+        async with self._arriving(header):
+            if self._held.has(*key, header.repository_id):
+                return True
+            try:
+                with observe(self._metrics, "fetch_in"):
+                    async with (
+                        self._incoming_pack(layout, header, "fetch_in") as incoming,
+                        asyncio.timeout(None) as stop,
+                    ):
+                        self._running_fetches[key] = incoming, stop
+                        await self._fetch_from_any(peers, header, incoming, pace)
+            except TimeoutError:
+                if key in self._running_fetches:
+                    raise
+                return False
+            finally:
+                self._running_fetches.pop(key, None)
+        return True
+
+    def _interrupt_fetch(self, header: peer_pb2.PackHeader, received_bytes_max: int) -> None:
+        """Makes a running fetch of the pack give way, unless it has received more than so much."""
+        key = (header.group, header.digest)
+        if key in self._running_fetches:
+            incoming, stop = self._running_fetches[key]
+            if incoming.received_bytes <= received_bytes_max:
+                del self._running_fetches[key]
+                stop.reschedule(0)
+
+    async def _await_streams(self, key: tuple[int, bytes]) -> None:
+        """Waits for the rest of a file that is being streamed here, but not for a slow client."""
+        ends = time.monotonic() + _GROWN_WAIT_S
+        while not self._held.has(*key) and any(  # noqa: ASYNC110 - three things end the wait
+            streamed == key and (stream.is_grown or time.monotonic() < ends)
+            for stream, streamed in self._streams.items()
+        ):
+            await asyncio.sleep(_GROWN_POLL_S)
+
+    async def _fetch_from_any(
+        self,
+        peers: Sequence[PeerAddress],
+        header: peer_pb2.PackHeader,
+        incoming: IncomingPack,
+        pace: RateLimit | None,
+    ) -> None:
+        problem = "no peer is known to have it"
+        verdicts: dict[PeerAddress, grpc.StatusCode | None] = {}
+        for round_number in range(self._limits.fetch_rounds_max):
+            if round_number:
+                delay_s = self._limits.retry_interval_s * 2**round_number
+                await asyncio.sleep(delay_s * self._rng.uniform(0.5, 1.0))
+            for peer in peers:
+                whole = not incoming.received_bytes
+                try:
+                    await self._fetch_from(peer, header, incoming, pace)
+                    return
+                except aio.AioRpcError as error:
+                    problem = str(from_rpc_error(peer, error))
+                    verdicts[peer] = error.code()
+                except (CorruptPack, InvalidArgument) as error:
+                    # Which peer gave the wrong bytes is unknown after a resume: start over.
+                    problem = f"peer {peer}: {error}"
+                    verdicts[peer] = grpc.StatusCode.DATA_LOSS if whole else None
+                    log.warning(
+                        "fetched pack is damaged", extra=fields(peer=peer.node, error=problem)
+                    )
+                    await incoming.restart()
+        message = f"{described(header.digest)} could not be fetched: {problem}"
+        nowhere = all(v in (*_LACKS_IT, grpc.StatusCode.UNAVAILABLE) for v in verdicts.values())
+        if nowhere and peers and verdicts[peers[0]] in _LACKS_IT:
+            raise PackLost(message)
+        raise Unavailable(message)
+
+    async def _fetch_from(
+        self,
+        peer: PeerAddress,
+        header: peer_pb2.PackHeader,
+        incoming: IncomingPack,
+        pace: RateLimit | None,
+    ) -> None:
+        call = self._links.stub(peer).FetchPack(
+            peer_pb2.FetchPackRequest(pack=header, offset=incoming.received_bytes),
+            timeout=TRANSFER_S_MAX,
+        )
+        try:
+            await self._fill(incoming, header, peer.node, call, pace)
+        finally:
+            call.cancel()
+
+    # ---- steps of every arrival
+
+    async def _has(self, layout: GroupLayout, header: peer_pb2.PackHeader) -> bool:
+        """Returns whether a pack is durable here already, so that it need not be received.
+
+        It also looks at the disk, because the sender will rely on this copy.
+        """
+        held = self._held.has(header.group, header.digest, header.repository_id)
+        return held and await self._files.read(is_on_disk, layout, header)
+
+    async def _fill(
+        self,
+        incoming: IncomingPack,
+        header: peer_pb2.PackHeader,
+        sender: str,
+        messages: AsyncIterable[peer_pb2.StagePackRequest | peer_pb2.FetchPackResponse],
+        pace: RateLimit | None = None,
+    ) -> None:
+        """Takes in the rest of a pack, and its derived files before apply can move the pack."""
+        derived = IncomingDerived(layout_of(self._layouts, header.group))
+        watchdog = self._links.watchdog(
+            sender, math.inf if header.growing else self._limits.silence_s_for(header)
+        )
+        try:
+            async for message in watchdog.each(messages):
+                if isinstance(message, peer_pb2.StagePackRequest) and message.grown:
+                    incoming.is_grown, watchdog.silent_s_max = (
+                        True,
+                        self._limits.silence_s_for(header),
+                    )
+                    # This message queued behind megabytes, so a fetch may have stopped waiting.
+                    self._interrupt_fetch(header, header.pack_bytes // 2)
+                if (header.group, header.digest) in self._fetches:
+                    self._fetched_at[header.group] = time.monotonic()
+                if pace is not None:
+                    await pace(len(message.chunk) + len(message.derived.data))
+                if message.HasField("derived"):
+                    await self._files.write(derived.take, message.derived)
+                else:
+                    await incoming.feed(message.chunk)
+            await incoming.finish()
+            if derived:
+                await self._files.write(derived.stage, header.digest)
+        finally:
+            if derived:
+                await self._files.write(derived.discard)
+
+    @contextlib.asynccontextmanager
+    async def _arriving(self, header: peer_pb2.PackHeader) -> AsyncIterator[None]:
+        """Admits one incoming transfer of a pack at a time. Later ones mostly find it stored."""
+        key = (header.group, header.digest)
+        while (other := self._arrivals.get(key)) is not None:
+            await asyncio.wait([other])
+        with self._announced([] if header.growing else [key]):  # nobody waits for a client
+            yield
+
+    @contextlib.contextmanager
+    def _announced(self, keys: Sequence[tuple[int, bytes]]) -> Iterator[None]:
+        done = asyncio.get_running_loop().create_future()
+        self._arrivals.update(dict.fromkeys(keys, done))
+        try:
+            yield
+        finally:
+            for key in keys:
+                del self._arrivals[key]
+            done.set_result(None)
+
+    @contextlib.asynccontextmanager
+    async def _incoming_pack(
+        self, layout: GroupLayout, header: peer_pb2.PackHeader, action: str
+    ) -> AsyncIterator[IncomingPack]:
+        size = header.pack_bytes + header.index_bytes
+        check_room: Callable[[int], None] = functools.partial(self._check_room, header.group)
+        if header.growing:  # no entry waits for the file, so a refusal is not this replica's state
+            check_room = self._check_space
+        await self._await_room(check_room, size)
+        writer = writer_for(layout, header)
+        incoming = IncomingPack(
+            writer, self._files.write, self._limits.batch_bytes, size, check_room
+        )
+        if header.growing:  # a slow client must not keep room from the pushes
+            self._streams[incoming] = header.group, header.digest
+        else:
+            self._coming.add(incoming)
+        try:
+            yield incoming
+            self._held.add(header.group, header.digest)
+            self._metrics.pack_bytes.labels(action).inc(size)
+        finally:
+            self._coming.discard(incoming)
+            self._streams.pop(incoming, None)
+            incoming.abandon()
+            self._files.soon(writer.discard)  # harmless after `finish`
+
+    async def _await_room(self, check_room: Callable[[int], None], size: int) -> None:
+        def needed_bytes() -> int:
+            # What was promised room before has to fit as well, or both would end half way.
+            return size + sum(incoming.missing_bytes for incoming in self._coming)
+
+        try:
+            check_room(needed_bytes())
+        except StorageFull:
+            if self.make_room is None:
+                raise
+            await self.make_room(needed_bytes())
+            check_room(needed_bytes())
+
+    def _check_room(self, group: int, size_bytes: int) -> None:
+        self.lacks_room.add(group)
+        self._check_space(size_bytes)
+        self.lacks_room.discard(group)
