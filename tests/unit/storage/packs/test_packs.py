@@ -105,10 +105,11 @@ def test_entries_are_copied_verbatim_and_end_where_git_says(tmp_path: Path) -> N
         assert pack.find(oid) == offset
         assert pack.oid_at(offset) == oid
         assert pack.end_of(offset) == offset + stored_bytes
-        entry = pack.read_entry(offset)
+        entry = pack.header(offset)
+        compressed = pack.slice(entry.body, pack.end_of(offset))
         assert entry.size == size
-        assert file[offset : offset + stored_bytes].endswith(entry.compressed)
-        assert inflate(entry.compressed, 0, len(entry.compressed), size)[1] == len(entry.compressed)
+        assert file[offset : offset + stored_bytes].endswith(compressed)
+        assert inflate(compressed, 0, len(compressed), size)[1] == len(compressed)
         if len(words) == 7:
             assert entry.base_offset is not None
             assert pack.oid_at(entry.base_offset).hex() == words[6]
@@ -133,7 +134,7 @@ def test_ref_deltas_are_resolved_within_their_pack(tmp_path: Path) -> None:
     assert store.packs.object_size(oid) == len(target)
     located = store.packs.locate(oid)
     assert located is not None
-    assert located[0].read_entry(located[1]).base_oid == object_id(BLOB, base)
+    assert located[0].header(located[1]).base_oid == object_id(BLOB, base)
 
 
 def test_only_the_given_packs_exist(tmp_path: Path) -> None:

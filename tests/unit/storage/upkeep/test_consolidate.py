@@ -145,22 +145,23 @@ def test_any_part_of_the_packs_merges(seed: int, steps: int, data: st.DataObject
         store.fsck(*tips_of(source))
 
 
+def zlib_stream(pack, offset):
+    return pack.slice(pack.header(offset).body, pack.end_of(offset))
+
+
 def test_compressed_bytes_are_copied_and_duplicates_dropped(tmp_path: Path) -> None:
     store, _ = pushed_in_steps(tmp_path, 3, 12)
     before = store.packs
     compressed = {
-        pack.read_entry(offset).compressed
-        for pack in before.packs
-        for offset in pack.iter_offsets()
+        zlib_stream(pack, offset) for pack in before.packs for offset in pack.iter_offsets()
     }
     assert sum(pack.object_count for pack in before.packs) > len(ids(before))  # completed thin ones
     result = merge(store)
     switch(store, result, list(store.digests))
     (merged,) = store.packs.packs
     for offset in merged.iter_offsets():
-        entry = merged.read_entry(offset)
-        assert entry.compressed in compressed
-        assert entry.base_oid is None
+        assert zlib_stream(merged, offset) in compressed
+        assert merged.header(offset).base_oid is None
     assert result.pack_bytes < sum(pack.pack_bytes for pack in before.packs)
 
 
@@ -474,7 +475,7 @@ def test_a_merge_compresses_an_appended_base_fully(tmp_path, monkeypatch, librar
 
     def stored_base():
         pack, offset = store.packs.located(object_id(BLOB, base))
-        return pack.read_entry(offset).compressed
+        return zlib_stream(pack, offset)
 
     assert stored_base() != zlib.compress(base)
     switch(store, merge(store), list(store.digests))
