@@ -11,10 +11,10 @@ import collections
 import datetime
 import hashlib
 import os
-import re
-import ssl
 from pathlib import Path
 
+import aiohttp
+from aiohttp.connector import Connection
 from cryptography import x509
 from yarl import URL
 
@@ -25,6 +25,7 @@ from quorepo.rpc.edge.health.url_problems import UrlState
 
 _INTERVAL_S = 5.0
 _TIMEOUT_S = 5.0
+_LINE_BYTES_MAX = 64 * 1024
 _WINDOW = 6  # probes
 _FAILURES_MIN = 3  # within the window; a proxy's restart causes fewer
 _SUCCESSES_MIN = 3  # in a row; a flapping URL stays reported
@@ -51,38 +52,55 @@ async def probe_url(url: str, timeout_s: float) -> str:
             return await _request(URL(url) / "healthz")
     except TimeoutError:
         return f"no answer within {timeout_s:g} s"
-    except ConnectionRefusedError:
-        return "connection refused"
-    except (OSError, ValueError) as error:
-        return str(error)[:200] or type(error).__name__
+    except (_ProbeFailed, aiohttp.ClientError, OSError, ValueError) as error:
+        cause = error.os_error if isinstance(error, aiohttp.ClientConnectorError) else error
+        if isinstance(cause, ConnectionRefusedError):
+            return "connection refused"
+        return str(cause)[:200] or type(cause).__name__
+
+
+class _ProbeFailed(Exception):
+    """Ends a probe. aiohttp would retry after its own errors, which hides dropped connections."""
+
+
+class _Response(aiohttp.ClientResponse):
+    """Checks the certificate's expiry, reads the headers, and drops the connection."""
+
+    async def start(self, connection: Connection) -> aiohttp.ClientResponse:
+        transport = connection.transport
+        if transport is None:
+            raise _ProbeFailed("no HTTP response")
+        try:
+            if session := transport.get_extra_info("ssl_object"):
+                end = x509.load_der_x509_certificate(session.getpeercert(True)).not_valid_after_utc
+                if end < datetime.datetime.now(datetime.UTC):
+                    raise _ProbeFailed(f"its certificate expired on {end:%Y-%m-%d}")
+            return await super().start(connection)
+        except (aiohttp.ServerDisconnectedError, aiohttp.ClientResponseError) as error:
+            raise _ProbeFailed("no HTTP response") from error
+        except aiohttp.ClientOSError as error:
+            raise _ProbeFailed(error) from error
+        finally:
+            transport.abort()  # a graceful end of TLS would wait for a hanging proxy
 
 
 async def _request(url: URL) -> str:
     if not url.raw_host:
         return "the URL has no host"
-    tls = None
-    if url.scheme == "https":
+    session = aiohttp.ClientSession(
         # Clients may trust a CA that this node lacks, and the request contains nothing secret.
-        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        tls.check_hostname = False
-        tls.verify_mode = ssl.CERT_NONE
-    reader, writer = await asyncio.open_connection(url.raw_host, url.port, ssl=tls)
-    try:
-        if session := writer.get_extra_info("ssl_object"):
-            end = x509.load_der_x509_certificate(session.getpeercert(True)).not_valid_after_utc
-            if end < datetime.datetime.now(datetime.UTC):
-                return f"its certificate expired on {end:%Y-%m-%d}"
-        writer.write(
-            f"GET {url.raw_path} HTTP/1.1\r\nHost: {url.host_port_subcomponent}\r\n"
-            "User-Agent: quorepo-url-probe\r\nConnection: close\r\n\r\n".encode()
-        )
-        status_line = re.match(rb"HTTP/1\.[01] (\d{3})", await reader.readline())
-    finally:
-        writer.transport.abort()  # a graceful end of TLS would wait for a hanging proxy
-    if status_line is None:
-        return "no HTTP response"
-    status = int(status_line[1])
-    wants_certificate = status == 400 and tls is not None  # nginx with ssl_verify_client
+        connector=aiohttp.TCPConnector(ssl=False, force_close=True),
+        headers={"User-Agent": "quorepo-url-probe"},
+        skip_auto_headers=("Accept", "Accept-Encoding"),
+        auto_decompress=False,
+        response_class=_Response,
+        timeout=aiohttp.ClientTimeout(),  # the caller's is the only one
+        max_line_size=_LINE_BYTES_MAX,
+        max_field_size=_LINE_BYTES_MAX,
+    )
+    async with session, session.get(url.with_user(None), allow_redirects=False) as response:
+        status = response.status
+    wants_certificate = status == 400 and url.scheme == "https"  # nginx with ssl_verify_client
     return "" if status in _ANSWERS or wants_certificate else f"HTTP {status}"
 
 

@@ -31,7 +31,7 @@ def stub_proxy(folder, tls=None):
     """Yields a server that answers every request with its `status`."""
 
     def respond(handler):
-        with contextlib.suppress(OSError):  # the probe hangs up after the status line
+        with contextlib.suppress(OSError):  # the probe hangs up after the headers
             answer(handler, served.status, Location=served.url("elsewhere"))
         return True
 
@@ -98,6 +98,29 @@ def test_a_refused_and_a_silent_connection_fail():
         assert failure_of(url) == "connection refused"
         port.listen()
         assert failure_of(url, 0.05) == "no answer within 0.05 s"
+
+
+@pytest.mark.parametrize("has_tls", [False, True])
+@pytest.mark.parametrize(
+    ("sent", "failure"),
+    [
+        (b"", "no HTTP response"),
+        (b"SSH-2.0-other\r\n", "no HTTP response"),
+        (b"HTTP/1.1 200 OK\r\nContent-Length: 999\r\n\r\n", ""),
+        (b"HTTP/1.1 200 OK\r\nLink: " + b"x" * 20_000 + b"\r\n\r\n", ""),
+    ],
+    ids=["dropped", "not HTTP", "no body", "long header"],
+)
+def test_a_probe_makes_one_request_and_needs_only_the_headers(tmp_path, has_tls, sent, failure):
+    def respond(handler):
+        handler.wfile.write(sent)
+        handler.close_connection = True
+        return True
+
+    with backend(tmp_path, server_tls(tmp_path, 1)[0] if has_tls else None) as served:
+        served.instead = respond
+        assert failure_of(served.url("")) == failure
+        assert len(served.seen) == 1
 
 
 def test_an_unknown_ca_is_accepted_but_no_expired_certificate(tmp_path):
