@@ -12,6 +12,7 @@ import threading
 import types
 import weakref
 
+import grpc
 import pytest
 from google.protobuf.message_factory import GetMessageClass
 from support import fronts
@@ -80,11 +81,12 @@ def start(api, name, messages):
     return stub(requests if method.client_streaming else next(requests), **OPTIONS)
 
 
-def kept_frames():
-    """Names the edge's functions in all tracebacks that are newer than the last collection."""
-    tracebacks = [one for one in gc.get_objects(0) if type(one) is types.TracebackType]
-    codes = [one.tb_frame.f_code for one in tracebacks]
-    return [code.co_qualname for code in codes if "/rpc/edge/" in code.co_filename]
+def no_frame_is_kept():
+    """Fails if a traceback that is newer than the last collection has a function of the edge."""
+    codes = [one.tb_frame.f_code for one in gc.get_objects(0) if type(one) is types.TracebackType]
+    kept = {code.co_qualname for code in codes if "/rpc/edge/" in code.co_filename}
+    assert not kept, ", ".join(sorted(kept))
+    return True
 
 
 @pytest.fixture
@@ -108,7 +110,7 @@ def running(api, monkeypatch):
         yield usages
         eventually(lambda: not usages, what="the requests have ended")
         api.under_test.settle()
-        eventually(lambda: not kept_frames(), what="no traceback keeps a request's variables")
+        eventually(no_frame_is_kept)
         gc.set_debug(gc.DEBUG_SAVEALL)
         gc.collect()
         held = {id(one): one for one in gc.get_referents(*gc.garbage)}.values()
@@ -129,12 +131,11 @@ def wait_for_transfer(running):
     )
 
 
-@pytest.mark.parametrize("name", STREAMS)
-def test_a_cancelled_call_frees_its_memory(api, running, fetch, monkeypatch, name):
+def messages_of(name, fetch):
     here = {"repository": PATH}
     commit = {"branch": b"main", "message": b"m", "author": {"name": b"a", "email": b"a@b"}}
     bundle = b"# v2 git bundle\n%b refs/heads/x\n\nPACK\0\0\0\2\0\0\0\1" % (b"1" * 40)
-    messages = {
+    return {
         "ReadBlob": [{**here, "oid": BLOB}],
         "BatchGetBlobs": [{**here, "items": [{"oid": BLOB}]}],
         "GetArchive": [{"path": PATH, "commit": b"main"}],
@@ -159,6 +160,17 @@ def test_a_cancelled_call_frees_its_memory(api, running, fetch, monkeypatch, nam
         ],
         "CreateRepositoryFromBundle": [{"header": {"path": "a/c"}}, {"chunk": bundle + PART}],
     }[name]
+
+
+@pytest.mark.parametrize("name", [one for one in STREAMS if "chunk" in messages_of(one, b"")[-1]])
+def test_a_truncated_upload_frees_its_memory(api, running, name):
+    """gRPC may report the end of a cancelled stream before the cancellation."""
+    assert start(api, name, messages_of(name, b"")).code() == grpc.StatusCode.INVALID_ARGUMENT
+
+
+@pytest.mark.parametrize("name", STREAMS)
+def test_a_cancelled_call_frees_its_memory(api, running, fetch, monkeypatch, name):
+    messages = messages_of(name, fetch)
     is_upload = "chunk" in messages[-1]
     stalled, cancelled = threading.Event(), threading.Event()
     numbers = itertools.count()

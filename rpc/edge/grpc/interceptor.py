@@ -16,6 +16,7 @@ import dataclasses
 import functools
 import logging
 import math
+import sys
 import time
 from collections.abc import AsyncIterator, Mapping
 from typing import Any, NoReturn, Self
@@ -282,6 +283,7 @@ class Methods(grpc.GenericRpcHandler):
             except (Exception, FatalError) as error:  # noqa: BLE001 - the last place before the wire
                 await self._fail(context, error, facts, change)
             finally:
+                _release_frames(sys.exception())
                 end_after_answer(change)
 
         return call
@@ -328,6 +330,7 @@ class Methods(grpc.GenericRpcHandler):
                     await asyncio.wait([first])
                 await self._fail(context, error, facts, change)
             finally:
+                _release_frames(sys.exception())
                 end_after_answer(change)
 
         return call
@@ -478,6 +481,12 @@ def _never_raising(decode: Any, method: str) -> Any:
             return _Undecodable(method)
 
     return decoded
+
+
+def _release_frames(error: BaseException | None) -> None:
+    """Frees a failed call's buffers at once. gRPC keeps its AbortError in a reference cycle."""
+    if isinstance(error, grpc.aio.AbortError):
+        error.__traceback__ = error.__context__ = None
 
 
 def end_after_answer(change: Change | None) -> None:

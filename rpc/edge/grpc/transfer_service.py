@@ -148,7 +148,10 @@ class TransferService(transfer_pb2_grpc.TransferServiceServicer):
                 await task
             finally:
                 task.cancel()  # a client that went away ends the work for it
-                await asyncio.wait({task})
+                try:
+                    await asyncio.wait({task})
+                finally:
+                    del task  # its error refers to this frame; the cycle would keep the buffers
         if reply.aborted:
             raise Unavailable("the answer could not be completed", next_step="fetch again")
 
