@@ -22,7 +22,7 @@ from pathlib import Path
 
 from quorepo.cluster.packs.gate import packs_inside
 from quorepo.cluster.raft.entries import is_command, payload_of
-from quorepo.cluster.raft.journal import Journal
+from quorepo.cluster.raft.journal import Journal, index_of
 from quorepo.cluster.state.database import fatal_from_os
 from quorepo.cluster.state.machine.commands import command_scope
 from quorepo.cluster.state.machine.lookups.pack_table import has_pack
@@ -84,7 +84,7 @@ def restore_packs(layout: GroupLayout, store: StateStore, journal: Journal) -> s
                 named = known in in_state
                 if known not in written and _restore(layout, repository_id, pack, named=named):
                     written[known] = None
-            index = records[-1][1] + 1
+            index = index_of(records[-1]) + 1
         if written:
             sync_packs(layout, list(written))
         if synced != applied:

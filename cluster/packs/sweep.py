@@ -51,7 +51,7 @@ from quorepo.cluster.raft.entries import decode_entry, is_command, payload_of
 from quorepo.cluster.raft.group import RaftGroup
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import LogExtent
-from quorepo.cluster.raft.journal import LogEntry
+from quorepo.cluster.raft.journal import LogEntry, index_of
 from quorepo.cluster.state.lookups.eviction import evicted, unshared_files
 from quorepo.cluster.state.lookups.purges import is_erased, last_erasure_index, purged_among
 from quorepo.cluster.state.machine.commands import decode_command
@@ -495,7 +495,7 @@ class Sweeper:
             if not records:
                 return named, scanned
             named |= await loop.run_in_executor(None, _named_in, records)
-            scanned = records[-1][1]
+            scanned = index_of(records[-1])
 
     def _let_go(
         self, raft: RaftGroup, found: list[_Found], elsewhere: set[bytes], scanned: int
@@ -503,7 +503,7 @@ class Sweeper:
         """Checks the log a last time and drops the packs from `DurablePacks`, in one task, so that
         no entry that names such a pack comes between."""
         records = _read_log(raft, scanned, _READ_BYTES)
-        if records and records[-1][1] < raft.log.last_index:
+        if records and index_of(records[-1]) < raft.log.last_index:
             return []  # too much is new; the next sweep tries again
         named = _named_in(records).keys() | self._wanted(raft.group)
         found = _without(found, named)

@@ -22,9 +22,9 @@ from quorepo.cluster.raft.entries import (
     payload_of,
 )
 from quorepo.cluster.raft.interface import PackNeed
-from quorepo.cluster.raft.journal import LogEntry
+from quorepo.cluster.raft.journal import LogEntry, term_of
+from quorepo.cluster.raft.messages import AppendEntries, AppendReply
 from quorepo.cluster.raft.reconfiguration import Membership
-from quorepo.cluster.raft.wire import Message
 from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import failpoint
 
@@ -51,26 +51,26 @@ class Appending:
         self._engine = engine
         self._elections = elections
         self._membership = membership
-        self._answers: list[tuple[Node, Message]] = []  # wait for the sync
+        self._answers: list[tuple[Node, AppendReply]] = []  # wait for the sync
         self._held_back: HeldBack | None = None
         self._committed_somewhere = 0  # the highest commit index that any leader sent
 
     # ---- taking entries
 
-    def answers_at_once(self, node: Node, message: Message) -> bool:
+    def answers_at_once(self, node: Node, message: AppendEntries) -> bool:
         """Handles the most common append without a turn; returns False for any other.
 
         A heartbeat that changes nothing here need not wait for the journal.
         """
         engine = self._engine
-        index = message["prevLogIdx"]
+        index = message["prev_log_index"]
         if (
             message["entries"]
             or message["quiet"]
             or message["term"] != engine.current_term
             or message["commit_index"] != engine.commit_index
             or not index == engine.log.last_index == engine.log.durable_index
-            or message["prevLogTerm"] != engine.log.last_term
+            or message["prev_log_term"] != engine.log.last_term
             or engine.leader != node
             or engine.state != FOLLOWER
             or engine.installing
@@ -84,10 +84,10 @@ class Appending:
         self.release_answers()
         return True
 
-    def on_append_entries(self, node: Node, message: Message) -> None:
+    def on_append_entries(self, node: Node, message: AppendEntries) -> None:
         engine = self._engine
         if message["term"] < engine.current_term:
-            engine.send(node, "term_notice")
+            engine.send(node, {"type": "term_notice", "term": engine.current_term})
             return
         self.follow(node, message["term"])
         engine.needed_index = message["needed_index"]
@@ -123,21 +123,25 @@ class Appending:
             engine.leader = node
         self._elections.note_contact(node)
 
-    def _beyond_commit(self, message: Message) -> tuple[int, int, list[LogEntry]]:
+    def _beyond_commit(self, message: AppendEntries) -> tuple[int, int, list[LogEntry]]:
         """The append without the entries that are committed here. Every later leader has the same
         entries (Raft 5.4.3), and our log may have dropped them."""
         engine = self._engine
-        prev, prev_term, entries = message["prevLogIdx"], message["prevLogTerm"], message["entries"]
+        prev, prev_term, entries = (
+            message["prev_log_index"],
+            message["prev_log_term"],
+            message["entries"],
+        )
         commit_index = engine.commit_index
         if prev >= commit_index:
             return prev, prev_term, entries
         known = entries[: commit_index - prev]
         committed_term = engine.log.term_at(commit_index)
-        if len(known) == commit_index - prev and known[-1][2] != committed_term:
+        if len(known) == commit_index - prev and term_of(known[-1]) != committed_term:
             raise FatalError(
                 f"group {engine.group}: entry {commit_index} is committed with term "
                 f"{committed_term}, but the leader of "
-                f"term {message['term']} has it with term {known[-1][2]}"
+                f"term {message['term']} has it with term {term_of(known[-1])}"
             )
         return commit_index, committed_term, entries[len(known) :]
 
@@ -262,17 +266,19 @@ class Appending:
 
     # ---- answers
 
-    def _answer(self, node: Node, message: Message, *, success: bool, next_index: int) -> None:
-        self._queue_answer(node, success, next_index, message["prevLogIdx"])
+    def _answer(
+        self, node: Node, message: AppendEntries, *, success: bool, next_index: int
+    ) -> None:
+        self._queue_answer(node, success, next_index, message["prev_log_index"])
 
     def _queue_answer(self, node: Node, success: bool, next_index: int, prev: int) -> None:
         engine = self._engine
-        answer = {
-            "type": "next_node_idx",
+        answer: AppendReply = {
+            "type": "append_reply",
             "term": engine.current_term,
             "success": success,
-            "next_node_idx": next_index,
-            "prev": prev,
+            "next_index": next_index,
+            "prev_log_index": prev,
             "applied_index": engine.applied_index,
             "waits_for_packs": self._held_back is not None,
             "disk_full": engine.space.full(),
@@ -292,4 +298,4 @@ class Appending:
             # An answer of an older term would speak for a log that a newer leader may have changed.
             if answer["term"] == self._engine.current_term:
                 failpoint("raft.append.before_reply")
-                self._engine.send_message(node, answer)
+                self._engine.send(node, answer)

@@ -10,7 +10,16 @@ the configuration from applied entries only. Both gave two leaders in one term.
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from quorepo.internal.v1 import log_pb2
+
+
+class _Logged(NamedTuple):
+    """A configuration, and the index from which it is in force."""
+
+    log_index: int
+    configuration: log_pb2.Configuration
 
 
 class ConfigurationHistory:
@@ -18,38 +27,38 @@ class ConfigurationHistory:
 
     def __init__(self, base_index: int, base: log_pb2.Configuration) -> None:
         """Starts with `base`, the configuration at the committed `base_index`; 0 at founding."""
-        self._known: list[tuple[int, log_pb2.Configuration]] = [(base_index, base)]
+        self._known = [_Logged(base_index, base)]
 
     @property
     def current(self) -> log_pb2.Configuration:
         """The configuration in force."""
-        return self._known[-1][1]
+        return self._known[-1].configuration
 
     @property
     def current_index(self) -> int:
         """The index of the entry that holds the current configuration."""
-        return self._known[-1][0]
+        return self._known[-1].log_index
 
     def append(self, index: int, configuration: log_pb2.Configuration) -> None:
         """Records a configuration entry that was appended to the log. It takes effect at once."""
         assert index > self.current_index, (index, self.current_index)
-        self._known.append((index, configuration))
+        self._known.append(_Logged(index, configuration))
 
     def truncate_from(self, index: int) -> bool:
         """Drops the configurations from `index` on; returns whether the current one changed."""
         before = len(self._known)
         # The first is committed, so it is never cut (GroupLog.truncate_from sees to that).
-        while len(self._known) > 1 and self._known[-1][0] >= index:
+        while len(self._known) > 1 and self._known[-1].log_index >= index:
             del self._known[-1]
         return len(self._known) != before
 
     def restart(self, index: int, configuration: log_pb2.Configuration) -> None:
         """Resets to the configuration of a snapshot at entry `index`."""
-        self._known = [(index, configuration)]
+        self._known = [_Logged(index, configuration)]
 
     def commit(self, index: int) -> None:
         """Forgets the configurations that a committed one, up to `index`, has superseded."""
-        while len(self._known) > 1 and self._known[1][0] <= index:
+        while len(self._known) > 1 and self._known[1].log_index <= index:
             del self._known[0]
 
 

@@ -15,8 +15,15 @@ import math
 from typing import Literal
 
 from quorepo.cluster.raft.engine import FOLLOWER, Engine, Node
+from quorepo.cluster.raft.messages import (
+    PreVote,
+    PreVoteGranted,
+    RequestVote,
+    TermNotice,
+    TimeoutNow,
+    VoteGranted,
+)
 from quorepo.cluster.raft.promises import Promises
-from quorepo.cluster.raft.wire import Message
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.failpoints import failpoint
 
@@ -136,12 +143,13 @@ class Elections:
         self._set_next_deadline()
         self._pre_votes = {engine.me}
         for node in sorted(engine.other_voters, key=str):
-            engine.send(
-                node,
-                "pre_vote",
-                last_log_index=engine.log.last_index,
-                last_log_term=engine.log.last_term,
-            )
+            request: PreVote = {
+                "type": "pre_vote",
+                "term": engine.current_term,
+                "last_log_index": engine.log.last_index,
+                "last_log_term": engine.log.last_term,
+            }
+            engine.send(node, request)
         self._count_pre_votes()
 
     def _count_pre_votes(self) -> None:
@@ -217,17 +225,17 @@ class Elections:
 
     # ---- messages
 
-    def on_term_notice(self, node: Node, message: Message) -> None:
+    def on_term_notice(self, node: Node, message: TermNotice) -> None:
         if message["term"] > self._engine.current_term:
             self.step_down(message["term"])
 
-    def on_pre_vote(self, node: Node, message: Message) -> None:
+    def on_pre_vote(self, node: Node, message: PreVote) -> None:
         engine = self._engine
         if message["term"] < engine.current_term:
-            engine.send(node, "term_notice")
+            engine.send(node, {"type": "term_notice", "term": engine.current_term})
         elif self._knows_itself() and not self._sticks_to_leader() and self._is_up_to_date(message):
             # Echo the term, so that the asker can match the answer to its question.
-            engine.send(node, "pre_vote_granted", term=message["term"])
+            engine.send(node, {"type": "pre_vote_granted", "term": message["term"]})
 
     def _sticks_to_leader(self) -> bool:
         """Whether this replica refuses pre-votes to keep its leader (dissertation, 4.2.3).
@@ -240,17 +248,17 @@ class Elections:
         fresh = engine.now - self._contact_at < engine.config.election_timeout_s_min
         return fresh and not self._contact_lost
 
-    def _is_up_to_date(self, message: Message) -> bool:
+    def _is_up_to_date(self, message: PreVote | RequestVote) -> bool:
         """Whether the candidate's log is at least as up to date as ours (Raft 5.4.1)."""
         theirs = (message["last_log_term"], message["last_log_index"])
-        return bool(theirs >= (self._engine.log.last_term, self._engine.log.last_index))
+        return theirs >= (self._engine.log.last_term, self._engine.log.last_index)
 
-    def on_pre_vote_granted(self, node: Node, message: Message) -> None:
+    def on_pre_vote_granted(self, node: Node, message: PreVoteGranted) -> None:
         if self._pre_votes is not None and message["term"] == self._engine.current_term:
             self._pre_votes.add(node)
             self._count_pre_votes()
 
-    def on_request_vote(self, node: Node, message: Message) -> None:
+    def on_request_vote(self, node: Node, message: RequestVote) -> None:
         """Grants or withholds this replica's vote (Raft 5.2, 5.4.1).
 
         A replica answers even if it believes that it is a learner. Candidates ask only voters, so
@@ -263,7 +271,7 @@ class Elections:
         if message["term"] > engine.current_term:
             self.step_down(message["term"], node.id if up_to_date else None)
         if message["term"] < engine.current_term:
-            engine.send(node, "term_notice")
+            engine.send(node, {"type": "term_notice", "term": engine.current_term})
             return
         if engine.is_leader or not up_to_date:
             return
@@ -274,9 +282,9 @@ class Elections:
         # The vote is durable: set_term returned.
         failpoint("raft.vote.before_reply")
         self._election_deadline = engine.now + engine.election_timeout_s()
-        engine.send(node, "response_vote")
+        engine.send(node, {"type": "vote_granted", "term": engine.current_term})
 
-    def on_response_vote(self, node: Node, message: Message) -> None:
+    def on_vote_granted(self, node: Node, message: VoteGranted) -> None:
         """Counts distinct voters of the configuration in force; pysyncobj counts answers."""
         engine = self._engine
         self._promises.note_term_of(node, message["term"])
@@ -286,7 +294,7 @@ class Elections:
         if engine.is_majority(self._votes):
             engine.hooks.become_leader()
 
-    def on_timeout_now(self, node: Node, message: Message) -> None:
+    def on_timeout_now(self, node: Node, message: TimeoutNow) -> None:
         """Campaigns at once, because the leader transfers its leadership (dissertation, 3.10)."""
         if (
             message["term"] == self._engine.current_term

@@ -24,9 +24,17 @@ from quorepo.cluster.raft.configuration import ConfigurationHistory
 from quorepo.cluster.raft.deadlines import Deadlines
 from quorepo.cluster.raft.group_log import GroupLog
 from quorepo.cluster.raft.interface import DiskSpace, GroupStart, PackGate, RaftConfig
+from quorepo.cluster.raft.journal import LogEntry
+from quorepo.cluster.raft.messages import (
+    ForwardReply,
+    Header,
+    Message,
+    Refusal,
+    RequestVote,
+    TimeoutNow,
+)
 from quorepo.cluster.raft.pin import Node as PysyncobjNode
 from quorepo.cluster.raft.pin import SyncObj, SyncObjConf, Transport
-from quorepo.cluster.raft.wire import Message
 from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import FatalError
 
@@ -64,6 +72,12 @@ class Node(str, PysyncobjNode):  # type: ignore[misc]
         return self.id
 
 
+# The replica that forwarded a command, and its `forward_id`.
+Forwarder = tuple[Node, int]
+# Who learns of a refusal: a local function, which gets None and the reason, or another replica.
+Callback = Callable[[None, int], None] | Forwarder
+
+
 class EngineTransport(Transport):  # type: ignore[misc]
     """Passes pysyncobj's outgoing messages to the Raft host, which sends them to the peers.
 
@@ -75,7 +89,7 @@ class EngineTransport(Transport):  # type: ignore[misc]
         super().__init__(None, None, [])
         self._carry = carry
 
-    def send(self, node: Node, message: Message) -> bool:
+    def send(self, node: Node, message: RequestVote | TimeoutNow) -> bool:
         return self._carry(node, message)
 
     def destroy(self) -> None:
@@ -162,7 +176,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         self.heard_at: dict[Node, float] = {}  # leader: when each voter last confirmed it
         self.may_be_elected = False  # this tick: pre-vote won, or asked to by the leader
         self._carry = carry
-        transport = EngineTransport(self.send_message)
+        transport = EngineTransport(self.send)
         super().__init__(
             self.me, [], self._syncobj_conf(config), nodeClass=Node, transport=transport
         )
@@ -234,7 +248,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         """Whether these voters, this replica among them, are more than half of all voters."""
         return 2 * len(nodes & (self.other_voters | {self.me})) > len(self.other_voters) + 1
 
-    def queue_command(self, kind: int, payload: bytes, callback: Any) -> None:
+    def queue_command(self, kind: int, payload: bytes, callback: Callback) -> None:
         """Puts a command into pysyncobj's queue, or refuses it if the queue is full."""
         self._applyCommand(payload, callback, kind)
 
@@ -246,23 +260,31 @@ class Engine(SyncObj):  # type: ignore[misc]
         """Takes a command and its callback out of pysyncobj's queue. Raises queue.Empty."""
         return self._SyncObj__commandsQueue.get_nowait()  # type: ignore[no-any-return]
 
-    def refuse_command(self, callback: Any, reason: int) -> None:
+    def refuse_command(self, callback: Callback, reason: int) -> None:
         """Tells the proposer, here or on another node, that its command was certainly not
         appended."""
-        self._SyncObj__callErrCallback(reason, callback)
+        if not isinstance(callback, tuple):
+            callback(None, reason)
+            return
+        node, forward_id = callback
+        reply: ForwardReply = {
+            "type": "forward_reply",
+            "term": self.current_term,
+            "forward_id": forward_id,
+            "error": Refusal(reason),
+            "log_index": 0,
+            "log_term": 0,
+        }
+        self.send(node, reply)
 
     # ---- sending
 
-    def send(self, node: Node, type_: str, **message: Any) -> bool:
-        """Sends a message of the current term; False when the replica is not connected."""
-        return self.send_message(node, {"type": type_, **message})
-
-    def send_message(self, node: Node, message: Message) -> bool:
+    def send(self, node: Node, message: Message) -> bool:
+        """Adds this node's clock to a message and sends it; False if `node` is not connected."""
         if node not in self.connected:
             return False
-        # Defect S6: some of pysyncobj's messages carry no term.
-        message.setdefault("term", self.current_term)
-        message["clock_ms"] = self.clock_ms()
+        header: Header = message
+        header["clock_ms"] = self.clock_ms()
         return self._carry(node.id, self.group, message)
 
     # ---- the clock
@@ -300,7 +322,7 @@ class Engine(SyncObj):  # type: ignore[misc]
 
     def _SyncObj__getEntries(
         self, start: int, count: int | None = None, maxSizeBytes: int | None = None
-    ) -> list[tuple[bytes, int, int]]:
+    ) -> list[LogEntry]:
         """Hides unsynced entries from pysyncobj when it advances the commit index.
 
         Its commit rule counts the leader itself (D1; dissertation, 10.2.1). But it skips an index
@@ -328,6 +350,10 @@ class Engine(SyncObj):  # type: ignore[misc]
         """Processes queued commands. pysyncobj's method allows unsafe member changes, reuses ids
         and unpickles (S3, S6, X2)."""
         self.hooks.take_commands()
+
+    def _SyncObj__callErrCallback(self, err: int, callback: Callback) -> None:
+        """Reports a refusal. pysyncobj's own reply to a forwarded command has no term (S6)."""
+        self.refuse_command(callback, err)
 
     def _SyncObj__onLeaderChanged(self) -> None:
         """Does nothing: Commands tracks forwarded commands, and the turn notices a new leader."""

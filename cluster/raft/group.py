@@ -36,7 +36,7 @@ import logging
 import math
 import random
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, assert_never
 
 from quorepo.cluster.raft.appending import Appending
 from quorepo.cluster.raft.deadlines import Wait
@@ -58,13 +58,13 @@ from quorepo.cluster.raft.interface import (
     SnapshotClient,
 )
 from quorepo.cluster.raft.log_time import LogTime
+from quorepo.cluster.raft.messages import Message
 from quorepo.cluster.raft.promises import Promised, Promises
 from quorepo.cluster.raft.proposing import Commands
 from quorepo.cluster.raft.read_index import Read, ReadIndex
 from quorepo.cluster.raft.reconfiguration import Membership
 from quorepo.cluster.raft.replication import Flow, Replication
 from quorepo.cluster.raft.snapshots import Snapshots
-from quorepo.cluster.raft.wire import Message
 from quorepo.storage.errors import FatalError
 
 log = logging.getLogger(__name__)
@@ -176,27 +176,6 @@ class RaftGroup:
         self._leader_waits: list[LeaderWait] = []
         self._leadership_seen: tuple[Node | None, int] = (None, engine.current_term)
         self._won: tuple[Election, ...] = ()
-        self._handlers = self._message_handlers()
-
-    def _message_handlers(self) -> Mapping[str, Callable[[Node, Message], None]]:
-        """The part's method that handles each type of message."""
-        return {
-            "append_entries": self.appending.on_append_entries,
-            "snapshot_offer": self.snapshots.on_snapshot_offer,
-            "next_node_idx": self.replication.on_append_reply,
-            "pre_vote": self.elections.on_pre_vote,
-            "pre_vote_granted": self.elections.on_pre_vote_granted,
-            "request_vote": self.elections.on_request_vote,
-            "response_vote": self.elections.on_response_vote,
-            "term_notice": self.elections.on_term_notice,
-            "timeout_now": self.elections.on_timeout_now,
-            "apply_command": self.commands.on_apply_command,
-            "apply_command_response": self.commands.on_apply_command_response,
-            "read_index_request": self.reads.on_read_index_request,
-            "read_index_reply": self.reads.on_read_index_reply,
-            "leadership_ping": self.reads.on_leadership_ping,
-            "leadership_pong": self.reads.on_leadership_pong,
-        }
 
     # ---- what happens to a group between turns
 
@@ -205,15 +184,51 @@ class RaftGroup:
         self.engine.now = now
         # Remove the clock, so that `repeats_itself` can compare whole answers.
         self.log_time.note_clock(node, message.pop("clock_ms", 0))
-        if message["type"] == "next_node_idx" and self.replication.repeats_itself(node, message):
+        if message["type"] == "append_reply" and self.replication.repeats_itself(node, message):
             return False
         if message["type"] == "append_entries" and self.appending.answers_at_once(node, message):
             self._set_due()  # the next election is later now
             return False
         is_read = message["type"] in _READ_MESSAGES and message["term"] == self.engine.current_term
-        self._handlers[message["type"]](node, message)
+        self._dispatch(node, message)
         self.has_read_news |= is_read
         return not is_read
+
+    def _dispatch(self, node: Node, message: Message) -> None:
+        """Calls the message's handler. Unlike a table of handlers, this lets mypy check them."""
+        match message["type"]:  # the frequent types first
+            case "append_entries":
+                self.appending.on_append_entries(node, message)
+            case "append_reply":
+                self.replication.on_append_reply(node, message)
+            case "read_index_request":
+                self.reads.on_read_index_request(node, message)
+            case "read_index_reply":
+                self.reads.on_read_index_reply(node, message)
+            case "leadership_ping":
+                self.reads.on_leadership_ping(node, message)
+            case "leadership_pong":
+                self.reads.on_leadership_pong(node, message)
+            case "forward":
+                self.commands.on_forward(node, message)
+            case "forward_reply":
+                self.commands.on_forward_reply(node, message)
+            case "snapshot_offer":
+                self.snapshots.on_snapshot_offer(node, message)
+            case "pre_vote":
+                self.elections.on_pre_vote(node, message)
+            case "pre_vote_granted":
+                self.elections.on_pre_vote_granted(node, message)
+            case "request_vote":
+                self.elections.on_request_vote(node, message)
+            case "vote_granted":
+                self.elections.on_vote_granted(node, message)
+            case "term_notice":
+                self.elections.on_term_notice(node, message)
+            case "timeout_now":
+                self.elections.on_timeout_now(node, message)
+            case _:
+                assert_never(message)
 
     def submit_read(self, read: Read) -> None:
         """Queues a linearizable read of this node; `serve_reads` or a turn has to follow."""

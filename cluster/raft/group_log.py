@@ -9,13 +9,14 @@ overrides or refuses every method by which its tick would read or change entries
 
 from __future__ import annotations
 
+from quorepo.cluster.raft.entries import FIRST_ENTRY, NO_OP, encode_entry
 from quorepo.cluster.raft.journal import Journal, LogEntry
 from quorepo.cluster.raft.votes import VoteFile
 from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import FatalError
 
 # What pysyncobj puts into an empty log: its NO_OP command, at index 1, of term 0.
-FOUNDING_ENTRY: LogEntry = (b"\x01", 1, 0)
+FOUNDING_ENTRY: LogEntry = (FIRST_ENTRY, 1, 0)
 
 _JOURNAL_LOGS = 8  # the journal is too long with more than so many times what a cut leaves of a log
 
@@ -126,7 +127,7 @@ class GroupLog:
                 f"group {self._group} was asked to begin its log anew at entry {index}, but "
                 f"{commit_index} is committed"
             )
-        self._journal.restart_at(self._group, index, term, FOUNDING_ENTRY[0] + bytes(8))
+        self._journal.restart_at(self._group, index, term, encode_entry(NO_OP, 0, b""))
 
     @property
     def record_bytes(self) -> int:

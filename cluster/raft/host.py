@@ -40,11 +40,12 @@ from quorepo.cluster.raft.interface import (
     SnapshotClient,
 )
 from quorepo.cluster.raft.journal import Journal
+from quorepo.cluster.raft.messages import Message
 from quorepo.cluster.raft.poller import Connection, Poller, Stoppable
 from quorepo.cluster.raft.proposing import Attempt
 from quorepo.cluster.raft.read_index import Read, Reads
 from quorepo.cluster.raft.votes import VoteFile
-from quorepo.cluster.raft.wire import Message, WireError, decode_message, encode_message
+from quorepo.cluster.raft.wire import WireError, decode_message, encode_message
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.failpoints import failpoint
 

@@ -42,7 +42,8 @@ from quorepo.cluster.raft.segment import (
 from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import failpoint
 
-# (data, index, term): the order that pysyncobj uses.
+# (data, index, term): the order that pysyncobj uses. Unpack it, or use `index_of` and `term_of`.
+# It is no NamedTuple, because every read builds one for each entry, at several times the cost.
 LogEntry = tuple[bytes, int, int]
 
 _LOCK_NAME = "LOCK"
@@ -56,6 +57,16 @@ _AHEAD_BYTES_MAX = 256 * 1024  # zeros that SegmentWriter adds at the end of a s
 _OPEN_SEGMENTS_MAX = 8  # files that SegmentReader keeps open
 _RUN_BYTES_MAX = 1024 * 1024  # read at once
 _RUN_GAP_BYTES_MAX = 4096  # of other groups' records between two entries that are read at once
+
+
+def index_of(entry: LogEntry) -> int:
+    _, index, _ = entry
+    return index
+
+
+def term_of(entry: LogEntry) -> int:
+    _, _, term = entry
+    return term
 
 
 class Journal:

@@ -13,6 +13,7 @@ from typing import NamedTuple
 from quorepo.cluster.raft.engine import Engine
 from quorepo.cluster.raft.entries import is_command, payload_of
 from quorepo.cluster.raft.interface import EVERY_SCOPE
+from quorepo.cluster.raft.journal import index_of
 
 # The Raft thread reads this much for one answer; the replica asks again for the rest.
 _ENTRIES_MAX = 2048
@@ -36,7 +37,7 @@ def list_changes(engine: Engine, after: int, up_to: int) -> tuple[dict[str, int]
         engine.gate.scope(payload_of(data)): index for data, index, _ in entries if is_command(data)
     }
     changes.pop("", None)
-    return changes, entries[-1][1]
+    return changes, index_of(entries[-1])
 
 
 class LackedChanges:

@@ -42,8 +42,9 @@ class Promised:
         if term < self.term:
             return f"it took part in term {self.term}, and its disk knows term {term}"
         index = self.committed
-        if term == self.acked[0]:
-            index = max(index, self.acked[1])
+        acked_term, acked_index = self.acked
+        if term == acked_term:
+            index = max(index, acked_index)
         if last_index < index:
             return f"it acknowledged entry {index}, and its log ends at {last_index}"
         return ""

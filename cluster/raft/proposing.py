@@ -19,13 +19,13 @@ import logging
 import math
 import queue
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from google.protobuf.message import DecodeError
 
 from quorepo.cluster.client_request import requests_in
 from quorepo.cluster.raft.deadlines import Wait
-from quorepo.cluster.raft.engine import Engine, Node
+from quorepo.cluster.raft.engine import Engine, Forwarder, Node
 from quorepo.cluster.raft.entries import (
     COMMAND,
     CONFIGURATION,
@@ -33,11 +33,12 @@ from quorepo.cluster.raft.entries import (
     encode_entry,
 )
 from quorepo.cluster.raft.interface import ApplySink, Outcome, Proposal
+from quorepo.cluster.raft.journal import index_of
 from quorepo.cluster.raft.log_time import LogTime
+from quorepo.cluster.raft.messages import Forward, ForwardReply, Refusal
 from quorepo.cluster.raft.read_index import ReadIndex
 from quorepo.cluster.raft.reconfiguration import Membership
 from quorepo.cluster.raft.replication import Replication
-from quorepo.cluster.raft.wire import Message, Refusal
 from quorepo.storage.errors import FatalError
 
 log = logging.getLogger(__name__)
@@ -50,6 +51,13 @@ _HANDED_OVER_BYTES_PER_TURN_MAX = 4 * 1024 * 1024
 # an SQLite transaction costs as much as many entries in it.
 _UNAWAITED_S = 0.05
 _UNAWAITED_ENTRIES_MAX = 64
+
+
+class _TermRun(NamedTuple):
+    """Consecutive entries of one term."""
+
+    first_index: int
+    term: int
 
 
 class Attempt(Wait[Proposal]):
@@ -109,8 +117,7 @@ class Commands:
         self.leaving = False  # the leadership is being transferred: nothing new is appended
         self._forwarded: dict[int, Attempt] = {}
         self._waiting: dict[int, list[tuple[int, Attempt]]] = collections.defaultdict(list)
-        # (first index, term) of each run of entries handed over: the term of an applied entry.
-        self._terms: list[tuple[int, int]] = []
+        self._terms: list[_TermRun] = []  # of the entries that were handed over
         self._handed: collections.deque[tuple[int, int]] = collections.deque()  # index, bytes
         self._handed_bytes = 0
         self.hand_over_at = math.inf  # when collected entries are handed over
@@ -136,7 +143,7 @@ class Commands:
                 self._take_command(command[0], command[1:], callback)
         self.has_more_commands = True
 
-    def _take_command(self, kind: int, payload: bytes, callback: Any) -> None:
+    def _take_command(self, kind: int, payload: bytes, callback: Attempt | Forwarder) -> None:
         engine = self._engine
         if engine.is_leader:
             refusal = self._refusal(kind, payload)
@@ -195,7 +202,7 @@ class Commands:
         }
         return not engine.is_majority(able | {engine.me})
 
-    def _append(self, kind: int, payload: bytes, callback: Any) -> None:
+    def _append(self, kind: int, payload: bytes, callback: Attempt | Forwarder) -> None:
         engine = self._engine
         index, term = engine.log.last_index + 1, engine.current_term
         engine.log.append(encode_entry(kind, self._log_time.entry_time_ms(), payload), index, term)
@@ -208,11 +215,17 @@ class Commands:
         if isinstance(callback, Attempt):
             self._wait_for(callback, index, term)
         else:
-            node, request_id = callback
+            node, forward_id = callback
             self._replication.note_awaited(node, index)
-            engine.send(
-                node, "apply_command_response", request_id=request_id, log_idx=index, log_term=term
-            )
+            reply: ForwardReply = {
+                "type": "forward_reply",
+                "term": engine.current_term,
+                "forward_id": forward_id,
+                "error": None,
+                "log_index": index,
+                "log_term": term,
+            }
+            engine.send(node, reply)
 
     # ---- forwarding
 
@@ -227,21 +240,27 @@ class Commands:
         attempt.sent = True
         attempt.forward_id = engine.rng.getrandbits(64)
         self._forwarded[attempt.forward_id] = attempt
-        engine.send(leader, "apply_command", request_id=attempt.forward_id, command=payload)
+        forward: Forward = {
+            "type": "forward",
+            "term": engine.current_term,
+            "forward_id": attempt.forward_id,
+            "data": payload,
+        }
+        engine.send(leader, forward)
 
-    def on_apply_command(self, node: Node, message: Message) -> None:
+    def on_forward(self, node: Node, message: Forward) -> None:
         """Queues a command that a follower forwarded; the answer goes back to that follower."""
-        self._engine.queue_command(COMMAND, message["command"], (node, message["request_id"]))
+        self._engine.queue_command(COMMAND, message["data"], (node, message["forward_id"]))
 
-    def on_apply_command_response(self, node: Node, message: Message) -> None:
-        attempt = self._forwarded.pop(message["request_id"], None)
+    def on_forward_reply(self, node: Node, message: ForwardReply) -> None:
+        attempt = self._forwarded.pop(message["forward_id"], None)
         if attempt is None:
             return
         attempt.forward_id = None
         if message["error"]:
-            attempt.end(Outcome.NOT_APPLIED, Refusal(message["error"]).reason)
+            attempt.end(Outcome.NOT_APPLIED, message["error"].reason)
             return
-        self._wait_for(attempt, message["log_idx"], message["log_term"])
+        self._wait_for(attempt, message["log_index"], message["log_term"])
 
     def _wait_for(self, attempt: Attempt, index: int, term: int) -> None:
         """Notes that the attempt became entry (index, term); applying that index decides it."""
@@ -250,7 +269,9 @@ class Commands:
             # The index was applied before the leader's answer arrived (a connection broke in
             # between), so the result is gone.
             other = (
-                bool(self._terms) and index >= self._terms[0][0] and self._term_of(index) != term
+                bool(self._terms)
+                and index >= self._terms[0].first_index
+                and self._term_of(index) != term
             )
             if other:
                 attempt.end(Outcome.NOT_APPLIED, "leader-changed")
@@ -265,7 +286,8 @@ class Commands:
         if attempt.forward_id is not None:
             self._forwarded.pop(attempt.forward_id, None)
         if attempt.index is not None and attempt.index in self._waiting:
-            left = [item for item in self._waiting[attempt.index] if item[1] is not attempt]
+            waiting = self._waiting[attempt.index]
+            left = [(term, other) for term, other in waiting if other is not attempt]
             if left:
                 self._waiting[attempt.index] = left
             else:
@@ -308,12 +330,12 @@ class Commands:
                     entries.append(decode_entry(engine.group, index, term, data))
                 except ValueError as error:
                     raise FatalError(f"group {engine.group}: {error}") from error
-                if not self._terms or self._terms[-1][1] != term:
-                    self._terms.append((index, term))
+                if not self._terms or self._terms[-1].term != term:
+                    self._terms.append(_TermRun(index, term))
                 self._handed.append((index, len(data)))
                 self._handed_bytes += len(data)
                 bytes_left -= len(data) + 1
-            engine.handed_over = records[-1][1]
+            engine.handed_over = index_of(records[-1])
             self.sink.submit(engine.group, entries)
 
     def _may_collect(self) -> bool:
@@ -347,10 +369,16 @@ class Commands:
         first = engine.applied_index + 1
         if up_to_index < first:
             return
-        term_before = self._term_of(first - 1) if self._terms and first > self._terms[0][0] else 0
+        term_before = (
+            self._term_of(first - 1) if self._terms and first > self._terms[0].first_index else 0
+        )
         engine.applied_index = up_to_index
-        while self._handed and self._handed[0][0] <= up_to_index:
-            self._handed_bytes -= self._handed.popleft()[1]
+        while self._handed:
+            index, data_bytes = self._handed[0]
+            if index > up_to_index:
+                break
+            self._handed.popleft()
+            self._handed_bytes -= data_bytes
         for index in range(first, up_to_index + 1):
             for term, attempt in self._waiting.pop(index, ()):
                 attempt.index = None
@@ -366,7 +394,7 @@ class Commands:
         """Continues after a snapshot of `index`. The results of the entries in it are unknown."""
         self._engine.applied_index = index
         self._engine.handed_over = index
-        self._terms = [(index, term)]
+        self._terms = [_TermRun(index, term)]
         self._handed.clear()
         self._handed_bytes = 0
         for passed in sorted(at for at in self._waiting if at <= index):
@@ -377,7 +405,7 @@ class Commands:
 
     def _term_of(self, index: int) -> int:
         """The term of an entry that was handed over in this process."""
-        return self._terms[bisect.bisect_right(self._terms, (index, 1 << 64)) - 1][1]
+        return self._terms[bisect.bisect_right(self._terms, (index, 1 << 64)) - 1].term
 
     def _refuse_overtaken(self, term: int) -> None:
         """Refuses the waiting attempts of older terms, once an entry of `term` is committed.

@@ -39,8 +39,13 @@ from quorepo.cluster.raft.deadlines import Wait
 from quorepo.cluster.raft.elections import Elections
 from quorepo.cluster.raft.engine import Engine, Node
 from quorepo.cluster.raft.lacked_changes import LackedChanges, Lag, list_changes
+from quorepo.cluster.raft.messages import (
+    LeadershipPing,
+    LeadershipPong,
+    ReadIndexReply,
+    ReadIndexRequest,
+)
 from quorepo.cluster.raft.replication import Replication
-from quorepo.cluster.raft.wire import Message
 
 # A leader queues at most this many questions of other replicas, and refuses the rest.
 _QUESTIONS_MAX = 4096
@@ -192,9 +197,15 @@ class ReadIndex:
     def _send_question(self, read_id: int, asked: Asked) -> bool:
         engine = self._engine
         asked.repeat_at = engine.now + engine.config.election_timeout_s_min
-        return engine.leader is not None and engine.send(
-            engine.leader, "read_index_request", read_id=read_id, changes_after=asked.changes_after
-        )
+        if engine.leader is None:
+            return False
+        request: ReadIndexRequest = {
+            "type": "read_index_request",
+            "term": engine.current_term,
+            "read_id": read_id,
+            "changes_after": asked.changes_after,
+        }
+        return engine.send(engine.leader, request)
 
     def _ask_again_unanswered(self) -> None:
         """Repeats each question that has had no answer for an election timeout.
@@ -216,7 +227,7 @@ class ReadIndex:
         self._asked.clear()
         self._new_reads_at = -math.inf
 
-    def on_read_index_reply(self, node: Node, message: Message) -> None:
+    def on_read_index_reply(self, node: Node, message: ReadIndexReply) -> None:
         asked = self._asked.pop(message["read_id"], None)
         if asked is None:
             return
@@ -244,7 +255,7 @@ class ReadIndex:
 
     # ---- the leader
 
-    def on_read_index_request(self, node: Node, message: Message) -> None:
+    def on_read_index_request(self, node: Node, message: ReadIndexRequest) -> None:
         confirms = message["term"] == self._engine.current_term
         question = Question([], node, message["read_id"], confirms, message["changes_after"])
         if self._engine.is_leader and len(self._questions) < _QUESTIONS_MAX:
@@ -289,7 +300,12 @@ class ReadIndex:
 
     def _ask_voters(self, nodes: Iterable[Node]) -> None:
         for node in nodes:
-            self._engine.send(node, "leadership_ping", round=self._last_round)
+            ping: LeadershipPing = {
+                "type": "leadership_ping",
+                "term": self._engine.current_term,
+                "round": self._last_round,
+            }
+            self._engine.send(node, ping)
 
     def _ask_all_voters(self) -> None:
         """Asks all voters if a round is late. Nothing else repeats a question that was lost."""
@@ -300,16 +316,21 @@ class ReadIndex:
         for round_ in late:
             round_.ask_all_at = engine.now + engine.config.heartbeat_interval_s
 
-    def on_leadership_ping(self, node: Node, message: Message) -> None:
+    def on_leadership_ping(self, node: Node, message: LeadershipPing) -> None:
         engine = self._engine
         if message["term"] < engine.current_term:
-            engine.send(node, "term_notice")
+            engine.send(node, {"type": "term_notice", "term": engine.current_term})
             return
         if message["term"] > engine.current_term:
             self._elections.step_down(message["term"])  # as for anything of a newer term (Raft 5.1)
-        engine.send(node, "leadership_pong", round=message["round"])
+        pong: LeadershipPong = {
+            "type": "leadership_pong",
+            "term": engine.current_term,
+            "round": message["round"],
+        }
+        engine.send(node, pong)
 
-    def on_leadership_pong(self, node: Node, message: Message) -> None:
+    def on_leadership_pong(self, node: Node, message: LeadershipPong) -> None:
         """Counts a voter's confirmation of this leader for its round and all earlier rounds."""
         engine = self._engine
         if not engine.is_leader or message["term"] != engine.current_term:
@@ -355,14 +376,15 @@ class ReadIndex:
         if question.node is not None:
             self._replication.note_awaited(question.node, index)
             changes, up_to = list_changes(self._engine, question.changes_after, index)
-            self._engine.send(
-                question.node,
-                "read_index_reply",
-                read_id=question.read_id,
-                index=index,
-                changes=changes,
-                changes_up_to=up_to,
-            )
+            reply: ReadIndexReply = {
+                "type": "read_index_reply",
+                "term": self._engine.current_term,
+                "read_id": question.read_id,
+                "index": index,
+                "changes": changes,
+                "changes_up_to": up_to,
+            }
+            self._engine.send(question.node, reply)
         elif index:
             self._wait_until_applied(question.reads, index)
         else:

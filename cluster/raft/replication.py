@@ -22,7 +22,8 @@ import math
 
 from quorepo.cluster.raft.elections import Elections
 from quorepo.cluster.raft.engine import Engine, Node
-from quorepo.cluster.raft.wire import Message
+from quorepo.cluster.raft.journal import LogEntry, index_of
+from quorepo.cluster.raft.messages import AppendEntries, AppendReply, SnapshotOffer
 
 log = logging.getLogger(__name__)
 
@@ -61,7 +62,7 @@ class Progress:
     needed_index: int = 0  # the entry after which it will continue; an estimate until it answers
     disk_full: bool = False  # as the follower says
     disk_low: bool = False
-    answer: Message | None = None  # the follower's last answer, if its log matched
+    answer: AppendReply | None = None  # the follower's last answer, if its log matched
 
     def probe(self) -> None:
         """Starts a new search for the end of the follower's log."""
@@ -233,13 +234,14 @@ class Replication:
     def _offer_snapshot(self, node: Node, index: int) -> None:
         """Tells a follower to fetch a snapshot of `index` or later."""
         engine = self._engine
-        engine.send(
-            node,
-            "snapshot_offer",
-            index=index,
-            index_term=engine.log.term_at(index),
-            configuration=engine.history.current,
-        )
+        offer: SnapshotOffer = {
+            "type": "snapshot_offer",
+            "term": engine.current_term,
+            "index": index,
+            "index_term": engine.log.term_at(index),
+            "configuration": engine.history.current,
+        }
+        engine.send(node, offer)
 
     def _pipeline(self, node: Node, progress: Progress) -> bool:
         """Sends new entries up to the limit of appends in flight; returns whether it sent any."""
@@ -254,12 +256,13 @@ class Replication:
                 break
             entries = self._batch(engine.next_index[node])
             self._send_append(node, engine.next_index[node], entries)
-            progress.inflight.append(entries[-1][1])
-            engine.next_index[node] = entries[-1][1] + 1
+            sent_index = index_of(entries[-1])
+            progress.inflight.append(sent_index)
+            engine.next_index[node] = sent_index + 1
             sent += 1
         return sent > 0
 
-    def _batch(self, start: int) -> list[tuple[bytes, int, int]]:
+    def _batch(self, start: int) -> list[LogEntry]:
         engine = self._engine
         stop = min(start + _APPEND_ENTRIES_MAX, engine.log.last_index + 1)
         return engine.log.read(start, stop, engine.config.append_batch_bytes_max)
@@ -268,27 +271,28 @@ class Replication:
         self,
         node: Node,
         next_index: int,
-        entries: list[tuple[bytes, int, int]],
+        entries: list[LogEntry],
         *,
         quiet: bool = False,
     ) -> None:
         engine = self._engine
         progress = self.progress[node]
         progress.sent_commit_index = engine.commit_index
-        engine.send(
-            node,
-            "append_entries",
-            commit_index=engine.commit_index,
-            prevLogIdx=next_index - 1,
-            prevLogTerm=engine.log.term_at(next_index - 1),
-            entries=entries,
-            quiet=quiet,
-            needed_index=engine.needed_index,
-        )
+        append: AppendEntries = {
+            "type": "append_entries",
+            "term": engine.current_term,
+            "commit_index": engine.commit_index,
+            "prev_log_index": next_index - 1,
+            "prev_log_term": engine.log.term_at(next_index - 1),
+            "entries": entries,
+            "quiet": quiet,
+            "needed_index": engine.needed_index,
+        }
+        engine.send(node, append)
 
     # ---- answers
 
-    def repeats_itself(self, node: Node, message: Message) -> bool:
+    def repeats_itself(self, node: Node, message: AppendReply) -> bool:
         """Handles the most common answer without a turn; returns False for any other.
 
         If an answer equals the previous answer and no append is in flight, it only shows that the
@@ -303,7 +307,7 @@ class Replication:
         engine.heard_at[node] = engine.now
         return True
 
-    def on_append_reply(self, node: Node, message: Message) -> None:
+    def on_append_reply(self, node: Node, message: AppendReply) -> None:
         engine = self._engine
         if message["term"] > engine.current_term:
             self._elections.step_down(message["term"])
@@ -321,10 +325,10 @@ class Replication:
         else:
             self._on_rejection(node, progress, message)
 
-    def _on_success(self, node: Node, progress: Progress, message: Message) -> None:
-        """Records that a follower's log durably matches ours up to next_node_idx - 1."""
+    def _on_success(self, node: Node, progress: Progress, message: AppendReply) -> None:
+        """Records that a follower's log durably matches ours up to next_index - 1."""
         engine = self._engine
-        match_index = message["next_node_idx"] - 1
+        match_index = message["next_index"] - 1
         if match_index > engine.log.last_index:
             log.error(
                 "a replica acknowledged entries that were never sent",
@@ -346,10 +350,10 @@ class Replication:
         elif engine.next_index[node] <= match_index:
             engine.next_index[node] = match_index + 1
 
-    def _on_rejection(self, node: Node, progress: Progress, message: Message) -> None:
+    def _on_rejection(self, node: Node, progress: Progress, message: AppendReply) -> None:
         """Probes further back, because the follower lacks entry `prev` or has another there."""
         engine = self._engine
-        prev, match_index = message["prev"], engine.match_index[node]
+        prev, match_index = message["prev_log_index"], engine.match_index[node]
         last_prev = engine.next_index[node] - 1  # of all appends since the last probe
         if prev > last_prev or (progress.flow is not Flow.PIPELINE and prev < last_prev):
             return  # the answer to an append before the last probe
@@ -363,4 +367,4 @@ class Replication:
             return
         progress.probe()
         # Probing ends: each attempt is lower than the last, and stays above the match index.
-        engine.next_index[node] = max(match_index + 1, 2, min(message["next_node_idx"], prev))
+        engine.next_index[node] = max(match_index + 1, 2, min(message["next_index"], prev))

@@ -18,10 +18,10 @@ from quorepo.cluster.raft.elections import Elections
 from quorepo.cluster.raft.engine import Engine, Node
 from quorepo.cluster.raft.interface import LogExtent, SnapshotClient
 from quorepo.cluster.raft.journal import Journal
+from quorepo.cluster.raft.messages import SnapshotOffer
 from quorepo.cluster.raft.proposing import Commands
 from quorepo.cluster.raft.read_index import ReadIndex
 from quorepo.cluster.raft.reconfiguration import Membership
-from quorepo.cluster.raft.wire import Message
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import FatalError
 
@@ -91,10 +91,10 @@ class Snapshots:
 
     # ---- the follower's side
 
-    def on_snapshot_offer(self, node: Node, message: Message) -> None:
+    def on_snapshot_offer(self, node: Node, message: SnapshotOffer) -> None:
         engine = self._engine
         if message["term"] < engine.current_term:
-            engine.send(node, "term_notice")
+            engine.send(node, {"type": "term_notice", "term": engine.current_term})
             return
         self._appending.follow(node, message["term"])
         if engine.installing:

@@ -1,56 +1,30 @@
-"""Converts Raft messages between protobuf and the dicts that pysyncobj works with.
+"""Converts Raft messages between protobuf and the typed dicts of messages.py.
 
 Owns the translation and the check of everything that a peer says. Every message carries a term
 (defect S6); nothing is pickled (X2). A message that contradicts itself raises WireError and is
 dropped, before it touched any state. Must not know what a message leads to.
-
-The dict of a message has "type", "term", "clock_ms" (the sender's Unix time; 0: not told) and, in
-pysyncobj's own names where it has one:
-
-    request_vote, pre_vote    last_log_index, last_log_term
-    response_vote, pre_vote_granted, term_notice, timeout_now
-    append_entries            commit_index, prevLogIdx, prevLogTerm,
-                              entries [(data, index, term)], quiet, needed_index
-    next_node_idx             success, next_node_idx, prev, applied_index, waits_for_packs,
-                              disk_full, disk_low
-    apply_command             request_id, command
-    apply_command_response    request_id, log_idx, log_term, error (0: appended)
-    read_index_request        read_id, changes_after
-    read_index_reply          read_id, index (0: not known), changes, changes_up_to
-    leadership_ping, _pong    round
-    snapshot_offer            index, index_term, configuration
 """
 
 from __future__ import annotations
 
-import enum
 from collections.abc import Callable
-from typing import Any
+from typing import assert_never
 
 from quorepo.cluster.raft.entries import check_entry
+from quorepo.cluster.raft.messages import (
+    AppendEntries,
+    AppendReply,
+    Forward,
+    ForwardReply,
+    Header,
+    Message,
+    PreVote,
+    ReadIndexReply,
+    Refusal,
+    RequestVote,
+    SnapshotOffer,
+)
 from quorepo.internal.v1 import peer_pb2
-
-Message = dict[str, Any]
-
-
-class Refusal(enum.IntEnum):
-    """The reason why a command was certainly not appended to the log.
-
-    Reasons that pysyncobj also knows have the same numbers as in its FAIL_REASON.
-    """
-
-    QUEUE_FULL = 1
-    NO_LEADER = 2
-    NOT_LEADER = 4
-    DENIED = 6
-    PACKS_MISSING = 100
-    LEADER_LEAVING = 101  # the leadership is being transferred
-    DISK_FULL = 102  # of the leader, or of so many followers that nothing could be committed
-
-    @property
-    def reason(self) -> str:
-        """Returns this value's name as `Proposal.reason` spells it."""
-        return self.name.lower().replace("_", "-")
 
 
 class WireError(ValueError):
@@ -76,41 +50,67 @@ _FROM_FORWARD_ERROR = {
 
 
 def encode_message(group: int, message: Message) -> peer_pb2.GroupMessage:
-    """The protobuf message of one dict."""
+    """Returns the protobuf form of a message that `Engine.send` has stamped with its clock."""
     out = peer_pb2.GroupMessage(group=group, term=message["term"], clock_ms=message["clock_ms"])
-    _ENCODERS[message["type"]](out, message)
+    match message["type"]:  # the frequent types first
+        case "append_entries":
+            _encode_append_entries(out, message)
+        case "append_reply":
+            _encode_append_reply(out, message)
+        case "read_index_request":
+            out.read_index_request.read_id = message["read_id"]
+            out.read_index_request.changes_after = message["changes_after"]
+        case "read_index_reply":
+            _encode_read_index_reply(out, message)
+        case "leadership_ping":
+            out.leadership_ping.round = message["round"]
+        case "leadership_pong":
+            out.leadership_pong.round = message["round"]
+        case "forward":
+            out.forward.forward_id = message["forward_id"]
+            out.forward.data = message["data"]
+        case "forward_reply":
+            _encode_forward_reply(out, message)
+        case "snapshot_offer":
+            _encode_snapshot_offer(out, message)
+        case "pre_vote":
+            out.pre_vote.last_log_index = message["last_log_index"]
+            out.pre_vote.last_log_term = message["last_log_term"]
+        case "request_vote":
+            out.request_vote.last_log_index = message["last_log_index"]
+            out.request_vote.last_log_term = message["last_log_term"]
+        case "pre_vote_granted":
+            out.pre_vote_granted.SetInParent()
+        case "vote_granted":
+            out.vote_granted.SetInParent()
+        case "term_notice":
+            out.term_notice.SetInParent()
+        case "timeout_now":
+            out.timeout_now.SetInParent()
+        case _:
+            assert_never(message)
     return out
 
 
 def decode_message(message: peer_pb2.GroupMessage) -> Message:
-    """The dict of one protobuf message. Raises WireError."""
+    """Returns the typed form of a protobuf message. Raises WireError."""
     kind = message.WhichOneof("kind")
     if kind is None:
         raise WireError(f"a message for group {message.group} has no known kind")
     decoded = _DECODERS[kind](message)
-    decoded["term"] = message.term
-    decoded["clock_ms"] = message.clock_ms
+    header: Header = decoded
+    header["clock_ms"] = message.clock_ms
     return decoded
 
 
 # ---- to protobuf
 
 
-def _encode_pre_vote(out: peer_pb2.GroupMessage, message: Message) -> None:
-    out.pre_vote.last_log_index = message["last_log_index"]
-    out.pre_vote.last_log_term = message["last_log_term"]
-
-
-def _encode_request_vote(out: peer_pb2.GroupMessage, message: Message) -> None:
-    out.request_vote.last_log_index = message["last_log_index"]
-    out.request_vote.last_log_term = message["last_log_term"]
-
-
-def _encode_append_entries(out: peer_pb2.GroupMessage, message: Message) -> None:
+def _encode_append_entries(out: peer_pb2.GroupMessage, message: AppendEntries) -> None:
     append = out.append_entries
     append.commit_index = message["commit_index"]
-    append.prev_log_index = message["prevLogIdx"]
-    append.prev_log_term = message["prevLogTerm"]
+    append.prev_log_index = message["prev_log_index"]
+    append.prev_log_term = message["prev_log_term"]
     for data, index, term in message["entries"]:
         append.entries.add(index=index, term=term, data=data)
     append.quiet = message["quiet"]
@@ -118,11 +118,11 @@ def _encode_append_entries(out: peer_pb2.GroupMessage, message: Message) -> None
     append.SetInParent()
 
 
-def _encode_append_reply(out: peer_pb2.GroupMessage, message: Message) -> None:
+def _encode_append_reply(out: peer_pb2.GroupMessage, message: AppendReply) -> None:
     reply = out.append_reply
     reply.success = message["success"]
-    reply.next_index = message["next_node_idx"]
-    reply.prev_log_index = message["prev"]
+    reply.next_index = message["next_index"]
+    reply.prev_log_index = message["prev_log_index"]
     reply.applied_index = message["applied_index"]
     reply.waits_for_packs = message["waits_for_packs"]
     reply.disk_full = message["disk_full"]
@@ -130,27 +130,17 @@ def _encode_append_reply(out: peer_pb2.GroupMessage, message: Message) -> None:
     reply.SetInParent()
 
 
-def _encode_forward(out: peer_pb2.GroupMessage, message: Message) -> None:
-    out.forward.forward_id = message["request_id"]
-    out.forward.data = message["command"]
-
-
-def _encode_forward_reply(out: peer_pb2.GroupMessage, message: Message) -> None:
+def _encode_forward_reply(out: peer_pb2.GroupMessage, message: ForwardReply) -> None:
     reply = out.forward_reply
-    reply.forward_id = message["request_id"]
-    if error := message.get("error"):
-        reply.error = _TO_FORWARD_ERROR[Refusal(error)]
+    reply.forward_id = message["forward_id"]
+    if error := message["error"]:
+        reply.error = _TO_FORWARD_ERROR[error]
     else:
-        reply.log_index = message["log_idx"]
+        reply.log_index = message["log_index"]
         reply.log_term = message["log_term"]
 
 
-def _encode_read_index_request(out: peer_pb2.GroupMessage, message: Message) -> None:
-    out.read_index_request.read_id = message["read_id"]
-    out.read_index_request.changes_after = message["changes_after"]
-
-
-def _encode_read_index_reply(out: peer_pb2.GroupMessage, message: Message) -> None:
+def _encode_read_index_reply(out: peer_pb2.GroupMessage, message: ReadIndexReply) -> None:
     out.read_index_reply.read_id = message["read_id"]
     out.read_index_reply.index = message["index"]
     if message["changes_up_to"]:
@@ -158,62 +148,37 @@ def _encode_read_index_reply(out: peer_pb2.GroupMessage, message: Message) -> No
         out.read_index_reply.changes_up_to = message["changes_up_to"]
 
 
-def _encode_ping(out: peer_pb2.GroupMessage, message: Message) -> None:
-    out.leadership_ping.round = message["round"]
-
-
-def _encode_pong(out: peer_pb2.GroupMessage, message: Message) -> None:
-    out.leadership_pong.round = message["round"]
-
-
-def _encode_snapshot_offer(out: peer_pb2.GroupMessage, message: Message) -> None:
+def _encode_snapshot_offer(out: peer_pb2.GroupMessage, message: SnapshotOffer) -> None:
     offer = out.snapshot_offer
     offer.index = message["index"]
     offer.term = message["index_term"]
     offer.configuration.CopyFrom(message["configuration"])
 
 
-_ENCODERS: dict[str, Callable[[peer_pb2.GroupMessage, Message], None]] = {
-    "pre_vote": _encode_pre_vote,
-    "pre_vote_granted": lambda out, _: out.pre_vote_granted.SetInParent(),
-    "request_vote": _encode_request_vote,
-    "response_vote": lambda out, _: out.vote_granted.SetInParent(),
-    "append_entries": _encode_append_entries,
-    "next_node_idx": _encode_append_reply,
-    "term_notice": lambda out, _: out.term_notice.SetInParent(),
-    "timeout_now": lambda out, _: out.timeout_now.SetInParent(),
-    "apply_command": _encode_forward,
-    "apply_command_response": _encode_forward_reply,
-    "read_index_request": _encode_read_index_request,
-    "read_index_reply": _encode_read_index_reply,
-    "leadership_ping": _encode_ping,
-    "leadership_pong": _encode_pong,
-    "snapshot_offer": _encode_snapshot_offer,
-}
-
-
 # ---- from protobuf
 
 
-def _decode_request_vote(message: peer_pb2.GroupMessage) -> Message:
-    ask = message.request_vote
+def _decode_request_vote(message: peer_pb2.GroupMessage) -> RequestVote:
+    request = message.request_vote
     return {
         "type": "request_vote",
-        "last_log_index": ask.last_log_index,
-        "last_log_term": ask.last_log_term,
+        "term": message.term,
+        "last_log_index": request.last_log_index,
+        "last_log_term": request.last_log_term,
     }
 
 
-def _decode_pre_vote(message: peer_pb2.GroupMessage) -> Message:
-    ask = message.pre_vote
+def _decode_pre_vote(message: peer_pb2.GroupMessage) -> PreVote:
+    request = message.pre_vote
     return {
         "type": "pre_vote",
-        "last_log_index": ask.last_log_index,
-        "last_log_term": ask.last_log_term,
+        "term": message.term,
+        "last_log_index": request.last_log_index,
+        "last_log_term": request.last_log_term,
     }
 
 
-def _decode_append_entries(message: peer_pb2.GroupMessage) -> Message:
+def _decode_append_entries(message: peer_pb2.GroupMessage) -> AppendEntries:
     append = message.append_entries
     if append.prev_log_index < 1:
         raise WireError("an append begins before index 2, where all logs are the same")
@@ -233,24 +198,26 @@ def _decode_append_entries(message: peer_pb2.GroupMessage) -> Message:
         entries.append((entry.data, index, term))
     return {
         "type": "append_entries",
+        "term": message.term,
         "commit_index": append.commit_index,
-        "prevLogIdx": append.prev_log_index,
-        "prevLogTerm": append.prev_log_term,
+        "prev_log_index": append.prev_log_index,
+        "prev_log_term": append.prev_log_term,
         "entries": entries,
         "quiet": append.quiet,
         "needed_index": append.needed_index,
     }
 
 
-def _decode_append_reply(message: peer_pb2.GroupMessage) -> Message:
+def _decode_append_reply(message: peer_pb2.GroupMessage) -> AppendReply:
     reply = message.append_reply
     if reply.next_index < 2:
         raise WireError(f"an append reply asks for entry {reply.next_index}")
     return {
-        "type": "next_node_idx",
+        "type": "append_reply",
+        "term": message.term,
         "success": reply.success,
-        "next_node_idx": reply.next_index,
-        "prev": reply.prev_log_index,
+        "next_index": reply.next_index,
+        "prev_log_index": reply.prev_log_index,
         "applied_index": reply.applied_index,
         "waits_for_packs": reply.waits_for_packs,
         "disk_full": reply.disk_full,
@@ -258,29 +225,33 @@ def _decode_append_reply(message: peer_pb2.GroupMessage) -> Message:
     }
 
 
-def _decode_forward(message: peer_pb2.GroupMessage) -> Message:
+def _decode_forward(message: peer_pb2.GroupMessage) -> Forward:
     forward = message.forward
     return {
-        "type": "apply_command",
-        "request_id": forward.forward_id,
-        "command": forward.data,
+        "type": "forward",
+        "term": message.term,
+        "forward_id": forward.forward_id,
+        "data": forward.data,
     }
 
 
-def _decode_forward_reply(message: peer_pb2.GroupMessage) -> Message:
+def _decode_forward_reply(message: peer_pb2.GroupMessage) -> ForwardReply:
     reply = message.forward_reply
-    decoded: Message = {"type": "apply_command_response", "request_id": reply.forward_id}
-    if reply.error:
-        # An error of a newer version is still "certainly not appended".
-        decoded["error"] = _FROM_FORWARD_ERROR.get(reply.error, Refusal.NOT_LEADER)
-    elif reply.log_index < 2 or reply.log_term < 1:
+    # An error of a newer version is still "certainly not appended".
+    error = _FROM_FORWARD_ERROR.get(reply.error, Refusal.NOT_LEADER) if reply.error else None
+    if error is None and (reply.log_index < 2 or reply.log_term < 1):
         raise WireError("a forward reply has neither a position nor an error")
-    else:
-        decoded.update(error=0, log_idx=reply.log_index, log_term=reply.log_term)
-    return decoded
+    return {
+        "type": "forward_reply",
+        "term": message.term,
+        "forward_id": reply.forward_id,
+        "error": error,
+        "log_index": reply.log_index,
+        "log_term": reply.log_term,
+    }
 
 
-def _decode_snapshot_offer(message: peer_pb2.GroupMessage) -> Message:
+def _decode_snapshot_offer(message: peer_pb2.GroupMessage) -> SnapshotOffer:
     offer = message.snapshot_offer
     if offer.index < 1 or offer.term > message.term:
         raise WireError(f"a snapshot of entry {offer.index} of term {offer.term} is offered")
@@ -288,6 +259,7 @@ def _decode_snapshot_offer(message: peer_pb2.GroupMessage) -> Message:
         raise WireError("a snapshot is offered by a group without voters")
     return {
         "type": "snapshot_offer",
+        "term": message.term,
         "index": offer.index,
         "index_term": offer.term,
         "configuration": offer.configuration,
@@ -296,22 +268,24 @@ def _decode_snapshot_offer(message: peer_pb2.GroupMessage) -> Message:
 
 _DECODERS: dict[str, Callable[[peer_pb2.GroupMessage], Message]] = {
     "pre_vote": _decode_pre_vote,
-    "pre_vote_granted": lambda _: {"type": "pre_vote_granted"},
+    "pre_vote_granted": lambda message: {"type": "pre_vote_granted", "term": message.term},
     "request_vote": _decode_request_vote,
-    "vote_granted": lambda _: {"type": "response_vote"},
+    "vote_granted": lambda message: {"type": "vote_granted", "term": message.term},
     "append_entries": _decode_append_entries,
     "append_reply": _decode_append_reply,
-    "term_notice": lambda _: {"type": "term_notice"},
-    "timeout_now": lambda _: {"type": "timeout_now"},
+    "term_notice": lambda message: {"type": "term_notice", "term": message.term},
+    "timeout_now": lambda message: {"type": "timeout_now", "term": message.term},
     "forward": _decode_forward,
     "forward_reply": _decode_forward_reply,
     "read_index_request": lambda message: {
         "type": "read_index_request",
+        "term": message.term,
         "read_id": message.read_index_request.read_id,
         "changes_after": message.read_index_request.changes_after,
     },
     "read_index_reply": lambda message: {
         "type": "read_index_reply",
+        "term": message.term,
         "read_id": message.read_index_reply.read_id,
         "index": message.read_index_reply.index,
         "changes": dict(message.read_index_reply.changes),
@@ -320,10 +294,12 @@ _DECODERS: dict[str, Callable[[peer_pb2.GroupMessage], Message]] = {
     "snapshot_offer": _decode_snapshot_offer,
     "leadership_ping": lambda message: {
         "type": "leadership_ping",
+        "term": message.term,
         "round": message.leadership_ping.round,
     },
     "leadership_pong": lambda message: {
         "type": "leadership_pong",
+        "term": message.term,
         "round": message.leadership_pong.round,
     },
 }

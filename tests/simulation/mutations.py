@@ -123,7 +123,7 @@ MUTATIONS: dict[str, Change] = {
         _Appending,
         "_queue_answer",
         "self._answers.append((node, answer))",
-        "engine.send_message(node, answer)",
+        "engine.send(node, answer)",
     ),
     "leader counts itself before its sync": _leader_syncs_late,
     "applies what is not durable here": source(
@@ -207,19 +207,19 @@ MUTATIONS: dict[str, Change] = {
     ),
     # votes
     "votes for a log that is behind": source(
-        _Elections, "_is_up_to_date", "return bool(", "return True or bool("
+        _Elections, "_is_up_to_date", "return theirs", "return True or theirs"
     ),
     "votes twice in a term": source(
         _Elections, "on_request_vote", "if engine.voted_for != node.id:", "if False:"
     ),
     "votes of an older term are counted": source(
         _Elections,
-        "on_response_vote",
+        "on_vote_granted",
         'if not engine.is_candidate or message["term"] != engine.current_term:',
         "if not engine.is_candidate:",
     ),
     "one vote is a majority": source(
-        _Elections, "on_response_vote", "if engine.is_majority(self._votes):", "if True:"
+        _Elections, "on_vote_granted", "if engine.is_majority(self._votes):", "if True:"
     ),
     # packs
     "follower takes entries without packs": source(

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from quorepo.cluster.raft.configuration import voters_of
 from quorepo.cluster.raft.interface import Entry
+from quorepo.cluster.raft.messages import Message
 from quorepo.cluster.state.machine.apply import Position
 from quorepo.cluster.state.machine.commands import command_scope
 from quorepo.cluster.state.machine.rewind_records import CLOCKS_AGREE_MS
@@ -251,18 +252,18 @@ class Rules:
 
     # ---- what is said
 
-    def check_message(self, node: Node, to: str, group: int, message: dict[str, Any]) -> None:
+    def check_message(self, node: Node, to: str, group: int, message: Message) -> None:
         """What a replica says is on its disk before it says so, and is not taken back."""
         kind = message["type"]
-        if kind == "next_node_idx":
-            index = message["next_node_idx"] - 1
+        if kind == "append_reply":
+            index = message["next_index"] - 1
             if (
                 message["success"]
                 and index not in node.durable[group]
                 and index >= node.first(group)
             ):
                 raise Violation(f"durability: {node} acknowledges {index}, which its disk lacks")
-        elif kind == "response_vote":
+        elif kind == "vote_granted":
             key = (group, message["term"], node.replica_id)
             if self.votes.setdefault(key, to) != to:
                 raise Violation(f"votes: {node} votes for {self.votes[key]} and {to} in {key}")

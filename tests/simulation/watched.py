@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, cast
 from quorepo.cluster.raft.engine import Node as RaftNode
 from quorepo.cluster.raft.host import RaftHost, StatusBoard
 from quorepo.cluster.raft.journal import Journal
+from quorepo.cluster.raft.messages import Message
 
 if TYPE_CHECKING:
     from simulation.node import Node
@@ -75,11 +76,10 @@ class WatchedHost(RaftHost):
         if self._outbox:
             super()._flush()
 
-    def _carry(self, replica_id: str, group: int, message: dict[str, Any]) -> bool:
+    def _carry(self, replica_id: str, group: int, message: Message) -> bool:
         self.node.world.rules.check_message(self.node, replica_id, group, message)
         if not self.lean:
             return super()._carry(replica_id, group, message)
-        message.setdefault("error", 0)
         outbox = cast(dict[str, list[Any]], self._outbox)
         outbox.setdefault(replica_id, []).append((group, message))
         return True

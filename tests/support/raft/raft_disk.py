@@ -10,6 +10,7 @@ import random
 from pathlib import Path
 
 from quorepo.cluster.raft.interface import Entry
+from quorepo.cluster.raft.journal import term_of
 
 Record = tuple[bytes, int, int]
 
@@ -56,13 +57,14 @@ class MemoryJournal:
 
     def term_at(self, group: int, index: int) -> int | None:
         log = self._logs.get(group, [])
-        return log[index - 1][2] if 1 <= index <= len(log) else None
+        return term_of(log[index - 1]) if 1 <= index <= len(log) else None
 
     def read(self, group: int, start: int, stop: int, bytes_max: int) -> list[Record]:
         found: list[Record] = []
         total = 0
         for record in self._logs.get(group, [])[start - 1 : stop - 1]:
-            total += len(record[0])
+            data, _, _ = record
+            total += len(data)
             if found and total > bytes_max:
                 break
             found.append(record)
@@ -70,7 +72,7 @@ class MemoryJournal:
 
     def append(self, group: int, index: int, term: int, data: bytes) -> None:
         log = self._logs.setdefault(group, [])
-        if index != len(log) + 1 or (log and term < log[-1][2]):
+        if index != len(log) + 1 or (log and term < term_of(log[-1])):
             raise Violation(f"entry {index} of term {term} cannot follow {log[-1:]}")
         log.append((data, index, term))
         self._pending.append((group, index, (data, index, term)))

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from quorepo.cluster.raft.configuration import voters_of
 from quorepo.cluster.raft.interface import Entry, Outcome
+from quorepo.cluster.raft.journal import term_of
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from support.raft.raft_disk import Violation
 
@@ -76,7 +77,7 @@ class Rules:
         holders = 0
         for replica in self.founding.replicas:
             log = self.nodes[replica.replica_id].disk.entries.get(entry.group, [])
-            holders += len(log) >= entry.index and log[entry.index - 1][2] == entry.term
+            holders += len(log) >= entry.index and term_of(log[entry.index - 1]) == entry.term
         if 2 * holders <= len(self.founding.replicas):
             raise Violation(f"{entry} is committed and on {holders} disks only")
 

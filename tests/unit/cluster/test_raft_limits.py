@@ -453,5 +453,5 @@ def test_a_wipe_takes_dropped_entries_off_the_disk_and_keeps_the_others(tmp_path
         extents = {group: replica.extent(group) for group in groups}
     with Journal.open(segment.parent) as journal:
         for group, extent in extents.items():
-            kept = [entry[1] for entry in journal.read(group, extent.first_index, 99, 2**30)]
+            kept = [index for _, index, _ in journal.read(group, extent.first_index, 99, 2**30)]
             assert kept == list(range(extent.first_index, replica.applied[group] + 1))

@@ -72,7 +72,7 @@ MUTANTS: dict[str, Patch] = {
         APPENDING,
         "_queue_answer",
         "self._answers.append((node, answer))",
-        "engine.send_message(node, answer)",
+        "engine.send(node, answer)",
     ),
     "applies what is not durable here": source(
         COMMANDS,
@@ -97,7 +97,7 @@ MUTANTS: dict[str, Patch] = {
         APPENDING, "on_append_entries", "elif engine.log.term_at(prev) != prev_term:", "elif False:"
     ),
     "answers a heartbeat for the tail of another term": source(
-        APPENDING, "answers_at_once", 'or message["prevLogTerm"] != engine.log.last_term', ""
+        APPENDING, "answers_at_once", 'or message["prev_log_term"] != engine.log.last_term', ""
     ),
     "commits what was not compared (S2)": source(
         APPENDING,
@@ -115,7 +115,7 @@ MUTANTS: dict[str, Patch] = {
         engine.Engine, "_SyncObj__getEntries", "self.log.term_at(start)", "self.current_term"
     ),
     "votes for a log that is behind": source(
-        elections.Elections, "_is_up_to_date", "return bool(", "return True or bool("
+        elections.Elections, "_is_up_to_date", "return theirs", "return True or theirs"
     ),
     "votes twice in a term": source(
         elections.Elections, "on_request_vote", "if engine.voted_for != node.id:", "if False:"

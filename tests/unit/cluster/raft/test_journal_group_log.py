@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quorepo.cluster.raft.group_log import FOUNDING_ENTRY, GroupLog
-from quorepo.cluster.raft.journal import Journal
+from quorepo.cluster.raft.journal import Journal, index_of, term_of
 from quorepo.cluster.raft.votes import VoteFile
 from quorepo.storage.errors import FatalError
 
@@ -55,7 +55,7 @@ def test_it_equals_a_list(operations: list[tuple[Any, ...]]) -> None:
         votes.store(100, None)
         log, model = GroupLog(journal, 1, votes), [FOUNDING_ENTRY]
         for operation, *arguments in operations:
-            last_index, last_term = model[-1][1:]
+            _, last_index, last_term = model[-1]
             if operation == "append":
                 data, term_step = arguments
                 model.append((data, last_index + 1, last_term + term_step))
@@ -74,7 +74,7 @@ def test_it_equals_a_list(operations: list[tuple[Any, ...]]) -> None:
                 journal.close()
                 journal = Journal.open(Path(name), segment_bytes_max=600, cache_bytes_max=300)
                 log = GroupLog(journal, 1, VoteFile(Path(name) / "vote"))
-            assert (log.last_index, log.last_term) == model[-1][1:]
+            assert (log.last_index, log.last_term) == (index_of(model[-1]), term_of(model[-1]))
             assert log.read(log.first_index, log.last_index + 1, 1 << 20) == model
         journal.close()
 
@@ -93,9 +93,9 @@ def test_the_founding_entry_is_added_once(tmp_path: Path) -> None:
 
 def test_read_keeps_both_bounds(log: GroupLog) -> None:
     fill(log, 20, bytes(10))
-    assert [e[1] for e in log.read(5, 105, 35)] == [5, 6, 7]
-    assert [e[1] for e in log.read(5, 7, 1000)] == [5, 6]
-    assert [e[1] for e in log.read(5, 14, 0)] == [5]
+    assert [index_of(e) for e in log.read(5, 105, 35)] == [5, 6, 7]
+    assert [index_of(e) for e in log.read(5, 7, 1000)] == [5, 6]
+    assert [index_of(e) for e in log.read(5, 14, 0)] == [5]
     assert log.read(21, 30, 1000) == []
     assert log.read(5, 5, 1000) == []
     log.drop_prefix(10, commit_index=20)

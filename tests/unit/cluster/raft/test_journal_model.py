@@ -11,7 +11,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from quorepo.cluster.raft.journal import Journal
+from quorepo.cluster.raft.journal import Journal, index_of, term_of
 
 GROUPS = st.integers(0, 2)
 # A memory file system where there is one: thousands of syncs, none of which has to be real.
@@ -26,15 +26,15 @@ class ModelLog:
 
     @property
     def first(self) -> int:
-        return self.entries[0][1] if self.entries else 0
+        return index_of(self.entries[0]) if self.entries else 0
 
     @property
     def last(self) -> int:
-        return self.entries[-1][1] if self.entries else 0
+        return index_of(self.entries[-1]) if self.entries else 0
 
     @property
     def last_term(self) -> int:
-        return self.entries[-1][2] if self.entries else 0
+        return term_of(self.entries[-1]) if self.entries else 0
 
 
 class JournalMachine(RuleBasedStateMachine):
@@ -72,7 +72,8 @@ class JournalMachine(RuleBasedStateMachine):
         for size in sizes:
             index = log.last + 1 if log.entries else start
             entry = (bytes([size % 251]) * size, index, log.last_term + term_step)
-            self.journal.append(group, index, entry[2], entry[0])
+            data, _, term = entry
+            self.journal.append(group, index, term, data)
             log.entries.append(entry)
         self.dirty = True
 
@@ -83,7 +84,7 @@ class JournalMachine(RuleBasedStateMachine):
         if not log.entries:
             return
         self.journal.truncate_from(group, index)
-        log.entries = [entry for entry in log.entries if entry[1] < index]
+        log.entries = [entry for entry in log.entries if index_of(entry) < index]
         self.dirty = True
 
     @precondition(lambda self: any(log.entries for log in self.logs.values()))
@@ -94,7 +95,7 @@ class JournalMachine(RuleBasedStateMachine):
         if index <= log.first:
             return
         self.journal.drop_prefix(group, index)
-        log.entries = [entry for entry in log.entries if entry[1] >= index]
+        log.entries = [entry for entry in log.entries if index_of(entry) >= index]
         self.mark_synced()
 
     @rule(group=GROUPS)
@@ -128,8 +129,8 @@ class JournalMachine(RuleBasedStateMachine):
     def read(self, group: int, start: int, count: int, size: int) -> None:
         log = self.logs[group]
         first = max(1, log.first) + start
-        wanted = [entry for entry in log.entries if first <= entry[1] < first + count]
-        while len(wanted) > 1 and sum(len(entry[0]) for entry in wanted) > size:
+        wanted = [entry for entry in log.entries if first <= index_of(entry) < first + count]
+        while len(wanted) > 1 and sum(len(data) for data, _, _ in wanted) > size:
             wanted.pop()
         assert self.journal.read(group, first, first + count, size) == wanted
 
@@ -138,8 +139,8 @@ class JournalMachine(RuleBasedStateMachine):
         for group, log in self.logs.items():
             assert self.journal.first_index(group) == log.first
             assert self.journal.last_index(group) == log.last
-            assert [self.journal.term_at(group, e[1]) for e in log.entries] == [
-                e[2] for e in log.entries
+            assert [self.journal.term_at(group, index_of(e)) for e in log.entries] == [
+                term_of(e) for e in log.entries
             ]
             if not self.dirty:
                 assert self.journal.durable_index(group) == log.last

@@ -16,9 +16,8 @@ from quorepo.cluster.raft.entries import (
     decode_entry,
     encode_entry,
 )
+from quorepo.cluster.raft.messages import Message, Refusal
 from quorepo.cluster.raft.wire import (
-    Message,
-    Refusal,
     WireError,
     decode_message,
     encode_message,
@@ -26,17 +25,18 @@ from quorepo.cluster.raft.wire import (
 from quorepo.internal.v1 import log_pb2, peer_pb2
 
 GROUP = log_pb2.Configuration(replicas=[voter("a"), voter("b", votes=False)]).SerializeToString()
+REFUSED = {"type": "forward_reply", "forward_id": 7, "log_index": 0, "log_term": 0}
 
 EVERY_MESSAGE: list[Message] = [
     {"type": "pre_vote", "last_log_index": 9, "last_log_term": 3},
     {"type": "pre_vote_granted"},
     {"type": "request_vote", "last_log_index": 9, "last_log_term": 3},
-    {"type": "response_vote"},
+    {"type": "vote_granted"},
     {
         "type": "append_entries",
         "commit_index": 4,
-        "prevLogIdx": 5,
-        "prevLogTerm": 2,
+        "prev_log_index": 5,
+        "prev_log_term": 2,
         "entries": [
             (encode_entry(NO_OP, 1, b""), 6, 2),
             (encode_entry(COMMAND, 2, b"\x00command"), 7, 3),
@@ -48,27 +48,27 @@ EVERY_MESSAGE: list[Message] = [
     {
         "type": "append_entries",
         "commit_index": 0,
-        "prevLogIdx": 1,
-        "prevLogTerm": 0,
+        "prev_log_index": 1,
+        "prev_log_term": 0,
         "entries": [],
         "quiet": True,
         "needed_index": 3,
     },
     {
-        "type": "next_node_idx",
+        "type": "append_reply",
         "success": True,
-        "next_node_idx": 8,
-        "prev": 5,
+        "next_index": 8,
+        "prev_log_index": 5,
         "applied_index": 3,
         "waits_for_packs": True,
         "disk_full": False,
         "disk_low": True,
     },
     {
-        "type": "next_node_idx",
+        "type": "append_reply",
         "success": False,
-        "next_node_idx": 2,
-        "prev": 5,
+        "next_index": 2,
+        "prev_log_index": 5,
         "applied_index": 0,
         "waits_for_packs": False,
         "disk_full": True,
@@ -76,13 +76,13 @@ EVERY_MESSAGE: list[Message] = [
     },
     {"type": "term_notice"},
     {"type": "timeout_now"},
-    {"type": "apply_command", "request_id": 2**64 - 1, "command": b"x"},
-    {"type": "apply_command_response", "request_id": 7, "log_idx": 12, "log_term": 3, "error": 0},
-    {"type": "apply_command_response", "request_id": 7, "error": Refusal.PACKS_MISSING},
-    {"type": "apply_command_response", "request_id": 7, "error": Refusal.QUEUE_FULL},
-    {"type": "apply_command_response", "request_id": 7, "error": Refusal.NOT_LEADER},
-    {"type": "apply_command_response", "request_id": 7, "error": Refusal.DENIED},
-    {"type": "apply_command_response", "request_id": 7, "error": Refusal.DISK_FULL},
+    {"type": "forward", "forward_id": 2**64 - 1, "data": b"x"},
+    {"type": "forward_reply", "forward_id": 7, "log_index": 12, "log_term": 3, "error": None},
+    {**REFUSED, "error": Refusal.PACKS_MISSING},
+    {**REFUSED, "error": Refusal.QUEUE_FULL},
+    {**REFUSED, "error": Refusal.NOT_LEADER},
+    {**REFUSED, "error": Refusal.DENIED},
+    {**REFUSED, "error": Refusal.DISK_FULL},
     {"type": "read_index_request", "read_id": 2**64 - 1, "changes_after": 3},
     {
         "type": "read_index_reply",
@@ -121,7 +121,7 @@ def test_every_kind_of_the_protocol_is_covered() -> None:
 
 def test_refusals_that_a_proposer_cannot_tell_apart_travel_as_not_leader() -> None:
     for refusal in (Refusal.NO_LEADER, Refusal.LEADER_LEAVING):
-        message = {"type": "apply_command_response", "request_id": 7, "error": refusal}
+        message = {**REFUSED, "error": refusal}
         sent = encode_message(1, {**message, "term": 1, "clock_ms": 1})
         assert decode_message(sent)["error"] is Refusal.NOT_LEADER
 
