@@ -1,10 +1,10 @@
-"""The follower's side of the log: it takes or refuses entries, and answers once they are durable.
+"""The follower's side of the log: it takes or refuses entries, and replies once they are durable.
 
-Owns the rules of AppendEntries (Raft 5.3), the check for packs before an append, and the answers
+Owns the rules of AppendEntries (Raft 5.3), the check for packs before an append, and the replies
 that wait for the journal's sync. Must not know how the leader chooses what to send.
 
 This avoids pysyncobj's defects S1 (it deletes all entries after prev, even matching ones), S2 and
-D5 (it commits entries that were never compared) and S6 (its answers have no term).
+D5 (it commits entries that were never compared) and S6 (its replies have no term).
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import failpoint
 
 # A fetch that failed is started again this often, for as long as the entry waits.
-_WANT_AGAIN_S = 0.2
+_FETCH_RETRY_S = 0.2
 # Packs of later entries that are fetched while one entry waits.
-_WANTED_AHEAD_MAX = 64
+_PREFETCH_PACKS_MAX = 64
 
 
 @dataclasses.dataclass(slots=True)
@@ -41,7 +41,7 @@ class HeldBack:
     index: int
     payload: bytes
     leader: Node
-    look_again_at: float
+    retry_at: float
 
 
 class Appending:
@@ -51,13 +51,13 @@ class Appending:
         self._engine = engine
         self._elections = elections
         self._membership = membership
-        self._answers: list[tuple[Node, AppendReply]] = []  # wait for the sync
+        self._replies: list[tuple[Node, AppendReply]] = []  # wait for the sync
         self._held_back: HeldBack | None = None
         self._committed_somewhere = 0  # the highest commit index that any leader sent
 
     # ---- taking entries
 
-    def answers_at_once(self, node: Node, message: AppendEntries) -> bool:
+    def handle_idle_heartbeat(self, node: Node, message: AppendEntries) -> bool:
         """Handles the most common append without a turn; returns False for any other.
 
         A heartbeat that changes nothing here need not wait for the journal.
@@ -75,13 +75,13 @@ class Appending:
             or engine.state != FOLLOWER
             or engine.installing
             or self._held_back is not None
-            or self._answers
+            or self._replies
         ):
             return False
         self._elections.note_contact(node)
         engine.needed_index = message["needed_index"]
         self.acknowledge_to(node, index)
-        self.release_answers()
+        self.send_replies()
         return True
 
     def on_append_entries(self, node: Node, message: AppendEntries) -> None:
@@ -93,19 +93,19 @@ class Appending:
         engine.needed_index = message["needed_index"]
         self._committed_somewhere = max(self._committed_somewhere, message["commit_index"])
         if engine.installing:
-            self._answer(node, message, success=False, next_index=engine.log.last_index + 1)
+            self._reply(node, message, success=False, next_index=engine.log.last_index + 1)
             return
         prev, prev_term, entries = self._beyond_commit(message)
         last_index = engine.log.last_index
         if prev > last_index:
-            self._answer(node, message, success=False, next_index=last_index + 1)
+            self._reply(node, message, success=False, next_index=last_index + 1)
         elif engine.log.term_at(prev) != prev_term:
-            self._answer(node, message, success=False, next_index=self._conflict_at(prev))
+            self._reply(node, message, success=False, next_index=self._conflict_at(prev))
         else:
             match_index = self._take_entries(node, prev, entries)
             self._commit_up_to(min(message["commit_index"], match_index))
             if not message["quiet"]:
-                self._answer(node, message, success=True, next_index=match_index + 1)
+                self._reply(node, message, success=True, next_index=match_index + 1)
 
     def follow(self, node: Node, term: int) -> None:
         """Accepts `node` as the leader of `term`, which is not below the current term."""
@@ -175,11 +175,11 @@ class Appending:
                 last_index = index - 1
             if is_command(data) and engine.space.full():
                 self._held_back = HeldBack(
-                    index, payload_of(data), node, engine.now + _WANT_AGAIN_S
+                    index, payload_of(data), node, engine.now + _FETCH_RETRY_S
                 )
                 break
             if is_command(data) and not self._holds_packs(node, index, payload_of(data)):
-                self._want_packs_behind(node, index, entries)
+                self._prefetch_packs(node, index, entries)
                 break
             engine.log.append(data, index, term)
             last_index = match_index = index
@@ -207,7 +207,7 @@ class Appending:
         needs = self._missing_packs(index, payload)
         if not needs:
             return True
-        self._held_back = HeldBack(index, payload, node, self._engine.now + _WANT_AGAIN_S)
+        self._held_back = HeldBack(index, payload, node, self._engine.now + _FETCH_RETRY_S)
         self._want(needs, node)
         return False
 
@@ -223,28 +223,28 @@ class Appending:
             return ()
         return needs
 
-    def _want_packs_behind(self, node: Node, index: int, entries: Sequence[LogEntry]) -> None:
+    def _prefetch_packs(self, node: Node, index: int, entries: Sequence[LogEntry]) -> None:
         """Asks for the packs of later entries while entry `index` is held back."""
         needs: list[PackNeed] = []
-        for data, behind, _ in entries:
-            if behind > index and is_command(data):
+        for data, later_index, _ in entries:
+            if later_index > index and is_command(data):
                 needs += self._engine.gate.missing(self._engine.group, payload_of(data))
-            if len(needs) >= _WANTED_AHEAD_MAX:
+            if len(needs) >= _PREFETCH_PACKS_MAX:
                 break
         if needs:
-            self._want(needs[:_WANTED_AHEAD_MAX], node)
+            self._want(needs[:_PREFETCH_PACKS_MAX], node)
 
     def _want(self, needs: Sequence[PackNeed], node: Node) -> None:
         self._engine.gate.want(self._engine.group, needs, node.id)
 
     def packs_wake_at(self) -> float:
-        return self._held_back.look_again_at if self._held_back is not None else math.inf
+        return self._held_back.retry_at if self._held_back is not None else math.inf
 
-    def look_for_packs(self, *, arrived: bool = False) -> None:
-        """Tells the leader when the missing packs are here; asks for them again when it is time."""
+    def check_packs(self, *, arrived: bool = False) -> None:
+        """Notifies the leader once the missing packs are here, or retries the fetch when due."""
         engine = self._engine
         held = self._held_back
-        if held is None or not (arrived or engine.now >= held.look_again_at):
+        if held is None or not (arrived or engine.now >= held.retry_at):
             return
         if engine.leader != held.leader:
             # A new term has begun. Its leader may have a different log, even if it is the same
@@ -252,28 +252,26 @@ class Appending:
             self._held_back = None
             return
         if engine.space.full():
-            held.look_again_at = engine.now + _WANT_AGAIN_S
+            held.retry_at = engine.now + _FETCH_RETRY_S
             return
         needs = self._missing_packs(held.index, held.payload)
         if needs:
-            held.look_again_at = engine.now + _WANT_AGAIN_S
+            held.retry_at = engine.now + _FETCH_RETRY_S
             self._want(needs, held.leader)
             return
         self._held_back = None
         # When the entry was held back, the log before it matched this leader's log in this term.
         # Neither replica has removed an entry since.
-        self._queue_answer(held.leader, True, held.index, held.index - 1)
+        self._queue_reply(held.leader, True, held.index, held.index - 1)
 
-    # ---- answers
+    # ---- replies
 
-    def _answer(
-        self, node: Node, message: AppendEntries, *, success: bool, next_index: int
-    ) -> None:
-        self._queue_answer(node, success, next_index, message["prev_log_index"])
+    def _reply(self, node: Node, message: AppendEntries, *, success: bool, next_index: int) -> None:
+        self._queue_reply(node, success, next_index, message["prev_log_index"])
 
-    def _queue_answer(self, node: Node, success: bool, next_index: int, prev: int) -> None:
+    def _queue_reply(self, node: Node, success: bool, next_index: int, prev: int) -> None:
         engine = self._engine
-        answer: AppendReply = {
+        reply: AppendReply = {
             "type": "append_reply",
             "term": engine.current_term,
             "success": success,
@@ -284,18 +282,18 @@ class Appending:
             "disk_full": engine.space.full(),
             "disk_low": engine.space.low(),
         }
-        self._answers.append((node, answer))
+        self._replies.append((node, reply))
 
     def acknowledge_to(self, node: Node, index: int) -> None:
-        """Tells the leader that the logs match up to `index`, and forgets any held-back entry."""
+        """Reports that the logs match up to `index`, and forgets any held-back entry."""
         self._held_back = None
-        self._queue_answer(node, True, index + 1, index)
+        self._queue_reply(node, True, index + 1, index)
 
-    def release_answers(self) -> None:
-        """Sends the queued answers. The journal must be synced first (Raft 5.3, defect D1)."""
-        answers, self._answers = self._answers, []
-        for node, answer in answers:
-            # An answer of an older term would speak for a log that a newer leader may have changed.
-            if answer["term"] == self._engine.current_term:
+    def send_replies(self) -> None:
+        """Sends the queued replies. The journal must be synced first (Raft 5.3, defect D1)."""
+        replies, self._replies = self._replies, []
+        for node, reply in replies:
+            # A reply of an older term would speak for a log that a newer leader may have changed.
+            if reply["term"] == self._engine.current_term:
                 failpoint("raft.append.before_reply")
-                self._engine.send(node, answer)
+                self._engine.send(node, reply)

@@ -1,8 +1,8 @@
 """Which replicas a group has, as its log says, and which changes of that are safe.
 
 Owns: the configuration in force (the newest in the log, committed or not: Ongaro's dissertation,
-4.1), going back when the log is cut, and the rule that one change differs in one replica. Pure;
-must not know of messages.
+4.1), reverting when the log is truncated, and the rule that one change differs in one replica.
+Pure; must not know of messages.
 
 Defect S3 of pysyncobj: its guard "one change at a time" never fires, and after a restart it knows
 the configuration from applied entries only. Both gave two leaders in one term.
@@ -47,7 +47,7 @@ class ConfigurationHistory:
     def truncate_from(self, index: int) -> bool:
         """Drops the configurations from `index` on; returns whether the current one changed."""
         before = len(self._known)
-        # The first is committed, so it is never cut (GroupLog.truncate_from sees to that).
+        # The first is committed, so it is never truncated (GroupLog.truncate_from checks that).
         while len(self._known) > 1 and self._known[-1].log_index >= index:
             del self._known[-1]
         return len(self._known) != before

@@ -6,7 +6,7 @@ durably; the lock of a folder. Must not know what is in the files.
 After a failed fsync the kernel may mark the lost pages clean, so that the next fsync succeeds
 without having written them (Rebello et al., "Can Applications Recover from fsync Failures?",
 USENIX ATC 2020). So no fsync is ever tried again: the process ends, and recovery rewrites what it
-can still verify into a new file. A full disk is another matter, while there is spare room to give
+can still verify into a new file. A full disk is another matter, while there is spare space to give
 up (`storage/disk/disk_space.py`): what was not written is written then, or all of it into a new
 file.
 """
@@ -37,7 +37,7 @@ _CHECK = (
     "this node exits; check the disk (dmesg, smartctl, df) and the file's permissions; or, to let "
     f"the node rejoin, {advice_to_empty(is_damaged=True)}"
 )
-_MAKE_ROOM = "this node keeps restarting until there is room; free space or enlarge the disk"
+_FREE_SPACE = "this node keeps restarting until there is room; free space or enlarge the disk"
 
 
 @contextlib.contextmanager
@@ -55,7 +55,7 @@ def fatal_on_os_error(action: str, path: Path) -> Iterator[None]:
         yield
     except OSError as error:
         code = errno.errorcode.get(error.errno or 0, "unknown error")
-        next_step = _MAKE_ROOM if error.errno in NO_ROOM else _CHECK
+        next_step = _FREE_SPACE if error.errno in NO_ROOM else _CHECK
         if isinstance(error, PermissionError):
             next_step = "the node's user must own its files; quorepo doctor checks that"
         message = f"cannot {action} {str(path)!r}: {error.strerror or error} ({code}); {next_step}"
@@ -108,7 +108,7 @@ def replace_durably(path: Path, chunks: Sequence[bytes], failpoint_prefix: str) 
                 os.rename(temporary, path)
                 break
             except OSError as error:
-                # What an fsync lost of it, the next one may not tell; and it may fill the disk.
+                # A second fsync may not report what the first lost, and the file uses space.
                 with contextlib.suppress(OSError):
                     os.unlink(temporary)
                 if not make_room(error):

@@ -5,7 +5,7 @@ than its last index and term, nor the followers' progress. pysyncobj starts the 
 
 Safety rests on two rules: a replica gives one durable vote per term, and a candidate counts
 distinct voters of the configuration in force (Raft 5.2, 5.4.1). Pre-vote, sticking to a leader and
-hurrying only decide when a replica asks for votes.
+fast failover only decide when a replica asks for votes.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ log = logging.getLogger(__name__)
 
 # A follower that lost its connection to the leader asks for votes early. It waits for one more
 # heartbeat, in case only its own side of the connection broke, and then for a random time, because
-# all survivors notice at once. The next attempts hurry too, so that a split vote does not cost a
-# full timeout. After those the normal timeouts apply, because the network may just be slow.
-_HURRY_HEARTBEATS = 1.2
-_HURRY_SPREAD_S = 0.15
-_HURRIED_ATTEMPTS_MAX = 4
+# all survivors notice at once. The next attempts are early too, so that a split vote does not cost
+# a full timeout. After those the normal timeouts apply, because the network may just be slow.
+_FAST_FAILOVER_HEARTBEATS = 1.2
+_FAST_FAILOVER_JITTER_S = 0.15
+_FAST_ATTEMPTS_MAX = 4
 
 # A voter that should not lead campaigns after a silence of this many longest election timeouts.
 _LAST_RESORT_TIMEOUTS = 4.0
@@ -51,14 +51,14 @@ class Elections:
         self._own: log_pb2.Replica | None = None
         self._election_deadline = engine.now + engine.election_timeout_s()
         self._campaign: Literal["", "pre-vote won", "asked by leader"] = ""
-        self._pre_votes: set[Node] | None = None  # None: no pre-vote is going on
+        self._pre_votes: set[Node] | None = None  # None: no pre-vote is in progress
         self._votes: set[Node] = set()
         self._contact: Node | None = None  # the leader heard last
         self._contact_at = -math.inf
         self._began_at = engine.now
         self._contact_lost = False  # its connection broke, and it was not heard since
-        self._hurried_attempts = 0
-        self._may_excuse_silence = False
+        self._fast_attempts = 0
+        self._may_extend_deadline = False
         self._met_a_peer = False
 
     # ---- what a tick does
@@ -67,7 +67,7 @@ class Elections:
         """Notes that a peer has checked this replica's disk and accepted the connection."""
         self._met_a_peer = True
 
-    def _knows_itself(self) -> bool:
+    def _may_vote(self) -> bool:
         """Whether this replica may vote, for itself or for others.
 
         A replica whose disk is an old copy could vote twice in a term, and only a peer can detect
@@ -94,7 +94,7 @@ class Elections:
         the end, because its log may be the only log that can win. It then transfers the leadership.
         """
         own = self.own_replica()
-        if own is None or not own.votes or not self._knows_itself():
+        if own is None or not own.votes or not self._may_vote():
             return math.inf
         if own.may_lead:
             return self._election_deadline
@@ -159,10 +159,10 @@ class Elections:
 
     def _set_next_deadline(self) -> None:
         engine = self._engine
-        if self._contact_lost and self._hurried_attempts < _HURRIED_ATTEMPTS_MAX:
-            self._hurried_attempts += 1
-            wait_s = _HURRY_HEARTBEATS * engine.config.heartbeat_interval_s
-            wait_s += engine.rng.uniform(0.0, _HURRY_SPREAD_S)
+        if self._contact_lost and self._fast_attempts < _FAST_ATTEMPTS_MAX:
+            self._fast_attempts += 1
+            wait_s = _FAST_FAILOVER_HEARTBEATS * engine.config.heartbeat_interval_s
+            wait_s += engine.rng.uniform(0.0, _FAST_FAILOVER_JITTER_S)
             self._election_deadline = engine.now + min(wait_s, engine.config.election_timeout_s_max)
         else:
             self._election_deadline = engine.now + engine.election_timeout_s()
@@ -173,7 +173,7 @@ class Elections:
             return
         self._contact_lost = True
         if self._may_lead():
-            self._hurried_attempts = 0
+            self._fast_attempts = 0
             deadline = self._election_deadline
             self._set_next_deadline()
             self._election_deadline = min(deadline, self._election_deadline)
@@ -181,7 +181,7 @@ class Elections:
     # ---- terms
 
     def step_down(self, term: int, vote: str | None = None) -> None:
-        """Goes on as a follower of `term`, which is not below the current one (Raft 5.1).
+        """Continues as a follower of `term`, which is not below the current one (Raft 5.1).
 
         `vote` is given to that replica in the same write, when the term is a new one.
         """
@@ -200,21 +200,21 @@ class Elections:
         self._contact = node
         self._contact_at = engine.now
         self._contact_lost = False
-        self._hurried_attempts = 0
-        self._may_excuse_silence = True
+        self._fast_attempts = 0
+        self._may_extend_deadline = True
         if self._campaign == "pre-vote won":
             self._campaign = ""  # "asked by leader" stands: that leader wants to go
         self._pre_votes = None
         self._election_deadline = engine.now + engine.election_timeout_s()
 
     def note_stall(self, ended_at: float) -> None:
-        """Gives the leader time to speak after this replica's own thread stood still.
+        """Gives the leader time to send a heartbeat after this replica's own thread stalled.
 
         Disks that share a device stall together. Only once for each silence, so that a replica
         whose every sync is slow still campaigns.
         """
-        if self._may_excuse_silence and not self._contact_lost:
-            self._may_excuse_silence = False
+        if self._may_extend_deadline and not self._contact_lost:
+            self._may_extend_deadline = False
             self._election_deadline = ended_at + self._engine.election_timeout_s()
 
     def leadership_lost(self) -> None:
@@ -233,8 +233,8 @@ class Elections:
         engine = self._engine
         if message["term"] < engine.current_term:
             engine.send(node, {"type": "term_notice", "term": engine.current_term})
-        elif self._knows_itself() and not self._sticks_to_leader() and self._is_up_to_date(message):
-            # Echo the term, so that the asker can match the answer to its question.
+        elif self._may_vote() and not self._sticks_to_leader() and self._is_up_to_date(message):
+            # Echo the term, so that the sender can match the reply to its request.
             engine.send(node, {"type": "pre_vote_granted", "term": message["term"]})
 
     def _sticks_to_leader(self) -> bool:
@@ -267,7 +267,7 @@ class Elections:
         """
         engine = self._engine
         self._promises.note_term_of(node, message["term"])
-        up_to_date = self._is_up_to_date(message) and self._knows_itself()
+        up_to_date = self._is_up_to_date(message) and self._may_vote()
         if message["term"] > engine.current_term:
             self.step_down(message["term"], node.id if up_to_date else None)
         if message["term"] < engine.current_term:

@@ -261,7 +261,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         return self._SyncObj__commandsQueue.get_nowait()  # type: ignore[no-any-return]
 
     def refuse_command(self, callback: Callback, reason: int) -> None:
-        """Tells the proposer, here or on another node, that its command was certainly not
+        """Notifies the proposer, here or on another node, that its command was certainly not
         appended."""
         if not isinstance(callback, tuple):
             callback(None, reason)
@@ -316,7 +316,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         self.hooks.become_leader()
 
     def _SyncObj__sendAppendEntries(self) -> None:
-        """Sends heartbeats. pysyncobj's method does not tell probing from pipelining, sends without
+        """Sends heartbeats. pysyncobj's method mixes probing and pipelining, sends without
         limit, and pickles (S4, X2)."""
         self.hooks.send_heartbeats()
 
@@ -367,7 +367,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         return self.election_timeout_s()
 
     def _SyncObj__tryLogCompaction(self) -> None:
-        """Does nothing: Snapshots cuts the log. The original needs a pickled dump (D2, D3)."""
+        """Does nothing: Snapshots compacts the log. pysyncobj needs a pickled dump (D2, D3)."""
 
     def _refuse(self, *_: Any, **__: Any) -> NoReturn:
         """Replaces the unsafe methods that must never run. Most of them unpickle (X1, X2) or change

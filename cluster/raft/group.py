@@ -12,11 +12,11 @@ of its constructor, so it can call only parts that stand above it in this table.
     elections    election deadline, votes, stepping down    promises
     replication  leader: each follower's progress           elections
     membership   voters, learners, replicas that leave      replication
-    appending    follower: taking entries, its answers      elections, membership
+    appending    follower: taking entries, its replies      elections, membership
     reads        linearizable reads that wait               elections, replication
     commands     proposals, handing entries to apply        log_time, replication, membership,
                                                             reads
-    snapshots    cutting the log, installing a snapshot     elections, membership, appending,
+    snapshots    log compaction,  installing a snapshot     elections, membership, appending,
                                                             reads, commands
 
 `commands` is in cluster/raft/proposing.py, and `membership` in cluster/raft/reconfiguration.py.
@@ -167,7 +167,7 @@ class RaftGroup:
             hand_over=self.commands.hand_over,
             take_commands=self.commands.take_commands,
         )
-        self.has_read_news = False  # `serve_reads` or a turn has to follow
+        self.has_read_work = False  # `serve_reads` or a turn has to follow
         self.successor_ranks: Mapping[str, int] = {}
         self._connection_changes = 0
         self._transfer: Transfer | None = None
@@ -182,16 +182,20 @@ class RaftGroup:
     def receive(self, node: Node, message: Message, now: float) -> bool:
         """Handles a peer's decoded message. Returns whether a turn has to follow."""
         self.engine.now = now
-        # Remove the clock, so that `repeats_itself` can compare whole answers.
+        # Remove the clock, so that `handle_unchanged_reply` can compare whole replies.
         self.log_time.note_clock(node, message.pop("clock_ms", 0))
-        if message["type"] == "append_reply" and self.replication.repeats_itself(node, message):
+        if message["type"] == "append_reply" and self.replication.handle_unchanged_reply(
+            node, message
+        ):
             return False
-        if message["type"] == "append_entries" and self.appending.answers_at_once(node, message):
+        if message["type"] == "append_entries" and self.appending.handle_idle_heartbeat(
+            node, message
+        ):
             self._set_due()  # the next election is later now
             return False
         is_read = message["type"] in _READ_MESSAGES and message["term"] == self.engine.current_term
         self._dispatch(node, message)
-        self.has_read_news |= is_read
+        self.has_read_work |= is_read
         return not is_read
 
     def _dispatch(self, node: Node, message: Message) -> None:
@@ -233,7 +237,7 @@ class RaftGroup:
     def submit_read(self, read: Read) -> None:
         """Queues a linearizable read of this node; `serve_reads` or a turn has to follow."""
         self.reads.submit_read(read)
-        self.has_read_news = True
+        self.has_read_work = True
 
     def peer_connected(self, node: Node, now: float) -> None:
         self.engine.now = now
@@ -259,7 +263,7 @@ class RaftGroup:
 
     # ---- one turn
 
-    def only_beats(self, now: float) -> bool:
+    def send_idle_heartbeats(self, now: float) -> bool:
         """Sends a leader's heartbeats if nothing else is due; returns False if a turn is needed.
 
         The host calls this only if nothing has happened to the group since its last turn.
@@ -270,7 +274,7 @@ class RaftGroup:
             or now >= self._more_due_at
             or engine.commit_index < self.log.last_index
             or self._transfer is not None
-            or self.membership.is_letting_go()
+            or self.membership.has_leaving_replicas()
         ):
             return False
         engine.now = now
@@ -284,7 +288,7 @@ class RaftGroup:
         """Advances the waiting reads without a full turn, for a group that has had only reads since
         its last turn. Under load, that replaces half of all turns."""
         self.engine.now = now
-        self._send_news()
+        self._send_pending()
         self._hand_over()
 
     def turn(self, now: float) -> None:
@@ -293,9 +297,9 @@ class RaftGroup:
         engine.now = now
         engine.deadlines.expire(now)
         self._note_leadership()
-        self.appending.look_for_packs()
+        self.appending.check_packs()
         self._advance_transfer()
-        self.membership.let_go()
+        self.membership.forget_removed()
         self.elections.decide_election()
         engine.present_decisions()
         term = engine.current_term
@@ -304,18 +308,18 @@ class RaftGroup:
             self.elections.note_election()
         engine.history.commit(engine.commit_index)
         self._note_leadership()
-        self._send_news()
+        self._send_pending()
 
-    def _send_news(self) -> None:
-        self.has_read_news = False
+    def _send_pending(self) -> None:
+        self.has_read_work = False
         self.reads.advance_reads()
         if self.engine.is_leader:
             self.replication.replicate()
 
     def after_sync(self, now: float) -> None:
-        """Sends the answers and hands over the entries that waited for the journal's sync."""
+        """Sends the replies and hands over the entries that waited for the journal's sync."""
         self.engine.now = now
-        self.appending.release_answers()
+        self.appending.send_replies()
         self._hand_over()
 
     def _hand_over(self) -> None:
@@ -335,7 +339,7 @@ class RaftGroup:
             self.commands.has_more_commands
             or (engine.is_leader and self.replication.has_more_to_send)
             or self.commands.has_more_to_hand_over()
-            # A sole voter gets no answers: it needs another turn to commit what it just synced.
+            # A sole voter gets no replies: it needs another turn to commit what it just synced.
             or (
                 engine.is_leader
                 and not engine.other_voters
@@ -355,7 +359,7 @@ class RaftGroup:
     # ---- leadership
 
     def _become_leader(self) -> None:
-        """Takes office after a majority has voted. Committing the new no-op also commits the
+        """Becomes leader after a majority has voted. Committing the new no-op also commits the
         entries of earlier terms (Raft 5.2, 5.4.2, 8)."""
         engine = self.engine
         own = self.elections.own_replica()
@@ -385,7 +389,7 @@ class RaftGroup:
             self.commands.leaving = False
 
     def _note_leadership(self) -> None:
-        """Tells waiting proposals, reads and callers when the leader or the term has changed."""
+        """Notifies waiting proposals, reads and callers when the leader or the term has changed."""
         engine = self.engine
         leadership = (engine.leader, engine.current_term)
         if leadership != self._leadership_seen:
@@ -492,7 +496,7 @@ class RaftGroup:
                     else progress is not None and progress.flow is Flow.SNAPSHOT,
                 )
             )
-        # A replica that is cut off cannot know whether its leader still leads.
+        # A replica that is partitioned cannot know whether its leader still leads.
         reachable = engine.leader == engine.me or engine.leader in engine.connected
         leader = engine.leader if reachable else None
         return GroupStatus(

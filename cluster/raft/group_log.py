@@ -18,7 +18,7 @@ from quorepo.storage.errors import FatalError
 # What pysyncobj puts into an empty log: its NO_OP command, at index 1, of term 0.
 FOUNDING_ENTRY: LogEntry = (FIRST_ENTRY, 1, 0)
 
-_JOURNAL_LOGS = 8  # the journal is too long with more than so many times what a cut leaves of a log
+_JOURNAL_LOGS = 8  # the journal is too long above this many times the size of a compacted log
 
 
 class GroupLog:
@@ -138,17 +138,17 @@ class GroupLog:
         """Returns the first index of the longest log suffix that fits in `bytes_max` and, if
         `holds_back` is true, frees the old segments."""
         first = self._journal.first_within(self._group, bytes_max)
-        return max(first, self._first_let_go(bytes_max))
+        return max(first, self._first_to_keep(bytes_max))
 
     def exceeds(self, start: int, bytes_max: int) -> bool:
         """Whether the entries from `start` on take more than `bytes_max`."""
         return self._journal.exceeds(self._group, start, bytes_max)
 
     def holds_back(self, bytes_max: int) -> bool:
-        """Returns whether this log should be cut to `bytes_max`, so that old segments can go."""
-        return self._first_let_go(bytes_max) > self.first_index
+        """Returns whether this log should be compacted to `bytes_max`, to free old segments."""
+        return self._first_to_keep(bytes_max) > self.first_index
 
-    def _first_let_go(self, bytes_max: int) -> int:
+    def _first_to_keep(self, bytes_max: int) -> int:
         journal_bytes, _ = self._journal.extent()
         too_long = journal_bytes > _JOURNAL_LOGS * bytes_max
         return self._journal.first_copied(self._group) if too_long else self.first_index

@@ -5,7 +5,7 @@ journal for all groups, what may leave only after it), the published status. Mus
 command means, where packs lie, or how messages travel.
 
 Nothing in a step blocks but the journal's sync. Whatever it raises ends the process through
-`on_fatal`: after a failed write, or in a state that the rules exclude, going on could lose or
+`on_fatal`: after a failed write, or in a state that the rules exclude, continuing could lose or
 invent data.
 """
 
@@ -86,14 +86,14 @@ class RaftHost:
         Args:
             votes_dir: the folder of the vote files; made durable by its owner.
             on_fatal: called once, on the Raft thread, when the process must end.
-            clock_ms: Unix time in ms: this node's word on what time entries get (log_time.py).
+            clock_ms: this node's Unix time in ms, one input of an entry's time (log_time.py).
             monotonic: seconds, for every timeout.
             open_log: in place of a GroupLog over `journal` and a vote file in `votes_dir`.
-            space: how much room the disk has; None: always enough.
-            snapshots: told when this node needs a snapshot.
+            space: whether disk space is low; None: never.
+            snapshots: notified when this node needs a snapshot.
 
         Raises:
-            FatalError: a log, a vote file and a state that are not of one another.
+            FatalError: a log, a vote file and a state that do not belong together.
         """
         self._replica_id = replica_id
         self._journal = journal
@@ -140,7 +140,7 @@ class RaftHost:
         self._thread.start()
 
     def stop(self) -> None:
-        """Ends the thread, and every wait with the outcome known then. Safe to repeat."""
+        """Ends the thread, and every wait with the outcome known then. Idempotent."""
         self._inbox.stop()
         if self._thread.is_alive() and threading.current_thread() is not self._thread:
             self._thread.join()
@@ -148,7 +148,7 @@ class RaftHost:
 
     def _run(self) -> None:
         try:
-            while self._inbox.rest(self.step()):
+            while self._inbox.wait(self.step()):
                 pass
         except BaseException as error:
             log.critical("the raft thread failed", exc_info=True)
@@ -171,7 +171,7 @@ class RaftHost:
         for group in due:
             self._groups[group].turn(now)
         for raft in self._groups.values():
-            if raft.has_read_news:
+            if raft.has_read_work:
                 raft.serve_reads(now)
         # Followers write what they are sent while this node's own write is under way
         # (dissertation, 10.2.1).
@@ -182,7 +182,7 @@ class RaftHost:
         for group in due:
             self._groups[group].after_sync(now)
         self._flush()
-        self._tell_transport()
+        self._update_transport()
         self._status.publish(due, now)
         if (ended_at := self._monotonic()) - now > self._config.election_timeout_s_min / 2:
             log.info("slow raft step", extra={"fields": {"seconds": round(ended_at - now, 3)}})
@@ -196,7 +196,7 @@ class RaftHost:
         return [
             number
             for number, group in self._groups.items()
-            if number in touched or (group.due_at <= now and not group.only_beats(now))
+            if number in touched or (group.due_at <= now and not group.send_idle_heartbeats(now))
         ]
 
     def _next_wake(self, now: float) -> float:
@@ -237,11 +237,11 @@ class RaftHost:
         self._inbox.release(connection)
 
     def peer_connected(self, replica_id: str) -> None:
-        """Tells the groups that messages can now reach this replica. Thread-safe."""
+        """Notifies the groups that messages can now reach this replica. Thread-safe."""
         self._inbox.post(self._on_connected, replica_id)
 
     def peer_disconnected(self, replica_id: str) -> None:
-        """Tells the groups that a connection and its messages in flight are lost. Thread-safe."""
+        """Reports that a connection and its messages in flight are lost. Thread-safe."""
         self._inbox.post(self._on_disconnected, replica_id)
 
     def _on_connected(self, replica_id: str) -> None:
@@ -265,7 +265,7 @@ class RaftHost:
         for replica_id, messages in sorted(outbox.items()):
             self._transport.send(replica_id, messages)
 
-    def _tell_transport(self) -> None:
+    def _update_transport(self) -> None:
         version = sum(group.membership.configuration_version for group in self._groups.values())
         if version == self._configuration_version:
             return
@@ -385,7 +385,7 @@ class RaftHost:
     # ---- reports from apply and from the pack gate
 
     def applied(self, group: int, up_to_index: int, results: Mapping[int, Any]) -> None:
-        """Tells the group that the entries up to `up_to_index` are applied. Thread-safe."""
+        """Notifies the group that the entries up to `up_to_index` are applied. Thread-safe."""
 
         def run() -> None:
             self._touched.add(group)
@@ -394,19 +394,19 @@ class RaftHost:
         self._inbox.post(run)
 
     def packs_arrived(self, group: int) -> None:
-        """Tells the group that packs which it waited for have arrived. Thread-safe."""
+        """Notifies the group that packs which it waited for have arrived. Thread-safe."""
 
         def run() -> None:
             self._touched.add(group)
-            self._groups[group].appending.look_for_packs(arrived=True)
+            self._groups[group].appending.check_packs(arrived=True)
 
         self._inbox.post(run)
 
     def space_changed(self) -> None:
-        """Wakes all groups because the disk has become full, or has room again. Thread-safe."""
+        """Wakes all groups because the disk has become full, or has space again. Thread-safe."""
         self._inbox.post(lambda: self._touched.update(self._groups))
 
-    # ---- upkeep: what must happen on the Raft thread, between two turns
+    # ---- maintenance: what must happen on the Raft thread, between two turns
 
     def run_on(self, group: int, action: Callable[[RaftGroup], T]) -> Future[T]:
         """Runs `action` while nothing else happens to the group. Thread-safe.
@@ -414,14 +414,14 @@ class RaftHost:
         It must be quick. The future raises Unavailable when the host stops before; an exception of
         `action` ends the process.
         """
-        errand: Wait[T] = Wait()
+        wait: Wait[T] = Wait()
 
         def run() -> None:
             self._touched.add(group)
-            errand.future.set_result(action(self._groups[group]))
+            wait.future.set_result(action(self._groups[group]))
 
-        self._inbox.post(run, waiter=errand)
-        return errand.future
+        self._inbox.post(run, waiter=wait)
+        return wait.future
 
     def extents(self) -> Future[dict[int, LogExtent]]:
         """How long the log of each group and the whole journal are. Thread-safe."""
@@ -447,9 +447,9 @@ def _refused(reason: str) -> Future[Proposal]:
 
 
 class Inbox:
-    """The queue of work for the Raft thread, which sleeps in `rest` until work arrives.
+    """The queue of work for the Raft thread, which sleeps in `wait` until work arrives.
 
-    Only the Raft thread calls `take` and `rest`; the other methods are thread-safe.
+    Only the Raft thread calls `take` and `wait`; the other methods are thread-safe.
     """
 
     def __init__(self) -> None:
@@ -458,7 +458,7 @@ class Inbox:
         ] = collections.deque()
         self._lock = threading.Lock()
         self._poller: Poller | None = None  # while there is a thread
-        self._resting = False  # the thread is in the poller, or on its way, with nothing to do
+        self._waiting = False  # the thread is in the poller, or on its way, with nothing to do
         self._stopping = False
         self._ended = False
 
@@ -492,20 +492,20 @@ class Inbox:
             action, arguments, _ = self.work.popleft()
             action(*arguments)
 
-    def rest(self, timeout_s: float) -> bool:
+    def wait(self, timeout_s: float) -> bool:
         """Waits for work and serves ready connections. Returns False if the thread must end."""
         with self._lock:
             if self._stopping:
                 return False
-            self._resting = not self.work
+            self._waiting = not self.work
         # Connections are served under any load too.
-        ready = self._served().wait(timeout_s if self._resting else 0)
-        self._resting = False  # first, so that work from a connection causes no wake-up
+        ready = self._served().wait(timeout_s if self._waiting else 0)
+        self._waiting = False  # first, so that work from a connection causes no wake-up
         self._served().serve(ready)
         return True
 
     def stop(self) -> None:
-        """Ends the `rest` that is under way, or else the next one."""
+        """Ends the `wait` that is under way, or else the next one."""
         with self._lock:
             self._stopping = True
             self._wake()
@@ -531,8 +531,8 @@ class Inbox:
         return self._poller
 
     def _wake(self) -> None:
-        if self._resting and self._poller is not None:
-            self._resting = False
+        if self._waiting and self._poller is not None:
+            self._waiting = False
             self._poller.wake()
 
 

@@ -186,7 +186,7 @@ class PackGate(Protocol):
 
 
 class DiskSpace(Protocol):
-    """Tells whether this node's disk is low or full.
+    """Reports whether this node's disk is low or full.
 
     The Raft thread calls its methods, so they must return quickly.
     """

@@ -301,10 +301,10 @@ class Journal:
         self.free_segment()
 
     def restart_at(self, group: int, index: int, term: int, data: bytes) -> None:
-        """Removes all entries of `group` and begins anew with one; durable on return.
+        """Removes all entries of `group` and restarts its log with one; durable on return.
 
         A crash leaves the old log, an empty log, or the new log. The caller must keep its own
-        record, so that it can repeat the call.
+        record, so that it can retry the call.
         """
         self._check_usable()
         log = self._log(group)
@@ -330,7 +330,7 @@ class Journal:
         return self._logs.get(group, _EMPTY).exceeds(start, bytes_max)
 
     def first_copied(self, group: int) -> int:
-        """Returns the index at which to cut a non-empty log, so that the oldest segment can go."""
+        """Returns the index at which to compact a non-empty log, to free the oldest segment."""
         log, oldest = self._logs[group], min(self._segments)
         is_old = log.segment_of(log.first_index) == oldest != self._writer.segment.header.number
         return self._moved_from(log) if is_old else log.first_index
@@ -378,7 +378,7 @@ class Journal:
         """Leaves the current segment, all of which is synced, and begins the next."""
         number = self._writer.segment.header.number + 1
         with self._ends_journal():
-            length = self._writer.trim()  # the next header tells it
+            length = self._writer.trim()  # the next header records it
             segment, size = create_segment(self._directory, number, length, self._logs, ROLL)
             self._segments[number] = segment
             self._writer.open(segment, size, 0)
@@ -404,7 +404,7 @@ class Journal:
         `index`, so that `free_segment` removes those segments. Does nothing while the log still has
         such entries.
 
-        Returns the logs that are too long to be copied out, each with the index to cut it at.
+        Returns the logs that are too long to be copied out, each with the index to compact it at.
         """
         self._check_usable()
 
@@ -506,7 +506,7 @@ class SegmentWriter:
 
     Syncing a file that has grown costs the file system an extra transaction, which takes twice
     as long as the data. So a batch that reaches the end of the file adds zeros, and later batches
-    overwrite them. `trim` cuts the remaining zeros before anything depends on the length.
+    overwrite them. `trim` removes the remaining zeros before anything depends on the length.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Tells a lagging replica which scopes the committed entries that it lacks will change.
+"""Lists for a lagging replica the scopes that its missing committed entries change.
 
 Every other scope is already as it will be after those entries, so its readers need not wait for
 them. Committed entries never change, so a list stays true whoever leads later. Must not know what a

@@ -105,7 +105,7 @@ class LogIndex:
         return index
 
     def exceeds(self, start: int, bytes_max: int) -> bool:
-        """Whether the entries from `start` on exceed `bytes_max`. Looks at no earlier entry."""
+        """Whether the entries from `start` on exceed `bytes_max`. Reads no earlier entry."""
         sizes = itertools.islice(reversed(self._sizes), max(0, self.last_index + 1 - start))
         return any(total > bytes_max for total in itertools.accumulate(sizes))
 

@@ -125,7 +125,7 @@ class Commands:
     # ---- taking commands
 
     def submit(self, attempt: Attempt, payload: bytes, *, configuration: bool = False) -> None:
-        """Queues a proposal of this node; its verdict comes through the attempt."""
+        """Queues a proposal of this node; its outcome comes through the attempt."""
         self._engine.deadlines.add(attempt)
         self._engine.queue_command(CONFIGURATION if configuration else COMMAND, payload, attempt)
 
@@ -230,7 +230,7 @@ class Commands:
     # ---- forwarding
 
     def _forward(self, leader: Node, payload: bytes, attempt: Attempt) -> None:
-        """Forwards a command to the leader. The request id is random, because pysyncobj's counter
+        """Forwards a command to the leader. The forward id is random, because pysyncobj's counter
         matched stale answers after a restart (S6)."""
         engine = self._engine
         if log.isEnabledFor(logging.DEBUG):
@@ -282,7 +282,7 @@ class Commands:
         self._waiting[index].append((term, attempt))
 
     def forget_attempt(self, attempt: Attempt) -> None:
-        """Removes an attempt that has its verdict from the tables."""
+        """Removes an attempt that has its outcome from the tables."""
         if attempt.forward_id is not None:
             self._forwarded.pop(attempt.forward_id, None)
         if attempt.index is not None and attempt.index in self._waiting:
@@ -315,12 +315,12 @@ class Commands:
         end = min(engine.commit_index, engine.log.durable_index)
         bytes_left = _HANDED_OVER_BYTES_PER_TURN_MAX
         while (start := engine.handed_over + 1) <= end and bytes_left > 0:
-            room = engine.config.apply_backlog_max - len(self._handed)
-            bytes_room = engine.config.apply_backlog_bytes_max - self._handed_bytes
-            if room <= 0 or bytes_room <= 0:
+            free_entries = engine.config.apply_backlog_max - len(self._handed)
+            free_bytes = engine.config.apply_backlog_bytes_max - self._handed_bytes
+            if free_entries <= 0 or free_bytes <= 0:
                 return  # `applied` comes back here
             records = engine.log.read(
-                start, min(end, engine.handed_over + room) + 1, min(bytes_left, bytes_room)
+                start, min(end, engine.handed_over + free_entries) + 1, min(bytes_left, free_bytes)
             )
             if not records:
                 raise FatalError(f"group {engine.group}: committed entry {start} is not in the log")
@@ -353,10 +353,12 @@ class Commands:
         engine = self._engine
         if engine.handed_over >= engine.commit_index or engine.now < self.hand_over_at < math.inf:
             return False
-        room = len(self._handed) < engine.config.apply_backlog_max
-        room = room and self._handed_bytes < engine.config.apply_backlog_bytes_max
-        room = room and not engine.installing
-        return room and engine.handed_over < min(engine.commit_index, engine.log.durable_index)
+        return (
+            len(self._handed) < engine.config.apply_backlog_max
+            and self._handed_bytes < engine.config.apply_backlog_bytes_max
+            and not engine.installing
+            and engine.handed_over < min(engine.commit_index, engine.log.durable_index)
+        )
 
     def note_applied(self, up_to_index: int, results: Mapping[int, Any]) -> None:
         """Records that the entries up to `up_to_index` are applied; resolves their proposals."""

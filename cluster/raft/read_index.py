@@ -13,13 +13,13 @@ of a leader after the read arrived, and that leader was still the leader then:
    had committed anything when the index was taken;
 3. the replica that was asked waits until its own state has applied that far.
 
-A replica sends its own term with its question. A question from a voter in the leader's term counts
-as that voter's confirmation, but only for the reads that wait for this question, because they began
+A replica sends its own term with its request. A request from a voter in the leader's term counts
+as that voter's confirmation, but only for the reads that wait for this request, because they began
 before it was sent. With three voters, the leader then needs no further message.
 
 Safety depends on no clock: reads on a paused leader wait, and are never stale. All waiting reads
 share one round, and a confirmed round also answers all older rounds. Reads change nothing, so a
-replica repeats a question that gets no answer, and takes the first answer however late it comes. A
+replica retries a request that gets no answer, and takes the first answer however late it comes. A
 round first asks only enough voters for a majority, and asks all voters if those are slow.
 
 A partial read does not wait for entries that the replica's log lacks. It ends with the scopes that
@@ -47,12 +47,12 @@ from quorepo.cluster.raft.messages import (
 )
 from quorepo.cluster.raft.replication import Replication
 
-# A leader queues at most this many questions of other replicas, and refuses the rest.
-_QUESTIONS_MAX = 4096
+# A leader queues at most this many requests of other replicas, and refuses the rest.
+_REQUESTS_MAX = 4096
 # A leader begins no new round while this many are open.
 _ROUNDS_MAX = 1024
 # A round that is still open after this time asks all voters.
-_FEW_ASKED_S = 0.02
+_PING_ALL_AFTER_S = 0.02
 _SILENT_HEARTBEATS = 2.5
 
 
@@ -95,7 +95,7 @@ class Reads:
 
 
 @dataclasses.dataclass(slots=True)
-class Question:
+class ReadRequest:
     """A request for the read index, made for the local `reads` or by the remote replica `node`.
 
     `confirms` is true if `node` asked in the leader's current term. The request then counts as that
@@ -110,12 +110,12 @@ class Question:
 
 
 @dataclasses.dataclass(slots=True)
-class Asked:
-    """A question that this replica has sent to the leader."""
+class SentRequest:
+    """A request that this replica has sent to the leader."""
 
     reads: list[Read]
     changes_after: int
-    repeat_at: float = math.inf
+    retry_at: float = math.inf
 
 
 @dataclasses.dataclass(slots=True)
@@ -123,8 +123,8 @@ class Round:
     """One round of pings in which a leader confirms its leadership, to serve waiting reads."""
 
     index: int  # the commit index when it began
-    ask_all_at: float
-    questions: list[Question]
+    ping_all_at: float
+    requests: list[ReadRequest]
     confirmed: set[Node]
 
 
@@ -137,11 +137,11 @@ class ReadIndex:
         self._replication = replication
         self._new_reads: list[Read] = []
         self._new_reads_at = -math.inf  # not to be asked before
-        self._asked: dict[int, Asked] = {}  # by id
-        self._told_index = 0  # the highest read index that a leader gave
+        self._sent: dict[int, SentRequest] = {}  # by id
+        self._highest_read_index = 0  # that any leader has returned
         self._lacked = LackedChanges(engine)
         self._quick: set[Node] = set()  # leader: the voters that confirmed the last round
-        self._questions: list[Question] = []  # leader: not yet in a round
+        self._requests: list[ReadRequest] = []  # leader: not yet in a round
         self._rounds: collections.OrderedDict[int, Round] = collections.OrderedDict()
         self._last_round = 0
         self._unapplied: list[tuple[int, int, Read]] = []  # heap by index
@@ -153,7 +153,7 @@ class ReadIndex:
 
     def has_reads(self) -> bool:
         """Whether a read waits for this replica's state, or soon will."""
-        return bool(self._new_reads or self._asked or self._unapplied)
+        return bool(self._new_reads or self._sent or self._unapplied)
 
     def reads_wake_at(self) -> float:
         """Returns when the next timer of `advance_reads` is due; infinite if there is none."""
@@ -161,9 +161,9 @@ class ReadIndex:
         if self._new_reads and not self._engine.is_leader and self._can_ask_leader():
             wake_at = self._new_reads_at
         if self._rounds:
-            wake_at = min(wake_at, *(round_.ask_all_at for round_ in self._rounds.values()))
-        if self._asked:
-            wake_at = min(wake_at, *(asked.repeat_at for asked in self._asked.values()))
+            wake_at = min(wake_at, *(round_.ping_all_at for round_ in self._rounds.values()))
+        if self._sent:
+            wake_at = min(wake_at, *(sent.retry_at for sent in self._sent.values()))
         return wake_at
 
     def _can_ask_leader(self) -> bool:
@@ -181,67 +181,68 @@ class ReadIndex:
 
     def _ask_leader(self) -> None:
         engine = self._engine
-        self._ask_again_unanswered()
+        self._retry_unanswered()
         reads = [read for read in self._new_reads if not read.done]
         self._new_reads = reads
         if not reads or engine.now < self._new_reads_at or not self._can_ask_leader():
             return
         # Random, because a counter would match answers from before a restart (S6).
         read_id = engine.rng.getrandbits(64)
-        wants_list = self._told_index > engine.log.last_index and any(r.partial for r in reads)
-        asked = Asked(reads, max(1, self._lacked.known_up_to) if wants_list else 0)
-        if self._send_question(read_id, asked):
-            self._asked[read_id] = asked
+        is_behind = self._highest_read_index > engine.log.last_index
+        wants_list = is_behind and any(read.partial for read in reads)
+        sent = SentRequest(reads, max(1, self._lacked.known_up_to) if wants_list else 0)
+        if self._send_request(read_id, sent):
+            self._sent[read_id] = sent
             self._new_reads = []
 
-    def _send_question(self, read_id: int, asked: Asked) -> bool:
+    def _send_request(self, read_id: int, sent: SentRequest) -> bool:
         engine = self._engine
-        asked.repeat_at = engine.now + engine.config.election_timeout_s_min
+        sent.retry_at = engine.now + engine.config.election_timeout_s_min
         if engine.leader is None:
             return False
         request: ReadIndexRequest = {
             "type": "read_index_request",
             "term": engine.current_term,
             "read_id": read_id,
-            "changes_after": asked.changes_after,
+            "changes_after": sent.changes_after,
         }
         return engine.send(engine.leader, request)
 
-    def _ask_again_unanswered(self) -> None:
-        """Repeats each question that has had no answer for an election timeout.
+    def _retry_unanswered(self) -> None:
+        """Retries each request that has had no answer for an election timeout.
 
         It keeps its id, so that a late answer counts. For the same reason no newer read joins it.
         """
-        for read_id, asked in list(self._asked.items()):
-            if asked.repeat_at > self._engine.now:
+        for read_id, sent in list(self._sent.items()):
+            if sent.retry_at > self._engine.now:
                 continue
-            if all(read.done for read in asked.reads):
-                del self._asked[read_id]
+            if all(read.done for read in sent.reads):
+                del self._sent[read_id]
             else:
-                self._send_question(read_id, asked)
+                self._send_request(read_id, sent)
 
     def reads_unanswered(self) -> None:
-        """Requeues the asked reads, because the leader changed or its connection broke."""
-        for asked in self._asked.values():
-            self._new_reads.extend(asked.reads)
-        self._asked.clear()
+        """Requeues the unanswered reads, because the leader changed or its connection broke."""
+        for sent in self._sent.values():
+            self._new_reads.extend(sent.reads)
+        self._sent.clear()
         self._new_reads_at = -math.inf
 
     def on_read_index_reply(self, node: Node, message: ReadIndexReply) -> None:
-        asked = self._asked.pop(message["read_id"], None)
-        if asked is None:
+        sent = self._sent.pop(message["read_id"], None)
+        if sent is None:
             return
         if not (index := message["index"]):
             # The asked replica refused. Wait for a heartbeat, which names the current leader.
-            self._new_reads.extend(asked.reads)
+            self._new_reads.extend(sent.reads)
             self._new_reads_at = self._engine.now + self._engine.config.heartbeat_interval_s
             return
-        self._told_index = max(self._told_index, index)
+        self._highest_read_index = max(self._highest_read_index, index)
         self._lacked.add(message["changes"], message["changes_up_to"])
         if index > self._engine.log.last_index:
-            can_list = not asked.changes_after or message["changes_up_to"]
-            self._end_partial(asked.reads, index, can_list=bool(can_list))
-        self._wait_until_applied(asked.reads, index)
+            can_list = not sent.changes_after or message["changes_up_to"]
+            self._end_partial(sent.reads, index, can_list=bool(can_list))
+        self._wait_until_applied(sent.reads, index)
 
     def _end_partial(self, reads: Iterable[Read], index: int, *, can_list: bool) -> None:
         """Resolves the partial reads although this log lacks `index`, or requeues them to ask the
@@ -257,36 +258,36 @@ class ReadIndex:
 
     def on_read_index_request(self, node: Node, message: ReadIndexRequest) -> None:
         confirms = message["term"] == self._engine.current_term
-        question = Question([], node, message["read_id"], confirms, message["changes_after"])
-        if self._engine.is_leader and len(self._questions) < _QUESTIONS_MAX:
-            self._questions.append(question)
+        request = ReadRequest([], node, message["read_id"], confirms, message["changes_after"])
+        if self._engine.is_leader and len(self._requests) < _REQUESTS_MAX:
+            self._requests.append(request)
         else:
-            self._answer_question(question, 0)
+            self._answer_request(request, 0)
 
     def _begin_round(self) -> None:
         engine = self._engine
         reads = [read for read in self._new_reads if not read.done]
         self._new_reads = []
         if reads:
-            self._questions.append(Question(reads))
-        self._ask_all_voters()
+            self._requests.append(ReadRequest(reads))
+        self._ping_all_voters()
         no_op_index = engine.no_op_index
-        if not self._questions or no_op_index is None or engine.commit_index < no_op_index:
+        if not self._requests or no_op_index is None or engine.commit_index < no_op_index:
             return
         if len(self._rounds) >= _ROUNDS_MAX:
             return
         self._last_round += 1
         self._rounds[self._last_round] = Round(
-            engine.commit_index, engine.now + _FEW_ASKED_S, self._questions, {engine.me}
+            engine.commit_index, engine.now + _PING_ALL_AFTER_S, self._requests, {engine.me}
         )
-        self._questions = []
+        self._requests = []
         self._confirm(self._last_round)
         if self._last_round in self._rounds:
-            self._ask_voters(self._likely_voters()[: (len(engine.other_voters) + 1) // 2])
+            self._ping_voters(self._likely_voters()[: (len(engine.other_voters) + 1) // 2])
 
     def _likely_voters(self) -> list[Node]:
         """The connected voters, recently heard and quick ones first. Otherwise the order is the
-        same in all groups, so that the questions of a node's groups travel together."""
+        same in all groups, so that the requests of a node's groups travel together."""
         engine = self._engine
         silent_since = engine.now - _SILENT_HEARTBEATS * engine.config.heartbeat_interval_s
         return sorted(
@@ -298,7 +299,7 @@ class ReadIndex:
             ),
         )
 
-    def _ask_voters(self, nodes: Iterable[Node]) -> None:
+    def _ping_voters(self, nodes: Iterable[Node]) -> None:
         for node in nodes:
             ping: LeadershipPing = {
                 "type": "leadership_ping",
@@ -307,14 +308,14 @@ class ReadIndex:
             }
             self._engine.send(node, ping)
 
-    def _ask_all_voters(self) -> None:
-        """Asks all voters if a round is late. Nothing else repeats a question that was lost."""
+    def _ping_all_voters(self) -> None:
+        """Asks all voters if a round is late. Nothing else retries a request that was lost."""
         engine = self._engine
-        late = [round_ for round_ in self._rounds.values() if engine.now >= round_.ask_all_at]
+        late = [round_ for round_ in self._rounds.values() if engine.now >= round_.ping_all_at]
         if late:
-            self._ask_voters(sorted(engine.other_voters, key=str))
+            self._ping_voters(sorted(engine.other_voters, key=str))
         for round_ in late:
-            round_.ask_all_at = engine.now + engine.config.heartbeat_interval_s
+            round_.ping_all_at = engine.now + engine.config.heartbeat_interval_s
 
     def on_leadership_ping(self, node: Node, message: LeadershipPing) -> None:
         engine = self._engine
@@ -354,50 +355,50 @@ class ReadIndex:
             self._quick = self._rounds[confirmed[-1]].confirmed
             for key in [key for key in self._rounds if key <= confirmed[-1]]:
                 round_ = self._rounds.pop(key)
-                for question in round_.questions:
-                    self._answer_question(question, round_.index)
+                for request in round_.requests:
+                    self._answer_request(request, round_.index)
         for key in [key for key in self._rounds if key <= number]:
             self._answer_confirming(self._rounds[key])
-            if not self._rounds[key].questions:
+            if not self._rounds[key].requests:
                 del self._rounds[key]
 
     def _answer_confirming(self, round_: Round) -> None:
-        """Answers each question whose sender completes the round's majority."""
+        """Answers each request whose sender completes the round's majority."""
         left = []
-        for question in round_.questions:
-            asker = {question.node} if question.node is not None and question.confirms else set()
-            if asker and self._engine.is_majority(round_.confirmed | asker):
-                self._answer_question(question, round_.index)
+        for request in round_.requests:
+            sender = {request.node} if request.node is not None and request.confirms else set()
+            if sender and self._engine.is_majority(round_.confirmed | sender):
+                self._answer_request(request, round_.index)
             else:
-                left.append(question)
-        round_.questions = left
+                left.append(request)
+        round_.requests = left
 
-    def _answer_question(self, question: Question, index: int) -> None:
-        if question.node is not None:
-            self._replication.note_awaited(question.node, index)
-            changes, up_to = list_changes(self._engine, question.changes_after, index)
+    def _answer_request(self, request: ReadRequest, index: int) -> None:
+        if request.node is not None:
+            self._replication.note_awaited(request.node, index)
+            changes, up_to = list_changes(self._engine, request.changes_after, index)
             reply: ReadIndexReply = {
                 "type": "read_index_reply",
                 "term": self._engine.current_term,
-                "read_id": question.read_id,
+                "read_id": request.read_id,
                 "index": index,
                 "changes": changes,
                 "changes_up_to": up_to,
             }
-            self._engine.send(question.node, reply)
+            self._engine.send(request.node, reply)
         elif index:
-            self._wait_until_applied(question.reads, index)
+            self._wait_until_applied(request.reads, index)
         else:
-            self._new_reads.extend(question.reads)
+            self._new_reads.extend(request.reads)
 
     def reads_of_lost_leadership(self) -> None:
-        """Refuses all open questions, because this replica has stopped leading."""
-        questions = [q for round_ in self._rounds.values() for q in round_.questions]
-        questions += self._questions
+        """Refuses all open requests, because this replica has stopped leading."""
+        requests = [request for round_ in self._rounds.values() for request in round_.requests]
+        requests += self._requests
         self._rounds.clear()
-        self._questions = []
-        for question in questions:
-            self._answer_question(question, 0)
+        self._requests = []
+        for request in requests:
+            self._answer_request(request, 0)
 
     # ---- this replica's state
 

@@ -23,7 +23,7 @@ _SCAN_BYTES = 1024 * 1024  # of the log read at a time when a group starts
 
 # A removed replica gets the log for at most this long, until it has the entry that removes it.
 # Without that entry it would ask for votes for ever.
-_FAREWELL_S = 5.0
+_LEAVING_TIMEOUT_S = 5.0
 
 # A learner may become a voter when it lacks no more entries than this: it is counted from then on.
 PROMOTION_LAG_ENTRIES_MAX = 256
@@ -84,7 +84,7 @@ class Membership:
         if engine.is_leader:
             for node in removed.keys() - self._replicas.keys():
                 if node in engine.connected:
-                    until = engine.now + _FAREWELL_S
+                    until = engine.now + _LEAVING_TIMEOUT_S
                     self._leaving[node] = Leaving(
                         removed[node], engine.history.current_index, until
                     )
@@ -99,11 +99,11 @@ class Membership:
         )
         self.configuration_version += 1
 
-    def is_letting_go(self) -> bool:
+    def has_leaving_replicas(self) -> bool:
         """Whether a removed replica still has to learn of its removal."""
         return bool(self._leaving)
 
-    def let_go(self) -> None:
+    def forget_removed(self) -> None:
         """Forgets removed replicas that know of their removal or cannot be reached."""
         engine = self._engine
         gone = [

@@ -1,10 +1,10 @@
-"""Opening a journal: reads every segment, verifies it, cuts a torn end, refuses damage.
+"""Opening a journal: reads every segment, verifies it, truncates a torn tail, refuses damage.
 
 Owns: what the records of a journal mean when they are read in order, and the rewriting of the last
 segment. Must not know how records get written while the node runs (journal.py), nor what entries
 hold.
 
-No segment is changed before everything has passed. Then the last segment is written anew and
+No segment is changed before everything has passed. Then the last segment is rewritten and
 synced: after a failed fsync its pages may read well from memory without being on the disk, and
 acknowledging on that ground would be a lie. Segments before it need none of this, because the
 journal begins a segment only after every sync of the one before succeeded, and ends the process
@@ -76,7 +76,7 @@ class _Tail:
     header: SegmentHeader
     kept_bytes: int
     last_batch: int  # number of the last batch of which something is kept
-    cut_batch_offset: int | None  # of the batch that is kept in part
+    torn_batch_offset: int | None  # of the batch that is kept in part
 
 
 def damaged(path: Path, offset: int, what: str) -> FatalError:
@@ -207,11 +207,11 @@ def _replay(
         if isinstance(item, Broken):
             if not is_last or not is_torn(data, segment.header, item):
                 raise damaged(segment.path, item.offset, item.what)
-            # A batch that is cut right after its BATCH record has nothing worth keeping.
+            # A batch that is torn right after its BATCH record has nothing worth keeping.
             if batch is not None and item.offset == batch.end and batch.offset == item.batch_offset:
                 return _Tail(data, segment.header, batch.offset, last_batch - 1, None)
-            cut = item.batch_offset if item.batch_end is not None else None
-            return _Tail(data, segment.header, item.offset, last_batch, cut)
+            torn = item.batch_offset if item.batch_end is not None else None
+            return _Tail(data, segment.header, item.offset, last_batch, torn)
         if item.kind == Kind.BATCH:
             batch = item
             last_batch = item.index
@@ -263,15 +263,15 @@ def _check_complete(segments: dict[int, Segment], logs: dict[int, LogIndex]) -> 
 
 
 def _rewrite(path: Path, tail: _Tail) -> tuple[int, int]:
-    """Writes the last segment anew as far as it passed; returns its length and its last batch.
+    """Rewrites the valid part of the last segment; returns its length and its last batch.
 
     An empty batch closes it: so damage to what is acknowledged from here on can be told from a
     tear.
     """
     header, kept = tail.header, memoryview(tail.data)[: tail.kept_bytes]
     chunks = [bytes(kept)]
-    if tail.cut_batch_offset is not None:
-        begin = tail.cut_batch_offset
+    if tail.torn_batch_offset is not None:
+        begin = tail.torn_batch_offset
         rest = kept[begin + BATCH_BYTES :]
         batch = encode_batch(header, tail.last_batch, begin, len(rest))
         chunks = [bytes(kept[:begin]), batch, bytes(rest)]

@@ -1,14 +1,14 @@
-"""The leader's side of the log: what it sends to each follower, and what the answers mean.
+"""The leader's side of the log: what it sends to each follower, and what the replies mean.
 
 Owns each follower's progress: probing, pipelining and the limit of appends in flight. Must not know
 how entries get into the log, nor what they contain.
 
 Every append, heartbeats included, carries prev = next index - 1. So if an append is lost, the
-follower refuses the next heartbeat at the latest. An answer states only what was durable on the
-follower in this term, so late and repeated answers do no harm (defects S1, S4, S6).
+follower refuses the next heartbeat at the latest. A reply states only what was durable on the
+follower in this term, so late and repeated replies do no harm (defects S1, S4, S6).
 
 A new commit index travels with the next entries. If there are none, a follower with a waiting
-request gets it at once, and the others a moment later: an extra message and answer for each
+request gets it at once, and the others a moment later: an extra message and reply for each
 follower would be half the cost of a small write.
 """
 
@@ -28,7 +28,7 @@ from quorepo.cluster.raft.messages import AppendEntries, AppendReply, SnapshotOf
 log = logging.getLogger(__name__)
 
 # Appends for one follower in one turn of the Raft thread: reading old entries back from the disk
-# must not hold up the heartbeats of the others. The answers bring the next turn.
+# must not hold up the heartbeats of the others. The replies bring the next turn.
 _APPENDS_PER_TURN_MAX = 16
 _APPEND_ENTRIES_MAX = 256  # small entries cost time by their number, not by their bytes
 # Appends in flight after a follower waited for a pack; each answered append allows one more. It
@@ -62,7 +62,7 @@ class Progress:
     needed_index: int = 0  # the entry after which it will continue; an estimate until it answers
     disk_full: bool = False  # as the follower says
     disk_low: bool = False
-    answer: AppendReply | None = None  # the follower's last answer, if its log matched
+    last_reply: AppendReply | None = None  # None before the first reply, and after a rejection
 
     def probe(self) -> None:
         """Starts a new search for the end of the follower's log."""
@@ -76,7 +76,7 @@ class Progress:
         self.probe()
         self.flow = Flow.SNAPSHOT
 
-    def answered(self, match_index: int) -> None:
+    def acknowledge(self, match_index: int) -> None:
         """Drops the appends in flight up to the acknowledged `match_index`."""
         while self.inflight and self.inflight[0] <= match_index:
             self.inflight.popleft()
@@ -202,7 +202,7 @@ class Replication:
         progress = self.progress[node]
         next_index = engine.next_index[node]
         if snapshot_index := self._snapshot_for(next_index):
-            # Heartbeats go on, so that the follower starts no election.
+            # Heartbeats continue, so that the follower starts no election.
             if heartbeat or progress.flow is not Flow.SNAPSHOT:
                 progress.await_snapshot()
                 self._send_append(node, engine.log.last_index + 1, [])
@@ -232,7 +232,7 @@ class Replication:
         return enough if next_index == 2 and engine.applied_index > enough else 0
 
     def _offer_snapshot(self, node: Node, index: int) -> None:
-        """Tells a follower to fetch a snapshot of `index` or later."""
+        """Asks a follower to fetch a snapshot of `index` or later."""
         engine = self._engine
         offer: SnapshotOffer = {
             "type": "snapshot_offer",
@@ -290,17 +290,17 @@ class Replication:
         }
         engine.send(node, append)
 
-    # ---- answers
+    # ---- replies
 
-    def repeats_itself(self, node: Node, message: AppendReply) -> bool:
-        """Handles the most common answer without a turn; returns False for any other.
+    def handle_unchanged_reply(self, node: Node, message: AppendReply) -> bool:
+        """Handles the most common reply without a turn; returns False for any other.
 
-        If an answer equals the previous answer and no append is in flight, it only shows that the
+        If a reply equals the previous reply and no append is in flight, it only shows that the
         follower is alive.
         """
         engine = self._engine
         progress = self.progress.get(node)
-        if progress is None or progress.answer != message or not engine.is_leader:
+        if progress is None or progress.last_reply != message or not engine.is_leader:
             return False
         if progress.flow is not Flow.PIPELINE or progress.inflight:
             return False
@@ -319,7 +319,7 @@ class Replication:
         progress.applied_index = message["applied_index"]
         progress.disk_full = message["disk_full"]
         progress.disk_low = message["disk_low"]
-        progress.answer = message if message["success"] else None
+        progress.last_reply = message if message["success"] else None
         if message["success"]:
             self._on_success(node, progress, message)
         else:
@@ -337,7 +337,7 @@ class Replication:
             return
         match_index = max(match_index, engine.match_index[node])
         engine.match_index[node] = match_index
-        progress.answered(match_index)
+        progress.acknowledge(match_index)
         if message["waits_for_packs"]:
             progress.flow = Flow.WAIT
             progress.window = _WINDOW_AFTER_WAIT
@@ -356,9 +356,9 @@ class Replication:
         prev, match_index = message["prev_log_index"], engine.match_index[node]
         last_prev = engine.next_index[node] - 1  # of all appends since the last probe
         if prev > last_prev or (progress.flow is not Flow.PIPELINE and prev < last_prev):
-            return  # the answer to an append before the last probe
+            return  # the reply to an append before the last probe
         if prev <= match_index:
-            # The follower acknowledged that entry in this term: the answer is old, or its disk lost
+            # The follower acknowledged that entry in this term: the reply is old, or its disk lost
             # data.
             log.warning(
                 "a replica rejects what it had acknowledged",

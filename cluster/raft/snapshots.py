@@ -1,7 +1,7 @@
 """Compacts a group's log, and restarts the log after a snapshot.
 
-Owns how much of a log is cut, and the switch to a state from another replica. Must not know how a
-snapshot travels or what it contains. `SnapshotClient` fetches the snapshot, calls `begin_install`,
+Owns how much of a log is dropped, and the switch to a state from another replica. Must not know how
+a snapshot travels or what it contains. `SnapshotClient` fetches it, calls `begin_install`,
 puts the state into force, and calls `finish_install`.
 
 A snapshot is the state after a committed entry (index, term), so it is valid under every leader. It

@@ -106,7 +106,7 @@ def _segment_taken_as_it_is() -> None:
     original = recovery._rewrite
 
     def rewrite(path: Any, tail: Any) -> tuple[int, int]:
-        if tail.kept_bytes == len(tail.data) and tail.cut_batch_offset is None:
+        if tail.kept_bytes == len(tail.data) and tail.torn_batch_offset is None:
             return tail.kept_bytes, tail.last_batch
         return original(path, tail)
 
@@ -121,9 +121,9 @@ MUTATIONS: dict[str, Change] = {
     # durability
     "acknowledges before the sync": source(
         _Appending,
-        "_queue_answer",
-        "self._answers.append((node, answer))",
-        "engine.send(node, answer)",
+        "_queue_reply",
+        "self._replies.append((node, reply))",
+        "engine.send(node, reply)",
     ),
     "leader counts itself before its sync": _leader_syncs_late,
     "applies what is not durable here": source(
@@ -253,8 +253,8 @@ MUTATIONS: dict[str, Change] = {
     "reads without asking the voters": source(
         _ReadIndex,
         "_begin_round",
-        "self._questions, {engine.me}",
-        "self._questions, {engine.me, *engine.other_voters}",
+        "self._requests, {engine.me}",
+        "self._requests, {engine.me, *engine.other_voters}",
     ),
     "reads before the no-op is committed": source(
         _ReadIndex, "_begin_round", "or engine.commit_index < no_op_index", ""
@@ -265,11 +265,11 @@ MUTATIONS: dict[str, Change] = {
     "reads do not wait for the state": source(
         _ReadIndex, "_wait_until_applied", "if self._engine.applied_index >= index:", "if True:"
     ),
-    "a new read joins a question that was sent before": source(
+    "a new read joins a request that was sent before": source(
         _ReadIndex,
         "_ask_leader",
         "read_id = engine.rng.getrandbits(64)",
-        "read_id = next(iter(self._asked), engine.rng.getrandbits(64))",
+        "read_id = next(iter(self._sent), engine.rng.getrandbits(64))",
     ),
     "a partial read trusts a list that ends before its index": source(
         lacked_changes.LackedChanges,

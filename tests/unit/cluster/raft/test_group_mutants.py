@@ -70,9 +70,9 @@ APPENDING, COMMANDS = appending.Appending, proposing.Commands
 MUTANTS: dict[str, Patch] = {
     "acknowledges before the sync": source(
         APPENDING,
-        "_queue_answer",
-        "self._answers.append((node, answer))",
-        "engine.send(node, answer)",
+        "_queue_reply",
+        "self._replies.append((node, reply))",
+        "engine.send(node, reply)",
     ),
     "applies what is not durable here": source(
         COMMANDS,
@@ -97,7 +97,10 @@ MUTANTS: dict[str, Patch] = {
         APPENDING, "on_append_entries", "elif engine.log.term_at(prev) != prev_term:", "elif False:"
     ),
     "answers a heartbeat for the tail of another term": source(
-        APPENDING, "answers_at_once", 'or message["prev_log_term"] != engine.log.last_term', ""
+        APPENDING,
+        "handle_idle_heartbeat",
+        'or message["prev_log_term"] != engine.log.last_term',
+        "",
     ),
     "commits what was not compared (S2)": source(
         APPENDING,
@@ -124,8 +127,8 @@ MUTANTS: dict[str, Patch] = {
     "reads without asking the voters": source(
         read_index.ReadIndex,
         "_begin_round",
-        "self._questions, {engine.me}",
-        "self._questions, {engine.me, *engine.other_voters}",
+        "self._requests, {engine.me}",
+        "self._requests, {engine.me, *engine.other_voters}",
     ),
     "two changes of members at once (S3)": source(
         reconfiguration.Membership,

@@ -168,7 +168,7 @@ def test_a_question_confirms_only_the_reads_that_it_was_sent_for() -> None:
         other, {"read_id": 2, "term": term - 1, "changes_after": 0}
     )  # says nothing of now
     raft.reads.advance_reads()
-    waiting = [question for round_ in raft.reads._rounds.values() for question in round_.questions]
+    waiting = [request for round_ in raft.reads._rounds.values() for request in round_.requests]
     assert [(q.node, q.read_id) for q in waiting] == [(None, 0), (other, 2)]  # and no `follower`
     assert not own.done()
 

@@ -50,7 +50,7 @@ def test_what_comes_by_a_connection_wakes_the_thread_once(inbox: Inbox) -> None:
     inbox.serve(frames)
     inbox.take()
     frames.peer.send(b"frame")
-    assert inbox.rest(60)
+    assert inbox.wait(60)
     inbox.take()
     assert frames.taken == [b"frame"]
     assert list(inbox._served().wait(0)) == []
@@ -60,13 +60,13 @@ def test_another_thread_wakes_it(inbox: Inbox) -> None:
     taken: list[int] = []
 
     def post() -> None:
-        while not inbox._resting:
+        while not inbox._waiting:
             time.sleep(0.001)
         inbox.post(taken.append, 1)
 
     other = threading.Thread(target=post)
     other.start()
-    assert inbox.rest(3600)  # longer than a test may take
+    assert inbox.wait(3600)  # longer than a test may take
     other.join()
     inbox.take()
     assert taken == [1]
@@ -74,4 +74,4 @@ def test_another_thread_wakes_it(inbox: Inbox) -> None:
 
 def test_rest_tells_when_the_thread_is_to_end(inbox: Inbox) -> None:
     inbox.stop()
-    assert not inbox.rest(60)
+    assert not inbox.wait(60)
