@@ -473,7 +473,7 @@ _UNITS = "tests/unit/cluster/tier/"
 FAILING_TESTS = {
     "a list of changes replaces the list before it": (
         "tests/unit/cluster/raft/test_group_reads.py"
-        "::test_a_partial_read_names_what_waits_for_a_pack"
+        "::test_partial_read_lists_the_scopes_of_missing_entries"
     ),
     "tier S4: evicts by any place": f"{_UNITS}test_eviction.py::test_a_wrong_place_frees_nothing",
     "tier S5: a backlog without a limit": (

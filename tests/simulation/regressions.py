@@ -35,7 +35,7 @@ REGRESSIONS: dict[int, str] = {
     "when it was named: the simulator's own fault, whose state was not durable once opened",
     880141630145: "a leader dated entries by its own clock alone, which was ahead: the only voter "
     "that it had heard was demoted "
-    "(test_a_leader_that_heard_no_voter_left_goes_by_those_who_elected_it)",
+    "(test_leader_that_knows_no_current_voters_clock_uses_former_voters_clocks)",
     453327890061: "a leader that had stood still heard first of the term after its own, whose "
     "leader lacked what a later one had committed: it may remove that (the simulator's own rule)",
     239: "compaction and a leader that begins to probe again",

@@ -59,14 +59,14 @@ def test_fresh_schedules_break_no_promise() -> None:
     _run(FRESH_SCHEDULES)
 
 
-def test_seeds_that_once_found_something_pass() -> None:
+def test_regression_seeds_pass() -> None:
     total = run_in_processes(list(REGRESSIONS), processes=PROCESSES)
     assert not total.failed, total.report()
     assert total.schedules == len(REGRESSIONS)
 
 
 @pytest.mark.parametrize("seed", [5, 14])
-def test_one_seed_is_one_story(seed: int) -> None:
+def test_same_seed_gives_the_same_run_in_two_processes(seed: int) -> None:
     """In two processes, to the last verdict. 14 has its state in files."""
     stories = [_story(seed) for _ in range(2)]
     assert stories[0] == stories[1]
@@ -129,7 +129,7 @@ def _story(seed: int) -> object:
 
 
 @pytest.mark.parametrize("name", QUICK_MUTATIONS)
-def test_missing_rule_is_found_at_once(name: str) -> None:
+def test_few_schedules_detect_a_removed_safety_rule(name: str) -> None:
     caught = hunt(name, first=1, seeds=20, processes=PROCESSES)
     assert caught.violation, caught
 
@@ -168,7 +168,7 @@ def test_a_mutant_beyond_the_schedules_fails_its_test(name: str) -> None:
     assert "1 failed" in done.stdout, done.stdout + done.stderr
 
 
-def test_a_worker_that_ends_is_no_rule_that_was_missed() -> None:
+def test_crashed_worker_is_an_error_and_not_a_surviving_mutant() -> None:
     with pytest.raises(RuntimeError, match="no such mutation"):
         hunt("no such mutation", first=1, seeds=2, processes=PROCESSES)
 
@@ -196,6 +196,6 @@ def test_thousands_of_fresh_schedules_break_no_promise() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("name", sorted(MUTATIONS.keys() - {*QUICK_MUTATIONS, *NARROW}))
-def test_missing_rule_is_found(name: str) -> None:
+def test_schedules_detect_a_removed_safety_rule(name: str) -> None:
     caught = hunt(name, first=1, seeds=3000, processes=PROCESSES)
     assert caught.violation, caught

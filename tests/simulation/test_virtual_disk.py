@@ -48,7 +48,7 @@ def test_what_was_synced_survives_a_power_cut(seed: int) -> None:
     assert path.read_bytes().startswith(b"data" * 500)
 
 
-def test_all_that_can_happen_to_unsynced_data_happens() -> None:
+def test_power_cut_leaves_unsynced_data_whole_empty_truncated_or_with_holes() -> None:
     seen = set()
     for seed in range(200):
         files = Files(seed)
@@ -73,7 +73,7 @@ def test_a_rename_may_be_lost_until_its_folder_is_synced() -> None:
     assert outcomes == {b"old", b"new"}
 
 
-def test_a_move_to_another_folder_is_durable_with_either_and_never_loses_the_file() -> None:
+def test_rename_across_folders_is_atomic_and_durable_once_either_is_synced() -> None:
     outcomes = set()
     for seed in range(60):
         files = Files(seed)
@@ -90,7 +90,7 @@ def test_a_move_to_another_folder_is_durable_with_either_and_never_loses_the_fil
     assert outcomes == {(False, False), (False, True), (True, True)}
 
 
-def test_a_second_name_shares_what_was_synced() -> None:
+def test_fsync_through_a_hard_link_makes_the_data_durable() -> None:
     files = Files()
     path = files.create("a", b"data", sync=False, sync_folder=True)
     files.os.link(path, files.folder / "b")
@@ -125,7 +125,7 @@ def test_what_a_failed_sync_lost_reads_well_and_is_gone_after_a_power_cut() -> N
     assert path.read_bytes() == b"kept"
 
 
-def test_a_full_disk_takes_a_part_and_then_nothing() -> None:
+def test_full_disk_gives_a_short_write_and_then_enospc() -> None:
     files = Files()
     path = files.create("a", b"", sync=True, sync_folder=True)
     files.disk.space_bytes = 3

@@ -139,7 +139,7 @@ async def _garbage(attacked: Attacked, to: str) -> None:
             assert (await ended_with(raft, first, second))[0] == expected
 
 
-def test_garbage_and_giants_of_a_member_end_their_stream_and_no_process(
+def test_malformed_and_oversized_frames_end_their_stream_but_no_process(
     attacked: Attacked, work: WorkTree
 ) -> None:
     attacked.push(work, "n1")

@@ -96,7 +96,7 @@ def _propose(demo: Demo, node: str, proposed: log_pb2.Command) -> log_pb2.Result
     return asyncio.run(ask())
 
 
-def test_leader_killed_in_the_middle_of_a_shared_entry(
+def test_shared_entry_is_applied_once_despite_a_leader_kill(
     reused_cluster: Demo, work: WorkTree, tmp_path: Path, path: str
 ) -> None:
     """It dies with the members' rows uncommitted and their pack unwritten."""
@@ -127,7 +127,7 @@ def test_leader_killed_in_the_middle_of_a_shared_entry(
         clone(url, tmp_path / name, "--mirror")
 
 
-def test_clones_go_on_while_the_leader_dies(
+def test_clones_continue_while_the_leader_dies(
     reused_cluster: Demo, work: WorkTree, tmp_path: Path
 ) -> None:
     demo = reused_cluster

@@ -279,7 +279,7 @@ def test_a_change_of_the_members_whose_leader_changes_is_done_once(cluster: Clus
     demo.kill("n4")
 
 
-def test_every_method_that_changes_something_is_among_these() -> None:
+def test_every_mutating_method_has_a_leader_change_case() -> None:
     """A new one fails here until it is called above."""
     for name, method in METHODS.items():
         is_read = name in READS or "consistency" in method.input_type.fields_by_name

@@ -121,7 +121,7 @@ def test_verify_says_that_a_node_which_installs_a_snapshot_was_not_verified(
 
 
 @pytest.mark.parametrize("kills", [4, pytest.param(16, marks=pytest.mark.slow)])
-def test_receiver_and_source_killed_in_the_middle_again_and_again(
+def test_snapshot_transfer_survives_repeated_kills_of_receiver_and_source(
     slow_snapshots: Demo, work: WorkTree, tmp_path: Path, kills: int
 ) -> None:
     demo = slow_snapshots

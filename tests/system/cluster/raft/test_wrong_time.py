@@ -27,7 +27,7 @@ def now():
     return datetime.now(UTC).isoformat()
 
 
-def test_the_cluster_works_again_and_has_lost_nothing(tmp_path):
+def test_cluster_recovers_from_a_wrong_time_without_data_loss(tmp_path):
     clock, work = FakeClock(tmp_path / "clock"), WorkTree(tmp_path / "work")
     settings = f"backup.url={(tmp_path / 'archive').as_uri()}", "storage.sweep_interval_s=1"
     demo = Demo(tmp_path / "demo", *(f"--set={one}" for one in settings))

@@ -21,7 +21,7 @@ def test_newest_entry_is_in_force_at_once() -> None:
     assert history.current_index == 5
 
 
-def test_cut_log_takes_its_configurations_back() -> None:
+def test_truncation_reverts_to_the_previous_configuration() -> None:
     history = ConfigurationHistory(3, configuration("a"))
     history.append(5, configuration("a", "b"))
     history.append(7, configuration("a", "b", "c"))
@@ -33,7 +33,7 @@ def test_cut_log_takes_its_configurations_back() -> None:
     assert not history.truncate_from(4)
 
 
-def test_committed_configuration_is_never_taken_back() -> None:
+def test_committed_configuration_is_never_reverted() -> None:
     history = ConfigurationHistory(0, configuration("a"))
     history.append(5, configuration("a", "b"))
     history.commit(6)
@@ -57,6 +57,8 @@ def test_committed_configuration_is_never_taken_back() -> None:
         (configuration("a", "b", "c", learners=("",)), "not empty"),
     ],
 )
-def test_which_changes_a_leader_may_append(proposed: log_pb2.Configuration, why: str) -> None:
+def test_only_safe_changes_of_one_replica_are_allowed(
+    proposed: log_pb2.Configuration, why: str
+) -> None:
     found = describe_change(configuration("a", "b", "c"), proposed, "a")
     assert (why in found) if why else not found

@@ -23,7 +23,7 @@ def drained_cluster(seed: int) -> tuple[Cluster, Node, Node]:
     return cluster, leader, drained
 
 
-def test_the_other_voter_takes_over() -> None:
+def test_drained_voter_is_not_elected_while_another_voter_can_win() -> None:
     cluster, leader, drained = drained_cluster(11)
     cluster.crash(leader)
     assert cluster.wait_for_leader() is not drained

@@ -49,7 +49,7 @@ def test_nothing_happens_at_a_failpoint_that_is_not_enabled() -> None:
     assert hit_count("a.b") == 0
 
 
-def test_count_counts() -> None:
+def test_count_action_counts_only_hits_of_its_failpoint() -> None:
     enable("a.b", "count")
     for _ in range(3):
         failpoint("a.b")
@@ -67,13 +67,13 @@ def test_error_is_an_io_error_from_the_given_hit_on() -> None:
     failpoint("a.b")
 
 
-def test_kill_ends_the_process_without_a_word() -> None:
+def test_kill_action_sends_sigkill_at_the_given_hit() -> None:
     done = run("x.y=count, a.b=kill@2")
     assert (done.returncode, done.stdout, done.stderr) == (-signal.SIGKILL, "1\n", "")
 
 
 @pytest.mark.parametrize(("action", "times"), [("stop", 1), ("halt", 2)])
-def test_a_process_stands_still_once_or_every_time(action: str, times: int) -> None:
+def test_failpoint_suspends_the_process_once_or_repeatedly(action: str, times: int) -> None:
     code = "from quorepo.storage.failpoints import failpoint\nfor _ in range(3): failpoint('a.b')"
     with subprocess.Popen(
         [sys.executable, "-c", code], env={**os.environ, ENVIRONMENT_VARIABLE: f"a.b={action}@2"}

@@ -39,7 +39,7 @@ def is_refused(verdict: Proposal) -> bool:
     return (verdict.outcome, verdict.reason) == (Outcome.NOT_APPLIED, "disk-full")
 
 
-def test_a_leader_below_its_reserve_refuses_until_there_is_room() -> None:
+def test_leader_below_its_reserve_refuses_until_space_is_freed() -> None:
     cluster, (leader, follower, _), (space, *_) = with_spaces(1)
     space.is_low = True
     last_index = leader.group().log.last_index
@@ -66,7 +66,7 @@ def test_a_leader_refuses_while_no_majority_could_store_an_entry() -> None:
     cluster.check_at_rest()
 
 
-def test_a_follower_with_a_full_disk_takes_no_entries_until_there_is_room() -> None:
+def test_follower_with_a_full_disk_appends_nothing_until_space_is_freed() -> None:
     cluster, (leader, follower, _), (_, space, _) = with_spaces(3)
     cluster.run(0.5)
     last_index = follower.group().log.last_index

@@ -75,7 +75,7 @@ def test_replica_that_was_cut_off_does_not_disturb_the_leader() -> None:
     assert terms(cluster) == [term] * 3
 
 
-def test_follower_that_alone_lost_the_leader_is_not_elected() -> None:
+def test_pre_vote_fails_while_a_majority_hears_the_leader() -> None:
     """The other follower still hears the leader, so it sticks to it."""
     cluster = Cluster(3)
     leader = cluster.wait_for_leader()
@@ -133,7 +133,7 @@ def test_vote_is_kept_over_a_restart() -> None:
     assert node.disk.votes[1] == (term, voted_for)
 
 
-def test_a_restarted_voter_that_met_nobody_grants_no_vote() -> None:
+def test_restarted_voter_grants_no_vote_before_a_peer_connects() -> None:
     """Its disk may be an older copy that forgot a vote; it learns that at its first contact."""
     cluster = Cluster(13)
     restarted, candidate = followers_of(cluster, cluster.wait_for_leader())
@@ -193,7 +193,7 @@ def test_leadership_cannot_be_handed_to_a_replica_that_is_away() -> None:
     assert cluster.apply(leader, "goes on").outcome is Outcome.APPLIED
 
 
-def test_transfer_that_fails_lets_the_leader_go_on() -> None:
+def test_leader_accepts_proposals_again_after_a_failed_transfer() -> None:
     cluster = Cluster(9)
     leader = cluster.wait_for_leader()
     target = followers_of(cluster, leader)[0]
@@ -257,7 +257,7 @@ def vote_from(node: Node, voter_id: str, term: int = 2) -> None:
     node.host.step()
 
 
-def test_votes_are_counted_by_voter() -> None:
+def test_duplicate_votes_count_once() -> None:
     node = lone_candidate()
     for _ in range(3):
         vote_from(node, "n1@1")
@@ -273,7 +273,7 @@ def test_votes_of_an_older_term_are_not_counted() -> None:
     assert node.group().role() == "candidate"
 
 
-def test_votes_of_strangers_are_not_counted() -> None:
+def test_votes_of_non_members_are_not_counted() -> None:
     node = lone_candidate()
     for voter_id in ("n6@1", "n7@1", "n8@1"):
         vote_from(node, voter_id)

@@ -84,7 +84,7 @@ def test_replica_votes_before_it_knows_that_it_was_promoted() -> None:
     assert cluster.apply(other, "goes on").outcome is Outcome.APPLIED or knows
 
 
-def test_rejoin_of_a_node_that_lost_its_disk() -> None:
+def test_node_that_lost_its_disk_rejoins_as_a_new_replica_and_votes() -> None:
     """The old replica goes, the new one learns, then votes: three changes, one after the other."""
     cluster, leader = moving(4)
     for i in range(20):
@@ -102,7 +102,7 @@ def test_rejoin_of_a_node_that_lost_its_disk() -> None:
     assert new.disk.state[1] == successor.disk.state[1]
 
 
-def test_removed_replica_hears_of_it_and_keeps_quiet() -> None:
+def test_removed_replica_learns_of_its_removal_and_never_campaigns() -> None:
     cluster, leader = moving(5)
     removed = followers_of(cluster, leader)[0]
     rest = [r for r in replicas_of(leader) if r.replica_id != removed.replica_id]
@@ -140,7 +140,7 @@ def test_unsafe_changes_are_denied(kind: str) -> None:
     assert replicas_of(leader) == now
 
 
-def test_one_change_at_a_time() -> None:
+def test_configuration_change_is_denied_while_another_is_uncommitted() -> None:
     cluster, leader = moving(8)
     now = replicas_of(leader)
     first = cluster.change(leader, [*now, voter("n3@1", votes=False)])
@@ -181,7 +181,7 @@ def test_only_the_leader_changes_members() -> None:
     assert (verdict.outcome, verdict.reason) == (Outcome.NOT_APPLIED, "not-leader")
 
 
-def test_change_that_is_overwritten_is_taken_back() -> None:
+def test_configuration_change_is_reverted_when_its_entry_is_overwritten() -> None:
     cluster, old = moving(11)
     founders = replicas_of(old)
     others = followers_of(cluster, old)
@@ -215,7 +215,7 @@ def test_configuration_in_the_log_is_in_force_after_a_restart() -> None:
     assert [r.replica_id for r in replicas_of(node)][-1] == "n3@1"
 
 
-def test_transport_is_told_whom_to_connect_to() -> None:
+def test_transport_gets_the_peers_of_the_current_configuration() -> None:
     cluster, leader = moving(13)
     assert leader.known == {r.replica_id for r in replicas_of(leader)} - {leader.replica_id}
     add_learner(cluster, leader, "n3@1")

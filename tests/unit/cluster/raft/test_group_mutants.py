@@ -163,7 +163,7 @@ MUTANTS: dict[str, Patch] = {
 
 
 @pytest.mark.parametrize("name", MUTANTS)
-def test_missing_rule_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_schedules_detect_a_removed_safety_rule(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     MUTANTS[name](monkeypatch)
     for seed in SEEDS:
         for members_change in (False, True):

@@ -50,7 +50,7 @@ def test_nothing_is_committed_that_a_majority_has_no_packs_for() -> None:
     assert cluster.leader() is leader
 
 
-def test_a_pack_that_all_have_lost_keeps_no_replica_from_what_is_committed() -> None:
+def test_follower_appends_a_committed_entry_whose_pack_is_lost_everywhere() -> None:
     cluster = Cluster(11)
     cluster.pack_fetch_fails = 1.0
     leader = cluster.wait_for_leader()
@@ -67,7 +67,7 @@ def test_a_pack_that_all_have_lost_keeps_no_replica_from_what_is_committed() -> 
     )
 
 
-def test_a_pack_that_all_have_lost_commits_nothing() -> None:
+def test_new_entry_whose_pack_is_lost_everywhere_is_not_committed() -> None:
     """An acknowledged push would be nowhere."""
     cluster = Cluster(12)
     cluster.pack_fetch_fails = 1.0
@@ -93,7 +93,7 @@ def test_fetch_that_failed_is_started_again() -> None:
     assert proposed.verdict.outcome is Outcome.APPLIED
 
 
-def test_pack_that_comes_another_way_is_noticed() -> None:
+def test_follower_finds_a_pack_that_arrives_without_a_notification() -> None:
     """Staged by a push, without `packs_arrived`: looked for again all the time."""
     cluster = Cluster(5)
     cluster.pack_fetch_fails = 1.0
@@ -142,7 +142,7 @@ def test_log_that_is_held_back_is_not_sent_again_and_again() -> None:
     assert slow.group().engine.leader == leader.group().engine.me
 
 
-def test_packs_do_not_matter_for_what_is_in_the_log_already() -> None:
+def test_replicas_converge_after_a_restart_with_a_pack_entry_in_the_log() -> None:
     """The gate stands in front of an append; what a restart finds in the log is through it."""
     cluster = Cluster(8)
     leader = cluster.wait_for_leader()
@@ -182,7 +182,7 @@ def test_packs_that_arrive_in_a_later_term_acknowledge_nothing() -> None:
     assert not [message for message in sent if message.WhichOneof("kind") == "append_reply"]
 
 
-def test_replica_that_misses_many_packs_fetches_them_side_by_side() -> None:
+def test_replica_that_lacks_many_packs_fetches_them_in_parallel() -> None:
     cluster = Cluster(10)
     cluster.pack_fetch_fails = 1.0
     leader = cluster.wait_for_leader()

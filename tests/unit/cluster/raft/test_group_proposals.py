@@ -111,7 +111,7 @@ def test_what_expired_in_the_queue_is_never_appended() -> None:
     assert raft.log.last_index == last_index
 
 
-def test_an_answer_that_comes_behind_its_result_leaves_the_outcome_unknown() -> None:
+def test_forward_reply_after_the_entry_was_applied_leaves_the_outcome_unknown() -> None:
     cluster = Cluster(42)
     leader = cluster.wait_for_leader()
     index = cluster.apply(leader, "x").index
@@ -187,7 +187,7 @@ def test_command_that_does_not_parse_is_refused_before_it_is_in_a_log() -> None:
     assert (verdict.outcome, verdict.reason) == (Outcome.NOT_APPLIED, "denied")
 
 
-def test_nobody_waits_for_a_host_that_stops() -> None:
+def test_stopping_the_host_resolves_pending_proposals_and_reads() -> None:
     cluster = Cluster(12)
     leader = cluster.wait_for_leader()
     host = leader.host

@@ -108,7 +108,7 @@ def test_reads_that_wait_share_one_round() -> None:
     assert cluster.messages - before < 40
 
 
-def test_lost_questions_are_asked_again() -> None:
+def test_reads_are_retried_after_a_connection_breaks() -> None:
     cluster = Cluster(8)
     leader = cluster.wait_for_leader()
     follower, other = followers_of(cluster, leader)
@@ -140,7 +140,7 @@ def test_answer_to_an_older_round_confirms_no_newer_one() -> None:
     assert not raft.reads._rounds
 
 
-def test_of_three_voters_a_question_needs_no_other_voter() -> None:
+def test_follower_read_succeeds_without_the_third_voter() -> None:
     cluster = Cluster(32)
     leader = cluster.wait_for_leader()
     follower, other = followers_of(cluster, leader)
@@ -153,7 +153,7 @@ def test_of_three_voters_a_question_needs_no_other_voter() -> None:
     assert not raft.reads._rounds
 
 
-def test_a_question_confirms_only_the_reads_that_it_was_sent_for() -> None:
+def test_read_index_request_confirms_the_leader_only_for_its_own_reads() -> None:
     """Another replica's reads, and the leader's own, may have begun after it was sent."""
     cluster = Cluster(33)
     leader = cluster.wait_for_leader()
@@ -173,7 +173,7 @@ def test_a_question_confirms_only_the_reads_that_it_was_sent_for() -> None:
     assert not own.done()
 
 
-def test_of_five_voters_a_question_counts_as_one() -> None:
+def test_request_and_pong_of_one_voter_count_as_one_confirmation() -> None:
     cluster = Cluster(34, voters=5)
     leader = cluster.wait_for_leader()
     asker, other, *_ = (RaftNode(node.replica_id) for node in followers_of(cluster, leader))
@@ -188,7 +188,7 @@ def test_of_five_voters_a_question_counts_as_one() -> None:
     assert number not in raft.reads._rounds
 
 
-def test_an_answer_counts_however_late_it_comes() -> None:
+def test_late_read_index_reply_still_completes_the_read() -> None:
     cluster = Cluster(3)
     leader = cluster.wait_for_leader()
     index = cluster.apply(leader, "before").index
@@ -199,7 +199,7 @@ def test_an_answer_counts_however_late_it_comes() -> None:
 
 
 @pytest.mark.parametrize("leader_lists", [True, False])
-def test_a_partial_read_names_what_waits_for_a_pack(monkeypatch, leader_lists) -> None:
+def test_partial_read_lists_the_scopes_of_missing_entries(monkeypatch, leader_lists) -> None:
     monkeypatch.setattr(lacked_changes, "_ENTRIES_MAX", 2)
     if not leader_lists:  # as 0.7.0
         monkeypatch.setattr(read_index, "list_changes", lambda *_: ({}, 0))

@@ -127,7 +127,7 @@ def test_acknowledgement_of_an_old_term_is_not_counted() -> None:
     assert leader.group().engine.commit_index < index
 
 
-def test_acknowledgements_of_strangers_and_learners_are_not_counted() -> None:
+def test_acknowledgements_of_non_members_are_not_counted() -> None:
     cluster = Cluster(1)
     leader = cluster.wait_for_leader()
     cluster.partition([leader])
@@ -201,13 +201,13 @@ def test_follower_with_a_contradicting_log_catches_up(
     cluster.check_at_rest()
 
 
-def test_large_entries_go_alone() -> None:
+def test_entry_larger_than_the_batch_limit_is_replicated() -> None:
     cluster = Cluster(6, config=RaftConfig(append_batch_bytes_max=1000))
     leader = cluster.wait_for_leader()
     assert cluster.apply(leader, "x" * 100_000).outcome is Outcome.APPLIED
 
 
-def test_apply_that_stands_still_holds_back_only_itself() -> None:
+def test_stalled_apply_on_a_follower_has_a_bounded_backlog_and_blocks_no_commit() -> None:
     cluster = Cluster(7, config=RaftConfig(apply_backlog_max=5))
     leader = cluster.wait_for_leader()
     slow = followers_of(cluster, leader)[0]
@@ -255,7 +255,7 @@ def test_entries_of_unknown_type_are_never_taken() -> None:
     assert log_of(node) == [(0, b"")]
 
 
-def test_two_groups_share_a_node_and_nothing_else() -> None:
+def test_groups_on_one_node_apply_only_their_own_commands() -> None:
     cluster = Cluster(10, groups=(0, 1))
     first, second = cluster.wait_for_leader(0), cluster.wait_for_leader(1)
     assert cluster.apply(first, "in zero", group=0).outcome is Outcome.APPLIED

@@ -21,13 +21,13 @@ def test_acknowledged_commands_survive_faults_and_member_changes(seed: int) -> N
     assert story.changes > 0
 
 
-def test_a_seed_tells_the_same_story_twice() -> None:
+def test_same_seed_gives_the_same_run() -> None:
     assert run_schedule(7, seconds=3.0) == run_schedule(7, seconds=3.0)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("membership", [False, True])
 @pytest.mark.parametrize("block", range(10))
-def test_acknowledged_commands_survive_many_stories(block: int, membership: bool) -> None:
+def test_acknowledged_commands_survive_many_schedules(block: int, membership: bool) -> None:
     for seed in range(1000 + 50 * block, 1050 + 50 * block):
         run_schedule(seed, membership=membership)

@@ -123,7 +123,7 @@ def test_an_idle_leader_that_is_not_heard_steps_down() -> None:
     assert not leader.group().engine.is_leader
 
 
-def test_an_idle_replica_tells_when_its_disk_is_low(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_replica_reports_low_disk_space(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster, leader, (follower, _) = at_rest(11)
     assert follower.host is not None
     assert leader.host is not None

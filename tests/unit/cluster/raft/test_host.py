@@ -148,7 +148,9 @@ def test_any_replica_takes_writes_and_reads(nodes: dict[str, ThreadNode]) -> Non
     assert not any(node.fatal for node in nodes.values())
 
 
-def test_many_clients_at_once(nodes: dict[str, ThreadNode]) -> None:
+def test_concurrent_proposals_are_all_applied_at_distinct_indexes(
+    nodes: dict[str, ThreadNode],
+) -> None:
     apply(nodes["a@1"], b"first")
     futures: list[Future[Proposal]] = []
     for number in range(200):
@@ -221,7 +223,7 @@ def test_exception_in_the_raft_thread_ends_the_process(nodes: dict[str, ThreadNo
     assert "were handed over" in str(node.fatal[0])
 
 
-def test_status_is_a_picture_of_one_moment(nodes: dict[str, ThreadNode]) -> None:
+def test_leader_status_reports_the_progress_of_every_replica(nodes: dict[str, ThreadNode]) -> None:
     apply(nodes["a@1"], b"before")
     leader = nodes["a@1"].host.wait_for_leader(1, 5.0).result()
     deadline = time.monotonic() + 5
@@ -316,7 +318,7 @@ def test_idle_host_sleeps_until_its_next_timer() -> None:
     assert cluster.leader() is leader
 
 
-def test_waiting_for_a_leader_ends() -> None:
+def test_wait_for_leader_times_out_or_returns_the_elected_leader() -> None:
     cluster = Cluster(4)
     cluster.partition()
     node = cluster.nodes["n0@1"]
@@ -329,7 +331,7 @@ def test_waiting_for_a_leader_ends() -> None:
     assert cluster.result(waits[1]) in cluster.nodes
 
 
-def test_nonsense_from_a_peer_is_dropped() -> None:
+def test_invalid_messages_are_dropped_without_changing_the_term() -> None:
     cluster = Cluster(5)
     leader = cluster.wait_for_leader()
     assert leader.host is not None

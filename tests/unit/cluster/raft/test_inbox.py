@@ -44,7 +44,7 @@ def inbox() -> Iterator[Inbox]:
     inbox.end()
 
 
-def test_what_comes_by_a_connection_wakes_the_thread_once(inbox: Inbox) -> None:
+def test_incoming_frame_wakes_the_raft_thread_only_once(inbox: Inbox) -> None:
     """It rang its own bell for every frame, and took a step for nothing after the one for that."""
     frames = Frames(inbox)
     inbox.serve(frames)
@@ -56,7 +56,7 @@ def test_what_comes_by_a_connection_wakes_the_thread_once(inbox: Inbox) -> None:
     assert list(inbox._served().wait(0)) == []
 
 
-def test_another_thread_wakes_it(inbox: Inbox) -> None:
+def test_post_from_another_thread_ends_the_wait(inbox: Inbox) -> None:
     taken: list[int] = []
 
     def post() -> None:
@@ -72,6 +72,6 @@ def test_another_thread_wakes_it(inbox: Inbox) -> None:
     assert taken == [1]
 
 
-def test_rest_tells_when_the_thread_is_to_end(inbox: Inbox) -> None:
+def test_wait_returns_false_after_stop(inbox: Inbox) -> None:
     inbox.stop()
     assert not inbox.wait(60)

@@ -116,7 +116,7 @@ def test_truncation_is_there_after_reopening(tmp_path: Path) -> None:
         assert entries(journal, 1) == expected(1, 1, 3) + expected(1, 4, 5, term=2)
 
 
-def test_a_truncated_group_may_begin_anywhere(tmp_path: Path) -> None:
+def test_fully_truncated_log_may_restart_at_any_index(tmp_path: Path) -> None:
     with Journal.open(tmp_path) as journal:
         append(journal, 1, 1, 9)
         journal.truncate_from(1, 1)
@@ -126,7 +126,7 @@ def test_a_truncated_group_may_begin_anywhere(tmp_path: Path) -> None:
         assert entries(journal, 1) == expected(1, 70, 71)
 
 
-def test_read_keeps_its_bounds(tmp_path: Path) -> None:
+def test_read_respects_the_index_range_and_the_byte_limit(tmp_path: Path) -> None:
     with Journal.open(tmp_path, cache_bytes_max=0) as journal:
         for index in range(1, 11):
             journal.append(1, index, 1, bytes(10))
@@ -155,7 +155,7 @@ def test_entries_are_the_same_from_memory_and_from_files(
         assert entries(journal, 2) == expected(2, 1, 200)
 
 
-def test_a_prefix_that_all_groups_passed_frees_segments(tmp_path: Path) -> None:
+def test_segments_are_freed_once_all_groups_have_compacted(tmp_path: Path) -> None:
     with Journal.open(tmp_path, segment_bytes_max=2000) as journal:
         for index in range(1, 101):
             append(journal, 1, index, index)
@@ -190,7 +190,7 @@ def test_a_quiet_group_does_not_keep_old_segments(tmp_path: Path) -> None:
             assert entries(journal, 1) == expected(1, 100, 100)
 
 
-def test_segments_go_one_at_a_time_and_any_that_are_left_start_again(tmp_path: Path) -> None:
+def test_journal_reopens_intact_after_each_freed_segment(tmp_path: Path) -> None:
     """The Raft thread has a turn in between, and the process may end there."""
     folder = tmp_path / "journal"
     with Journal.open(folder, segment_bytes_max=2000) as journal:
@@ -361,7 +361,7 @@ def test_a_second_opener_is_refused(tmp_path: Path) -> None:
     Journal.open(tmp_path).close()
 
 
-def test_an_opener_waits_for_the_one_before(tmp_path: Path) -> None:
+def test_open_waits_until_the_lock_is_released(tmp_path: Path) -> None:
     lock = DirectoryLock(tmp_path / "LOCK")
     timer = threading.Timer(0.2, lock.release)
     timer.start()
@@ -471,7 +471,7 @@ def test_start_on_a_full_disk_leaves_nothing_and_is_tried_again(
         assert entries(journal, 1) == expected(1, 1, 3)
 
 
-def test_a_partial_write_is_continued_or_cut(
+def test_partial_write_is_continued_or_truncated_at_recovery(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real = os.pwrite
@@ -491,7 +491,7 @@ def test_a_partial_write_is_continued_or_cut(
         assert entries(journal, 1) == expected(1, 1, 4)
 
 
-def test_after_a_failed_fsync_the_segment_is_written_anew(
+def test_segment_is_rewritten_after_a_failed_fsync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     journal = Journal.open(tmp_path)

@@ -76,7 +76,7 @@ def check(directory: Path, acked: int, voted: int) -> None:
             assert [data for data, _, _ in journal.read(0, 1, 2, 100)] == [b"quiet"]
 
 
-def test_names_are_found_in_the_source() -> None:
+def test_source_scan_finds_the_journal_failpoints() -> None:
     assert "journal.sync.before_fsync" in NAMES
     assert "journal.free.before_dir_fsync" in NAMES
 

@@ -48,7 +48,9 @@ operations = st.lists(
 
 @settings(max_examples=150, deadline=None)
 @given(operations=operations)
-def test_it_equals_a_list(operations: list[tuple[Any, ...]]) -> None:
+def test_log_matches_a_list_model_under_random_operations(
+    operations: list[tuple[Any, ...]],
+) -> None:
     with tempfile.TemporaryDirectory(dir=FAST_DIRECTORY) as name:
         journal = Journal.open(Path(name), segment_bytes_max=600, cache_bytes_max=300)
         votes = VoteFile(Path(name) / "vote")
@@ -91,7 +93,7 @@ def test_the_founding_entry_is_added_once(tmp_path: Path) -> None:
             assert (log.first_index, log.last_index) == (1, 1)
 
 
-def test_read_keeps_both_bounds(log: GroupLog) -> None:
+def test_read_respects_the_index_range_and_the_byte_limit(log: GroupLog) -> None:
     fill(log, 20, bytes(10))
     assert [index_of(e) for e in log.read(5, 105, 35)] == [5, 6, 7]
     assert [index_of(e) for e in log.read(5, 7, 1000)] == [5, 6]
@@ -114,7 +116,7 @@ def test_terms_are_known_without_reading(log: GroupLog) -> None:
         log.term_at(3)
 
 
-def test_no_cut_crosses_the_commit_index(log: GroupLog) -> None:
+def test_truncation_compaction_and_restart_never_cross_the_commit_index(log: GroupLog) -> None:
     fill(log, 10)
     with pytest.raises(FatalError, match="remove entry 5"):
         log.truncate_from(5, commit_index=5)

@@ -51,7 +51,7 @@ def test_a_clock_that_jumps_on_the_leader_does_not_move_log_time(step_s: int, vo
     assert cluster.leader() is leader
 
 
-def test_nor_does_it_while_a_voter_is_down() -> None:
+def test_leader_clock_jump_does_not_move_log_time_while_a_voter_is_down() -> None:
     cluster, leader, others = begin(2)
     cluster.crash(others[0])
     leader.clock_step_s = 15 * DAY_S
@@ -99,7 +99,7 @@ def test_log_time_catches_up_after_all_machines_were_suspended() -> None:
 
 
 @pytest.mark.parametrize("old", [1, 2])
-def test_followers_of_the_version_before_leave_the_time_to_the_leader(
+def test_followers_that_send_no_clock_count_as_agreeing_with_the_leader(
     old: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster, leader, others = begin(7)
@@ -126,7 +126,7 @@ def test_of_two_voters_none_moves_log_time_ahead_alone() -> None:
     assert abs(off_by_s(cluster, leader) - 15 * DAY_S) < SLACK_S
 
 
-def test_a_leader_that_heard_no_voter_left_goes_by_those_who_elected_it() -> None:
+def test_leader_that_knows_no_current_voters_clock_uses_former_voters_clocks() -> None:
     """Its own clock alone would count once the other one is back (seed 880141630145)."""
     cluster, silent, others = begin(10)
     for node in (silent, *others):

@@ -41,7 +41,7 @@ def test_one_changed_byte_is_refused(tmp_path: Path) -> None:
         check_source(copy, PINNED_VERSION)
 
 
-def test_every_override_replaces_something() -> None:
+def test_every_override_names_a_method_of_pysyncobj() -> None:
     """A misspelt name would leave pysyncobj's unsafe method in place."""
     names = [
         node.name

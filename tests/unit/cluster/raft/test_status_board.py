@@ -33,7 +33,7 @@ def board() -> tuple[StatusBoard, Any]:
     return made, group
 
 
-def test_a_group_that_did_not_change_has_the_picture_it_had() -> None:
+def test_status_of_an_unchanged_group_is_not_rebuilt() -> None:
     status, group = board()
     for step in range(10):
         status.publish([1], 2.0 + step)
@@ -41,7 +41,7 @@ def test_a_group_that_did_not_change_has_the_picture_it_had() -> None:
     assert status.wake_at() == []
 
 
-def test_a_new_leader_is_told_at_once_and_new_indexes_soon() -> None:
+def test_new_leader_is_published_at_once_and_new_indexes_after_a_delay() -> None:
     status, group = board()
     group.leader = "b"
     status.publish([1], 2.0)

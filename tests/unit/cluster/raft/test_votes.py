@@ -167,7 +167,7 @@ def full_until(spare: Path, size_bytes: int, step: Callable[..., Any]) -> Callab
 
 
 @pytest.mark.parametrize("step", ["open", "pwrite", "fsync", "rename"])
-def test_a_vote_on_a_full_disk_takes_spare_room(
+def test_vote_on_a_full_disk_uses_the_spare_space(
     tmp_path: Path, spare: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     votes = VoteFile(tmp_path / "vote")

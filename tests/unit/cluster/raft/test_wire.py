@@ -103,7 +103,7 @@ EVERY_MESSAGE: list[Message] = [
 
 
 @pytest.mark.parametrize("message", EVERY_MESSAGE, ids=lambda message: message["type"])
-def test_every_message_comes_back_the_same(message: Message) -> None:
+def test_every_message_survives_encoding_and_decoding(message: Message) -> None:
     sent = {**message, "term": 3, "clock_ms": 1_800_000_000_000}
     data = encode_message(12, sent).SerializeToString()
     received = peer_pb2.GroupMessage.FromString(data)
@@ -160,13 +160,13 @@ GOOD = encode_entry(COMMAND, 0, b"c")
         peer_pb2.GroupMessage(group=1, forward_reply=peer_pb2.ForwardReply(forward_id=1)),
     ],
 )
-def test_nonsense_is_refused(message: peer_pb2.GroupMessage) -> None:
+def test_inconsistent_message_raises_wire_error(message: peer_pb2.GroupMessage) -> None:
     with pytest.raises(WireError):
         decode_message(message)
 
 
 @given(st.binary(max_size=200))
-def test_bytes_of_a_stranger_are_refused_or_understood(data: bytes) -> None:
+def test_arbitrary_bytes_decode_or_raise_wire_error(data: bytes) -> None:
     """Never anything else: no other exception may reach the Raft thread."""
     try:
         message = peer_pb2.GroupMessage.FromString(data)
@@ -179,7 +179,7 @@ def test_bytes_of_a_stranger_are_refused_or_understood(data: bytes) -> None:
 
 
 @given(st.sampled_from([COMMAND, NO_OP]), st.integers(0, 2**63), st.binary(max_size=50))
-def test_entries_come_back_the_same(kind: int, time_ms: int, payload: bytes) -> None:
+def test_entries_survive_encoding_and_decoding(kind: int, time_ms: int, payload: bytes) -> None:
     data = encode_entry(kind, time_ms, payload)
     check_entry(2, data)
     entry = decode_entry(4, 9, 3, data)
