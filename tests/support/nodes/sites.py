@@ -112,9 +112,12 @@ class Sites(Machines):
 
 
 @contextlib.contextmanager
-def cluster_at_sites(folder, voters=("n1", "n2", "n3"), learners=(), spare=(), settings=CALM):
-    """Yields `Sites` with a ready cluster, which the first voter leads. All links are still fast.
+def cluster_at_sites(
+    folder, voters=("n1", "n2", "n3"), learners=(), spare=(), settings=CALM, far=""
+):
+    """Yields `Sites` with a ready cluster, which the first voter leads.
 
+    All links are fast, unless `far` places the machines as `link` does before they start.
     A push creates its repository. The `spare` machines run nothing yet.
     """
     if not can_make_machines():
@@ -129,6 +132,8 @@ def cluster_at_sites(folder, voters=("n1", "n2", "n3"), learners=(), spare=(), s
         sites.told_on_failure(),
     ):
         sites.found(*voters)
+        if far:
+            sites.link(far)
         sites.serve(*voters)
         sites.wait_ready(*voters)
         for name in learners:

@@ -30,8 +30,8 @@ def wait_for_problems(sites, name, *kinds):
 
 
 def test_a_far_leader_is_told_and_a_restart_hands_over_to_the_near_node(tmp_path):
-    with cluster_at_sites(tmp_path) as sites:
-        sites.link("n1 n2 | n3", rtt_s=0.12)
+    # If the link became slow later, health could know that seconds before the leader does.
+    with cluster_at_sites(tmp_path, far="n1 n2 | n3") as sites:
         sites.lead("n3")
         assert "the leader n3 is 1" in wait_for_problems(sites, "n1", "leader_misplaced")
         sites.lead("n1")
