@@ -69,7 +69,7 @@ from quorepo.cluster.proposals import ProposalDriver
 from quorepo.cluster.raft.durable import DirectoryLock
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import Outcome
-from quorepo.cluster.replica_upkeep import ReplicaMaintenance
+from quorepo.cluster.replica_maintenance import ReplicaMaintenance
 from quorepo.cluster.state.levels import Wait
 from quorepo.cluster.state.member_levels import Levels, refuse_older_program
 from quorepo.cluster.tier.cached_disk import CachedDisk

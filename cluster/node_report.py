@@ -22,7 +22,7 @@ from quorepo.cluster.members.membership import Membership
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.peer.narrow_links import NarrowLinks
 from quorepo.cluster.raft.host import RaftHost
-from quorepo.cluster.replica_upkeep import ReplicaMaintenance
+from quorepo.cluster.replica_maintenance import ReplicaMaintenance
 from quorepo.cluster.state.member_levels import Levels
 from quorepo.cluster.wrong_disk import WrongDisk
 from quorepo.internal.v1 import core_pb2

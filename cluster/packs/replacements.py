@@ -2,7 +2,7 @@
 
 The node that proposes ReplacePacks or Prune built the new pack. Before this node says that it holds
 that pack (an answer to StagePack) or takes the entry into its journal (the gate), a worker process
-compares it with the packs that it replaces: `storage/upkeep/replacement.py`. The verdict on
+compares it with the packs that it replaces: `storage/maintenance/replacement.py`. The verdict on
 ReplacePacks depends on nothing but bytes named by digests, so it can be computed at any time. The
 verdict on Prune depends on the refs at the revision that it was computed from; once this node's
 state is beyond that revision, apply refuses the entry, and no check is needed.
@@ -38,15 +38,15 @@ from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import CorruptPack, InvalidArgument, QuorepoError, Unavailable
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import fields
-from quorepo.storage.packs.pack_set import PackSetDescription, describe
-from quorepo.storage.tasks import log_failure, shielded
-from quorepo.storage.upkeep.replacement import NewPack
-from quorepo.storage.upkeep.upkeep_jobs import (
+from quorepo.storage.maintenance.maintenance_jobs import (
     CheckPruneAgain,
     CheckReplacement,
     Retain,
 )
-from quorepo.storage.upkeep.upkeep_plan import SHORT, PackSize
+from quorepo.storage.maintenance.maintenance_plan import SHORT, PackSize
+from quorepo.storage.maintenance.replacement import NewPack
+from quorepo.storage.packs.pack_set import PackSetDescription, describe
+from quorepo.storage.tasks import log_failure, shielded
 from quorepo.storage.workers.kept_worker import KeptWorker
 from quorepo.storage.workers.worker_pool import WorkerPool
 

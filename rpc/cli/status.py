@@ -338,7 +338,7 @@ def _member(node: dict[str, Any], document: dict[str, Any]) -> str:
 
 
 def _warnings(status: Any) -> list[str]:
-    from quorepo.rpc.edge.health.judgement import judge
+    from quorepo.rpc.edge.health.assessment import judge
 
     lines = []
     for problem in judge(status).problems:

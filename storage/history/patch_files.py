@@ -14,7 +14,7 @@ from quorepo.storage.history.commit_fields import fields_of
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.log_walk import LogQuery
 from quorepo.storage.history.patches import file_patch, quoted
-from quorepo.storage.history.questions import Comparison, Log
+from quorepo.storage.history.queries import Comparison, Log
 
 _MAILS_MAX = 250
 _CONTEXT_LINES = 3

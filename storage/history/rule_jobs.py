@@ -18,10 +18,10 @@ from quorepo.storage.git.tables.commit_graph import scan_in_memory
 from quorepo.storage.git.tables.commit_reader import CommitReader
 from quorepo.storage.git.tables.walk import CommitRange, commits_between
 from quorepo.storage.history.ancestors import Ancestors
+from quorepo.storage.maintenance.replacement import new_pack_file
 from quorepo.storage.packs.pack_set import PackSet, PackSetDescription
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE, PackFile
 from quorepo.storage.packs.stacked_packs import StackedPacks
-from quorepo.storage.upkeep.replacement import new_pack_file
 from quorepo.storage.workers.jobs import Job, JobContext
 
 COMMITS_LIMIT = "commits_max"

@@ -25,7 +25,7 @@ from quorepo.storage.history.history_jobs import cached_history
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.patch_files import mail_head, series, too_large, whole_diff
 from quorepo.storage.history.patches import FilePatch, file_patch
-from quorepo.storage.history.questions import (
+from quorepo.storage.history.queries import (
     Comparison,
     DiffTotals,
     MergeBases,

@@ -25,7 +25,7 @@ from quorepo.rpc.edge.audit.trail import Trail
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.config_watch import ConfigWatch
 from quorepo.rpc.edge.core_client.rejections import NotDue
-from quorepo.rpc.edge.upkeep import derivation
+from quorepo.rpc.edge.maintenance import derivation
 from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.errors import FatalError, Unavailable, WorkerBug
 

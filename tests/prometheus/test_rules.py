@@ -12,7 +12,7 @@ from support.cli import all_commands
 from prometheus.series import RULES, metrics_in
 from prometheus.tools import promtool
 from quorepo.cluster.core_metrics import ClusterMetrics
-from quorepo.rpc.edge.health.judgement import KINDS
+from quorepo.rpc.edge.health.assessment import KINDS
 from quorepo.rpc.edge.health.process_metrics import ProcessMetrics
 from quorepo.rpc.edge.metrics import EdgeMetrics
 

@@ -18,9 +18,9 @@ from quorepo.cluster.backup.archive.faults import (
     ArchiveUnusable,
     TierFails,
 )
+from quorepo.cluster.backup.archive.maintenance.trial_report import last_verification
 from quorepo.cluster.backup.archive.replay import oldest_moment
 from quorepo.cluster.backup.archive.rivals import OtherHistory, record_rival
-from quorepo.cluster.backup.archive.upkeep.trial_report import last_verification
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.backup.archiver.archiver_node import CoreAway, OwnNode
 from quorepo.cluster.backup.archiver.led_group import LedGroup, PacksLost, StoredFilesLost

@@ -16,8 +16,8 @@ from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Stamp
 from quorepo.cluster.backup.archive.bases import OpenTier, write_base
 from quorepo.cluster.backup.archive.core_feed import now_ms
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
+from quorepo.cluster.backup.archive.maintenance.trial_report import last_verification
 from quorepo.cluster.backup.archive.replay import time_text
-from quorepo.cluster.backup.archive.upkeep.trial_report import last_verification
 from quorepo.cluster.backup.archiver.log_upload import LogUpload
 from quorepo.cluster.backup.archiver.needed_objects import NeededObjects, ObjectLost, PackPurged
 from quorepo.cluster.backup.archiver.own_timeline import OwnTimeline

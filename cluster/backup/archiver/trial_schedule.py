@@ -15,9 +15,9 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from quorepo.cluster.backup.archive.maintenance.base_intervals import logs_of
+from quorepo.cluster.backup.archive.maintenance.trial_report import verification_times
 from quorepo.cluster.backup.archive.timelines import timeline_numbers
-from quorepo.cluster.backup.archive.upkeep.base_intervals import logs_of
-from quorepo.cluster.backup.archive.upkeep.trial_report import verification_times
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.errors import Unavailable

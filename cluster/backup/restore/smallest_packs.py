@@ -14,9 +14,9 @@ from quorepo.cluster.state.machine.packs import add_packs
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.limits import StorageLimits
+from quorepo.storage.maintenance.consolidate import merge_packs
+from quorepo.storage.maintenance.replacement import NewPack, check_replacement
 from quorepo.storage.packs.pack_set import PackCache
-from quorepo.storage.upkeep.consolidate import merge_packs
-from quorepo.storage.upkeep.replacement import NewPack, check_replacement
 
 _AT_ONCE = 100  # fits into the usual limit of 1,024 open files
 

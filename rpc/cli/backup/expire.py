@@ -53,8 +53,12 @@ def command(
       quorepo backup expire --keep 30d --dry-run
       quorepo backup expire --keep 30d --from file:///mnt/backup
     """
+    from quorepo.cluster.backup.archive.maintenance.archive_expiry import (
+        WAIT_MS,
+        expire,
+        plan_expiry,
+    )
     from quorepo.cluster.backup.archive.replay import time_text
-    from quorepo.cluster.backup.archive.upkeep.archive_expiry import WAIT_MS, expire, plan_expiry
 
     wait = duration_text(wait_s)
     now_ms, wait_ms = time.time_ns() // 1_000_000, int(wait_s * 1000)

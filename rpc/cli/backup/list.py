@@ -13,7 +13,7 @@ from quorepo.rpc.cli.common.options import Settings
 from quorepo.rpc.cli.common.output import emit, note, print_table, say
 
 if TYPE_CHECKING:
-    from quorepo.cluster.backup.archive.upkeep.overview import TimelineView
+    from quorepo.cluster.backup.archive.maintenance.overview import TimelineView
 
 
 @click.command("list")
@@ -35,7 +35,7 @@ def command(
       quorepo backup list
       quorepo backup list --from file:///mnt/backup --repositories --at yesterday
     """
-    from quorepo.cluster.backup.archive.upkeep.overview import overview
+    from quorepo.cluster.backup.archive.maintenance.overview import overview
 
     if repositories:
         _list_repositories(source, at, settings.output)
@@ -55,8 +55,8 @@ def command(
 
 
 def _list_repositories(source: ArchiveOptions, at: datetime | None, output: str) -> None:
+    from quorepo.cluster.backup.archive.maintenance.overview import paths_at
     from quorepo.cluster.backup.archive.replay import LATEST, Moment
-    from quorepo.cluster.backup.archive.upkeep.overview import paths_at
 
     moment = LATEST if at is None else Moment.at(at)
     with source.opened() as archive, source.scratch() as scratch:

@@ -46,14 +46,14 @@ def command(
       quorepo backup purge team/leaked --dry-run
       quorepo backup purge team/leaked --from file:///mnt/backup
     """
-    from quorepo.cluster.backup.archive.rivals import NOTICE_S, watch_for_rivals
-    from quorepo.cluster.backup.archive.upkeep.archive_purge import (
+    from quorepo.cluster.backup.archive.maintenance.archive_purge import (
         Purge,
         known_repositories,
         plan_purge,
         purge,
     )
-    from quorepo.cluster.backup.archive.upkeep.read_once import read_once
+    from quorepo.cluster.backup.archive.maintenance.read_once import read_once
+    from quorepo.cluster.backup.archive.rivals import NOTICE_S, watch_for_rivals
 
     with (
         source.opened() as whole,

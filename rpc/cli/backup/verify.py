@@ -13,7 +13,7 @@ from quorepo.rpc.cli.common.output import emit, note, say
 from quorepo.storage.names import normalize_path
 
 if TYPE_CHECKING:
-    from quorepo.cluster.backup.archive.upkeep.trial_report import Report
+    from quorepo.cluster.backup.archive.maintenance.trial_report import Report
 
 
 _SAMPLE = 20
@@ -52,8 +52,8 @@ def command(
       quorepo backup verify --all --from file:///mnt/backup --scratch /var/tmp
     """
     from quorepo.cluster.backup.archive.faults import ArchiveUnavailable
-    from quorepo.cluster.backup.archive.upkeep.trial_report import record_report
-    from quorepo.cluster.backup.archive.upkeep.trial_restore import Scope, verify
+    from quorepo.cluster.backup.archive.maintenance.trial_report import record_report
+    from quorepo.cluster.backup.archive.maintenance.trial_restore import Scope, verify
 
     if everything + (sample is not None) + (repository is not None) > 1:
         raise click.UsageError("Give only one of --all, --sample and --repository.")

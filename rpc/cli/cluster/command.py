@@ -55,7 +55,7 @@ def health(context: click.Context, /, settings: Settings) -> None:
       quorepo cluster health -o json | jq -r .verdict
     """
     from quorepo.rpc.cli.status import ask_status
-    from quorepo.rpc.edge.health.judgement import judge
+    from quorepo.rpc.edge.health.assessment import judge
 
     status = ask_status(settings)
     judgement = judge(status)

@@ -176,7 +176,7 @@ def _of_the_cluster(bundle: _Bundle, settings: Settings) -> None:
     from google.protobuf.json_format import MessageToDict
 
     from quorepo.rpc.cli.status import ask_status, status_document
-    from quorepo.rpc.edge.health.judgement import judge
+    from quorepo.rpc.edge.health.assessment import judge
     from quorepo.v1 import cluster_pb2
 
     def ask(request: Any) -> dict[str, Any]:

@@ -30,7 +30,7 @@ from quorepo.rpc.common.client_tls import client_context, read_ca_file
 from quorepo.rpc.common.loopback import stays_here
 from quorepo.rpc.config.config_types import is_wildcard, split_address
 from quorepo.rpc.edge.access.tls import trusted_by
-from quorepo.rpc.edge.health.judgement import judge
+from quorepo.rpc.edge.health.assessment import judge
 from quorepo.rpc.edge.health.url_probe import answered_marker, is_behind_proxy, probe_url
 from quorepo.rpc.edge.health.url_problems import url_problem
 from quorepo.rpc.node.healthcheck import own_endpoint

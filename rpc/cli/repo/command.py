@@ -49,7 +49,7 @@ from quorepo.rpc.cli.repo.import_export import (
     imports,
     unbundle,
 )
-from quorepo.rpc.cli.repo.upkeep import optimize, prune, usage
+from quorepo.rpc.cli.repo.maintenance import optimize, prune, usage
 
 if TYPE_CHECKING:
     from datetime import datetime

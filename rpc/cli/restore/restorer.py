@@ -34,9 +34,9 @@ from quorepo.storage.errors import Rejected, Unavailable
 from quorepo.storage.git.protocol.refnames import check_new_name
 from quorepo.storage.git.tables.commit_reader import CommitReader
 from quorepo.storage.history.misnamed_refs import misnamed, misnamed_warning
+from quorepo.storage.maintenance.consolidate import merge_packs
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import PackFile
-from quorepo.storage.upkeep.consolidate import merge_packs
 from quorepo.types import RefChange, RefUpdate, Revision
 
 # After these errors the same command may succeed later.

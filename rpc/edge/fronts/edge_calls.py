@@ -17,7 +17,7 @@ from quorepo.rpc.edge.fronts import messages
 from quorepo.rpc.edge.fronts.channels import RelayedStreams
 from quorepo.rpc.edge.fronts.link import Call, Handlers, Link
 from quorepo.rpc.edge.lfs.transfer_slots import TransferSlots
-from quorepo.rpc.edge.reads.question_workers import QuestionWorkers
+from quorepo.rpc.edge.reads.query_workers import QuestionWorkers
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.request.phases import current_phases
 from quorepo.rpc.edge.request.read_slots import ReadSlots

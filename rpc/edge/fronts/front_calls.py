@@ -11,12 +11,12 @@ from quorepo.rpc.edge.audit.trail import Trail
 from quorepo.rpc.edge.fronts import messages
 from quorepo.rpc.edge.fronts.link import Call, Handlers, Link
 from quorepo.rpc.edge.health.activity import ProcessActivity
+from quorepo.rpc.edge.maintenance.derivation import underived
 from quorepo.rpc.edge.metrics import EdgeMetrics, Figure
 from quorepo.rpc.edge.reads.pack_readers import Readers
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
-from quorepo.rpc.edge.upkeep.derivation import underived
 
 
 class ForwardedRefusals(RefusedLogins):

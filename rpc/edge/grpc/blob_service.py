@@ -27,10 +27,10 @@ from quorepo.rpc.edge.reads.history import HistoryReads, tree_of
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import States
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
-from quorepo.storage.history import questions
+from quorepo.storage.history import queries
 from quorepo.storage.history.archive_lfs import damaged_lfs_file
 from quorepo.storage.history.history_source import History
-from quorepo.storage.history.questions import Page
+from quorepo.storage.history.queries import Page
 from quorepo.storage.lfs_pointer import POINTER_BYTES, parse_pointer
 from quorepo.storage.packs.packfile import BLOB
 from quorepo.v1 import blob_pb2, blob_pb2_grpc
@@ -193,9 +193,9 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
         view = await self._views.open_page(context, request.repository, request.consistency, token)
         start: dict[str, Any] = {}
 
-        def prepare(history: History) -> questions.Blobs:
+        def prepare(history: History) -> queries.Blobs:
             start.update(tree_start(history, view, request.commit, folder, token))
-            return questions.Blobs(
+            return queries.Blobs(
                 tree=bytes.fromhex(start["tree"]),
                 folder=folder,
                 after=bytes.fromhex(start["after"]),
@@ -203,9 +203,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
                 lfs_only=request.lfs_pointers_only,
             )
 
-        def finish(
-            history: History, found: Page[questions.SizedBlob]
-        ) -> blob_pb2.ListBlobsResponse:
+        def finish(history: History, found: Page[queries.SizedBlob]) -> blob_pb2.ListBlobsResponse:
             blobs = [_blob_info(entry) for entry in found.items]
             count = fitting(blobs)
             more = found.more or count < len(blobs)
@@ -218,7 +216,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
             )
 
         timeout_s = read_timeout_s(self._api, context)
-        return await self._history.ask(view, questions.Blobs, prepare, finish, timeout_s)
+        return await self._history.ask(view, queries.Blobs, prepare, finish, timeout_s)
 
 
 class _Batch:
@@ -276,7 +274,7 @@ def _group(group: Group[_Response.Blob]) -> _Response:
     return _Response(group=_Response.BlobGroup(blobs=group.take()))
 
 
-def _blob_info(blob: questions.SizedBlob) -> blob_pb2.BlobInfo:
+def _blob_info(blob: queries.SizedBlob) -> blob_pb2.BlobInfo:
     path, mode, oid = blob.entry
     info = blob_pb2.BlobInfo(path=path, oid=oid.hex(), mode=mode, size=blob.size)
     if blob.pointer:

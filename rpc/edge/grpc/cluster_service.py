@@ -18,6 +18,8 @@ from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.health.cluster_status import ClusterStatus
 from quorepo.rpc.edge.health.own_status import OwnStatus
+from quorepo.rpc.edge.maintenance.history_cuts import HistoryCuts
+from quorepo.rpc.edge.maintenance.time_rewind import TimeRewind
 from quorepo.rpc.edge.members.member_changes import MemberRequest, Members
 from quorepo.rpc.edge.members.member_views import (
     change_message,
@@ -29,8 +31,6 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.origin import Origins
 from quorepo.rpc.edge.request.record import current_change
 from quorepo.rpc.edge.request.tasks import Tasks
-from quorepo.rpc.edge.upkeep.history_cuts import HistoryCuts
-from quorepo.rpc.edge.upkeep.time_rewind import TimeRewind
 from quorepo.storage.errors import InvalidArgument, NotFound, Unavailable
 from quorepo.v1 import cluster_pb2, cluster_pb2_grpc
 

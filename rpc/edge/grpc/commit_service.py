@@ -39,10 +39,10 @@ from quorepo.rpc.edge.reads.preview_ends import AFTER, BEFORE, preview_ends
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
 from quorepo.storage.git.signatures.commit_signatures import split_commit, split_tag
-from quorepo.storage.history import questions, streams
+from quorepo.storage.history import queries, streams
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.log_walk import LogQuery
-from quorepo.storage.history.questions import Page
+from quorepo.storage.history.queries import Page
 from quorepo.storage.history.search import Match
 from quorepo.storage.history.trees import Listed
 from quorepo.storage.packs.packfile import BLOB, TAG, TREE, TYPE_NAMES
@@ -155,11 +155,11 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         view = await self._views.open_page(context, request.repository, request.consistency, token)
         start: dict[str, Any] = {}
 
-        def prepare(history: History) -> questions.Tree:
+        def prepare(history: History) -> queries.Tree:
             start.update(tree_start(history, view, request.commit, folder, token))
             if request.with_last_commit and not start["commit"]:
                 raise InvalidArgument("with_last_commit needs a commit, not the id of a tree")
-            return questions.Tree(
+            return queries.Tree(
                 tree=bytes.fromhex(start["tree"]),
                 folder=folder,
                 recursive=request.recursive,
@@ -181,7 +181,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
             )
 
         timeout_s = read_timeout_s(self._api, context)
-        response = await self._history.ask(view, questions.Tree, prepare, finish, timeout_s)
+        response = await self._history.ask(view, queries.Tree, prepare, finish, timeout_s)
         if request.with_last_commit and response.entries:
             await self._add_last_commits(view, start["commit"], response, timeout_s)
         return response
@@ -239,7 +239,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         view = await self._foreign.join(context, view, request, token)
         start = page_start(view)
 
-        def prepare(history: History) -> questions.Log:
+        def prepare(history: History) -> queries.Log:
             if token is None:
                 tips, exclusions = _log_ends(history, view, request)
             else:
@@ -264,7 +264,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
                 parents_max=request.parents_max,
                 follow=request.follow,
             )
-            return questions.Log(query=query, offset=start["offset"], limit=size)
+            return queries.Log(query=query, offset=start["offset"], limit=size)
 
         def finish(history: History, found: Page[bytes]) -> commit_pb2.ListCommitsResponse:
             response = commit_pb2.ListCommitsResponse(revision=revision_message(view))
@@ -278,7 +278,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         searches = paths or request.author or request.message_contains
         is_short = not searches and start["offset"] + size <= _COMMITS_AT_ONCE_MAX
         return await self._history.ask(
-            view, questions.Log, prepare, finish, timeout_s, is_short=is_short
+            view, queries.Log, prepare, finish, timeout_s, is_short=is_short
         )
 
     async def CountCommits(
@@ -291,7 +291,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         view = await self._views.open(context, request.repository, request.consistency)
         view = await self._foreign.join(context, view, request)
 
-        def prepare(history: History) -> questions.Count:
+        def prepare(history: History) -> queries.Count:
             tips, exclusions = _log_ends(history, view, request)
             after, before = preview_ends(history, view, request.revisions, request.exclusions)
             query = LogQuery(
@@ -302,13 +302,13 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
                 until=request.until.seconds if request.HasField("until") else None,
                 first_parent=request.first_parent,
             )
-            return questions.Count(query=query, at_most=request.count_max)
+            return queries.Count(query=query, at_most=request.count_max)
 
         def finish(history: History, found: int) -> commit_pb2.CountCommitsResponse:
             return commit_pb2.CountCommitsResponse(count=found, revision=revision_message(view))
 
         timeout_s = read_timeout_s(self._api, context)
-        return await self._history.ask(view, questions.Count, prepare, finish, timeout_s)
+        return await self._history.ask(view, queries.Count, prepare, finish, timeout_s)
 
     async def CountDivergingCommits(
         self, request: commit_pb2.CountDivergingCommitsRequest, context: Context
@@ -319,8 +319,8 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         view = await self._views.open(context, request.repository, request.consistency)
         view = await self._foreign.join(context, view, request)
 
-        def prepare(history: History) -> questions.Diverging:
-            return questions.Diverging(
+        def prepare(history: History) -> queries.Diverging:
+            return queries.Diverging(
                 left=commit_named(history, view, request.left),
                 right=commit_named(history, view, request.right),
                 at_most=request.count_max,
@@ -334,7 +334,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
             )
 
         timeout_s = read_timeout_s(self._api, context)
-        return await self._history.ask(view, questions.Diverging, prepare, finish, timeout_s)
+        return await self._history.ask(view, queries.Diverging, prepare, finish, timeout_s)
 
     async def IsAncestor(
         self, request: commit_pb2.IsAncestorRequest, context: Context
@@ -343,8 +343,8 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         await self._guard.authorize("read", request.repository)
         view = await self._views.open(context, request.repository, request.consistency)
 
-        def prepare(history: History) -> questions.IsAncestor:
-            return questions.IsAncestor(
+        def prepare(history: History) -> queries.IsAncestor:
+            return queries.IsAncestor(
                 ancestor=commit_named(history, view, request.ancestor),
                 descendant=commit_named(history, view, request.descendant),
             )
@@ -353,7 +353,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
             return commit_pb2.IsAncestorResponse(is_ancestor=found, revision=revision_message(view))
 
         timeout_s = read_timeout_s(self._api, context)
-        return await self._history.ask(view, questions.IsAncestor, prepare, finish, timeout_s)
+        return await self._history.ask(view, queries.IsAncestor, prepare, finish, timeout_s)
 
     async def GetLastCommitForPath(
         self, request: commit_pb2.GetLastCommitForPathRequest, context: Context
@@ -363,9 +363,9 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         path = objects.normal_path(request.path)
         view = await self._views.open(context, request.repository, request.consistency)
 
-        def prepare(history: History) -> questions.LastCommits:
+        def prepare(history: History) -> queries.LastCommits:
             tip = commit_named(history, view, request.commit)
-            return questions.LastCommits(tip, [path] if path else [])
+            return queries.LastCommits(tip, [path] if path else [])
 
         def finish(
             history: History, found: list[bytes | None]
@@ -379,7 +379,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
             )
 
         timeout_s = read_timeout_s(self._api, context)
-        return await self._history.ask(view, questions.LastCommits, prepare, finish, timeout_s)
+        return await self._history.ask(view, queries.LastCommits, prepare, finish, timeout_s)
 
     async def Blame(
         self, request: commit_pb2.BlameRequest, context: Context
@@ -432,16 +432,16 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         view = await self._views.open(context, request.repository, request.consistency)
         heads: list[str] = []
 
-        def prepare(history: History) -> questions.Stats:
+        def prepare(history: History) -> queries.Stats:
             diff_range = diff_pb2.DiffRange(head=request.commit)
             ends, comparison = comparison_of(
                 history, view, self._api, diff_range, diff_pb2.DiffOptions()
             )
             heads.append(ends.head.hex())
-            return questions.Stats(comparison)
+            return queries.Stats(comparison)
 
         def finish(
-            history: History, found: questions.DiffTotals
+            history: History, found: queries.DiffTotals
         ) -> commit_pb2.GetCommitStatsResponse:
             return commit_pb2.GetCommitStatsResponse(
                 oid=heads[0],
@@ -453,7 +453,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
             )
 
         timeout_s = read_timeout_s(self._api, context)
-        return await self._history.ask(view, questions.Stats, prepare, finish, timeout_s)
+        return await self._history.ask(view, queries.Stats, prepare, finish, timeout_s)
 
     async def CheckObjectsExist(
         self, request: commit_pb2.CheckObjectsExistRequest, context: Context
@@ -508,9 +508,9 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         view = await self._views.open_page(context, request.repository, request.consistency, token)
         start: dict[str, Any] = {}
 
-        def prepare(history: History) -> questions.Tree:
+        def prepare(history: History) -> queries.Tree:
             start.update(tree_start(history, view, request.commit, folder, token))
-            return questions.Tree(
+            return queries.Tree(
                 tree=bytes.fromhex(start["tree"]),
                 folder=folder,
                 recursive=True,
@@ -532,7 +532,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
             )
 
         timeout_s = read_timeout_s(self._api, context)
-        return await self._history.ask(view, questions.Tree, prepare, finish, timeout_s)
+        return await self._history.ask(view, queries.Tree, prepare, finish, timeout_s)
 
     async def SearchContent(
         self, request: commit_pb2.SearchContentRequest, context: Context
@@ -552,10 +552,10 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         view = await self._views.open(context, request.repository, request.consistency)
         commits: list[str] = []
 
-        def prepare(history: History) -> questions.Search:
+        def prepare(history: History) -> queries.Search:
             commit, tree = tree_of(history, view, request.commit, b"")
             commits.append(commit.hex() if commit else "")
-            return questions.Search(
+            return queries.Search(
                 tree=tree,
                 pattern=request.pattern,
                 regular_expression=request.regular_expression,
@@ -586,7 +586,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
             )
 
         timeout_s = read_timeout_s(self._api, context)
-        return await self._history.ask(view, questions.Search, prepare, finish, timeout_s)
+        return await self._history.ask(view, queries.Search, prepare, finish, timeout_s)
 
     async def _add_last_commits(
         self,
@@ -602,9 +602,9 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
             by_oid = dict(zip(wanted, commit_messages(view, wanted), strict=True))
             return [by_oid[oid] if oid else None for oid in found]
 
-        question = questions.LastCommits(bytes.fromhex(commit), paths)
+        question = queries.LastCommits(bytes.fromhex(commit), paths)
         commits = await self._history.ask(
-            view, questions.LastCommits, lambda history: question, finish, timeout_s
+            view, queries.LastCommits, lambda history: question, finish, timeout_s
         )
         for entry, last in zip(response.entries, commits, strict=True):
             if last is not None:

@@ -25,10 +25,10 @@ from quorepo.rpc.edge.grpc.views import Views
 from quorepo.rpc.edge.reads.history import HistoryReads, peeled
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument
-from quorepo.storage.history import questions, streams
+from quorepo.storage.history import queries, streams
 from quorepo.storage.history.changed_paths import Change
 from quorepo.storage.history.history_source import History
-from quorepo.storage.history.questions import Page
+from quorepo.storage.history.queries import Page
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
 from quorepo.v1 import diff_pb2, diff_pb2_grpc
 
@@ -60,7 +60,7 @@ def comparison_of(
     api: ApiSection,
     diff_range: diff_pb2.DiffRange,
     options: diff_pb2.DiffOptions,
-) -> tuple[Ends, questions.Comparison]:
+) -> tuple[Ends, queries.Comparison]:
     """The sides of a diff, and how to compare them.
 
     Raises:
@@ -145,7 +145,7 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
             diff_range = await self._plain(context, view, request.range)
         start = page_start(view)
 
-        def prepare(history: History) -> questions.Changes:
+        def prepare(history: History) -> queries.Changes:
             if token is None:
                 _, comparison = comparison_of(history, view, api, diff_range, request.options)
             else:
@@ -154,7 +154,7 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
                 old, new = bytes.fromhex(token["old"]), bytes.fromhex(token["new"])
                 comparison = _comparison(old, new, api, request.options)
             start.update(old=comparison.old.hex(), new=comparison.new.hex())
-            return questions.Changes(comparison, offset=start["offset"], limit=size)
+            return queries.Changes(comparison, offset=start["offset"], limit=size)
 
         def finish(history: History, found: Page[Change]) -> diff_pb2.ListChangedPathsResponse:
             changes = [change_message(change) for change in found.items]
@@ -169,7 +169,7 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
             )
 
         timeout_s = read_timeout_s(self._api, context)
-        return await self._history.ask(view, questions.Changes, prepare, finish, timeout_s)
+        return await self._history.ask(view, queries.Changes, prepare, finish, timeout_s)
 
     async def GetDiffStats(
         self, request: diff_pb2.GetDiffStatsRequest, context: Context
@@ -179,7 +179,7 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
         view, ends, comparison = await self._start(context, request, request.range, request.options)
         applied = comparison.applies_attributes if request.options.apply_attributes else None
 
-        def finish(history: History, found: questions.DiffTotals) -> diff_pb2.GetDiffStatsResponse:
+        def finish(history: History, found: queries.DiffTotals) -> diff_pb2.GetDiffStatsResponse:
             return diff_pb2.GetDiffStatsResponse(
                 base_oid=ends.base.hex(),
                 head_oid=ends.head.hex(),
@@ -193,7 +193,7 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
 
         timeout_s = read_timeout_s(self._api, context)
         return await self._history.ask(
-            view, questions.Stats, lambda history: questions.Stats(comparison), finish, timeout_s
+            view, queries.Stats, lambda history: queries.Stats(comparison), finish, timeout_s
         )
 
     async def _start(
@@ -202,7 +202,7 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
         request: diff_pb2.GetDiffStatsRequest,
         diff_range: diff_pb2.DiffRange,
         options: diff_pb2.DiffOptions,
-    ) -> tuple[RepositoryView, Ends, questions.Comparison]:
+    ) -> tuple[RepositoryView, Ends, queries.Comparison]:
         view = await self._views.open(context, request.repository, request.consistency)
         view = await self._foreign.join(context, view, request)
         diff_range = await self._plain(context, view, diff_range)
@@ -220,11 +220,11 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
         if not diff_range.base:
             raise InvalidArgument("from_merge_base needs a base")
 
-        def prepare(history: History) -> questions.MergeBases:
+        def prepare(history: History) -> queries.MergeBases:
             sides = [_side(history, view, text)[0] for text in (diff_range.base, diff_range.head)]
             if not all(sides):
                 raise InvalidArgument("from_merge_base needs two commits, not trees")
-            return questions.MergeBases(commits=sides)
+            return queries.MergeBases(commits=sides)
 
         def finish(history: History, found: list[bytes]) -> diff_pb2.DiffRange:
             if not found:
@@ -232,7 +232,7 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
             return diff_pb2.DiffRange(base=found[0].hex().encode(), head=diff_range.head)
 
         timeout_s = read_timeout_s(self._api, context)
-        return await self._history.ask(view, questions.MergeBases, prepare, finish, timeout_s)
+        return await self._history.ask(view, queries.MergeBases, prepare, finish, timeout_s)
 
 
 def _ends(history: History, view: RepositoryView, diff_range: diff_pb2.DiffRange) -> Ends:
@@ -258,11 +258,11 @@ def _side(history: History, view: RepositoryView, revision: bytes) -> tuple[byte
 
 def _comparison(
     old: bytes, new: bytes, api: ApiSection, options: diff_pb2.DiffOptions
-) -> questions.Comparison:
+) -> queries.Comparison:
     if options.rename_similarity > 100:
         raise InvalidArgument(f"rename_similarity is {options.rename_similarity}, at most 100")
     _context_lines(options)
-    return questions.Comparison(
+    return queries.Comparison(
         old,
         new,
         paths=normal_paths(api, options.paths),

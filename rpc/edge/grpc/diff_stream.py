@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 
 from quorepo.rpc.edge.grpc.message_groups import INLINE_BYTES_MAX, Group
 from quorepo.rpc.edge.grpc.read_messages import change_message
-from quorepo.storage.history.questions import DiffTotals
+from quorepo.storage.history.queries import DiffTotals
 from quorepo.storage.history.streams import ChangedFile, Part
 from quorepo.v1 import diff_pb2
 

@@ -29,11 +29,11 @@ from quorepo.rpc.edge.grpc.read_messages import fitting
 from quorepo.rpc.edge.grpc.ref_log import full_name
 from quorepo.rpc.edge.grpc.ref_updates import raise_refusal
 from quorepo.rpc.edge.grpc.views import Views, refuse_lost
+from quorepo.rpc.edge.maintenance.history_cuts import HistoryWasCut
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin, Origins
 from quorepo.rpc.edge.request.record import RefChange
-from quorepo.rpc.edge.upkeep.history_cuts import HistoryWasCut
 from quorepo.rpc.edge.writes.ref_parts import EntryLimit
 from quorepo.rpc.edge.writes.transaction_gate import REFUSED_BEFORE
 from quorepo.rpc.edge.writes.transactions import Transactions

@@ -63,7 +63,7 @@ from quorepo.storage.errors import (
     RepositoryNotFound,
     Unavailable,
 )
-from quorepo.storage.history import questions
+from quorepo.storage.history import queries
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.revisions import shown
 from quorepo.storage.limits import StorageLimits
@@ -234,9 +234,9 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
         view = await self._views.open(context, request.repository, request.consistency)
         view = await self._foreign.join(context, view, request)
 
-        def prepare(history: History) -> questions.MergeBases:
+        def prepare(history: History) -> queries.MergeBases:
             commits = [commit_named(history, view, name) for name in request.commits]
-            return questions.MergeBases(commits=commits)
+            return queries.MergeBases(commits=commits)
 
         def finish(history: History, found: list[bytes]) -> ref_pb2.FindMergeBaseResponse:
             return ref_pb2.FindMergeBaseResponse(
@@ -244,7 +244,7 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
             )
 
         timeout_s = read_timeout_s(self._api, context)
-        return await self._history.ask(view, questions.MergeBases, prepare, finish, timeout_s)
+        return await self._history.ask(view, queries.MergeBases, prepare, finish, timeout_s)
 
     async def ListRefsContaining(
         self, request: ref_pb2.ListRefsContainingRequest, context: Context
@@ -410,15 +410,15 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
     ) -> set[bytes]:
         """Returns the tips of the refs under `prefix` that reach `revision`."""
 
-        def prepare(history: History) -> questions.Containing:
+        def prepare(history: History) -> queries.Containing:
             target = commit_named(history, view, revision)
             ends = {row[2] or row[1] for row in rows_under(view, prefix)}
             tips = [oid for oid in ends if history.objects.object_type(oid) == COMMIT]
-            return questions.Containing(target=target, tips=tips)
+            return queries.Containing(target=target, tips=tips)
 
         timeout_s = read_timeout_s(self._api, context)
         return await self._history.ask(
-            view, questions.Containing, prepare, lambda _, tips: tips, timeout_s
+            view, queries.Containing, prepare, lambda _, tips: tips, timeout_s
         )
 
     async def _head(self, view: RepositoryView, request: ref_pb2.SetHeadRequest) -> log_pb2.SetHead:

@@ -10,15 +10,15 @@ from quorepo.rpc.edge.access.retries import Retries
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import check_result
 from quorepo.rpc.edge.grpc.repository_purge import RepositoryPurges
+from quorepo.rpc.edge.maintenance.consolidation import Maintenance
+from quorepo.rpc.edge.maintenance.pack_switch import Outcome
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Clock, Origin, Step
-from quorepo.rpc.edge.upkeep.consolidation import Maintenance
-from quorepo.rpc.edge.upkeep.pack_switch import Outcome
 from quorepo.storage.errors import OutcomeUnknown, QuorepoError
 from quorepo.storage.limits import StorageLimits
+from quorepo.storage.maintenance.maintenance_jobs import FindUnreachable
 from quorepo.storage.names import normalize_path
-from quorepo.storage.upkeep.upkeep_jobs import FindUnreachable
 from quorepo.storage.workers.worker_pool import WorkerPool
 from quorepo.v1.repository_pb2 import Erasure, PruneRepositoryRequest
 

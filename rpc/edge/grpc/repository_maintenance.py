@@ -23,19 +23,19 @@ from quorepo.rpc.edge.grpc.read_messages import fitting
 from quorepo.rpc.edge.grpc.repository_erasure import RepositoryErasures
 from quorepo.rpc.edge.grpc.views import Views
 from quorepo.rpc.edge.lfs.missing_files import missing_files
+from quorepo.rpc.edge.maintenance.consolidation import Maintenance
+from quorepo.rpc.edge.maintenance.pack_switch import Outcome
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin, Origins, Step
 from quorepo.rpc.edge.request.request_context import current_request
 from quorepo.rpc.edge.request.tasks import Tasks
-from quorepo.rpc.edge.upkeep.consolidation import Maintenance
-from quorepo.rpc.edge.upkeep.pack_switch import Outcome
 from quorepo.storage.errors import (
     InvalidArgument,
     QuorepoError,
 )
-from quorepo.storage.history import questions
+from quorepo.storage.history import queries
 from quorepo.storage.history.history_source import History
 from quorepo.storage.names import normalize_path
 from quorepo.v1 import common_pb2, repository_pb2
@@ -142,13 +142,13 @@ class MaintenanceCalls:
         api = self._api
         view = await self._views.open(context, request.path, request.consistency)
 
-        def prepare(history: History) -> questions.Fsck:
+        def prepare(history: History) -> queries.Fsck:
             fork = self._reads.forks.values(view)
-            return questions.Fsck(list(view.refs.items()), api.fsck_problems_max, fork)
+            return queries.Fsck(list(view.refs.items()), api.fsck_problems_max, fork)
 
         timeout_s = time_left_s(context, api.fsck_timeout_s)
         found = await self._history.ask(
-            view, questions.Fsck, prepare, lambda _, found: found, timeout_s, "fsck_timeout_s"
+            view, queries.Fsck, prepare, lambda _, found: found, timeout_s, "fsck_timeout_s"
         )
         problems = [
             repository_pb2.FsckRepositoryResponse.Problem(

@@ -17,7 +17,7 @@ from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.imports.running import Imports, Operation
 from quorepo.rpc.edge.members.peer_channels import NoAnswer, PeerChannels
-from quorepo.rpc.edge.reads.question_workers import QuestionWorkers
+from quorepo.rpc.edge.reads.query_workers import QuestionWorkers
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, States
 from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.rights import ANYONE

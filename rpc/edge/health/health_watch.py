@@ -1,7 +1,7 @@
 """Judges the cluster every few seconds, as this node sees it: for its metrics, its log, the cluster
 page, and for what it refuses because its own clock is off.
 
-Must not know the rules, which are in `judgement.py`.
+Must not know the rules, which are in `assessment.py`.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from typing import get_args
 
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.background import BackgroundJob
+from quorepo.rpc.edge.health.assessment import KINDS, Judgement, Verdict, judge
 from quorepo.rpc.edge.health.clock_problems import clock_offsets_s, clock_text, is_refused
 from quorepo.rpc.edge.health.cluster_status import ClusterStatus
-from quorepo.rpc.edge.health.judgement import KINDS, Judgement, Verdict, judge
 from quorepo.rpc.edge.health.readiness import Readiness
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.request.slots import PushSlots

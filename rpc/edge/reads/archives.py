@@ -14,7 +14,7 @@ from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.history import HistoryReads, tree_of
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.storage.history import questions, streams
+from quorepo.storage.history import queries, streams
 from quorepo.storage.history.archive_files import Export, may_substitute
 from quorepo.storage.history.archive_lfs import LfsContents
 from quorepo.storage.history.commit_names import Refs
@@ -73,9 +73,9 @@ async def lfs_contents(
 ) -> LfsContents:
     """The repository's LFS files that a tree points to, loaded for the running task. Raises as
     `HistoryReads.ask`."""
-    question = questions.Blobs(tree, folder=b"", after=b"", limit=_ALL, lfs_only=True)
+    question = queries.Blobs(tree, folder=b"", after=b"", limit=_ALL, lfs_only=True)
     found = await history.ask(
-        view, questions.Blobs, lambda _: question, lambda _, page: page, timeout_s
+        view, queries.Blobs, lambda _: question, lambda _, page: page, timeout_s
     )
     oids = {bytes.fromhex(blob.pointer[0]): blob.pointer[1] for blob in found.items if blob.pointer}
     await bring_lfs_files(reads, view, oids)

@@ -9,7 +9,7 @@ from typing import TypeVar
 from quorepo.cluster.state.lookups.forks import pushed_packs
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.forks import NeedsLongWalk
-from quorepo.rpc.edge.reads.question_workers import Questions
+from quorepo.rpc.edge.reads.query_workers import Questions
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.git.tables.fork_reach import FindReached

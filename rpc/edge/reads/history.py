@@ -28,7 +28,7 @@ from quorepo.rpc.edge.memory_caches import MemoryCaches
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.fork_walks import ForkWalks
-from quorepo.rpc.edge.reads.question_workers import Questions, took_too_long
+from quorepo.rpc.edge.reads.query_workers import Questions, took_too_long
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import Foreign, RepositoryView
 from quorepo.storage.caches import trim
@@ -221,7 +221,7 @@ class HistoryReads:
         *,
         is_short: bool = False,
     ) -> _T:
-        """The answer to a question of `storage/history/questions.py`.
+        """The answer to a question of `storage/history/queries.py`.
 
         `prepare` makes the question, `finish` the result of its answer; both read objects. They
         run here when the answer is small, in a reader thread when it is not, or first here and then

@@ -13,7 +13,7 @@ from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.errors import DamagedPack, DeadlineExceeded, LimitExceeded, Unavailable
-from quorepo.storage.history.questions import Forced
+from quorepo.storage.history.queries import Forced
 
 _SCANNED_MAX = 20_000  # rows for one page, because the history has no index by name
 

@@ -23,7 +23,7 @@ from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, NotFound
 from quorepo.storage.history import revisions
 from quorepo.storage.history.history_source import History
-from quorepo.storage.history.questions import Reached
+from quorepo.storage.history.queries import Reached
 from quorepo.storage.packs.packfile import COMMIT, TAG
 
 _HEX = re.compile(rb"[0-9a-fA-F]{4,}")

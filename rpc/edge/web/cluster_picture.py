@@ -1,6 +1,6 @@
 """A status of the cluster as the cluster page draws it: the nodes, and the elections on a timeline.
 
-Must not judge: the words come from `health/judgement.py`.
+Must not judge: the words come from `health/assessment.py`.
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ from quorepo.storage.history.diff_pages import PageOfDiff
 from quorepo.storage.history.history_jobs import Question
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.log_walk import LogQuery
-from quorepo.storage.history.questions import Diverging, Log, MergeBases, Page
+from quorepo.storage.history.queries import Diverging, Log, MergeBases, Page
 
 _COMMITS = 40  # of a page
 _NUMBER_MAX = 10**7  # of a page, and of a file in a diff

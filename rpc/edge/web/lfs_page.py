@@ -19,7 +19,7 @@ from quorepo.rpc.edge.web.page import RepositoryPage, Route
 from quorepo.rpc.edge.web.ref_choices import ref_choices
 from quorepo.rpc.edge.web.spots import Spots
 from quorepo.storage.errors import NotFound
-from quorepo.storage.history import questions
+from quorepo.storage.history import queries
 from quorepo.storage.packs.packfile import TREE
 
 _PAGE_ROWS = 200
@@ -41,13 +41,13 @@ class LfsPage:
     async def lfs(self, page: RepositoryPage) -> web.StreamResponse:
         view, after, first_lock = page.view, page.param_bytes("after"), page.param("locks")
         spot = await self.spots.of(page) if page.rest or head_of(view) else None
-        found: questions.Page[questions.SizedBlob] = questions.Page([])
+        found: queries.Page[queries.SizedBlob] = queries.Page([])
         if spot is not None:
             if spot.entry.type != TREE:
                 raise NotFound("this path is not a folder")
-            asked = questions.Blobs(spot.entry.oid, spot.entry.path, after, _PAGE_ROWS, True)
+            asked = queries.Blobs(spot.entry.oid, spot.entry.path, after, _PAGE_ROWS, True)
             found = await self.history.ask(
-                view, questions.Blobs, lambda _: asked, lambda _, got: got, self.api.read_timeout_s
+                view, queries.Blobs, lambda _: asked, lambda _, got: got, self.api.read_timeout_s
             )
         files = [(blob.entry.path, blob.pointer) for blob in found.items if blob.pointer]
         stored = await self.lfs_files.sizes(view, {bytes.fromhex(each.oid) for _, each in files})

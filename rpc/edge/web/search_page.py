@@ -17,7 +17,7 @@ from quorepo.rpc.edge.web.page import RepositoryPage, Route
 from quorepo.rpc.edge.web.ref_choices import ref_choices
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
 from quorepo.storage.history.history_source import History
-from quorepo.storage.history.questions import NamedFiles, Page, Search
+from quorepo.storage.history.queries import NamedFiles, Page, Search
 from quorepo.storage.history.search import Match
 
 _KINDS = {"text": "Text", "regex": "Regular expression", "names": "File names"}

@@ -34,9 +34,9 @@ from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
 from quorepo.rpc.edge.web.cluster_page import ClusterPage
 from quorepo.rpc.edge.wiring.api import read_services, wrapped_methods
 from quorepo.rpc.edge.wiring.edge_api import edge_services
+from quorepo.rpc.edge.wiring.maintenance import Upkeep
 from quorepo.rpc.edge.wiring.pages import web_site
 from quorepo.rpc.edge.wiring.read_path import GROUPS
-from quorepo.rpc.edge.wiring.upkeep import Upkeep
 from quorepo.storage.errors import FatalError
 
 if TYPE_CHECKING:  # `start_ssh` loads it

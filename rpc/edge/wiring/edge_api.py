@@ -27,7 +27,7 @@ from quorepo.rpc.edge.grpc.webhook_service import WebhookService
 from quorepo.rpc.edge.health.profiler import Profiler
 from quorepo.rpc.edge.lfs.committed_files import CommittedFiles
 from quorepo.rpc.edge.webhooks.mistakes import WebhookWarnings
-from quorepo.rpc.edge.wiring.upkeep import Upkeep
+from quorepo.rpc.edge.wiring.maintenance import Upkeep
 from quorepo.rpc.edge.writes.server_commits import Operations
 from quorepo.storage.sampler import FOLDER_VARIABLE
 

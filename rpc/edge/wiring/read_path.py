@@ -51,6 +51,7 @@ from quorepo.rpc.edge.lfs.files import LfsFiles
 from quorepo.rpc.edge.lfs.locks import LfsLocks
 from quorepo.rpc.edge.lfs.tokens import TransferTokens
 from quorepo.rpc.edge.lfs.transfer_slots import TransferSlots
+from quorepo.rpc.edge.maintenance.consolidation import Maintenance
 from quorepo.rpc.edge.memory_caches import MemoryCaches
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.blob_chunks import BlobChunks
@@ -59,7 +60,7 @@ from quorepo.rpc.edge.reads.fork_walks import ForkWalks
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.loads import Loads
 from quorepo.rpc.edge.reads.past import Past
-from quorepo.rpc.edge.reads.question_workers import Questions
+from quorepo.rpc.edge.reads.query_workers import Questions
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE, States
@@ -78,7 +79,6 @@ from quorepo.rpc.edge.ssh.algorithms import offered_algorithms
 from quorepo.rpc.edge.ssh.commands import Serve, SshCommands
 from quorepo.rpc.edge.ssh.lfs_session import LfsCommands
 from quorepo.rpc.edge.ssh.ssh_session import GitCommands
-from quorepo.rpc.edge.upkeep.consolidation import Maintenance
 from quorepo.rpc.edge.writes.commit_names import CommitNames
 from quorepo.rpc.edge.writes.fork_space import ForkSpace
 from quorepo.rpc.edge.writes.lfs_uploads import LfsUploads

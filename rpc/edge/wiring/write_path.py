@@ -24,7 +24,7 @@ from quorepo.rpc.edge.grpc.ref_restore import RefRestores
 from quorepo.rpc.edge.grpc.ref_updates import RefUpdates
 from quorepo.rpc.edge.imports.separate_forks import SeparateForks
 from quorepo.rpc.edge.lfs.transfer_slots import TransferSlots
-from quorepo.rpc.edge.reads.question_workers import QuestionWorkers, slots_of_strangers
+from quorepo.rpc.edge.reads.query_workers import QuestionWorkers, slots_of_strangers
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.read_slots import ReadSlots
 from quorepo.rpc.edge.request.request_context import cpu_account, user_served

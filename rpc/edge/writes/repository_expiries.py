@@ -1,4 +1,4 @@
-"""Checks, sets and reads the expiry of a repository. `rpc/edge/upkeep/expiry.py` deletes."""
+"""Checks, sets and reads the expiry of a repository. `rpc/edge/maintenance/expiry.py` deletes."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ from quorepo.rpc.edge.core_client.batches import beside_the_log
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
-from quorepo.rpc.edge.reads.question_workers import QuestionWorkers, took_too_long
+from quorepo.rpc.edge.reads.query_workers import QuestionWorkers, took_too_long
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin

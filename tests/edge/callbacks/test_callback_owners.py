@@ -12,7 +12,7 @@ from quorepo import errors
 from quorepo.internal.v1.access_pb2 import ChangeAccess
 from quorepo.rpc.edge.access.narrowed_records import narrowed_callback
 from quorepo.rpc.edge.callbacks.records import callbacks_on, record_of
-from quorepo.rpc.edge.health.judgement import judge
+from quorepo.rpc.edge.health.assessment import judge
 from quorepo.v1 import callback_pb2
 from quorepo.v1.cluster_pb2 import GetStatusRequest
 

@@ -21,7 +21,7 @@ from support.waiting import eventually
 
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
-from quorepo.rpc.edge.reads.question_workers import took_too_long
+from quorepo.rpc.edge.reads.query_workers import took_too_long
 from quorepo.storage.errors import LimitExceeded
 from quorepo.v1 import (
     blob_pb2,

@@ -15,7 +15,7 @@ import pytest
 from support.edge import TOKEN
 from support.git import WorkTree, git, refs_of
 from support.grpc_api import Api, Refused
-from support.upkeep import run_upkeep
+from support.maintenance import run_upkeep
 from support.waiting import eventually
 
 from quorepo.internal.v1 import log_pb2

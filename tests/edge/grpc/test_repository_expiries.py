@@ -60,7 +60,7 @@ def paths(repositories, team):
 
 def test_only_the_leaders_job_deletes(cluster, repositories, team):
     repositories.create(f"{team}/app", expires_in_s=20)
-    with mock.patch("quorepo.rpc.edge.upkeep.expiry.leads", return_value=False):
+    with mock.patch("quorepo.rpc.edge.maintenance.expiry.leads", return_value=False):
         cluster.round(after_s=30)
     assert paths(repositories, team) == ["app"]
     cluster.under_test.do(cluster.edge.expiry.job().step())

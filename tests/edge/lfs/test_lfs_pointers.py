@@ -12,7 +12,7 @@ from support.grpc_api import serving_api
 from support.levels import raise_level
 from support.lfs_http import Lfs
 from support.lfs_pointers import oid, pointer
-from support.upkeep import looked_after, run_upkeep
+from support.maintenance import looked_after, run_upkeep
 from support.waiting import eventually
 
 from quorepo.cluster.state.machine.lookups.lfs import lfs_files_page

@@ -19,7 +19,7 @@ import quorepo
 from quorepo import errors
 from quorepo.internal.v1 import core_pb2
 from quorepo.internal.v1.core_pb2 import CoreCondition
-from quorepo.rpc.edge.health.judgement import judge
+from quorepo.rpc.edge.health.assessment import judge
 from quorepo.rpc.edge.imports import fetching
 from quorepo.rpc.edge.mirrors import runner
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY

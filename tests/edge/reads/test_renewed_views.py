@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from support.git import WorkTree, git, refs_of, use_ref_files
 from support.grpc_api import Api
-from support.upkeep import run_upkeep
+from support.maintenance import run_upkeep
 
 from quorepo.cluster.state.lookups import by_key
 from quorepo.storage.git.protocol.ref_table import Block

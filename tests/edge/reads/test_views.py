@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from support.git import WorkTree
 from support.grpc_api import serving_api
-from support.upkeep import push_many
+from support.maintenance import push_many
 
 from quorepo.storage.errors import DamagedPack
 

@@ -25,7 +25,7 @@ from quorepo.cluster.peer.certificates import (
 )
 from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.config.sections import SshSection
-from quorepo.rpc.edge.health.judgement import judge
+from quorepo.rpc.edge.health.assessment import judge
 from quorepo.rpc.edge.ssh.algorithms import offered_algorithms
 from quorepo.rpc.edge.ssh.credentials import host_keys
 from quorepo.rpc.node.file_checks import file_warnings

@@ -31,7 +31,7 @@ from quorepo.rpc.cli import mirror, webhook
 from quorepo.rpc.cli.access.callback import read_secret
 from quorepo.rpc.cli.repo import import_export
 from quorepo.rpc.edge.grpc.webhook_service import WebhookService
-from quorepo.rpc.edge.health.judgement import judge
+from quorepo.rpc.edge.health.assessment import judge
 from quorepo.rpc.edge.webhooks import deliverer, dispatch, outbox, records, slots
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.types import RefUpdate

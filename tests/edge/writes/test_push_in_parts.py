@@ -11,8 +11,8 @@ import pytest
 from support.edge import TOKEN
 from support.git import WorkTree, git, refs_of
 from support.grpc_api import Api, serving_api
+from support.maintenance import run_upkeep
 from support.raw_http import CAPABILITIES, ZERO, blob_entry, blob_id, commands, pack, packets
-from support.upkeep import run_upkeep
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.request_ids import new_request_uuid

@@ -10,10 +10,10 @@ from pathlib import Path
 
 from dulwich.pack import write_pack_index_v2
 
+from quorepo.cluster.backup.archive.maintenance.trial_report import record_report
+from quorepo.cluster.backup.archive.maintenance.trial_restore import Scope, verify
 from quorepo.cluster.backup.archive.replay import LATEST, Moment
 from quorepo.cluster.backup.archive.unpacking import fetch_packs, plan_packs
-from quorepo.cluster.backup.archive.upkeep.trial_report import record_report
-from quorepo.cluster.backup.archive.upkeep.trial_restore import Scope, verify
 from quorepo.cluster.state.machine.lookups.pack_table import live_additions
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.lfs_files import lfs_name

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from support.git import BARE, ENVIRONMENT, git, refs_in
 from support.grpc_api import Api
-from support.upkeep import run_upkeep
+from support.maintenance import run_upkeep
 
 _BYTES = (0, 10, 300, 3000, 20_000, 100_000, 250_000, 300_000, 600_000)
 _CLIENTS_MAX = 4

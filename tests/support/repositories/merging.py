@@ -7,17 +7,17 @@ from pathlib import Path
 
 from quorepo.storage.disk.layout import promote_pack, retire_packs
 from quorepo.storage.git.objects.deltas import make_delta
-from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.packs.pack_set import PackSet
-from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
-from quorepo.storage.upkeep.consolidate import merge_packs
-from quorepo.storage.upkeep.delta_search import SearchOptions
-from quorepo.storage.upkeep.merger import base_of
-from quorepo.storage.upkeep.upkeep_jobs import (
+from quorepo.storage.maintenance.consolidate import merge_packs
+from quorepo.storage.maintenance.delta_search import SearchOptions
+from quorepo.storage.maintenance.maintenance_jobs import (
     Consolidate,
     Prune,
     Retain,
 )
+from quorepo.storage.maintenance.merger import base_of
+from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
 from quorepo.storage.verify.ingest import IngestResult
 from quorepo.storage.workers.jobs import JobContext
 from support.repositories.histories import random_repository

@@ -7,7 +7,7 @@ from support.backup.archives import flip_byte
 from support.backup.lost_cluster import NewNode
 from support.git import clone
 
-from quorepo.cluster.backup.archive.upkeep.archive_purge import purge
+from quorepo.cluster.backup.archive.maintenance.archive_purge import purge
 from quorepo.cluster.backup.restore import installing
 from quorepo.storage.git.builder.tree_selection import TreeSelection
 from quorepo.storage.git.tables import roots

@@ -9,7 +9,7 @@ from support.git import WorkTree
 from support.nodes.sites import CALM, cluster_at_sites
 from support.waiting import eventually
 
-from quorepo.rpc.edge.health.judgement import judge
+from quorepo.rpc.edge.health.assessment import judge
 from quorepo.rpc.edge.health.slowness import round_trips
 from quorepo.v1 import cluster_pb2
 

@@ -31,9 +31,9 @@ from quorepo.rpc.edge.core_client.client import CoreClient
 from quorepo.rpc.edge.core_client.rejections import PacksChanged
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import Rejected, Unavailable
+from quorepo.storage.maintenance.consolidate import merge_packs
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import PackCache
-from quorepo.storage.upkeep.consolidate import merge_packs
 from quorepo.storage.verify.ingest import IngestResult
 
 pytestmark = pytest.mark.system

@@ -30,7 +30,7 @@ from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.reader import StateReader
 from quorepo.rpc.common.tokens import token_digest
 from quorepo.rpc.edge.access.users_file import load_users
-from quorepo.rpc.edge.health.judgement import judge
+from quorepo.rpc.edge.health.assessment import judge
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.v1 import event_pb2, event_pb2_grpc
 

@@ -20,7 +20,7 @@ from quorepo.rpc.cli.doctor.archive_checks import check_archive
 from quorepo.rpc.cli.doctor.findings import Machine
 from quorepo.rpc.client.backup_types import BackupStatus
 from quorepo.rpc.client.by_name import taken
-from quorepo.rpc.edge.health.judgement import KINDS
+from quorepo.rpc.edge.health.assessment import KINDS
 from quorepo.rpc.edge.metrics import BackupMetrics
 
 URL, DAY_MS = "file:///hidden", 86_400_000

@@ -22,7 +22,7 @@ from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.sweep import Retention
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.raft.interface import RaftConfig
-from quorepo.cluster.replica_upkeep import ReplicaMaintenance
+from quorepo.cluster.replica_maintenance import ReplicaMaintenance
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.storage.disk.layout import GroupLayout

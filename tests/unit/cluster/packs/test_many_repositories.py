@@ -22,7 +22,7 @@ from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.gate import StagedPackGate
 from quorepo.cluster.packs.inline_packs import restore_packs
 from quorepo.cluster.raft.entries import COMMAND, NO_OP
-from quorepo.cluster.replica_upkeep import ReplicaMaintenance
+from quorepo.cluster.replica_maintenance import ReplicaMaintenance
 from quorepo.cluster.state import tombstone_watch
 from quorepo.cluster.state.machine.lookups import pack_table
 from quorepo.cluster.state.reader import StateReader

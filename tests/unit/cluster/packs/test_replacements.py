@@ -27,10 +27,10 @@ from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.disk.layout import retire_repository
 from quorepo.storage.errors import CorruptPack, DamagedPack, InvalidArgument, Unavailable
 from quorepo.storage.limits import StorageLimits
+from quorepo.storage.maintenance.consolidate import merge_packs
+from quorepo.storage.maintenance.maintenance_plan import Bound
 from quorepo.storage.packs.pack_set import PackCache
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
-from quorepo.storage.upkeep.consolidate import merge_packs
-from quorepo.storage.upkeep.upkeep_plan import Bound
 from quorepo.storage.verify.ingest import IngestResult
 
 GROUP = 1

@@ -27,7 +27,7 @@ from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.pack_repair import PackRepair
 from quorepo.cluster.packs.scrub import Scrubber
 from quorepo.cluster.raft.interface import RaftConfig
-from quorepo.cluster.replica_upkeep import ReplicaMaintenance
+from quorepo.cluster.replica_maintenance import ReplicaMaintenance
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.rpc.config import node_config

@@ -18,7 +18,7 @@ from quorepo.rpc.cli.common.failures import EXIT_FOUND
 from quorepo.rpc.cli.doctor.archive_checks import check_tier
 from quorepo.rpc.cli.doctor.findings import Machine
 from quorepo.rpc.client.attempts import Attempts
-from quorepo.rpc.edge.health.judgement import KINDS, judge
+from quorepo.rpc.edge.health.assessment import KINDS, judge
 from quorepo.rpc.edge.health.procedures import add_new_node
 from quorepo.rpc.edge.health.tier_status import add_reports
 from quorepo.v1 import cluster_pb2

@@ -17,10 +17,10 @@ from support.state.state_log import REPOSITORY, Machine, replacement, result_of,
 from quorepo.cluster.backup.archive.blob_copies import PIECE_BYTES, Blob, download
 from quorepo.cluster.backup.archive.bucket import Bucket
 from quorepo.cluster.backup.archive.faults import ArchiveUnusable, TierFails
+from quorepo.cluster.backup.archive.maintenance.archive_expiry import expire, plan_expiry
+from quorepo.cluster.backup.archive.maintenance.archive_purge import known_repositories
 from quorepo.cluster.backup.archive.tier_store import Position, TierStore
 from quorepo.cluster.backup.archive.timelines import claim
-from quorepo.cluster.backup.archive.upkeep.archive_expiry import expire, plan_expiry
-from quorepo.cluster.backup.archive.upkeep.archive_purge import known_repositories
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.backup.archiver.archiver_node import CoreAway
 from quorepo.cluster.backup.archiver.led_group import StoredFilesLost

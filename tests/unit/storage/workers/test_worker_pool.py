@@ -31,7 +31,7 @@ from quorepo.storage.errors import (
 from quorepo.storage.git.builder.fetch_jobs import BuildPack, Negotiate
 from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.git.protocol.filters import parse_filter
-from quorepo.storage.history.questions import IsAncestor
+from quorepo.storage.history.queries import IsAncestor
 from quorepo.storage.history.streams import Bundle, WriteStream
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.packs.pack_set import PackSetDescription

@@ -8,9 +8,9 @@ from support.backup.archived_cluster import DAY_MS, now_ms
 from support.backup.archives import flip_byte
 
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveUnavailable
+from quorepo.cluster.backup.archive.maintenance.archive_expiry import expire, plan_expiry
+from quorepo.cluster.backup.archive.maintenance.archive_purge import known_repositories
 from quorepo.cluster.backup.archive.replay import EMPTY, starts
-from quorepo.cluster.backup.archive.upkeep.archive_expiry import expire, plan_expiry
-from quorepo.cluster.backup.archive.upkeep.archive_purge import known_repositories
 from quorepo.storage.errors import NotFound
 
 

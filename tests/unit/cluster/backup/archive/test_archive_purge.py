@@ -5,7 +5,11 @@ from support.backup.archived_cluster import DAY_MS, id_of
 from support.backup.archives import flip_byte
 
 from quorepo.cluster.backup.archive.faults import ArchiveUnavailable
-from quorepo.cluster.backup.archive.upkeep.archive_purge import Known, known_repositories, purge
+from quorepo.cluster.backup.archive.maintenance.archive_purge import (
+    Known,
+    known_repositories,
+    purge,
+)
 from quorepo.storage import failpoints
 from quorepo.storage.errors import InvalidArgument, NotFound, Rejected
 

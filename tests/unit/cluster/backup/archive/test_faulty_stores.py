@@ -8,9 +8,9 @@ from support.backup.s3_servers import fake_s3
 
 from quorepo.cluster.backup.archive.bucket import Bucket
 from quorepo.cluster.backup.archive.faults import ArchiveUnavailable, ArchiveUnusable
+from quorepo.cluster.backup.archive.maintenance.archive_expiry import expire, plan_expiry
+from quorepo.cluster.backup.archive.maintenance.archive_purge import purge
 from quorepo.cluster.backup.archive.timelines import claim
-from quorepo.cluster.backup.archive.upkeep.archive_expiry import expire, plan_expiry
-from quorepo.cluster.backup.archive.upkeep.archive_purge import purge
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.internal.v1 import archive_pb2
 

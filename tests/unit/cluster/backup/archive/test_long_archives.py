@@ -7,8 +7,8 @@ import pytest
 from support.backup.archived_cluster import id_of
 
 from quorepo.cluster.backup.archive import archived_log
-from quorepo.cluster.backup.archive.upkeep.archive_purge import plan_purge
-from quorepo.cluster.backup.archive.upkeep.overview import overview
+from quorepo.cluster.backup.archive.maintenance.archive_purge import plan_purge
+from quorepo.cluster.backup.archive.maintenance.overview import overview
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from support.cli import runner
 
 from quorepo.cluster.backup.archive.bucket import Bucket, store_error
 from quorepo.cluster.backup.archive.faults import ArchiveRefused
-from quorepo.cluster.backup.archive.upkeep.archive_expiry import expire, plan_expiry
+from quorepo.cluster.backup.archive.maintenance.archive_expiry import expire, plan_expiry
 from quorepo.cluster.backup.archive.vault import Archive, parallel_map
 from quorepo.cluster.backup.archiver.archiver_tasks import _problem_of
 from quorepo.rpc.cli.common.failures import EXIT_FAILED

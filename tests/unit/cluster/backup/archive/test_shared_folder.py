@@ -7,8 +7,8 @@ from support.cli import runner
 
 from quorepo.cluster.backup.archive.bucket import Bucket
 from quorepo.cluster.backup.archive.faults import ArchiveRefused
+from quorepo.cluster.backup.archive.maintenance.overview import overview
 from quorepo.cluster.backup.archive.timelines import claim
-from quorepo.cluster.backup.archive.upkeep.overview import overview
 from quorepo.cluster.backup.archiver.archiver_tasks import ArchiveScanner
 from quorepo.cluster.backup.site.fence_record import FenceRecord
 from quorepo.cluster.backup.site.inquiry import Inquiry

@@ -10,9 +10,9 @@ from support.backup.archives import flip_byte
 from support.state.state_log import update
 
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog
+from quorepo.cluster.backup.archive.maintenance import overview
+from quorepo.cluster.backup.archive.maintenance.trial_restore import Scope, verify
 from quorepo.cluster.backup.archive.replay import time_text
-from quorepo.cluster.backup.archive.upkeep import overview
-from quorepo.cluster.backup.archive.upkeep.trial_restore import Scope, verify
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import NotFound, StorageFull
 

@@ -3,10 +3,10 @@
 import pytest
 from support.backup.archived_cluster import DAY_MS, now_ms
 
+from quorepo.cluster.backup.archive.maintenance.archive_expiry import expire, plan_expiry
+from quorepo.cluster.backup.archive.maintenance.overview import overview
+from quorepo.cluster.backup.archive.maintenance.trial_report import last_verification
 from quorepo.cluster.backup.archive.replay import Moment
-from quorepo.cluster.backup.archive.upkeep.archive_expiry import expire, plan_expiry
-from quorepo.cluster.backup.archive.upkeep.overview import overview
-from quorepo.cluster.backup.archive.upkeep.trial_report import last_verification
 from quorepo.cluster.state.machine.rewind_records import last_rewind
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import NotFound

@@ -23,10 +23,10 @@ from quorepo.cluster.backup.archive.faults import (
     ArchiveUnavailable,
     ArchiveUnusable,
 )
+from quorepo.cluster.backup.archive.maintenance.archive_purge import purge
+from quorepo.cluster.backup.archive.maintenance.marked_objects import listed_copies
 from quorepo.cluster.backup.archive.sealing import Sealer
 from quorepo.cluster.backup.archive.timelines import read_timeline
-from quorepo.cluster.backup.archive.upkeep.archive_purge import purge
-from quorepo.cluster.backup.archive.upkeep.marked_objects import listed_copies
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.backup.archiver import led_group, needed_objects
 from quorepo.cluster.backup.archiver.archiver_node import CoreAway

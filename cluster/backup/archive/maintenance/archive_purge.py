@@ -1,0 +1,162 @@
+"""Takes the packs of purged repositories out of an archive, in all moments and timelines.
+
+A pack stays while a restorable moment of another repository needs it. Each run also finishes the
+purges before it, so the packs of a purged repository go with its last fork.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+from pathlib import Path
+
+from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Hole
+from quorepo.cluster.backup.archive.blob_copies import LFS, PACKS, Blob
+from quorepo.cluster.backup.archive.bucket import Listed
+from quorepo.cluster.backup.archive.faults import ArchiveDamaged
+from quorepo.cluster.backup.archive.maintenance.base_intervals import all_logs
+from quorepo.cluster.backup.archive.maintenance.marked_objects import delete_pieces, listed_copies
+from quorepo.cluster.backup.archive.maintenance.read_once import ReadOnce, read_once
+from quorepo.cluster.backup.archive.replay import rebuild, starts, timeline_at
+from quorepo.cluster.backup.archive.rivals import refuse_rivals
+from quorepo.cluster.backup.archive.vault import Archive, parallel_map
+from quorepo.cluster.state.machine.apply import load_position
+from quorepo.internal.v1 import archive_pb2, log_pb2
+from quorepo.storage.errors import InvalidArgument, NotFound, Rejected
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Known:
+    """The repositories of all timelines in the backup archive: live, deleted or purged."""
+
+    paths: dict[str, str]  # the last path of each id
+    living: set[str]  # at the end of the newest timeline that can be restored
+    purged: set[str]
+    newest_ms: int = 0  # the log time of the last entry
+
+    def deleted(self, name: str) -> str:
+        """The id of the deleted repository with this id or last path."""
+        named = {one for one, path in self.paths.items() if name in (one, path)}
+        if not named and name not in self.purged:
+            raise NotFound(
+                f"the archive knows no repository {name!r}",
+                next_step="give its last path or its id: quorepo backup list --repositories --at "
+                "TIME shows them",
+            )
+        deleted = (named or {name}) - (self.living - self.purged)
+        if not deleted:
+            raise Rejected(
+                f"repository {name!r} is not deleted, as far as the archive knows",
+                next_step="run quorepo repo delete, then quorepo backup now",
+            )
+        if len(unpurged := sorted(deleted - self.purged)) > 1:
+            raise InvalidArgument(
+                f"{len(unpurged)} deleted repositories had the path {name!r}",
+                next_step=f"give one of their ids: {', '.join(unpurged)}",
+            )
+        return min(unpurged or deleted)
+
+
+@dataclasses.dataclass(slots=True)
+class Purge:
+    """The plan for erasing purged repositories from the archive: what goes, and what must stay."""
+
+    digests: set[bytes]
+    copies: dict[str, list[Listed]]
+    segments: list[tuple[ArchivedLog, int]]
+    sharing: set[str]  # ids of the repositories that keep some of its packs
+    unreadable: list[str]  # faults of objects that may hold or name more of its packs
+
+    def names(self) -> set[str]:
+        return {*self.copies, *(log.segment_name(first) for log, first in self.segments)}
+
+
+def known_repositories(archive: Archive, scratch: Path) -> Known:
+    """Replays all logs to list the repositories. Raises NotFound for an empty archive."""
+    archive.refuse_tier()
+    refuse_rivals(archive)
+    newest = timeline_at(archive)
+    paths: dict[str, str] = {}
+    living: dict[int, set[str]] = {}
+    newest_ms = 0
+    for log in filter(starts, all_logs(archive)):
+        try:
+            rebuilt = rebuild(log, scratch)
+        except ArchiveDamaged:
+            if log.timeline == newest:
+                raise
+            continue  # the plan reports it
+        with contextlib.closing(rebuilt):
+            paths.update(rebuilt.state.execute("SELECT repository_id, path FROM paths"))
+            query = "SELECT repository_id, deleted_path, deleted_ms FROM repositories"
+            rows = rebuilt.state.execute(query).fetchall()
+            newest_ms = max(newest_ms, load_position(rebuilt.state).log_time_ms)
+        paths.update({one: path or paths.get(one, one) for one, path, _ in rows})
+        living[log.group] = {one for one, _, deleted_ms in rows if deleted_ms is None}
+    return Known(paths, set().union(*living.values()), archive.purged(), newest_ms)
+
+
+def plan_purge(archive: Archive, repository_id: str, scratch: Path) -> Purge:
+    """Returns what a purge of the repository would remove; changes nothing."""
+    with read_once(archive, scratch) as once:
+        return _plan(once, repository_id)
+
+
+def _plan(archive: ReadOnce, repository_id: str) -> Purge:
+    purged, logs = archive.purged() | {repository_id}, all_logs(archive)
+    held, unreadable = archive.holdings()
+    inline: dict[bytes, list[tuple[ArchivedLog, int]]] = {}
+    for log in logs:
+        for segment in log.walk(0):  # also refused pushes, and segments that only a catalog names
+            if isinstance(segment, Hole):
+                if segment.segment and archive.bucket.exists(log.segment_name(segment.segment)):
+                    unreadable.append(segment.why)
+                continue
+            for one in segment.packs:
+                if one.repository_id in purged:
+                    held.add((one.repository_id, one.pack.digest))
+                if one.pack.pack:
+                    inline.setdefault(one.pack.digest, []).append((log, segment.first_index))
+    own = {digest for holder, digest in held if holder == repository_id}
+    digests = {digest for _, digest in held} - {d for holder, d in held if holder not in purged}
+    return Purge(
+        digests,
+        _copies_of(archive, digests),
+        list(dict.fromkeys(place for digest in digests for place in inline.get(digest, ()))),
+        {holder for holder, digest in held if digest in own} - purged,
+        unreadable,
+    )
+
+
+def purge(archive: Archive, repository_id: str, scratch: Path) -> Purge:
+    """Removes a repository's data from the archive. May be interrupted and repeated. The marks stay
+    until an expiry removes them."""
+    archive.note_purge(repository_id)
+    marked: set[str] = set()
+    # Until the mark, another repository's push of the same pack counts on the stored pack.
+    with read_once(archive, scratch) as once:
+        while new := (plan := _plan(once, repository_id)).names() - marked:
+            list(parallel_map(lambda name: archive.mark(name, "purged"), new))
+            marked |= new
+    list(parallel_map(lambda copy: delete_pieces(archive, *copy), plan.copies.items()))
+    list(parallel_map(lambda place: _rewrite(once.whole, *place, plan.digests), plan.segments))
+    return plan
+
+
+def _copies_of(archive: Archive, digests: set[bytes]) -> dict[str, list[Listed]]:
+    blobs = {Blob.of_pack(log_pb2.PackAddition(digest=digest)).name for digest in digests}
+    listed = listed_copies(archive, PACKS, LFS)
+    copies = {copy: pieces for copy, pieces in listed.items() if copy.partition(".")[0] in blobs}
+    unlisted = [f"{blob}.0" for blob in blobs if f"{blob}.0" not in copies]
+    found = parallel_map(lambda copy: archive.bucket.exists(f"{copy}.0"), unlisted)
+    return copies | {copy: [] for copy, exists in zip(unlisted, found, strict=True) if exists}
+
+
+def _rewrite(archive: Archive, log: ArchivedLog, first_index: int, digests: set[bytes]) -> None:
+    name = log.segment_name(first_index)
+    if segment := archive.record(name, archive_pb2.Segment):
+        for one in segment.packs:
+            if one.pack.digest in digests:
+                one.pack.pack = one.pack.index = b""
+        sealed = archive.sealer.seal(name, segment.SerializeToString(), compress=True)
+        archive.bucket.replace(name, sealed)

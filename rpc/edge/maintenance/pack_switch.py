@@ -1,0 +1,306 @@
+"""The steps that consolidation and prune share: build a pack, switch to it, report the result.
+
+A node runs one long run at a time, and short merges beside it. Each kind has its own worker
+process, because the edge's workers are there for clients. A long run takes its packs, and short
+merges leave those alone. Must not know which packs are worth changing, nor how often that is tried.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import logging
+import sys
+import time
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
+from typing import TypeVar
+from weakref import WeakValueDictionary
+
+from quorepo.cluster.state.lookups.pack_use import shared_packs
+from quorepo.cluster.state.machine.lookups.tier import tier_of
+from quorepo.cluster.state.machine.schema.special_values import INHERITED_COUNTER
+from quorepo.cluster.state.rows import PackRow
+from quorepo.cluster.tier.tier_config import TierSection
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.core_client.client import Core
+from quorepo.rpc.edge.core_client.rejections import PacksChanged
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.reads.states import GROUP_STORAGE
+from quorepo.rpc.edge.request.origin import Clock, Origin
+from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.disk.inventory import is_stored
+from quorepo.storage.limits import StorageLimits
+from quorepo.storage.logs import fields
+from quorepo.storage.maintenance.maintenance_plan import PackSize
+from quorepo.storage.packs.pack_set import PackSetDescription
+from quorepo.storage.verify.ingest import IngestResult
+from quorepo.storage.workers.jobs import Job
+from quorepo.storage.workers.kept_worker import KeptWorker
+
+log = logging.getLogger(__name__)
+
+_LOOK_INTERVAL_S = 2.0  # between two looks whether checks are worth waiting for
+
+Progress = Callable[[str], None]
+_T = TypeVar("_T")
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Outcome:
+    """What a consolidation or prune did; all counts are 0 when there was nothing to do."""
+
+    revision: tuple[int, int]  # (incarnation, counter) that the repository is at now
+    packs_before: int
+    packs_after: int
+    packs_removed: int = 0
+    bytes_removed: int = 0
+    bytes_added: int = 0
+    objects: int = 0  # in the new pack
+    objects_dropped: int = 0  # pruned, or repeated ones that were left out
+    lfs_files_dropped: int = 0
+    lfs_bytes_dropped: int = 0
+
+    def after(self, earlier: Outcome) -> Outcome:
+        """Returns the combined outcome of an earlier run and this one."""
+        return dataclasses.replace(
+            self,
+            packs_before=earlier.packs_before,
+            packs_removed=earlier.packs_removed + self.packs_removed,
+            bytes_removed=earlier.bytes_removed + self.bytes_removed,
+            bytes_added=earlier.bytes_added + self.bytes_added,
+            objects_dropped=earlier.objects_dropped + self.objects_dropped,
+            lfs_files_dropped=earlier.lfs_files_dropped + self.lfs_files_dropped,
+            lfs_bytes_dropped=earlier.lfs_bytes_dropped + self.lfs_bytes_dropped,
+        )
+
+
+@dataclasses.dataclass(slots=True)
+class Run:
+    """Holds the outcome of one consolidation or prune, for the metrics."""
+
+    outcome: Outcome | None = None
+
+
+def silent(_message: str) -> None:
+    """Discards a progress message."""
+
+
+class PackSwitch:
+    """Builds a new pack and replaces old packs with it, for consolidations and prunes."""
+
+    def __init__(
+        self,
+        core: Core,
+        disk: DiskReserve,
+        reads: Reads,
+        clock: Clock,
+        metrics: EdgeMetrics,
+        limits: StorageLimits,
+        tier: TierSection,
+    ) -> None:
+        self._core = core
+        self._disk = disk
+        self._reads = reads
+        self._clock = clock
+        self._metrics = metrics
+        self._limits = limits
+        self._tier = tier
+        self.search_s_max = limits.worker_timeout_s / 12  # of a long merge's search for deltas
+        self.lock = asyncio.Lock()  # one long run at a time on a node
+        self.taken: set[bytes] = set()  # the packs of that run
+        self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._long_worker, self._short_worker = KeptWorker(limits), KeptWorker(limits)
+        self.running: list[tuple[str, str]] = []  # kind and path of the runs that work or wait
+
+    async def close(self) -> None:
+        """Ends the worker processes."""
+        await asyncio.gather(self._long_worker.close(), self._short_worker.close())
+
+    def turn(self, path: str) -> asyncio.Lock:
+        """Returns the repository's lock, which keeps two runs from replacing the same pack.
+
+        A short merge holds it throughout, and a long run until it has claimed its packs.
+        """
+        return self._turns.setdefault(path, asyncio.Lock())
+
+    @contextlib.asynccontextmanager
+    async def long_run(self) -> AsyncIterator[None]:
+        """Holds the node's one slot for long runs, and releases the packs in `taken` at the end."""
+        async with self.lock:
+            try:
+                yield
+            finally:
+                self.taken.clear()
+
+    @contextlib.contextmanager
+    def counted(self, kind: str, path: str) -> Iterator[Run]:
+        """Shows a run in the node's status; counts it, its result and its time, however it ends."""
+        started = time.monotonic()
+        run = Run()
+        self.running.append((kind, path))
+        try:
+            yield run
+        finally:
+            self.running.remove((kind, path))
+            result = "failed"
+            if run.outcome is not None:
+                is_done = run.outcome.packs_removed or run.outcome.lfs_files_dropped
+                result = "done" if is_done else "nothing"
+            self._metrics.upkeep_runs.labels(kind, result).inc()
+            self._metrics.upkeep_seconds.labels(kind).inc(time.monotonic() - started)
+
+    async def is_here(self, repository_id: str) -> bool:
+        """Whether no pack of the repository is evicted. Asking does not delay an eviction."""
+        if not self._reads.loads.is_on:
+            return True
+        reader, folder = (
+            self._reads.states.reader(GROUP_STORAGE),
+            self._reads.states.layout(GROUP_STORAGE).repositories,
+        )
+
+        def look() -> bool:
+            rows = reader.packs(repository_id)
+            return all(is_stored(folder, repository_id, row.digest) for row in rows)
+
+        return await asyncio.to_thread(look)
+
+    async def sizes(self, repository_id: str, rows: Sequence[PackRow]) -> list[PackSize]:
+        """Returns the size, age and sharing of each pack, for planning a merge or prune."""
+        reader = self._reads.states.reader(GROUP_STORAGE)
+        shared = await asyncio.to_thread(reader.read, lambda db: shared_packs(db, repository_id))
+        return [
+            PackSize(
+                row.digest, row.object_count, row.pack_bytes, row.arrived_ms,
+                is_inherited=row.added_counter == INHERITED_COUNTER, is_shared=row.digest in shared,
+            )
+            for row in rows
+        ]  # fmt: skip
+
+    async def backlog_room(self) -> int:
+        """Returns the bytes that an automatic run may rewrite.
+
+        A new pack joins the tier's backlog, and pushes must keep half of the room below
+        tier.backlog_bytes_max.
+        """
+        tier = await asyncio.to_thread(self._reads.states.reader(GROUP_STORAGE).read, tier_of)
+        if tier is None:
+            return sys.maxsize
+        return max(0, self._tier.backlog_limit(self._disk.total_bytes()) - tier.new_bytes) // 2
+
+    async def build(
+        self,
+        job: Job[_T],
+        repository: PackSetDescription,
+        replaced_bytes: int,
+        progress: Progress,
+        *,
+        is_short: bool = False,
+    ) -> _T:
+        """Runs a job that puts a new pack, durable, into this node's quarantine; returns its
+        answer.
+
+        Raises StorageFull, before anything is built, when a pack as large as those it replaces
+        would not leave the reserve of this node's disk. Loads the packs if one is evicted.
+        """
+        loads = self._reads.loads
+        await self._disk.await_room(replaced_bytes)
+        worker = self._short_worker if is_short else self._long_worker
+        # Packs that are here get no lease, because a lease counts as a use.
+        async with (
+            contextlib.nullcontext() if loads.is_here(repository) else loads.held(repository)
+        ):
+            return await worker.run(job, repository, self._limits.worker_timeout_s, progress)
+
+    def command_at(self, origin: Origin, counter: int, removed: Iterable[bytes]) -> log_pb2.Command:
+        """Returns an empty command with its own request id for these packs and this revision.
+
+        A repeat finds them replaced, and a rebuilt pack does not inherit the refusal of earlier
+        packs.
+        """
+        packs = b"".join(removed).hex()
+        command = origin.step(f"replace packs at {counter}: {packs}").command()
+        # Building and checking may have taken longer than requests are remembered.
+        command.first_seen_ms = self._clock.now_ms()
+        return command
+
+    async def prove(
+        self,
+        view: RepositoryView,
+        pack: log_pb2.PackAddition,
+        removed: Collection[bytes],
+        command: log_pb2.Command,
+    ) -> None:
+        """Sends the new pack to all reachable replicas, and has them check `command` with it.
+
+        Raises:
+            PacksChanged: packs that it removes disappeared meanwhile, so no replica can check it.
+            Unavailable: no majority checked it in twice `limits.worker_timeout_s`.
+            Rejected: a replica finds it wrong.
+        """
+        checks = asyncio.create_task(
+            self._core.replicate_pack(
+                view.group,
+                view.repository_id,
+                pack,
+                2 * self._limits.worker_timeout_s,  # this node checks first, then the others
+                replacement=command,
+            )
+        )
+        try:
+            while not (await asyncio.wait({checks}, timeout=_LOOK_INTERVAL_S))[0]:
+                rows = await asyncio.to_thread(
+                    self._reads.states.reader(view.group).packs, view.repository_id
+                )
+                if not {row.digest for row in rows}.issuperset(removed):
+                    raise PacksChanged(
+                        "the packs were replaced while replicas checked a replacement"
+                    )
+            await checks
+        finally:
+            checks.cancel()
+
+    def switched(
+        self,
+        command: log_pb2.Command,
+        applied: log_pb2.Result,
+        before: Sequence[PackRow],
+        digests: Sequence[bytes],
+        result: IngestResult | None,
+        dropped: int,
+    ) -> Outcome:
+        """Logs, counts and returns the outcome of an applied replacement of the packs `digests`."""
+        added = set() if result is None else {result.digest}
+        going = set(digests) - added
+        removed = [row for row in before if row.digest in going]
+        revision = applied.repository.revision
+        outcome = Outcome(
+            revision=(revision.incarnation, revision.counter),
+            packs_before=len(before),
+            packs_after=len(({row.digest for row in before} - going) | added),
+            packs_removed=len(removed),
+            bytes_removed=sum(row.pack_bytes for row in removed),
+            bytes_added=0 if result is None else result.pack_bytes,
+            objects=0 if result is None else result.object_count,
+            objects_dropped=dropped,
+            lfs_files_dropped=applied.repository.lfs_files_dropped,
+            lfs_bytes_dropped=applied.repository.lfs_bytes_dropped,
+        )
+        self._metrics.upkeep_packs_removed.inc(outcome.packs_removed)
+        log.info(
+            "packs replaced",
+            extra=fields(
+                repository=applied.repository.repository_id,
+                kind=command.WhichOneof("kind"),
+                packs_removed=outcome.packs_removed,
+                bytes_removed=outcome.bytes_removed,
+                bytes_added=outcome.bytes_added,
+                objects=outcome.objects,
+                objects_dropped=outcome.objects_dropped,
+                lfs_files_dropped=outcome.lfs_files_dropped,
+                lfs_bytes_dropped=outcome.lfs_bytes_dropped,
+            ),
+        )
+        return outcome

@@ -1,0 +1,401 @@
+"""Prune: every replica removes the objects that no ref has reached during the grace time.
+
+Owns when a repository is looked at, and the steps:
+
+    look     what refs and young packs lead to, in a worker; the rest is dead
+    build    a pack of what lives in the packs that hold dead objects
+    prove    every replica checks it, at whatever revision it is at by then
+    order    the command, for the revision of this moment; again when a push came in between
+
+The log refuses a prune when any transaction came since the revision it was computed from: the new
+transaction may need what was dead. In a repository that is pushed to all the time the first three
+steps are always overtaken. But they need not be repeated: what they found stays true of everything
+that was there, and only what came since has to be looked at. Each replica does that in milliseconds
+(cluster/packs/replacements.py), so the last step is short and is tried many times. Must not know
+HTTP or gRPC, nor what is in a pack.
+
+An LFS file goes in the command that drops the last blob that names the file.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import hashlib
+import logging
+import random
+import sys
+from collections.abc import Callable, Container, Sequence
+from sqlite3 import Connection
+
+from cachetools import LRUCache
+
+from quorepo.cluster.state.lookups.undo import log_time_ms
+from quorepo.cluster.state.machine.lookups.lfs import lfs_files_page
+from quorepo.cluster.state.machine.schema.recovery import repository_cut, retention_horizon_ms
+from quorepo.cluster.state.rows import PackRow, PackUse, PruneRoots
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.config.sections import StorageSection
+from quorepo.rpc.edge.background import DeletionPaused, is_deletion_paused
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
+from quorepo.rpc.edge.core_client.rejections import NeededAgain, PacksChanged, check_result
+from quorepo.rpc.edge.maintenance.history_cuts import HistoryWasCut
+from quorepo.rpc.edge.maintenance.pack_switch import Outcome, PackSwitch, Progress, silent
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.reads.states import GROUP_STORAGE
+from quorepo.rpc.edge.request.origin import Clock, Origin
+from quorepo.rpc.edge.writes.ref_parts import EntryLimit
+from quorepo.rpc.edge.writes.repository_paths import object_format_message
+from quorepo.rpc.edge.writes.verification import pack_addition
+from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.errors import NotFound, Unavailable
+from quorepo.storage.lfs_pointer import Pointer
+from quorepo.storage.logs import fields
+from quorepo.storage.maintenance.maintenance_jobs import Prune, Pruned, Retain
+from quorepo.storage.maintenance.maintenance_plan import turn_of
+from quorepo.storage.packs.pack_set import describe
+from quorepo.storage.verify.ingest import IngestResult
+
+log = logging.getLogger(__name__)
+
+_BUILDS_MAX = 3
+_WALKS_KEPT = 1000
+_PAUSE_S_MAX = 0.1  # between two attempts to order it; of random length, as pushes come
+_FILES_MAX = 20_000  # in one command; other entries wait while it is applied
+_FILE_BYTES = 34  # of one file in the command
+_LFS_LEVEL = 8
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Options:
+    """The parameters of one prune: its grace time, its threshold and its size limit."""
+
+    grace_s: float | None
+    dead_part: float = 0.0  # of the repository's bytes; less is not worth a prune
+    bytes_max: int = 0  # of the packs to rewrite; 0: no limit
+    goes_unnamed: Callable[[bytes], bool] = lambda oid: False  # an LFS file without a pointer
+    is_automatic: bool = False
+    as_of_ms: int = sys.maxsize  # the grace time counts back from this log time at the latest
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Built:
+    """A prepared prune, not yet proposed: the new pack, and the packs and LFS files to remove."""
+
+    roots: PruneRoots
+    before_ms: int  # log time: objects that arrived or were reachable since then stay
+    removed: list[PackRow]
+    result: IngestResult | None  # None: nothing of them is left
+    dropped: int
+    files: Sequence[bytes]
+    files_left: Sequence[bytes]  # do not fit into the command
+
+
+def _walk_key(job: Prune, digests: Sequence[bytes]) -> bytes:
+    """Hashes a prune's inputs, so that forks with equal inputs share one walk's result."""
+    files = [file.oid for file in job.old_files]
+    packs = sorted(digests), sorted(job.old), sorted(job.shared)
+    lists = job.retain.tips, job.retain.recent, *packs, files, job.unnamed
+    return b"".join(hashlib.sha256(b"".join(ids)).digest() for ids in lists)
+
+
+class Pruning:
+    """Removes unreachable objects from repositories, on demand and automatically."""
+
+    def __init__(
+        self,
+        core: Core,
+        disk: DiskReserve,
+        pack_switch: PackSwitch,
+        reads: Reads,
+        entry_limit: EntryLimit,
+        clock: Clock,
+        metrics: EdgeMetrics,
+        storage_config: StorageSection,
+    ) -> None:
+        self._core = core
+        self._disk = disk
+        self._pack_switch = pack_switch
+        self._reads = reads
+        self._files_max = max(1, min(_FILES_MAX, entry_limit.bytes_max // 2 // _FILE_BYTES))
+        self._clock = clock
+        self._metrics = metrics
+        self._storage_config = storage_config
+        self._storage = reads.states.reader(GROUP_STORAGE)
+        self._looked_s: dict[str, float] = {}  # when repositories were looked at, Unix time
+        # Revisions at which everything was old and too little dead: they stay that way.
+        self._clean: dict[str, int] = {}
+        # The dead bytes that walks found, by `_walk_key`, the last used last. The forks of a
+        # template would otherwise walk the same history, one after the other.
+        self._walked: LRUCache[bytes, int] = LRUCache(_WALKS_KEPT)
+
+    async def prune(
+        self,
+        path: str,
+        origin: Origin,
+        *,
+        grace_s: float | None,
+        unnamed_lfs_files: bool = False,
+        as_of_ms: int = sys.maxsize,
+        progress: Progress = silent,
+    ) -> Outcome:
+        """Removes the objects that have been unreachable for `grace_s` seconds of log time.
+
+        None means storage.prune_grace_s, which a restore starts again. With `unnamed_lfs_files`,
+        older LFS files that no commit here has named go too. The grace time counts back from the
+        last entry, or from `as_of_ms` if that is earlier.
+
+        Raises:
+            HistoryWasCut: the grace time is longer than the history that is left.
+            NotFound, Unavailable, OutcomeUnknown, StorageFull, DamagedPack
+            Rejected: a replica refuses the new pack; a bug, or a damaged disk. Nothing changed.
+        """
+        options = _Options(grace_s, goes_unnamed=lambda oid: unnamed_lfs_files, as_of_ms=as_of_ms)
+        return await self._prune(path, origin, options, progress)
+
+    def is_due(self, use: PackUse, since_s: float) -> bool:
+        """Whether a repository is due for an automatic check: once per storage.prune_interval_s, at
+        a time of its own. Turns before `since_s` are done. A check from the future does not count.
+        """
+        settings = self._storage_config
+        if not settings.prune or self._clean.get(use.repository_id) == use.counter:
+            return False
+        last_s = max(since_s, self._looked_s.get(use.repository_id, 0.0))
+        interval_s = settings.prune_interval_s
+        return turn_of(use.repository_id, self._now_s(), interval_s) != turn_of(
+            use.repository_id, last_s, interval_s
+        )
+
+    async def prune_if_worthwhile(self, use: PackUse, path: str, origin: Origin) -> None:
+        """Prunes a repository if enough of it is unreachable. Raises as `prune`."""
+        settings = self._storage_config
+        started_s = self._now_s()
+        entry_limit = max(1, await self._pack_switch.backlog_room())
+        options = _Options(
+            None,
+            settings.dead_fraction_max,
+            min(settings.consolidation_bytes_max, entry_limit),
+            is_automatic=True,
+        )
+        await self._prune(path, origin, options, silent)
+        self._looked_s[use.repository_id] = started_s  # one that failed is tried again before
+
+    def leave_out(self, use: PackUse) -> None:
+        """Skips the repository's automatic prune until its next interval."""
+        self._looked_s[use.repository_id] = self._now_s()
+
+    def forget(self, known: Container[str]) -> None:
+        """Drops what is remembered of repositories that are not `known` any more."""
+        for table in (self._looked_s, self._clean):
+            for repository_id in [one for one in table if one not in known]:
+                del table[repository_id]
+
+    def _now_s(self) -> float:
+        return self._clock.now_ms() / 1000
+
+    def _horizon_ms(self, state: Connection, options: _Options) -> int:
+        now_ms = min(log_time_ms(state), options.as_of_ms)
+        if options.grace_s is not None:
+            return now_ms - int(options.grace_s * 1000)
+        grace_ms = int(self._storage_config.prune_grace_s * 1000)
+        return retention_horizon_ms(state, now_ms, grace_ms)
+
+    # ---- the steps
+
+    async def _prune(
+        self, path: str, origin: Origin, options: _Options, progress: Progress
+    ) -> Outcome:
+        with self._pack_switch.counted("prune", path) as run:
+            outcome, files_left = await self._prune_once(path, origin, options, progress)
+            while files_left:  # their pointers are gone already
+                options = dataclasses.replace(
+                    options, goes_unnamed=frozenset(files_left).__contains__
+                )
+                last, files_left = await self._prune_once(path, origin, options, progress)
+                outcome = last.after(outcome)
+            run.outcome = outcome
+            return outcome
+
+    async def _prune_once(
+        self, path: str, origin: Origin, options: _Options, progress: Progress
+    ) -> tuple[Outcome, Sequence[bytes]]:
+        """Builds, checks and proposes one prune command.
+
+        Also returns the dead LFS files that did not fit into it.
+        """
+        for _ in range(_BUILDS_MAX):
+            async with self._pack_switch.long_run():
+                view = await self._reads.open(path)
+                built = await self._build(view, options, progress)
+                if built is None:
+                    count = len(view.pack_rows)
+                    return Outcome(view.row.revision, count, count), ()
+                try:
+                    await self._prove(view, built, origin, progress)
+                    return await self._order(view, built, origin), built.files_left
+                except (PacksChanged, NeededAgain) as error:
+                    log.info("prune starts over", extra=fields(error=str(error)))
+                    self._metrics.upkeep_retries.labels("prune").inc()
+        raise Unavailable(
+            "the packs change faster than they are pruned", next_step="try again later"
+        )
+
+    async def _build(
+        self, view: RepositoryView, options: _Options, progress: Progress
+    ) -> _Built | None:
+        """Finds the unreachable objects and builds a pack without them; None if they are too
+        few."""
+        repository_id = view.repository_id
+        async with self._pack_switch.turn(view.path):
+            before_ms = await asyncio.to_thread(
+                self._storage.read, lambda state: self._horizon_ms(state, options)
+            )
+            roots = await asyncio.to_thread(self._storage.prune_roots, repository_id, before_ms)
+            if roots is None or roots.deleted:
+                raise NotFound(f"repository {view.path!r} does not exist", missing="repository")
+            files = await asyncio.to_thread(
+                self._storage.read, lambda state: lfs_files_page(state, repository_id, limit=-1)
+            )
+            old = [row for row in roots.packs if row.arrived_ms < before_ms]
+            self._pack_switch.taken.update(row.digest for row in old)
+        old_files = [Pointer(row.oid, row.size) for row in files if row.arrived_ms < before_ms]
+        unnamed = [file.oid for file in old_files if options.goes_unnamed(file.oid)]
+        if not old and not unnamed:
+            return None
+        if options.grace_s is None and await is_deletion_paused(self._core):
+            if options.is_automatic:
+                return None
+            raise DeletionPaused
+        cut = await asyncio.to_thread(
+            self._storage.read, lambda state: repository_cut(state, repository_id)
+        )
+        if cut is not None and cut.time_ms >= before_ms:
+            raise HistoryWasCut(view.path, cut.time_ms, "prune later, or with a shorter --grace")
+        all_bytes = sum(row.pack_bytes for row in roots.packs) + sum(row.size for row in files)
+        digests = [row.digest for row in roots.packs]
+        repository = describe(view.layout, repository_id, digests, view.object_format)
+        new_bytes = sum(row.pack_bytes for row in old)  # at most
+        if bytes_max := options.bytes_max:
+            disk = self._disk
+            entry_limit = max(1, disk.free_bytes() - disk.reserve_bytes)
+            new_bytes = bytes_max = min(bytes_max, entry_limit, new_bytes)
+        job = Prune(
+            frozenset(row.digest for row in old),
+            Retain(roots.tips, roots.recent),
+            view.layout.new_upload(),
+            dead_bytes_min=max(1, int(options.dead_part * all_bytes)),
+            bytes_max=bytes_max,
+            old_files=old_files,
+            unnamed=unnamed,
+            shared=await self._shared(repository_id, old) if options.is_automatic else frozenset(),
+        )
+        key = await asyncio.to_thread(_walk_key, job, digests)
+        answer = Pruned(self._walked.pop(key, job.dead_bytes_min))
+        if not options.dead_part or answer.dead_bytes >= job.dead_bytes_min:
+            answer = await self._pack_switch.build(job, repository, new_bytes, progress)
+            self._tell(repository_id, answer, all_bytes)
+        self._walked[key] = answer.dead_bytes
+        is_old = not roots.recent and (len(old), len(old_files)) == (len(roots.packs), len(files))
+        if is_old and answer.dead_bytes < job.dead_bytes_min:
+            self._clean[repository_id] = roots.counter
+        if not answer.removed and not answer.files:
+            return None
+        rows = [row for row in old if row.digest in answer.removed]
+        now, later = answer.files[: self._files_max], answer.files[self._files_max :]
+        return _Built(roots, before_ms, rows, answer.pack, answer.dropped, now, later)
+
+    async def _shared(self, repository_id: str, rows: Sequence[PackRow]) -> frozenset[bytes]:
+        """Returns the inherited packs that are still shared: pruning would copy them per fork."""
+        sizes = await self._pack_switch.sizes(repository_id, rows)
+        return frozenset(pack.digest for pack in sizes if pack.is_inherited and pack.is_shared)
+
+    def _tell(self, repository_id: str, answer: Pruned, all_bytes: int) -> None:
+        self._metrics.upkeep_dead_bytes.inc(answer.dead_bytes)
+        log.info(
+            "looked for dead objects",
+            extra=fields(
+                repository=repository_id, dead_bytes=answer.dead_bytes, of_bytes=all_bytes,
+                worth_it=bool(answer.removed),
+            ),
+        )  # fmt: skip
+
+    async def _prove(
+        self, view: RepositoryView, built: _Built, origin: Origin, progress: Progress
+    ) -> None:
+        """Sends the new pack to all reachable replicas, and has them check the prune."""
+        progress("Replicas check the new pack")
+        if built.result is not None:
+            pack = pack_addition(built.result)
+        elif not built.roots.packs:  # only LFS files, so a replica's check takes no time
+            return
+        else:
+            # No pack is added, so an old pack, which every replica has, represents the command.
+            # The largest is chosen, because a peer's time to answer depends on the size.
+            row = max(built.removed or built.roots.packs, key=lambda row: row.pack_bytes)
+            pack = log_pb2.PackAddition(
+                digest=row.digest,
+                index_digest=row.index_digest,
+                pack_bytes=row.pack_bytes,
+                index_bytes=row.index_bytes,
+            )
+        command = self._command(view, built, origin, built.roots.counter)
+        await self._pack_switch.prove(view, pack, command.prune.removed, command)
+
+    async def _order(self, view: RepositoryView, built: _Built, origin: Origin) -> Outcome:
+        """Proposes the prune, and retries when a push comes first.
+
+        Raises PacksChanged if it must be built again, and Unavailable after the last attempt.
+        """
+        attempts_max = self._storage_config.prune_attempts_max
+        removed = {row.digest for row in built.removed}
+        for _ in range(attempts_max):
+            row = await asyncio.to_thread(self._storage.repository, view.repository_id)
+            if row is None or row.deleted:
+                raise NotFound(f"repository {view.path!r} does not exist", missing="repository")
+            command = self._command(view, built, origin, row.counter)
+            try:
+                applied = check_result(
+                    await self._core.propose(view.group, command, PROPOSE_TIMEOUT_S)
+                )
+                return self._pack_switch.switched(
+                    command,
+                    applied,
+                    built.roots.packs,
+                    list(command.prune.removed),
+                    built.result,
+                    built.dropped,
+                )
+            except PacksChanged:
+                rows = await asyncio.to_thread(self._storage.packs, view.repository_id)
+                if row.prune_epoch != built.roots.prune_epoch or not removed <= {
+                    one.digest for one in rows
+                }:
+                    raise
+                self._metrics.prune_attempts_overtaken.inc()
+            await asyncio.sleep(random.uniform(0, _PAUSE_S_MAX))  # noqa: S311
+        raise Unavailable(
+            f"pushes overtook the prune {attempts_max} times (storage.prune_attempts_max)",
+            next_step="try again when there are fewer pushes",
+        )
+
+    def _command(
+        self, view: RepositoryView, built: _Built, origin: Origin, counter: int
+    ) -> log_pb2.Command:
+        """Builds the command of a prepared prune, valid only at revision `counter`."""
+        removed = [row.digest for row in built.removed]
+        command = self._pack_switch.command_at(origin, counter, [*removed, *built.files])
+        body = command.prune
+        body.repository_id = view.repository_id
+        body.prune_epoch = built.roots.prune_epoch
+        body.object_format = object_format_message(view.object_format)
+        body.computed_from = counter
+        body.unreachable_before_ms = built.before_ms
+        body.removed.extend(removed)
+        if built.files:
+            command.level = _LFS_LEVEL
+            body.lfs_files.extend(built.files)
+        if built.result is not None:
+            body.added.append(pack_addition(built.result))
+        return command

@@ -1,0 +1,167 @@
+"""Merges packs into one durable pack in quarantine, with its index and derived files.
+
+Runs in a worker. `storage/maintenance/delta_search.py` makes new deltas, and
+`storage/maintenance/merger.py` writes the entries. Must not know which packs are worth merging, nor
+what a transaction makes of the result; every replica checks that against the old packs
+(replacement.py).
+"""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+import os
+from collections.abc import Callable, Container
+from pathlib import Path
+from typing import IO, Final
+
+from quorepo.storage.disk.layout import COMMITS_KIND, ROOTS_KIND, GroupLayout, fsync_dir
+from quorepo.storage.errors import StorageFull
+from quorepo.storage.failpoints import failpoint
+from quorepo.storage.git.tables.commit_graph import (
+    GRAPH_OBJECTS_MIN,
+    encode_closed_graph,
+    scan_commits,
+)
+from quorepo.storage.git.tables.derived import stage_derived
+from quorepo.storage.git.tables.entry_types import entry_types, stage_entry_table
+from quorepo.storage.git.tables.roots import find_roots, merged_roots
+from quorepo.storage.maintenance.delta_search import DeltaSearch, SearchOptions
+from quorepo.storage.maintenance.islands import Islands
+from quorepo.storage.maintenance.merger import Merger, SourcePacks
+from quorepo.storage.maintenance.search_marks import mark_searched, stage_searched
+from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.packs.pack_roots import ROOTS_OBJECTS_MIN, PackRoots, encode_roots
+from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.packfile import (
+    BLOB,
+    COMMIT,
+    TAG,
+    TREE,
+    PackFile,
+)
+from quorepo.storage.packs.packindex import write_index
+from quorepo.storage.verify.ingest import IngestResult, index_in_progress
+
+_BUFFER_BYTES: Final = 1 << 20
+
+
+def merge_packs(
+    packs: PackSet,
+    upload: Path,
+    layout: GroupLayout,
+    progress: Callable[[str], None],
+    keep: Container[bytes] | None = None,
+    options: SearchOptions | None = None,
+    islands: Islands | None = None,
+) -> IngestResult | None:
+    """Merges all packs of `packs`, written to `upload` and moved into the group's quarantine.
+
+    With `keep`, only those objects are taken. With `options`, missing deltas are made. Returns None
+    when no object is left, or the pack saves less than the options ask; then, and on failure, no
+    pack is left on disk. Raises StorageFull, and DamagedPack when a stored pack cannot be read.
+    """
+    assert keep is None or options is None
+    index_path = index_in_progress(upload)
+    packs = SourcePacks(packs)
+    old_bytes = sum(pack.pack_bytes for pack in packs.packs)
+    try:
+        with upload.open("x+b", buffering=_BUFFER_BYTES) as file:
+            merger = Merger(file, packs, keep, progress, islands)
+            is_searched = _write_entries(merger, packs, options, islands)
+            if not merger.numbers:
+                return None
+            if options and options.gain_min and file.tell() > (1 - options.gain_min) * old_bytes:
+                mark_searched(max(packs.packs, key=lambda pack: pack.pack_bytes), old_bytes)
+                return None
+            result = _store(merger, file, upload, index_path, layout)
+        del merger  # the derived files need its memory
+        if options is not None:
+            stage_searched(layout, result.digest, result.pack_bytes, is_done=is_searched)
+        if result.object_count >= ROOTS_OBJECTS_MIN:
+            _stage_derived(layout, result.digest, packs, is_pruned=keep is not None)
+        return result
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            raise StorageFull(f"no room for the merged pack: {error.strerror}") from error
+        raise
+    finally:
+        index_path.unlink(missing_ok=True)
+        upload.unlink(missing_ok=True)
+
+
+def _write_entries(
+    merger: Merger, packs: SourcePacks, options: SearchOptions | None, islands: Islands | None
+) -> bool:
+    """Writes all objects by type; returns whether a search for deltas ran and finished in time."""
+    search = DeltaSearch(merger, packs, options, islands) if options and options.cpu_s_max else None
+    for kind in (COMMIT, TAG, TREE, BLOB):  # git's order: a partial clone is the start of the pack
+        if search is not None:
+            search.write(kind)
+        merger.copy_all(kind)
+    merger.finish()
+    return search is not None and not search.is_out_of_time
+
+
+def _stage_derived(layout: GroupLayout, digest: bytes, parts: PackSet, *, is_pruned: bool) -> None:
+    """Writes the new pack's lookup tables. They are replicated with it, so no clone waits."""
+    pack = PackFile(*layout.quarantine_paths(digest), digest, parts.object_format)
+    stage_entry_table(layout, pack, entry_types(parts, pack))
+    commits = scan_commits(parts, pack)
+    if any(parent not in commits for commit in commits.values() for parent in commit.parents):
+        roots = PackRoots(False)  # as after most merges, which then read no tree
+    else:
+        roots = find_roots(parts, pack) if is_pruned else merged_roots(parts)
+    stage_derived(layout, digest, ROOTS_KIND, encode_roots(digest, roots))
+    if roots.is_usable and pack.object_count >= GRAPH_OBJECTS_MIN:
+        width = parts.object_format.hash_bytes
+        stage_derived(layout, digest, COMMITS_KIND, encode_closed_graph(digest, width, commits))
+
+
+def _store(
+    merger: Merger, file: IO[bytes], upload: Path, index_path: Path, layout: GroupLayout
+) -> IngestResult:
+    """Seals the pack, indexes it and makes both durable under their final names."""
+    object_format = merger.object_format
+    digest, trailer = _seal(file, object_format)
+    pack_bytes = file.tell()
+    with index_path.open("xb") as index_file:
+        index_bytes, index_digest = write_index(
+            index_file, merger.numbers, merger.offsets, merger.crc32s, trailer, object_format
+        )
+        index_file.flush()
+        failpoint("consolidate.index.before_fsync")
+        os.fsync(index_file.fileno())
+    file.flush()
+    failpoint("consolidate.pack.before_fsync")
+    os.fsync(file.fileno())
+    pack_target, index_target = layout.quarantine_paths(digest)
+    failpoint("consolidate.before_rename")
+    upload.rename(pack_target)
+    index_path.rename(index_target)
+    failpoint("consolidate.before_dir_fsync")
+    fsync_dir(layout.quarantine)
+    return IngestResult(
+        digest=digest,
+        index_digest=index_digest,
+        pack_bytes=pack_bytes,
+        index_bytes=index_bytes,
+        object_count=len(merger.offsets),
+        thin_bytes=pack_bytes - object_format.hash_bytes,
+        thin_object_count=len(merger.offsets),
+    )
+
+
+def _seal(file: IO[bytes], object_format: ObjectFormat) -> tuple[bytes, bytes]:
+    """Appends the trailer; returns the SHA-256 of the whole file, and the trailer."""
+    digest = hashlib.sha256()
+    hasher = object_format.new_hash()
+    file.seek(0)
+    while chunk := file.read(_BUFFER_BYTES):
+        digest.update(chunk)
+        hasher.update(chunk)
+    trailer = hasher.digest()
+    digest.update(trailer)
+    file.seek(0, os.SEEK_END)
+    file.write(trailer)
+    return digest.digest(), trailer

@@ -1,0 +1,192 @@
+"""Chooses which objects of a merge get new deltas, and against which bases.
+
+As in git, the newest version of a file is whole and older ones are deltas, so the newest files are
+read fastest. Objects that the search leaves out keep their stored form. Must not know how an entry
+is encoded.
+"""
+
+from __future__ import annotations
+
+import time
+import zlib
+from bisect import bisect_left, insort
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from heapq import nsmallest
+from typing import Final
+
+from msgspec import Struct
+
+from quorepo.storage.git.objects.deltas import DELTA_OBJECT_BYTES_MAX
+from quorepo.storage.git.tables.entry_types import entry_types
+from quorepo.storage.maintenance.islands import OTHERS, Islands
+from quorepo.storage.maintenance.merger import (
+    CHAIN_DEPTH_MAX,
+    STORED_DEPTH_MAX,
+    Merger,
+    SourcePacks,
+    base_of,
+)
+from quorepo.storage.maintenance.search_marks import searched_bytes
+from quorepo.storage.maintenance.version_walk import Version, VersionWalk
+from quorepo.storage.packs.packfile import BLOB, COMMIT, PackFile
+
+_OBJECT_BYTES_MIN: Final = 64  # a delta of a smaller object saves nothing
+_GOOD_DELTA_BYTES: Final = 512  # and an eighth of the object: no better base is sought
+_BULK_COMMITS_MIN: Final = 50
+_CARRIER_DEPTH_MAX: Final = 16  # for the base of an object that may carry a stored chain
+_SKETCHED_BYTES_MIN, _SKETCHED_BYTES_MAX = 256, 32 * 1024
+_SKETCH_KEYS, _SKETCH_KEYS_KEPT = 8, 1_000_000
+_SHARED_KEYS_MIN: Final = 0.25  # of a sketch; unrelated files share a licence or an import
+_PIECE_ENDS: Final = bytes.maketrans(b";,", b"\n\n")  # minified files have no lines
+
+
+class SearchOptions(Struct, frozen=True):
+    """The parameters of a search for deltas."""
+
+    head: bytes | None = None  # the default branch's commit, whose files are read most
+    cpu_s_max: float = 300.0  # afterwards, objects keep their stored form
+    gain_min: float = 0.0  # the part of the old packs' bytes that the new pack must save
+    # The values of all branches and tags. If given, the merge keeps islands apart, and its job
+    # needs all packs of the repository.
+    branches: Sequence[bytes] | None = None
+
+
+class DeltaSearch:
+    """Writes the trees and blobs of a merge, lineage by lineage."""
+
+    def __init__(
+        self, merger: Merger, packs: SourcePacks, options: SearchOptions, islands: Islands | None
+    ) -> None:
+        self.is_out_of_time = False
+        self._merger = merger
+        self._packs = packs
+        self._islands = islands
+        marks = {pack: searched_bytes(pack.path, pack.digest) for pack in packs.packs}
+        self._searched = {pack for pack, mark in marks.items() if mark}
+        unmarked = (pack for pack, mark in marks.items() if mark is None)
+        self._bulk = self._searched | set(filter(self._is_bulk, unmarked))
+        self._by_sketch: dict[int, bytes] = {}
+        self._walk = VersionWalk(packs, islands.of_commit if islands else {})
+        largest = packs.largest_first[0]
+        if islands and islands.is_tangled:  # an earlier search had other islands, or none
+            self._searched.discard(largest)
+        done = largest if largest in self._searched else None
+        self._share_s = options.cpu_s_max / 3  # each for the walk, the trees and the blobs
+        self._deadline_s = time.thread_time() + self._share_s
+        self._walk.run(options.head, done, self._must_stop)
+
+    def write(self, kind: int) -> None:
+        """Writes objects of one type. Those of the first commit come first, and lie together."""
+        lineages = self._walk.lineages.pop(kind, [])
+        if lineages:
+            self._deadline_s = max(self._deadline_s, time.thread_time()) + self._share_s
+        tip_count = self._walk.tip_count.get(kind, 0)
+        for lineage in lineages[:tip_count]:
+            if self._must_stop():
+                return
+            self._write(kind, lineage[0], [])
+        for number, lineage in enumerate(lineages):
+            by_size: list[tuple[int, bytes]] = []  # its written versions
+            for version in self._with_roots(lineage):
+                if self._must_stop():
+                    return
+                self._write(kind, version, by_size)
+                if version.oid in self._merger.numbers:
+                    insort(by_size, (self._packs.object_size(version.oid), version.oid))
+            if kind == BLOB and (len(lineage) > 1 or number >= tip_count):
+                # The file may have had another path before.
+                self._remember(lineage[-1].oid, self._sketch(lineage[-1].oid))
+
+    def _with_roots(self, lineage: list[Version]) -> Iterator[Version]:
+        """Yields the versions, and the whole bases of their stored deltas that the walk missed.
+
+        One example is the base that a thin pack was completed with.
+        """
+        for version in lineage:
+            yield version
+            oid = version.oid
+            pack, offset = self._packs.delta_of(oid) or self._packs.located(oid)
+            for _ in range(STORED_DEPTH_MAX):
+                base = base_of(pack, offset, pack.header(offset))
+                if base is None or base in self._walk.lineage_of:
+                    break
+                pack, offset = self._packs.located(base)
+                if pack.whole_type(offset):
+                    yield Version(base, oid)
+
+    def _write(self, kind: int, version: Version, by_size: list[tuple[int, bytes]]) -> None:
+        merger, oid = self._merger, version.oid
+        if oid in merger.numbers:
+            return
+        pack, offset = self._packs.located(oid)
+        header, size = pack.header(offset), self._packs.size_at(pack, offset)
+        if not _OBJECT_BYTES_MIN <= size <= DELTA_OBJECT_BYTES_MAX:
+            return
+        base = base_of(pack, offset, header)
+        is_forbidden = base is not None and not merger.allows(oid, base)
+        is_delta = base is not None and (header.size < size / 2 or pack in self._searched)
+        is_delta = is_delta and not is_forbidden
+        islands = self._islands
+        # An object that waits for its base can be no base for the neighbours that lost theirs.
+        is_needed = islands is not None and islands.is_tangled and islands.of(oid) != OTHERS
+        may_wait = pack in self._bulk and not is_needed
+        # Any other delta is a client's, against an older version, and is turned round.
+        may_stay = is_delta and (base in merger.numbers or may_wait)
+        if may_stay and (header.size < _GOOD_DELTA_BYTES + size / 8 or pack in self._searched):
+            if base in merger.numbers:  # else it is copied when its base has had its turn
+                merger.copy(oid, pack, offset, pack.end_of(offset))
+            return
+        sketch = self._sketch(oid) if kind == BLOB and not by_size else []
+        bases = self._similar(sketch) if sketch else self._nearest(version, size, by_size)
+        if pack in self._searched and not is_forbidden:  # these pairs were tried before
+            bases = [one for one in bases if pack.find(one) is None]
+        depth_max = _CARRIER_DEPTH_MAX if may_wait else CHAIN_DEPTH_MAX
+        if bases and merger.write_delta(oid, bases, depth_max, header.size if may_stay else size):
+            return
+        if is_forbidden and by_size and not is_needed:
+            return  # the merger finds a base in its stored chain, once that is written
+        if may_stay or (is_delta and by_size):
+            merger.copy(oid, pack, offset, pack.end_of(offset))
+        else:
+            merger.write_whole(oid)
+            self._remember(oid, sketch)
+
+    def _nearest(
+        self, version: Version, size: int, by_size: list[tuple[int, bytes]]
+    ) -> list[bytes]:
+        """Returns the written versions that are nearest in history and in size."""
+        place = bisect_left(by_size, (size,))
+        found = [
+            version.neighbour,
+            *(oid for _, oid in by_size[max(0, place - 1) : place + 1][::-1]),
+        ]
+        return [oid for oid in dict.fromkeys(found) if oid and oid in self._merger.numbers]
+
+    def _sketch(self, oid: bytes) -> list[int]:
+        """Returns a few hashes of a file's pieces, which a similar file shares (MinHash)."""
+        if not _SKETCHED_BYTES_MIN <= self._packs.object_size(oid) <= DELTA_OBJECT_BYTES_MAX:
+            return []
+        content = self._packs.get(oid)[1]
+        pieces = content[:_SKETCHED_BYTES_MAX].translate(_PIECE_ENDS).split(b"\n")
+        hashes = {zlib.crc32(piece) for piece in pieces if len(piece) > 8}
+        return [*nsmallest(_SKETCH_KEYS, hashes), *map(zlib.crc32, (content[:64], content[-64:]))]
+
+    def _similar(self, sketch: list[int]) -> list[bytes]:
+        found = Counter(self._by_sketch[key] for key in sketch if key in self._by_sketch)
+        return [oid for oid, keys in found.most_common(2) if keys >= _SHARED_KEYS_MIN * len(sketch)]
+
+    def _remember(self, oid: bytes, sketch: list[int]) -> None:
+        if oid in self._merger.numbers and len(self._by_sketch) < _SKETCH_KEYS_KEPT:
+            self._by_sketch |= dict.fromkeys(sketch, oid)
+
+    def _is_bulk(self, pack: PackFile) -> bool:
+        """Tells whether a long history was packed in one go, so that its deltas are good.
+        Such a pack begins with all its commits."""
+        types = entry_types(self._packs, pack)
+        return _BULK_COMMITS_MIN <= types.count(COMMIT) == types.rfind(COMMIT) + 1
+
+    def _must_stop(self) -> bool:
+        is_late = time.thread_time() > self._deadline_s
+        self.is_out_of_time |= is_late
+        return is_late

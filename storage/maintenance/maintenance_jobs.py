@@ -1,0 +1,291 @@
+"""The worker jobs that change which packs hold a repository's objects, and check the result.
+
+Each job gets all packs of one revision. `old` are the digests of the packs that it replaces.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Container, Sequence
+from pathlib import Path
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from quorepo.storage.errors import CorruptPack, InvalidArgument
+from quorepo.storage.lfs_pointer import Pointer
+from quorepo.storage.logs import fields
+from quorepo.storage.maintenance.consolidate import merge_packs
+from quorepo.storage.maintenance.delta_search import SearchOptions
+from quorepo.storage.maintenance.islands import Islands
+from quorepo.storage.maintenance.maintenance_plan import PackSize, most_unreachable
+from quorepo.storage.maintenance.replacement import NewPack, check_replacement, new_pack_file
+from quorepo.storage.maintenance.retention import (
+    dead_bytes,
+    needed_again,
+    pointers_to,
+    retained_objects,
+)
+from quorepo.storage.maintenance.search_marks import searched_bytes
+from quorepo.storage.packs.pack_set import PackSet, PackSetDescription
+from quorepo.storage.verify.ingest import IngestResult, index_in_progress
+from quorepo.storage.workers.jobs import Job, JobContext
+
+log = logging.getLogger(__name__)
+
+
+class Consolidate(Job[IngestResult | None]):
+    """The job that merges packs into one new pack in quarantine.
+
+    If the largest pack is tangled (islands.py), the new pack need not save any bytes.
+    """
+
+    name = "consolidate"
+    old: frozenset[bytes]
+    upload: Path
+    options: SearchOptions = SearchOptions()
+    only_if_tangled: bool = False
+
+    def run(self, context: JobContext) -> IngestResult | None:
+        objects = _open_with(context.repository, self.old)
+        merged = _subset(objects, lambda digest: digest in self.old)
+        try:
+            return self._merge_with_deltas(context, objects, merged)
+        except MemoryError:
+            if self.options.gain_min:
+                raise
+        # The packs must become fewer all the same, and a copy needs far less memory.
+        log.warning(
+            "no memory for deltas", extra=fields(repository=context.repository.repository_id)
+        )
+        return merge_packs(merged, self.upload, context.repository.layout, context.progress)
+
+    def _merge_with_deltas(
+        self, context: JobContext, objects: PackSet, merged: PackSet
+    ) -> IngestResult | None:
+        options = self.options
+        first, *others = merged.packs
+        islands = None
+        if options.branches is not None:
+            islands = Islands(
+                objects, merged.packs, options.head, options.branches, options.cpu_s_max
+            )
+        if islands and islands.is_tangled:
+            options = replace(options, gain_min=0.0)
+        elif self.only_if_tangled or (not others and searched_bytes(first.path, first.digest)):
+            return None
+        layout = context.repository.layout
+        return merge_packs(merged, self.upload, layout, context.progress, None, options, islands)
+
+    def abandoned_files(self) -> list[Path]:
+        return [self.upload, index_in_progress(self.upload)]
+
+
+class Retain(Struct):
+    """The objects whose history a prune must keep: the current and recent values of the refs."""
+
+    tips: Sequence[bytes]
+    recent: Sequence[bytes]
+
+
+class Pruned(Struct):
+    """The result of a prune: the packs to remove, the pack that replaces them, and the number of
+    objects dropped."""
+
+    dead_bytes: int  # of objects and LFS files
+    removed: frozenset[bytes] = frozenset()
+    pack: IngestResult | None = None
+    dropped: int = 0
+    # LFS files that no blob names once those packs are replaced.
+    files: list[bytes] = field(default_factory=list)
+
+
+class Prune(Job[Pruned]):
+    """The job that rewrites old packs without their unreachable objects.
+
+    An LFS file is dropped when the last pointer to it is dropped.
+    """
+
+    name = "prune"
+    old: frozenset[bytes]
+    retain: Retain
+    upload: Path
+    dead_bytes_min: int = 1  # below this, nothing is rewritten
+    bytes_max: int = 0  # of the packs to rewrite; 0: no limit
+    old_files: Sequence[Pointer] = ()
+    unnamed: Sequence[bytes] = ()  # those of them that go even if no blob names them now
+    shared: frozenset[bytes] = frozenset()  # old packs that go only if nothing in them lives
+
+    def run(self, context: JobContext) -> Pruned:
+        packs = _open_with(context.repository, self.old)
+        sizes = dict(self.old_files)
+        pointers = list(pointers_to(sizes, packs))
+        may_go = {*self.unnamed, *(file for _, _, file in pointers)}
+
+        def retained_without(going: frozenset[bytes]) -> set[bytes]:
+            kept = _subset(packs, lambda digest: digest not in going)
+            return retained_objects(packs, self.retain.tips, self.retain.recent, kept)
+
+        def files_without(going: Container[bytes], retained: Container[bytes]) -> list[bytes]:
+            named = {file for pack, blob, file in pointers if pack not in going or blob in retained}
+            return sorted(may_go - named)
+
+        old = self.old
+        while True:
+            retained = retained_without(old)
+            counts = {p: dead_bytes(p, retained) for p in packs.packs if p.digest in old}
+            shared = (
+                pack for pack, count in counts.items() if count and pack.digest in self.shared
+            )
+            staying = {pack.digest for pack in shared if not retained.isdisjoint(pack.iter_oids())}
+            if not staying:
+                break
+            old -= staying  # their dead objects may lead to others
+            retained.clear()
+        dead = [
+            (PackSize(pack.digest, pack.object_count, pack.pack_bytes), count)
+            for pack, count in counts.items()
+            if count
+        ]
+        total = sum(count for _, count in dead)
+        total += sum(sizes[file] for file in files_without(old, retained))
+        if not dead or total < self.dead_bytes_min:
+            return Pruned(total, files=files_without((), ()))
+        bytes_max = self.bytes_max or sum(size.pack_bytes for size, _ in dead)
+        removed = frozenset(size.digest for size in most_unreachable(dead, bytes_max))
+        if len(removed) < len(dead):  # dead objects that stay may lead to others
+            retained.clear()  # two such sets may not fit
+            retained = retained_without(removed)
+        going = _subset(packs, lambda digest: digest in removed)
+        dropped = {oid for one in going.packs for oid in one.iter_oids() if oid not in retained}
+        if not dropped:
+            return Pruned(total, files=files_without((), ()))
+        files, keep = files_without(removed, retained), _AllBut(dropped)
+        retained.clear()  # the merge needs its memory
+        new = merge_packs(going, self.upload, context.repository.layout, context.progress, keep)
+        return Pruned(total, removed, new, len(dropped), files)
+
+    def abandoned_files(self) -> list[Path]:
+        return [self.upload, index_in_progress(self.upload)]
+
+
+class FindUnreachable(Job[tuple[int, frozenset[bytes]]]):
+    """The job that counts the stored objects which `tips` do not reach, and returns those of
+    `former` that are among them."""
+
+    name = "find_unreachable"
+    tips: Sequence[bytes]
+    former: Sequence[bytes]
+
+    def run(self, context: JobContext) -> tuple[int, frozenset[bytes]]:
+        packs = context.repository.open()
+        retained = retained_objects(packs, self.tips, (), _subset(packs, lambda digest: False))
+        dead = {oid for pack in packs.packs for oid in pack.iter_oids() if oid not in retained}
+        return len(dead), frozenset(dead.intersection(self.former))
+
+
+class CheckReplacement(Job[int]):
+    """The job that verifies new packs against those that they replace; returns the object count.
+
+    If `complete` is False, the replacement also removes packs that this node lacks. These missing
+    packs are listed neither in `old` nor in the job's repository, and their objects cannot be
+    compared. Every object that the refs and the remaining packs reach must still be stored outside
+    the missing packs.
+    """
+
+    name = "check_replacement"
+    old: frozenset[bytes]
+    added: list[NewPack]
+    complete: bool
+    retain: Retain | None = None  # of a prune
+    files: frozenset[bytes] = frozenset()  # LFS files that the prune drops
+
+    def run(self, context: JobContext) -> int:
+        repository, retain = context.repository, self.retain
+        packs = repository.open()
+        new = [new_pack_file(repository, pack.digest) for pack in self.added]
+
+        def retained(roots: Retain) -> set[bytes]:
+            kept, stored = _subset(packs, lambda digest: digest not in self.old), packs
+            if not self.complete:  # objects of the missing packs are read from the new packs
+                stored = PackSet([*packs.packs, *new], packs.object_format)
+            return retained_objects(stored, roots.tips, roots.recent, kept)
+
+        count = check_replacement(
+            repository.layout,
+            repository.repository_id,
+            packs.object_format,
+            sorted(self.old),
+            self.added,
+            context.limits,
+            context.progress,
+            complete=self.complete,
+            retained=None if retain is None or not self.old else lambda: retained(retain),
+        )
+        if self.files:
+            staying = [pack for pack in packs.packs if pack.digest not in self.old]
+            _check_unnamed(self.files, PackSet([*staying, *new], packs.object_format))
+        return count
+
+
+class CheckPruneAgain(Job[None]):
+    """The job that checks a prune again, against later pushes.
+
+    Raises CorruptPack if packs or roots that came after the full check need a dropped object or LFS
+    file.
+    """
+
+    name = "check_prune_again"
+    old: frozenset[bytes]
+    added: list[bytes]
+    later_packs: frozenset[bytes]
+    later_roots: Sequence[bytes]
+    files: frozenset[bytes] = frozenset()
+
+    def run(self, context: JobContext) -> None:
+        repository = context.repository
+        packs = repository.open()
+        added = PackSet([new_pack_file(repository, one) for one in self.added], packs.object_format)
+        old = replace(repository, packs=tuple(sorted(self.old))).open()
+        later = [pack for pack in packs.packs if pack.digest in self.later_packs]
+        if oid := needed_again(packs, _Gone(old, added), self.later_roots, later):
+            raise CorruptPack(f"the replacement lacks object {oid.hex()}, which is needed again")
+        _check_unnamed(self.files, PackSet(later, packs.object_format))
+
+
+def _check_unnamed(files: frozenset[bytes], packs: PackSet) -> None:
+    if found := next(pointers_to(files, packs), None):
+        _, blob, file = found
+        raise CorruptPack(f"the prune drops LFS file {file.hex()}, which blob {blob.hex()} names")
+
+
+class _AllBut:
+    """The complement of a set of ids."""
+
+    def __init__(self, oids: set[bytes]) -> None:
+        self._oids = oids
+
+    def __contains__(self, oid: object) -> bool:
+        return oid not in self._oids
+
+
+class _Gone:
+    """The objects that a prune drops: those of the old packs that the new ones lack."""
+
+    def __init__(self, old: PackSet, new: PackSet) -> None:
+        self._old, self._new = old, new
+
+    def __contains__(self, oid: object) -> bool:
+        assert isinstance(oid, bytes)
+        return oid in self._old and oid not in self._new
+
+
+def _open_with(repository: PackSetDescription, old: frozenset[bytes]) -> PackSet:
+    packs = repository.open()
+    if not old <= {pack.digest for pack in packs.packs}:
+        raise InvalidArgument("a pack to merge is not in the repository")
+    return packs
+
+
+def _subset(packs: PackSet, wanted: Callable[[bytes], bool]) -> PackSet:
+    return PackSet([p for p in packs.packs if wanted(p.digest)], packs.object_format)

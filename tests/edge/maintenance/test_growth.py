@@ -1,0 +1,326 @@
+"""Automatic maintenance keeps growing repositories small, and forks shared.
+
+The tests run each job's step themselves.
+"""
+
+import random
+import time
+from unittest import mock
+
+import pytest
+from support.git import WorkTree, clone, git
+from support.grpc_api import serving_api
+from support.load.operators import ADA
+from support.repositories.merging import missing_bases, tangled_pack
+from support.repositories.packing import git_bytes
+
+from quorepo.rpc.edge.maintenance import consolidation, pace
+from quorepo.storage.maintenance.delta_search import SearchOptions
+from quorepo.storage.maintenance.search_marks import mark_searched
+from quorepo.types import FileAction
+
+SIZE, PACKS_MAX, DAY_S = 200_000, 10, 86_400
+NOISE = random.Random(1).randbytes(SIZE)
+
+
+@pytest.fixture(scope="module")
+def api(tmp_path_factory):
+    storage = {"packs_max": PACKS_MAX, "prune": False, "prune_grace_s": 0.0}
+    with serving_api(tmp_path_factory.mktemp("node") / "data", storage=storage) as api:
+        yield api
+
+
+class Repositories:
+    def __init__(self, server, client):
+        self.server, self.client, self.upkeep = server, client, server.edge.maintenance
+        self.maintain()
+
+    def write(self, path, name, *contents, branch="main"):
+        if not self.client.repositories.exists(path):
+            self.client.repositories.create(path, default_branch="main")
+        for content in contents:
+            actions = [FileAction("write", name, content)]
+            self.client.operations.commit_files(path, branch, actions, message=path, author=ADA)
+
+    def edit(self, path, count):
+        self.write(path, "file", *(NOISE + random.randbytes(9) for _ in range(count)))
+
+    def maintain(self):
+        self.write("clock", "now", random.randbytes(9))  # all other packs are old by log time
+        self.server.do(self.upkeep._due.changed())
+        self.server.do(self.upkeep._search())
+        while self.upkeep._due.to_repack or self.upkeep._due.to_untangle:
+            self.server.do(self.upkeep._repack_next())
+
+    def maintain_days_later(self):
+        self.maintain()
+        later = mock.Mock(now_ms=lambda: int(1000 * (time.time() + 2 * DAY_S)))
+        with mock.patch.object(self.upkeep, "_clock", later):
+            self.server.do(self.upkeep._search())
+        self.maintain()
+
+    def view(self, path):
+        return self.server.do(self.server.edge.reads.open(path))
+
+    def packs(self, *paths):
+        return {row.digest: row.pack_bytes for path in paths for row in self.view(path).pack_rows}
+
+    def size(self, *paths):
+        return sum(self.packs(*paths).values())
+
+
+@pytest.fixture
+def repos(api, client):
+    return Repositories(api.under_test, client)
+
+
+@pytest.fixture
+def bloated(repos, path):
+    """One pack without deltas, as an earlier release made it."""
+    repos.edit(path, 4)
+    with mock.patch.object(consolidation, "SearchOptions", return_value=SearchOptions(cpu_s_max=0)):
+        repos.client.repositories.optimize(path)
+    view = repos.view(path)
+    next(view.layout.repository(view.repository_id).rglob("*.searched")).unlink()
+    assert repos.size(path) > 4 * SIZE
+    return path
+
+
+def test_commits_of_the_api_become_deltas_before_the_packs_are_many(repos, path, tmp_path):
+    repos.edit(path, 8)
+    shallow = clone(repos.server.url(path), tmp_path / "shallow", "--depth=5")
+    assert SIZE < sum(pack.stat().st_size for pack in shallow.rglob("*.pack")) < 1.1 * SIZE
+    repos.maintain()
+    assert repos.size(path) < 1.1 * SIZE
+    clone(repos.server.url(path), tmp_path / "clone")
+
+
+def test_under_many_pushes_a_short_merge_leaves_the_deltas_to_a_repack(repos, path):
+    repos.edit(path, PACKS_MAX + 1)
+    repos.server.do(repos.upkeep._due.changed())
+    with mock.patch.object(repos.upkeep._short_search_pace, "pause_s", return_value=1):
+        repos.server.do(repos.upkeep._merge_short(repos.view(path).repository_id))
+    assert max(repos.packs(path).values()) > 7 * SIZE
+    repos.maintain()
+    assert repos.size(path) < 1.1 * SIZE
+
+
+def push_edits(repos, path, work, count):
+    """Pushes thin packs, each of which is stored with a whole copy of the file."""
+    for _ in range(count):
+        work.commit("edit", {"file": (NOISE + random.randbytes(9)).hex()})
+        git("push", repos.server.url(path), "HEAD:refs/heads/main", cwd=work.path)
+
+
+@pytest.mark.parametrize("thin", [False, True])
+def test_a_few_pushes_are_merged_without_a_long_history(repos, path, tmp_path, thin):
+    work = WorkTree(tmp_path / "work")
+    work.commit("many objects", {f"{number}": f"{number}" for number in range(200)})
+    push_edits(repos, path, work, 1)
+    (history,) = repos.packs(path)
+    if thin:
+        push_edits(repos, path, work, 8)
+    else:
+        repos.edit(path, 8)
+    repos.maintain()
+    assert history in repos.packs(path)
+    assert len(repos.packs(path)) == 2
+
+
+def test_a_burst_of_thin_pushes_is_merged_without_a_search(repos, path, tmp_path):
+    push_edits(repos, path, WorkTree(tmp_path / "work"), PACKS_MAX + 1)
+    rows, switch = repos.view(path).pack_rows, repos.server.edge.pack_switch
+    hourly = [row._replace(arrived_ms=3_600_000 * hour) for hour, row in enumerate(rows)]
+    assert not consolidation._is_thin_burst(hourly)
+    with mock.patch.object(switch, "build", wraps=switch.build) as build:
+        repos.server.do(repos.upkeep._merge_short(repos.view(path).repository_id))
+    assert build.call_args.args[0].options.cpu_s_max == 0
+    assert max(repos.packs(path).values()) < 1.3 * SIZE
+
+
+def test_the_pause_follows_the_length_of_the_work():
+    work = pace.Pace()
+    with mock.patch.object(pace, "time") as clock:
+        for began_s, length_s, pause_s in ((0, 1, 0), (100, 10, 80), (1000, 9000, 3600)):
+            clock.monotonic.return_value = began_s
+            with work.timed():
+                clock.monotonic.return_value += length_s
+            assert work.pause_s() == pause_s
+
+
+def test_optimize_shrinks_a_single_pack_once(repos, bloated):
+    assert repos.client.repositories.optimize(bloated).bytes_added < 1.1 * SIZE
+    assert repos.size(bloated) < 1.1 * SIZE
+    assert repos.client.repositories.optimize(bloated).packs_removed == 0
+
+
+def test_an_old_pack_waits_for_its_turn_for_room_and_for_a_load(repos, bloated):
+    edge, before = repos.server.edge, repos.packs(bloated)
+    repos.maintain()
+    with mock.patch.object(
+        edge.disk, "free_bytes", return_value=2 * edge.disk.reserve_bytes + 8 * SIZE
+    ):
+        repos.maintain_days_later()
+    with mock.patch.object(edge.pack_switch, "is_here", mock.AsyncMock(return_value=False)):
+        repos.maintain_days_later()
+    assert repos.packs(bloated) == before
+    (arrived_ms,) = (row.arrived_ms for row in repos.view(bloated).pack_rows)
+    repos.maintain_days_later()
+    (row,) = repos.view(bloated).pack_rows
+    assert (row.pack_bytes < 1.1 * SIZE, row.arrived_ms) == (True, arrived_ms)
+
+
+def test_a_repack_makes_no_old_pack_young(repos, bloated):
+    repos.edit(bloated, 1)
+    young = repos.view(bloated).pack_rows[-1]
+    due = repos.upkeep._repacks.due(repos.view(bloated).repository_id, has_turn=True)
+    assert [pack.arrived_ms < young.arrived_ms for pack in repos.server.do(due)] == [True]
+
+
+def test_packs_that_cannot_shrink_are_tried_once(repos, path):
+    repos.write(path, "picture", *(random.randbytes(SIZE) for _ in range(8)))
+    switch, before = repos.server.edge.pack_switch, repos.packs(path)
+    with mock.patch.object(switch, "build", wraps=switch.build) as build:
+        repos.maintain_days_later()
+    assert [call.args[0].old for call in build.call_args_list].count(set(before)) == 1
+    assert repos.packs(path) == before
+
+
+def test_a_fork_costs_what_was_written_to_it(repos, path):
+    repos.edit(path, 7)
+    forks = [f"{path}-fork{number}" for number in range(2)]
+    for fork in forks:
+        repos.client.repositories.fork(path, fork)
+        repos.write(fork, "notes", *(b"%d" % number for number in range(PACKS_MAX + 1)))
+    repos.maintain_days_later()
+    repos.client.repositories.optimize(forks[0], incremental=True)
+    assert repos.size(*forks) < 7.1 * SIZE
+    assert [len(repos.packs(fork)) for fork in forks] == [7 + 1] * 2
+
+
+def test_a_growing_source_adds_no_copy_for_its_forks(repos, path):
+    repos.edit(path, 1)
+    forks = [f"{path}-fork{number}" for number in range(5)]
+    for fork in forks:
+        repos.client.repositories.fork(path, fork)
+        repos.write(path, "notes", *(random.randbytes(9) for _ in range(PACKS_MAX)))
+        repos.maintain()
+        assert len(repos.packs(path)) <= PACKS_MAX
+    assert repos.size(path, *forks) < 1.5 * SIZE
+
+
+def test_forks_of_forks_have_a_bounded_number_of_packs(repos, path):
+    repos.edit(path, 1)
+    (large,) = repos.packs(path)
+    for _ in range(5):
+        repos.client.repositories.fork(path, path := f"{path}-fork")
+        repos.write(path, "notes", *(random.randbytes(9) for _ in range(PACKS_MAX - 1)))
+        repos.maintain()
+    assert len(repos.packs(path)) <= 3 * PACKS_MAX
+    assert large in repos.packs(path)
+
+
+def test_an_automatic_prune_copies_no_pack_that_a_fork_shares(repos, path):
+    edge, fork = repos.server.edge, f"{path}-fork"
+    repos.edit(path, 1)
+    repos.write(path, "other", random.randbytes(SIZE), branch="topic")
+    repos.client.repositories.optimize(path)
+    repos.client.repositories.fork(path, fork)
+    repos.client.operations.delete_branch(fork, "topic")
+
+    def size_after_a_prune():
+        repos.maintain()
+        use = mock.Mock(repository_id=repos.view(fork).repository_id)
+        repos.server.do(edge.pruning.prune_if_worthwhile(use, fork, edge.origins.new("node:n1")))
+        return repos.size(fork)
+
+    assert size_after_a_prune() == repos.size(path, fork) > 2 * SIZE
+    repos.client.repositories.delete(path)
+    assert size_after_a_prune() < 1.1 * SIZE
+
+
+def push_mirror(repos, path, folder, crossing):
+    """Pushes main, a tag and a pull request; returns a function that counts the missing bases."""
+    pack, (_, *tips) = tangled_pack(520, crossing)
+    git("init", "--bare", "--object-format=sha1", cwd=folder)
+    git_bytes("index-pack", "--stdin", cwd=folder, stdin=pack)
+    for name, oid in zip(("heads/main", "tags/next", "pull/1/head"), tips, strict=True):
+        git("update-ref", f"refs/{name}", oid.hex(), cwd=folder)
+    repos.client.repositories.create(path, default_branch="main")
+    git("-c", "pack.window=0", "push", "--mirror", repos.server.url(path), cwd=folder)
+    return lambda: sum(missing_bases(repos.view(path).packs, folder, tip) for tip in tips[:2])
+
+
+def forget_as_after_a_restart(repos):
+    repos.server.do(repos.upkeep._due.changed())
+    repos.upkeep._due.to_untangle.clear()
+    repos.upkeep._repacks._checked.clear()
+    repos.upkeep._turns_since_s = None
+
+
+@pytest.mark.parametrize("event", ["none", "restart", "upgrade"])
+def test_a_tangled_pack_is_rewritten_once_and_not_in_forks(repos, path, tmp_path, event):
+    missing = push_mirror(repos, path, tmp_path, 520)
+    pushed, fork = repos.packs(path), f"{path}-fork"
+    repos.client.repositories.fork(path, fork)
+    repos.edit(fork, 3)
+    repos.write(path, "notes", b"the tip is in another pack")
+    assert missing() == 2 * 520
+    if event == "restart":
+        forget_as_after_a_restart(repos)
+    if event == "upgrade":  # the earlier release discarded its repack
+        pack = max(repos.view(path).packs.packs, key=lambda pack: pack.pack_bytes)
+        mark_searched(pack, pack.pack_bytes)
+        repos.maintain()
+        assert missing()
+        repos.maintain_days_later()
+    repos.maintain()
+    assert missing() == 0
+    assert 'runs_total{kind="untangle",result="done"}' in repos.server.edge.metrics.text().decode()
+    untangled = repos.packs(path)
+    for mark in (
+        repos.view(path).layout.repository(repos.view(path).repository_id).rglob("*.searched")
+    ):
+        mark.unlink()
+    forget_as_after_a_restart(repos)
+    repos.maintain_days_later()
+    assert repos.packs(path) == untangled
+    assert pushed.keys() < repos.packs(fork).keys()
+
+
+def test_a_pack_with_few_missing_bases_is_checked_once_and_stays(repos, path, tmp_path):
+    missing, switch = push_mirror(repos, path, tmp_path, 20), repos.server.edge.pack_switch
+    with mock.patch.object(switch, "build", wraps=switch.build) as build:
+        for content in (b"1", b"2"):
+            repos.write(path, "notes", content)
+            repos.maintain()
+    assert (build.call_count, missing()) == (1, 2 * 20)
+
+
+def test_untangling_waits_for_disk_space_a_load_the_table_and_its_pace(repos, path, tmp_path):
+    edge, upkeep = repos.server.edge, repos.upkeep
+    paths = path, f"{path}-second"
+    counts = [push_mirror(repos, one, tmp_path, 520) for one in paths]
+    turned_off = upkeep._storage_config.model_copy(update={"consolidate": False})
+
+    def tangled_after_a_step():
+        ids = [repos.view(one).repository_id for one in paths]
+        repos.server.do(upkeep._due.count_again(ids))
+        repos.server.do(upkeep._repack_next())
+        return sum(missing() > 0 for missing in counts)
+
+    for obstacle in (
+        mock.patch.object(upkeep._due, "_storage_config", turned_off),
+        mock.patch.object(
+            edge.disk, "free_bytes", return_value=2 * edge.disk.reserve_bytes + 8 * SIZE
+        ),
+        mock.patch.object(edge.pack_switch, "is_here", mock.AsyncMock(return_value=False)),
+        mock.patch.object(edge.derivation, "waiting", 1),
+    ):
+        with obstacle:
+            assert tangled_after_a_step() == 2
+    with mock.patch.object(upkeep._repack_pace, "pause_s", return_value=1):
+        assert tangled_after_a_step() == 1
+    for one in paths:
+        repos.client.repositories.optimize(one)
+    assert [missing() for missing in counts] == [0, 0]

@@ -1,0 +1,103 @@
+"""The leader's part in freeing deleted data on time. The tests take each step themselves."""
+
+import dataclasses
+import time
+
+import pytest
+from support.grpc_api import serving_api
+from support.levels import raise_level
+from support.maintenance import push_many
+
+from quorepo.cluster.state import tombstone_watch
+from quorepo.internal.v1 import core_pb2, log_pb2
+from quorepo.rpc.edge.maintenance import retentions
+from quorepo.rpc.edge.request.origin import Origin
+
+
+@pytest.fixture
+def api(tmp_path, monkeypatch):
+    with serving_api(tmp_path / "data") as api:
+        edge, core = api.under_test.edge, api.under_test.core
+        monkeypatch.setattr(edge.clock, "now_ms", lambda: int(1000 * time.time()) + core.ahead_ms)
+        core.condition = core_pb2.CoreStatus().condition
+        yield api
+
+
+def propose(server, **body):
+    command = Origin.new("admin", clock_ms=server.edge.clock.now_ms).command()
+    command.MergeFrom(log_pb2.Command(**body))
+    server.do(server.core.propose(1, command, 10))
+
+
+def test_an_idle_cluster_empties_tombstones_and_then_writes_nothing(api, work, monkeypatch):
+    monkeypatch.setattr(tombstone_watch, "_FEW", 0)
+    server, core = api.under_test, api.under_test.core
+    monkeypatch.setattr(retentions, "_PAGE", 2)
+    push_many(api, work, "app", 1)
+    source = server.do(server.edge.reads.path_row("app")).repository_id
+    for fork in "abc":
+        propose(server, fork_repository={"repository_id": fork, "source_id": source})
+        propose(server, delete_repository={"repository_id": fork})
+
+    def entries_on(day, part=server.edge.retentions):
+        core.ahead_ms, job = day * 86_400_000, part.job()
+        core.commands.clear()
+        job.schedule.finish(0)
+        server.do(server.edge.job_runner._step_if_due(job))
+        return [command.WhichOneof("kind") for command in core.commands]
+
+    assert entries_on(0) == []
+    assert entries_on(13) == ["update_repository"]
+    core.condition.deletion_pause_s = 60
+    assert entries_on(15) == []
+    core.condition.deletion_pause_s = 0
+    assert entries_on(15) == ["update_repository"], "the level is too low for more"
+    raise_level(server)
+    off = server.edge.config.storage.model_copy(update={"sweep": False})
+    assert entries_on(15, dataclasses.replace(server.edge.retentions, settings=off)) == []
+    core.condition.deletion_pause_s = 60
+    assert entries_on(15) == []
+    core.condition.deletion_pause_s = 0
+    assert entries_on(15) == ["empty_tombstones"] * 2
+    propose(server, fork_repository={"repository_id": "d", "source_id": source})
+    propose(server, delete_repository={"repository_id": "d", "retention_ms": 20 * 86_400_000})
+    assert entries_on(30) == ["update_repository"]
+    propose(server, create_repository={"repository_id": "e", "object_format": 1})
+    assert entries_on(50) == ["update_repository", "empty_tombstones"]
+    assert entries_on(99) == []
+    read = server.edge.states.reader(1).read
+    assert read(lambda s: s.execute("SELECT repository_id FROM refs").fetchall()) == [(source,)]
+
+
+def test_prunes_survive_restarts_a_pause_and_a_clock_that_was_ahead(api, work):
+    server, edge, pruned = api.under_test, api.under_test.edge, []
+    for path in "ab":
+        push_many(api, work, path, 1)
+    server.core.ahead_ms = 20 * 86_400_000
+    propose(server, create_repository={"repository_id": "new", "object_format": 1})
+
+    async def restart():
+        edge._wire_maintenance(edge.config)
+
+    def start_on(day, prunes_max=9):
+        async def prune(path, *_):
+            pruned.append(path)
+            if len(pruned) == prunes_max:
+                edge.stopping.set()
+
+        server.core.ahead_ms = day * 86_400_000
+        server.do(restart())
+        edge.pruning._prune = prune
+        pruned.clear()
+        server.do(edge.maintenance._search())
+        edge.stopping.clear()
+        return sorted(pruned)
+
+    assert start_on(20) == []
+    assert sorted(start_on(21, prunes_max=1) + start_on(21)) == ["a", "b"]
+    server.core.condition.deletion_pause_s = 60
+    assert start_on(400) == []
+    server.core.condition.deletion_pause_s = 0
+    assert start_on(400) == ["a", "b"]
+    start_on(22)
+    assert start_on(23) == ["a", "b"]

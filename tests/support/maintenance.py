@@ -1,0 +1,58 @@
+"""Maintenance of one edge over a core without Raft: on demand, and all the time."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from quorepo.rpc.edge.maintenance.pack_switch import Outcome
+from support.edge import EdgeUnderTest, edge_config, running_edge
+from support.git import WorkTree
+from support.grpc_api import Api
+
+
+def push_many(api: Api, work: WorkTree, path: str, count: int) -> list[str]:
+    """One push per commit."""
+    heads = []
+    for number in range(count):
+        heads.append(work.commit(f"{number}", {"file.txt": "x\n" * 200 + f"{number}\n"}))
+        work.git("push", "--quiet", api.under_test.url(path), "HEAD:refs/heads/main")
+    return heads
+
+
+def run_upkeep(api: Api, path: str, kind: str, **arguments: Any) -> Outcome:
+    edge = api.under_test.edge
+
+    async def work() -> Outcome:
+        method: Any = edge.maintenance.optimize if kind == "optimize" else edge.maintenance.prune
+        outcome: Outcome = await method(path, edge.origins.new("admin"), **arguments)
+        return outcome
+
+    return api.under_test.do(work())
+
+
+async def optimize_elsewhere(api: Api, path: str) -> None:
+    """As another node does it, once."""
+    api.under_test.core.before_replacement = None
+    edge = api.under_test.edge
+    lock, edge.pack_switch.lock = edge.pack_switch.lock, asyncio.Lock()
+    try:
+        await edge.maintenance.optimize(path, edge.origins.new("other"), incremental=True)
+    finally:
+        edge.pack_switch.lock = lock
+
+
+@contextlib.contextmanager
+def looked_after(folder: Path, **storage: Any) -> Iterator[EdgeUnderTest]:
+    """A leader that looks for what to consolidate all the time."""
+    config = edge_config(folder / "data", storage={"consolidation_interval_s": 0.05, **storage})
+    with running_edge(config) as server, server.running(*server.edge.maintenance.jobs()):
+        yield server
+
+
+def packs_of(server: EdgeUnderTest, path: str = "r") -> list[bytes]:
+    digests: list[bytes] = server.do(server.edge.reads.open(path)).pack_digests
+    return digests

@@ -1,0 +1,554 @@
+"""What is said of each picture of a cluster: the verdict, who is served, what the next failure
+costs, and what to do."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from support.cli import Run
+
+from quorepo.rpc.edge.health.assessment import KINDS, judge
+from quorepo.v1 import cluster_pb2
+
+HOUR_MS = 3_600_000
+OWN, OTHER = "c1", "c2"
+
+
+def picture(nodes=3):
+    names = [f"n{number + 1}" for number in range(nodes)]
+    status = cluster_pb2.GetStatusResponse(cluster_id=OWN, answered_by="n1")
+    group = status.groups.add(group=1, leader="n1", term=2, commit_index=5000)
+    for name in names:
+        status.nodes.add(
+            name=name, replica_id=f"{name}@1", reachable=True, ready=True, phase="serving",
+            grpc_address=f"{name}:7421", version="1.0", member="voter",
+            condition=cluster_pb2.NodeCondition(disk_free_bytes=10**9),
+        )  # fmt: skip
+        group.replicas.add(
+            node=name, replica_id=f"{name}@1", votes=True, connected=True, reachable=True,
+            role="voter", applied_index=5000, match_index=5000,
+        )  # fmt: skip
+    return status
+
+
+def node(position, **values):
+    def change(status):
+        for name, value in values.items():
+            setattr(status.nodes[position], name, value)
+
+    return change
+
+
+def condition(position, **values):
+    def change(status):
+        for name, value in values.items():
+            setattr(status.nodes[position].condition, name, value)
+
+    return change
+
+
+def replica(position, **values):
+    def change(status):
+        for name, value in values.items():
+            setattr(status.groups[0].replicas[position], name, value)
+
+    return change
+
+
+def all_of(*changes):
+    def change(status):
+        for one in changes:
+            one(status)
+
+    return change
+
+
+def down(*positions):
+    def change(status):
+        for position in positions:
+            node(position, reachable=False, ready=False, phase="")(status)
+            status.nodes[position].ClearField("condition")
+            replica(position, connected=False, reachable=False, applied_index=0)(status)
+
+    return change
+
+
+def leaderless(status):
+    status.groups[0].leader = ""
+
+
+def recovered(status):
+    """n1 went on alone; n2 and n3 are on record as removed, and still listed."""
+    del status.groups[0].replicas[1:]
+    for position in (1, 2):
+        node(position, reachable=False, ready=False, phase="", member="removed")(status)
+
+
+def old_ones_run(status):
+    recovered(status)
+    for position in (1, 2):
+        node(position, reachable=True, ready=True, other_cluster_id=OTHER)(status)
+
+
+def superseded(status):
+    """As one of the old majority sees the node that was recovered."""
+    node(2, other_cluster_id=OTHER, other_cluster_removed_us=True)(status)
+    replica(2, connected=False, reachable=False)(status)
+
+
+def without_groups(phase):
+    def change(status):
+        del status.groups[:]
+        status.cluster_id = ""
+        node(0, ready=False, phase=phase)(status)
+
+    return change
+
+
+def catching_up(status):
+    node(2, member="learner", ready=False, phase="catching-up")(status)
+    status.nodes[2].catch_up.doing, status.nodes[2].catch_up.percent = "packs", 40
+
+
+SERVED = "pushes and clones at n1, n2, n3"
+ONE_MAY_FAIL = "any one node may fail: pushes and clones continue"
+NONE_MAY_FAIL = "if n1 or n2 fails, pushes and up-to-date clones stop"
+STOPPED = "pushes and up-to-date clones have already stopped"
+
+# name: (change, verdict, kinds that are more than information, served, next failure, words)
+SITUATIONS = {
+    "all is well": (lambda status: None, "healthy", set(), SERVED, ONE_MAY_FAIL, []),
+    "a node is down": (
+        down(2), "degraded", {"node_silent", "next_failure"},
+        "pushes and clones at n1, n2; nothing at n3 (it does not answer)", NONE_MAY_FAIL,
+        ["n3 does not answer at n3:7421", "systemctl start quorepo",
+         "tolerates no further failure (3 voters, 2 reachable, majority 2)", "bring back n3"],
+    ),
+    "a pod is down": (
+        all_of(down(2), node(2, grpc_address="n3.n-peers.git.svc.cluster.local:7421")), "degraded",
+        {"node_silent", "next_failure"}, None, NONE_MAY_FAIL, ["kubectl -n git describe pod n3"],
+    ),
+    "a node of a demo is down": (
+        all_of(down(2), node(2, grpc_address="127.0.0.1:9021")), "degraded",
+        {"node_silent", "next_failure"}, None, NONE_MAY_FAIL, ["start it if it has stopped"],
+    ),
+    "the majority is down": (
+        down(1, 2), "unavailable", {"node_silent", "no_majority"}, None, STOPPED,
+        ["no majority (3 voters, 1 reachable, majority 2)", "start 1 of n2, n3",
+         "quorepo cluster recover"],
+    ),
+    "the majority is down, and old clones are served": (
+        all_of(down(1, 2), node(0, ready=False, serves_without_majority=True)), "unavailable",
+        {"node_silent", "no_majority"},
+        "clones only at n1 (there is no majority: they may be old); nothing at n2, n3 (it does not "
+        "answer)", STOPPED, [],
+    ),
+    "no leader": (
+        leaderless, "unavailable", {"no_leader"}, None, STOPPED, ["quorepo status -W"],
+    ),
+    "cut off from one": (
+        replica(2, connected=False), "degraded", {"disconnected"}, SERVED,
+        "if a node fails, pushes could stop, because a link is down",
+        ["n1 has no connection to n3", "certificates"],
+    ),
+    "far behind": (
+        replica(2, applied_index=3000), "degraded", {"replica_behind"}, SERVED, ONE_MAY_FAIL,
+        ["group 1: n3 is 2000 entries behind"],
+    ),
+    "not ready": (
+        node(1, ready=False, phase="catching-up"), "degraded", {"node_not_ready"},
+        "pushes and clones at n1, n3; nothing at n2 (catching-up)", ONE_MAY_FAIL,
+        ["n2 is reachable but not serving (catching-up)"],
+    ),
+    "a member that is not ready": (
+        node(1, ready=False, phase="serving"), "degraded", {"node_not_ready"},
+        "pushes and clones at n1, n3; nothing at n2 (it has no leader, or has not caught up)",
+        ONE_MAY_FAIL, ["n2 is reachable but not serving (it has no leader"],
+    ),
+    "another one has an empty disk": (
+        node(1, ready=False, phase="waiting to be replaced"), "degraded", {"node_not_ready"},
+        "pushes and clones at n1, n3; nothing at n2 (waiting to be replaced)", ONE_MAY_FAIL,
+        ["quorepo node replace n2"],
+    ),
+    "drained": (
+        node(1, draining=True, ready=False, phase="drained"), "healthy", set(),
+        "pushes and clones at n1, n3; clones only at n2 (it is drained)", ONE_MAY_FAIL,
+        ["n2 is drained", "quorepo node undrain n2"],
+    ),
+    "a learner is behind": (
+        node(2, member="learner", behind_s=90), "degraded", {"learner_behind"}, None, ONE_MAY_FAIL,
+        ["n3 may be missing the last 90 s of writes"],
+    ),
+    "a learner": (
+        catching_up, "healthy", set(), None, ONE_MAY_FAIL,
+        ["n3 is a learner (packs, 40 %)", "quorepo node promote n3"],
+    ),
+    "packs are missing": (
+        node(2, packs_missing=3, packs_total=21, missing_bytes=5 * 2**20), "degraded",
+        {"packs_missing"}, SERVED, ONE_MAY_FAIL,
+        ["n3 is missing 3 of 21 packs (5.0 MiB)", "quorepo status -W"],
+    ),
+    "an emptied disk": (
+        without_groups("waiting to be replaced"), "unavailable", {"no_group"}, None, None,
+        ["on another node: quorepo node replace n1"],
+    ),
+    "no core": (
+        without_groups("core is not running"), "unavailable", {"no_group"}, None, None,
+        ["n1 is not in any Raft group (core is not running)"],
+    ),
+    "two versions": (
+        node(1, version="1.1"), "degraded", {"versions"}, SERVED, ONE_MAY_FAIL,
+        ["different versions (n1, n3: 1.0; n2: 1.1)"],
+    ),
+    "a wrong disk": (
+        node(2, problem="its disk is an old copy; empty it", ready=False), "degraded",
+        {"out_of_service", "next_failure"},
+        "pushes and clones at n1, n2; nothing at n3 (it is out of service)", NONE_MAY_FAIL,
+        ["n3 is out of service: its disk is an old copy"],
+    ),
+    "a disk below its reserve": (
+        condition(2, disk_lacks="bytes", disk_free_bytes=50 * 2**20), "degraded", {"disk_full"},
+        "pushes and clones at n1, n2; clones only at n3 (its disk is full: fewer free bytes than "
+        "its reserve)",
+        ONE_MAY_FAIL, ["n3 is full (50 MiB free, less than storage.reserve_bytes)", "df;"],
+    ),
+    "a disk that stores nothing": (
+        condition(2, disk_lacks="bytes", disk_full=True), "degraded", {"disk_full", "next_failure"},
+        "pushes and clones at n1, n2; nothing at n3 (its disk is full: fewer free bytes than half "
+        "of its reserve)",
+        NONE_MAY_FAIL,
+        ["n3 refuses pushes, and does not count toward the majority",
+         "(3 voters, 3 reachable, n3 cannot write, majority 2)"],
+    ),
+    "no inodes": (
+        condition(2, disk_lacks="inodes", disk_free_inodes=3, disk_full=True), "degraded",
+        {"disk_full", "next_failure"}, None, NONE_MAY_FAIL, ["(3 inodes free,", "df -i"],
+    ),
+    "a disk that hangs": (
+        condition(2, write_stalled_ms=12_000), "degraded", {"disk_stalled", "next_failure"},
+        "pushes and clones at n1, n2; nothing at n3 (its disk hangs)", NONE_MAY_FAIL,
+        ["n3 has not finished a write for 12 s", "quorepo node replace n3"],
+    ),
+    "one down, one that stores nothing": (
+        all_of(down(1), condition(2, disk_lacks="bytes", disk_full=True)), "unavailable",
+        {"node_silent", "disk_full", "no_majority"}, None, STOPPED,
+        ["fix the disk of n3, or start 1 of n2"],
+    ),
+    "a clock that is hours behind": (
+        condition(2, clock_offset_ms=-3 * HOUR_MS), "degraded", {"clock_off"},
+        "pushes and clones at n1, n2; clones only at n3 (its clock is 3.0 hours behind the clocks "
+        "of the other members)", ONE_MAY_FAIL,
+        ["the clock of n3 is 3.0 hours behind", "pushes there are refused", "timedatectl"],
+    ),
+    "the clock of the node that is asked": (
+        all_of(*(condition(other, clock_offset_ms=3 * HOUR_MS) for other in (1, 2))), "degraded",
+        {"clock_off"}, None, ONE_MAY_FAIL, ["the clock of n1 is 3.0 hours behind"],
+    ),
+    "a clock that is minutes ahead": (
+        condition(1, clock_offset_ms=5 * 60_000), "degraded", {"clock_off"}, SERVED, ONE_MAY_FAIL,
+        ["the clock of n2 is 5.0 minutes ahead of"],
+    ),
+    "recovered": (
+        recovered, "degraded", {"next_failure"}, "pushes and clones at n1",
+        "if n1 fails, nothing is served, and its disk has the only copy",
+        ["n1 is the only voter", "quorepo node add", "n2 was removed", "leave it stopped",
+         "quorepo node remove n3"],
+    ),
+    "removed members serve on": (
+        old_ones_run, "degraded", {"next_failure", "second_cluster"}, None, None,
+        ["n2 was removed from this cluster, and serves another one (c2)",
+         "stop n2, run quorepo node export"],
+    ),
+    "superseded": (
+        superseded, "degraded", {"next_failure", "second_cluster"}, None, NONE_MAY_FAIL,
+        ["n3 belongs to cluster c2, which was recovered without n1", "stop n1"],
+    ),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("name", SITUATIONS)
+def test_each_situation_has_its_verdict(name):
+    change, verdict, kinds, served, next_failure, words = SITUATIONS[name]
+    status = picture()
+    change(status)
+    found = judge(status)
+    assert found.verdict == verdict
+    assert {p.kind for p in found.problems if p.severity != "info"} == kinds
+    assert {p.kind for p in found.problems} <= set(KINDS)
+    assert served in (None, found.served)
+    assert next_failure in (None, found.next_failure)
+    text = "\n".join(f"{problem.what}\n{problem.next_step}" for problem in found.problems)
+    assert [word for word in words if word not in text] == []
+    assert all(problem.next_step for problem in found.problems)
+
+
+def test_a_removed_member_is_never_to_be_started_as_it_is():
+    for change in (recovered, old_ones_run):
+        status = picture()
+        change(status)
+        text = " ".join(p.next_step.lower() for p in judge(status).problems)
+        assert "start it" not in text
+        assert "systemctl start" not in text
+        assert text.index("node export") < text.index("empty") < text.index("start n2")
+
+
+def steps(status, kind):
+    return " ".join(p.next_step for p in judge(status).problems if p.kind == kind)
+
+
+def second_site(status):
+    """n1 and n2 are learners, and the only voter is gone."""
+    all_of(down(2), leaderless)(status)
+    for position in (0, 1):
+        all_of(node(position, member="learner"), replica(position, votes=False))(status)
+
+
+def test_the_survivor_with_the_longest_log_goes_on():
+    all_of(second_site, replica(1, match_index=5001))(status := picture())
+    assert "stop n2; on n2: quorepo cluster take-over" in steps(status, "no_majority")
+    assert "promote" not in steps(status, "learner")
+    all_of(down(2, 3, 4), replica(1, match_index=5001))(status := picture(5))
+    assert "stop n1, n2; on n2: quorepo cluster recover" in steps(status, "no_majority")
+
+
+@pytest.mark.parametrize(
+    "sign", [condition(0, superseded_by=2), node(1, other_cluster_removed_us=True)]
+)
+def test_a_second_learner_is_not_told_to_take_over_too(sign):
+    all_of(second_site, node(1, other_cluster_id=OTHER, peer_address="n2:7423"), sign)(
+        status := picture()
+    )
+    first, *rest = (problem.next_step for problem in judge(status).problems)
+    assert "stop n1, run quorepo node export" in first
+    assert 'cluster.join = ["n2:7423"]' in first
+    assert "--learner" not in first  # it is at the site that goes on
+    assert set(rest) == {"no action: another cluster has taken over"}
+
+
+@pytest.mark.parametrize(("voters", "verdict"), [(1, "healthy"), (3, "degraded")])
+def test_a_restored_node_is_told_how_to_add_nodes(voters, verdict):
+    status = picture(1)
+    status.restored_voters, status.joins_by = voters, "token"
+    assert judge(status).verdict == verdict
+    assert "quorepo node token" in steps(status, "next_failure")
+    status.joins_by = "peers"
+    assert "set cluster.peers" in steps(status, "next_failure")
+
+
+def test_a_superseded_cluster_serves_clones_only_with_a_leader():
+    condition(0, superseded_by=2)(status := picture(1))
+    assert judge(status).served.startswith("clones only at n1 (its cluster was superseded")
+    all_of(leaderless, node(0, ready=False, phase="superseded"))(status)
+    assert judge(status).served.startswith("nothing at n1")
+
+
+def test_nodes_of_the_version_before_are_judged_without_their_condition():
+    status = picture()
+    for one in status.nodes:
+        one.ClearField("condition")
+    assert judge(status).verdict == "healthy"
+
+
+def test_what_several_groups_have_is_told_once():
+    status = picture()
+    status.groups.add().CopyFrom(status.groups[0])
+    status.groups[1].group = 7
+    down(2)(status)
+    status.groups[1].replicas[2].reachable = status.groups[1].replicas[2].connected = False
+    assert [p.what for p in judge(status).problems if "tolerates" in p.what] == [
+        "groups 1, 7: tolerates no further failure (3 voters, 2 reachable, majority 2)"
+    ]
+
+
+@pytest.mark.parametrize(("nodes", "told"), [(1, 0), (2, 1), (3, 0)])
+def test_a_small_cluster_is_healthy_as_it_is(nodes, told):
+    found = judge(picture(nodes))
+    assert found.verdict == "healthy"
+    assert [problem.severity for problem in found.problems] == ["info"] * told
+
+
+def test_the_exit_code_tells(run: Run):
+    result = run("cluster", "health", "-o", "json")
+    document = json.loads(result.stdout)
+    assert (result.exit_code, document["verdict"]) == (3, "unavailable")
+    assert document["problems"][0]["severity"] == "critical"
+    text = run("cluster", "health").stdout
+    assert text.startswith("unavailable: ")
+    assert "\n  next: " in text
+    gone = run("cluster", "health", "--endpoint", "127.0.0.1:1", "--timeout", "0.3")
+    assert gone.exit_code == 3
+
+
+def test_a_superseded_cluster_does_not_promise_pushes():
+    condition(0, superseded_by=2)(status := picture())
+    assert judge(status).next_failure == "pushes have already stopped"
+
+
+def with_far_node(far, round_trip_ms, **values):
+    status = picture()
+    for one, voter in zip(status.nodes, status.groups[0].replicas, strict=True):
+        voter.may_lead = True
+        for peer in sorted({"n1", "n2", "n3"} - {one.name}):
+            if far in (one.name, peer):
+                one.condition.links.add(peer=peer, round_trip_ms=round_trip_ms, **values)
+            else:
+                one.condition.links.add(peer=peer, round_trip_ms=1)
+    return status
+
+
+def test_a_far_follower_is_no_problem_and_a_far_leader_is():
+    assert not judge(with_far_node("n3", 120)).problems
+    status = with_far_node("n1", 120)
+    (problem,) = judge(status).problems
+    assert "the leader n1 is 120 ms away from a majority, n2 only 1 ms" in problem.what
+    assert "transfer-leader --to n2" in problem.next_step
+    status.nodes[0].condition.preferred_leaders.append("n1")
+    assert not judge(status).problems
+
+
+@pytest.mark.parametrize(("slow", "verdict"), [(True, "degraded"), (False, "healthy")])
+def test_each_slow_link_is_named_once(slow, verdict):
+    found = judge(with_far_node("n3", 700, slow=slow))
+    assert found.verdict == verdict
+    assert [
+        problem.what.partition(" has a round trip of 700")[0] for problem in found.problems
+    ] == [
+        "the link between n1 (a leader) and n3",
+        "the link between n2 and n3",
+    ]
+
+
+@pytest.mark.parametrize(("position", "names_link"), [(0, False), (2, True)])
+def test_a_node_that_lags_by_one_entry_for_long_is_slow(position, names_link):
+    condition(position, lag_ms=25_000)(status := picture())
+    (problem,) = judge(status).problems
+    assert problem.what.startswith(f"n{position + 1} has not applied what was committed 25 s ago")
+    assert ("link between n1 and" in problem.next_step) == names_link
+
+
+@pytest.mark.parametrize(("name", "severity"), [("n2", "info"), ("typo", "warning")])
+def test_a_leader_that_is_not_preferred_is_told(name, severity):
+    status = picture()
+    status.nodes[0].condition.preferred_leaders.append(name)
+    assert [(p.kind, p.severity) for p in judge(status).problems] == [
+        ("leader_misplaced", severity)
+    ]
+
+
+def test_a_dead_link_is_named_once_both_ends_report_it():
+    status = picture()
+    status.nodes[1].condition.silent_peers.append("n3")
+    assert not judge(status).problems
+    status.nodes[2].condition.silent_peers.append("n2")
+    (problem,) = judge(status).problems
+    assert problem.what == "the link between n2 and n3 is down, though both answer n1"
+    assert "may fail" not in judge(status).next_failure
+
+
+def test_unstable_links_warn_but_cost_no_vote_and_no_readiness():
+    status = picture()
+    before = judge(status)
+    status.nodes[1].condition.unstable_peers.append("n3")
+    assert [p.what for p in judge(status).problems] == ["the link between n2 and n3 keeps breaking"]
+    for node in status.nodes:
+        node.condition.unstable_peers[:] = {"n1", "n2", "n3"} - {node.name}
+    found = judge(status)
+    assert [problem.kind for problem in found.problems] == ["link_unstable"] * 3
+    assert (found.verdict, found.services) == ("degraded", before.services)
+    assert "may fail" in before.next_failure
+    assert "may fail" not in found.next_failure
+
+
+COPYING = all_of(condition(2, lag_ms=64_000, copying=True), replica(2, match_index=4990))
+
+
+@pytest.mark.parametrize(
+    ("voters", "change", "next_failure"),
+    [
+        (3, COPYING, "if n1 or n2 fails, pushes and up-to-date clones stop"),
+        (5, COPYING, ONE_MAY_FAIL),
+        (3, all_of(COPYING, condition(2, lag_ms=3000)), ONE_MAY_FAIL),
+        (3, all_of(COPYING, replica(2, match_index=5000)), ONE_MAY_FAIL),
+        (3, all_of(COPYING, down(1)), "pushes are already waiting for n3"),
+    ],
+)
+def test_a_voter_whose_log_lags_for_long_is_no_spare(voters, change, next_failure):
+    change(status := picture(voters))
+    assert judge(status).next_failure == next_failure
+
+
+@pytest.mark.parametrize(("ready", "verdict"), [(True, "degraded"), (False, "unavailable")])
+def test_a_leader_that_waits_for_a_copy_is_told_with_the_cure(ready, verdict):
+    all_of(COPYING, down(1), node(0, ready=ready), node(2, ready=ready))(status := picture())
+    found = judge(status)
+    assert (found.verdict, "everything" in found.meaning) == (verdict, False)
+    assert "the leader n1 is waiting for n3, which is behind and is copying" in str(found.problems)
+    assert steps(status, "majority_behind").startswith("start n2, or wait")
+
+
+def test_a_cluster_that_serves_nothing_is_unavailable_whatever_the_cause():
+    all_of(*(node(position, ready=False) for position in range(3)))(status := picture())
+    found = judge(status)
+    assert (found.verdict, found.problems[0].kind) == ("unavailable", "nothing_served")
+
+
+@pytest.mark.parametrize(("copying", "words"), [(True, "steadily"), (False, "no files")])
+def test_a_slow_node_tells_whether_its_copy_moves(copying, words):
+    condition(2, lag_ms=25_000, copying=copying)(status := picture())
+    assert judge(status).problems[0].what.endswith(words)
+
+
+@pytest.mark.parametrize(
+    ("days_left", "lifetime_days", "verdict", "kinds"),
+    [
+        ({"node": 31, "CA": 366}, 397, "healthy", []),
+        ({"node": 29}, 397, "healthy", ["certificate_expires"]),
+        ({"http": 13}, 90, "degraded", ["certificate_expires"]),
+        ({"http": 2}, 6, "healthy", ["certificate_expires"]),
+        ({"node": -1}, 397, "degraded", ["certificate_expires"]),
+        ({"CA": 364}, 3650, "healthy", ["ca_expires"]),
+        ({"CA": 3000, "record": 364}, 3650, "healthy", ["ca_expires"]),
+        ({"node": 20, "http": 20, "CA": 20}, 3650, "degraded", ["ca_expires"]),
+    ],
+)
+def test_an_expiry_is_named_early_and_degrades_late(days_left, lifetime_days, verdict, kinds):
+    status = picture()
+    for one in status.nodes[1:]:
+        for use, days in days_left.items():
+            one.certificates.add(
+                use=use,
+                left_s=days * 86400,
+                lifetime_s=lifetime_days * 86400,
+                expire_time={"seconds": days * 86400},
+            )
+    found = judge(status)
+    assert (found.verdict, [problem.kind for problem in found.problems]) == (verdict, kinds)
+    assert all(problem.what.startswith("n2, n3: ") for problem in found.problems)
+
+
+def url(position, state, address="https://user:hush@lb.invalid"):
+    failure = "HTTP 502" if state in ("down", "unconfirmed") else ""
+    return node(position, http_url=address, url_state=state, url_failure=failure)
+
+
+@pytest.mark.parametrize(
+    ("changes", "verdict", "kind"),
+    [
+        ([url(0, "down"), url(1, "up", "https://n2.invalid")], "degraded", "url_down"),
+        ([url(0, "down"), url(1, "down"), url(2, "")], "degraded", "url_down"),
+        ([url(0, "down"), url(1, "up")], "healthy", "url_unconfirmed"),
+        ([url(1, "down"), node(1, draining=True)], "healthy", "url_unconfirmed"),
+        ([url(n, "unconfirmed") for n in range(3)], "healthy", "url_unconfirmed"),
+    ],
+    ids=["own", "shared with an older node", "another node reaches it", "drained", "never"],
+)
+def test_only_a_url_that_has_stopped_working_degrades(changes, verdict, kind):
+    status = picture()
+    all_of(*changes)(status)
+    found = judge(status)
+    (problem,) = [one for one in found.problems if one.kind != "drained"]
+    assert (found.verdict, problem.kind) == (verdict, kind)
+    assert "https://lb.invalid" in problem.what
+    assert ("URL is down" in found.served) == (kind == "url_down")
+    assert found.services[0].pushes  # readiness depends on it

@@ -1,0 +1,121 @@
+"""Maintenance reads what changed, and all other repositories a few at a time."""
+
+from __future__ import annotations
+
+import pytest
+from support.state.state_log import Log, RecordingFiles, pack, transaction, update
+
+from quorepo.cluster.state.reader import StateReader
+from quorepo.cluster.state.store import StateStore
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.config.sections import StorageSection
+from quorepo.rpc.edge.maintenance import due_repositories
+from quorepo.rpc.edge.maintenance.due_repositories import DueRepositories
+from quorepo.storage.disk.layout import GroupLayout
+
+IDS = [f"{number:032x}" for number in range(50)]
+
+
+class State:
+    """50 repositories of one pack each, and a count of the repositories that a reader reads."""
+
+    def __init__(self, store, reader):
+        self.store, self.reader, self.log = store, reader, Log(store.group)
+        self.pushes = self.read = 0
+        for repository_id in IDS:
+            self.push(repository_id, 1)
+        reader.read = self.counted(reader.read)
+
+    def counted(self, read):
+        def counting(*arguments):
+            found = read(*arguments)
+            self.read += len(found)
+            return found
+
+        return counting
+
+    def apply(self, body):
+        self.store.apply_batch([self.log.command(body)], RecordingFiles())
+
+    def push(self, repository_id, count):
+        for _ in range(count):
+            self.pushes += 1
+            branch, packs = update(f"refs/heads/{self.pushes}", 1), [pack(self.pushes)]
+            self.apply(transaction(branch, repository_id=repository_id, packs=packs))
+
+
+@pytest.fixture
+def state(tmp_path, monkeypatch):
+    monkeypatch.setattr(due_repositories, "_PAGE", 4)
+    monkeypatch.setattr(due_repositories, "_SEARCHED_MIN", 8)
+    layout = GroupLayout(tmp_path, 1)
+    layout.create()
+    store, reader = StateStore.open(layout), StateReader(layout)
+    yield State(store, reader)
+    reader.close()
+    store.close()
+
+
+async def test_a_look_reads_only_the_repositories_that_changed(state):
+    due = DueRepositories(state.reader, StorageSection(packs_max=3))
+    assert await due.changed() == set()
+    state.push(IDS[7], 9)
+    state.push(IDS[8], 1)
+    assert await due.changed() == {IDS[7], IDS[8]}
+    assert (list(due.to_merge), due.surplus_packs) == ([IDS[7]], 7)
+    assert await due.changed() == set()
+    assert state.read == 2
+    state.apply(log_pb2.DeleteRepository(repository_id=IDS[7]))
+    await due.changed()
+    assert (due.to_merge, due.surplus_packs) == ({}, 0)
+
+
+@pytest.mark.parametrize(
+    ("prune_interval_s", "searches"),
+    [(86_400.0, [8, 8, 8, 8, 8, 8, 2]), (150.0, [20, 20, 10]), (30.0, [50])],
+)
+async def test_the_first_search_reads_all_and_later_ones_share_a_round(
+    state, prune_interval_s, searches
+):
+    state.push(IDS[-1], 3)  # before the start
+    settings = StorageSection(packs_max=3, prune_interval_s=prune_interval_s, prune_grace_s=0)
+    due, rounds = DueRepositories(state.reader, settings), []
+
+    async def search():
+        return [use.repository_id async for use in due.search(rounds.append, 0)]
+
+    assert await search() == IDS
+    assert list(due.to_merge) == [IDS[-1]]
+    found = [await search() for _ in searches]
+    assert [len(ids) for ids in found] == searches
+    assert [one for ids in found for one in ids] == IDS
+    assert rounds == [set(IDS), set(IDS)]
+
+
+async def test_a_search_passes_by_repositories_whose_packs_are_too_young_for_a_prune(state):
+    state.log.now_ms += 7_200_000
+    state.push(IDS[0], 1)
+    state.push("young", 4)
+    due = DueRepositories(state.reader, StorageSection(packs_max=3, prune_grace_s=3600))
+    assert [use.repository_id async for use in due.search(lambda known: None, 0)] == IDS
+    assert list(due.to_merge) == ["young"]
+
+
+async def test_after_a_start_each_repository_has_one_turn_a_day_for_a_repack(state, monkeypatch):
+    monkeypatch.setattr(due_repositories, "REPACK_BYTES_MIN", 1)
+    monkeypatch.setattr(due_repositories, "_SEARCHED_MIN", 100)
+    due, by_hour = DueRepositories(state.reader, StorageSection()), []
+    for hour in range(48, 73):
+        [_ async for _ in due.search(lambda known: None, state.log.now_ms // 1000 + 3600 * hour)]
+        by_hour.append(list(due.to_repack))
+        due.to_repack.clear()
+    assert (by_hour[0], max(map(len, by_hour)) < 10) == ([], True)
+    assert sorted(one for ids in by_hour for one in ids) == IDS
+
+
+async def test_the_first_round_of_a_large_site_takes_several_searches(state, monkeypatch):
+    monkeypatch.setattr(due_repositories, "_FIRST_SEARCHED_MIN", 20)
+    monkeypatch.setattr(due_repositories, "_ASSUMED_REPOSITORIES", 100)
+    due = DueRepositories(state.reader, StorageSection())
+    [_ async for _ in due.search(lambda known: None, 0)]
+    assert (state.read, due.is_between_rounds) == (20, False)

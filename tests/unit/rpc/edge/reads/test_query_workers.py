@@ -1,0 +1,69 @@
+"""Crawlers get few workers, and `quorepo top` sees the CPU of every worker."""
+
+import asyncio
+import contextlib
+from unittest import mock
+
+from quorepo.rpc.edge.reads import query_workers
+from quorepo.rpc.edge.request.rights import ANYONE
+from quorepo.storage.limits import StorageLimits
+
+
+def questions(count):
+    return query_workers.QuestionWorkers(mock.Mock(), count, 64, StorageLimits(), lambda: None)
+
+
+async def test_strangers_get_a_quarter_of_the_workers_and_a_user_gets_the_rest(monkeypatch):
+    monkeypatch.setattr(query_workers, "_PATIENCE_S", 3600)
+    workers, working, end = questions(8), [], asyncio.Event()
+
+    async def ask(user):
+        monkeypatch.setattr(query_workers, "user_served", lambda: user)
+        async with workers.one():
+            working.append(user)
+            await end.wait()
+
+    async with asyncio.TaskGroup() as group:
+        for user in [ANYONE] * 7 + ["ada"] * 7:
+            group.create_task(ask(user))
+        while "ada" not in working:
+            await asyncio.sleep(0)
+        assert working == [ANYONE] * 2 + ["ada"] * 5
+        end.set()
+    assert len(working) == 14
+
+
+async def test_the_cpu_of_a_question_with_a_process_of_its_own_is_counted(monkeypatch):
+    monkeypatch.setattr(query_workers, "_PATIENCE_S", 0)
+    pool = mock.create_autospec(query_workers.WorkerPool)
+    monkeypatch.setattr(query_workers, "WorkerPool", pool)
+    workers = questions(2)
+    async with contextlib.AsyncExitStack() as stack:
+        for _ in range(2):
+            await stack.enter_async_context(workers.one())
+        workers.charge_running_jobs()
+    workers.charge_running_jobs()
+    assert pool.call_args.kwargs["account"] is query_workers.cpu_account
+    pool.return_value.charge_running_jobs.assert_called_once()
+
+
+async def test_slow_questions_about_one_repository_hold_up_no_other_and_no_other_user(monkeypatch):
+    monkeypatch.setattr(query_workers, "_PATIENCE_S", 0)
+    pool = mock.create_autospec(query_workers.WorkerPool)
+    monkeypatch.setattr(query_workers, "WorkerPool", pool)
+    workers, working, end = questions(2), [], asyncio.Event()
+
+    async def ask(user, repository):
+        monkeypatch.setattr(query_workers, "user_served", lambda: user)
+        async with workers.one(repository):
+            working.append(repository)
+            await end.wait()
+
+    async with asyncio.timeout(30), asyncio.TaskGroup() as group:
+        for repository in ["big"] * 4 + ["tiny", "third"]:
+            group.create_task(ask("ada", repository))
+        group.create_task(ask("bob", "bobs"))
+        while "bobs" not in working:
+            await asyncio.sleep(0)
+        assert working == ["big", "big", "tiny", "bobs"]
+        end.set()
