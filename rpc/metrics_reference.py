@@ -49,7 +49,7 @@ def reference() -> str:
     core_up = GaugeMetricFamily("quorepo_core_up", "Whether this node's core process answered.")
     sections: tuple[tuple[str, str, list[Any], list[Any]], ...] = (
         ("Processes", _PROCESSES, [ProcessMetrics()], []),
-        ("Edge", "Requests of clients, and upkeep.", _collectors(edge.registry), [core_up]),
+        ("Edge", "Requests of clients, and maintenance.", _collectors(edge.registry), [core_up]),
         ("Core", _CORE, _collectors(ClusterMetrics(CollectorRegistry()).registry), []),
         ("Archiver", _BACKUP, [edge.backup], []),
     )

@@ -192,11 +192,11 @@ def _serving_lines(document: dict[str, Any]) -> str:
         "{jobs_running} of {workers} workers busy, {jobs_waiting} of {jobs_waiting_max} jobs wait, "
         "{packs_to_derive} packs to derive, "
         "{imports_running} of {imports_running_max} imports run, "
-        "{pushes_running} pushes run and {pushes_waiting} wait, {upkeep_now}{age}".format(
+        "{pushes_running} pushes run and {pushes_waiting} wait, {maintenance_now}{age}".format(
             name=node["name"],
             kept_mib=node["serving"]["answers_bytes"] / 2**20,
             max_mib=node["serving"]["answers_bytes_max"] / 2**20,
-            upkeep_now="; ".join(node["serving"]["upkeep"]) or "no upkeep",
+            maintenance_now="; ".join(node["serving"]["upkeep"]) or "no upkeep",
             age=_ages(node["serving"]),
             **node["serving"],
         )

@@ -75,7 +75,7 @@ class EdgeMetrics:
         self._declare_ssh()
         self._declare_git()
         self._declare_queues()
-        self._declare_upkeep()
+        self._declare_maintenance()
         self._declare_imports()
         self._declare_fetches()
         self._declare_operations()
@@ -462,8 +462,8 @@ class EdgeMetrics:
             "quorepo_imports_running", "Imports that this node runs."
         )
 
-    def _declare_upkeep(self) -> None:
-        self.upkeep_runs = self._counter(
+    def _declare_maintenance(self) -> None:
+        self.maintenance_runs = self._counter(
             "quorepo_upkeep_runs",
             "Maintenance runs (consolidate, repack, untangle, prune) by result: done,"
             " nothing (to do), failed.",
@@ -478,7 +478,7 @@ class EdgeMetrics:
             "quorepo_end_overdue_seconds",
             "Longest time that an expired repository has been waiting for deletion; 0: none waits.",
         )
-        self.upkeep_retries = self._counter(
+        self.maintenance_retries = self._counter(
             "quorepo_upkeep_retries",
             "Consolidations and prunes that another change of the packs overtook.",
             "kind",
@@ -495,12 +495,12 @@ class EdgeMetrics:
             "quorepo_trace_problems",
             "Warnings of OpenTelemetry: a failing receiver, dropped spans, a wrong variable.",
         )
-        self.upkeep_seconds = self._counter(
+        self.maintenance_seconds = self._counter(
             "quorepo_upkeep_seconds",
             "Time that consolidations and prunes took, retries and waiting included.",
             "kind",
         )
-        self.upkeep_dead_bytes = self._counter(
+        self.maintenance_dead_bytes = self._counter(
             "quorepo_upkeep_dead_bytes",
             "Bytes of unreachable objects that scans of the packs have found.",
         )
@@ -508,11 +508,11 @@ class EdgeMetrics:
             "quorepo_prune_attempts_overtaken",
             "Attempts to order a prune that a push overtook; they are repeated.",
         )
-        self.upkeep_packs_waiting = self._gauge(
+        self.maintenance_packs_waiting = self._gauge(
             "quorepo_upkeep_packs_waiting",
             "Packs beyond storage.packs_max, summed over the repositories that have more.",
         )
-        self.upkeep_packs_removed = self._counter(
+        self.maintenance_packs_removed = self._counter(
             "quorepo_upkeep_packs_removed",
             "Packs that consolidations and prunes replaced.",
         )

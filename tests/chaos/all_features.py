@@ -131,7 +131,7 @@ class Run:
         end = time.monotonic() + seconds
         self._ended.clear()
         with ThreadPoolExecutor(1) as pool:
-            upkeep = pool.submit(self._keep_up)
+            maintenance = pool.submit(self._keep_up)
             try:
                 while time.monotonic() < end and not any(one.failure for one in self._people()):
                     self._ended.wait(self._chance.uniform(1, 8))  # the load between two mishaps
@@ -148,7 +148,7 @@ class Run:
                         self._copy_due = time.monotonic() + _COPY_INTERVAL_S
             finally:
                 self._ended.set()
-        upkeep.result()
+        maintenance.result()
 
     @contextlib.contextmanager
     def _owners_paused(self):

@@ -23,7 +23,7 @@ def push_many(api: Api, work: WorkTree, path: str, count: int) -> list[str]:
     return heads
 
 
-def run_upkeep(api: Api, path: str, kind: str, **arguments: Any) -> Outcome:
+def run_maintenance(api: Api, path: str, kind: str, **arguments: Any) -> Outcome:
     edge = api.under_test.edge
 
     async def work() -> Outcome:

@@ -44,7 +44,7 @@ _ARCHIVES = {
     "tar.gz": pb.ARCHIVE_FORMAT_TAR_GZ,
     "zip": pb.ARCHIVE_FORMAT_ZIP,
 }
-_UPKEEP_TIMEOUT_S = 600.0
+_MAINTENANCE_TIMEOUT_S = 600.0
 _FSCK_TIMEOUT_S = 1800.0
 
 
@@ -369,7 +369,7 @@ class Repositories:
         path: str,
         *,
         incremental: bool = False,
-        timeout_s: float = _UPKEEP_TIMEOUT_S,
+        timeout_s: float = _MAINTENANCE_TIMEOUT_S,
         request_id: str | None = None,
     ) -> PackChange:
         """Merges the packs; answers when that is done on all replicas, maybe after minutes."""
@@ -387,7 +387,7 @@ class Repositories:
         *,
         grace_s: float | None = None,
         unnamed_lfs_files: bool = False,
-        timeout_s: float = _UPKEEP_TIMEOUT_S,
+        timeout_s: float = _MAINTENANCE_TIMEOUT_S,
         request_id: str | None = None,
     ) -> PackChange:
         """Removes objects that nothing has led to for the grace time; answers when that is done.
@@ -411,7 +411,7 @@ class Repositories:
         *,
         dry_run: bool = False,
         unnamed_lfs_files: bool = False,
-        timeout_s: float = _UPKEEP_TIMEOUT_S,
+        timeout_s: float = _MAINTENANCE_TIMEOUT_S,
         request_id: str | None = None,
     ) -> Erasure:
         """Prunes without a grace time, and has the nodes remove the old packs at their next sweep.

@@ -149,8 +149,8 @@ class PackSwitch:
             if run.outcome is not None:
                 is_done = run.outcome.packs_removed or run.outcome.lfs_files_dropped
                 result = "done" if is_done else "nothing"
-            self._metrics.upkeep_runs.labels(kind, result).inc()
-            self._metrics.upkeep_seconds.labels(kind).inc(time.monotonic() - started)
+            self._metrics.maintenance_runs.labels(kind, result).inc()
+            self._metrics.maintenance_seconds.labels(kind).inc(time.monotonic() - started)
 
     async def is_here(self, repository_id: str) -> bool:
         """Whether no pack of the repository is evicted. Asking does not delay an eviction."""
@@ -288,7 +288,7 @@ class PackSwitch:
             lfs_files_dropped=applied.repository.lfs_files_dropped,
             lfs_bytes_dropped=applied.repository.lfs_bytes_dropped,
         )
-        self._metrics.upkeep_packs_removed.inc(outcome.packs_removed)
+        self._metrics.maintenance_packs_removed.inc(outcome.packs_removed)
         log.info(
             "packs replaced",
             extra=fields(

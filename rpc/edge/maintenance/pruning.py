@@ -237,7 +237,7 @@ class Pruning:
                     return await self._order(view, built, origin), built.files_left
                 except (PacksChanged, NeededAgain) as error:
                     log.info("prune starts over", extra=fields(error=str(error)))
-                    self._metrics.upkeep_retries.labels("prune").inc()
+                    self._metrics.maintenance_retries.labels("prune").inc()
         raise Unavailable(
             "the packs change faster than they are pruned", next_step="try again later"
         )
@@ -312,7 +312,7 @@ class Pruning:
         return frozenset(pack.digest for pack in sizes if pack.is_inherited and pack.is_shared)
 
     def _tell(self, repository_id: str, answer: Pruned, all_bytes: int) -> None:
-        self._metrics.upkeep_dead_bytes.inc(answer.dead_bytes)
+        self._metrics.maintenance_dead_bytes.inc(answer.dead_bytes)
         log.info(
             "looked for dead objects",
             extra=fields(

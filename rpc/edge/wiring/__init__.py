@@ -1,8 +1,8 @@
 """Builds the components of the edge and of a front.
 
 Each class adds the parts of one subject to the class before it: `ReadPath`, `WritePath`,
-`Outbound`, `Upkeep`, and `Edge`. A `Front` extends only `ReadPath`. `api.py` and `pages.py` build
-the handlers from these parts, for both processes.
+`Outbound`, `MaintenanceParts`, and `Edge`. A `Front` extends only `ReadPath`. `api.py` and
+`pages.py` build the handlers from these parts, for both processes.
 
 Each part gets the parts that it calls, and the sections of the configuration that it reads, as
 arguments of its constructor. So it can call only parts that `Edge` makes before it. The protocols

@@ -34,7 +34,7 @@ from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
 from quorepo.rpc.edge.web.cluster_page import ClusterPage
 from quorepo.rpc.edge.wiring.api import read_services, wrapped_methods
 from quorepo.rpc.edge.wiring.edge_api import edge_services
-from quorepo.rpc.edge.wiring.maintenance import Upkeep
+from quorepo.rpc.edge.wiring.maintenance import MaintenanceParts
 from quorepo.rpc.edge.wiring.pages import web_site
 from quorepo.rpc.edge.wiring.read_path import GROUPS
 from quorepo.storage.errors import FatalError
@@ -43,7 +43,7 @@ if TYPE_CHECKING:  # `start_ssh` loads it
     from quorepo.rpc.edge.ssh.ssh_server import SshServer
 
 
-class Edge(Upkeep):
+class Edge(MaintenanceParts):
     """Builds and holds all components of an edge, the process that serves clients.
 
     Only `rpc/node/edge_main.py` and tests may hold this record.

@@ -27,12 +27,12 @@ from quorepo.rpc.edge.grpc.webhook_service import WebhookService
 from quorepo.rpc.edge.health.profiler import Profiler
 from quorepo.rpc.edge.lfs.committed_files import CommittedFiles
 from quorepo.rpc.edge.webhooks.mistakes import WebhookWarnings
-from quorepo.rpc.edge.wiring.maintenance import Upkeep
+from quorepo.rpc.edge.wiring.maintenance import MaintenanceParts
 from quorepo.rpc.edge.writes.server_commits import Operations
 from quorepo.storage.sampler import FOLDER_VARIABLE
 
 
-def edge_services(parts: Upkeep) -> list[object]:
+def edge_services(parts: MaintenanceParts) -> list[object]:
     """Returns the services that only the edge has, except for the transfers."""
     config = parts.config
     event_paths = EventPaths(parts.directory, parts.guard, parts.visible_repositories)
@@ -66,7 +66,7 @@ def edge_services(parts: Upkeep) -> list[object]:
     ]
 
 
-def _operation_service(parts: Upkeep) -> OperationService:
+def _operation_service(parts: MaintenanceParts) -> OperationService:
     config = parts.config
     operations = Operations(
         commit_keys=parts.commit_keys,
@@ -123,7 +123,7 @@ def _operation_service(parts: Upkeep) -> OperationService:
     )
 
 
-def _access_services(parts: Upkeep) -> list[object]:
+def _access_services(parts: MaintenanceParts) -> list[object]:
     config = parts.config
     integrations = parts.integrations
     access_list = AccessList(parts.directory, parts.owners, parts.users_file)
@@ -174,7 +174,7 @@ def _access_services(parts: Upkeep) -> list[object]:
     ]
 
 
-def _outbound_services(parts: Upkeep, access_calls: AccessCalls) -> list[object]:
+def _outbound_services(parts: MaintenanceParts, access_calls: AccessCalls) -> list[object]:
     config = parts.config
     return [
         CallbackService(access_calls, parts.directory, parts.guard, parts.owners, config.callbacks),
@@ -206,7 +206,7 @@ def _outbound_services(parts: Upkeep, access_calls: AccessCalls) -> list[object]
     ]
 
 
-def _cluster_services(parts: Upkeep) -> list[object]:
+def _cluster_services(parts: MaintenanceParts) -> list[object]:
     config = parts.config
     return [
         AuditService(

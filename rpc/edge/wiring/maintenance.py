@@ -31,7 +31,7 @@ from quorepo.storage.sampler import FOLDER_VARIABLE
 from quorepo.storage.workers.memory import waiting_jobs
 
 
-class Upkeep(Outbound):
+class MaintenanceParts(Outbound):
     """Adds maintenance, health and the gauges."""
 
     def wire(self, front_count: int) -> None:

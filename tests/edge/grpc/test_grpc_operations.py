@@ -15,7 +15,7 @@ import pytest
 from support.edge import TOKEN
 from support.git import WorkTree, git, refs_of
 from support.grpc_api import Api, Refused
-from support.maintenance import run_upkeep
+from support.maintenance import run_maintenance
 from support.waiting import eventually
 
 from quorepo.internal.v1 import log_pb2
@@ -455,7 +455,7 @@ def test_a_commit_that_a_prune_overtakes_is_refused_and_made_when_repeated(
         try:
             eventually(core.holding.is_set, what="the commit is about to be ordered")
             core.hold = None
-            assert run_upkeep(api, path, "prune", grace_s=0.0).objects_dropped == 3
+            assert run_maintenance(api, path, "prune", grace_s=0.0).objects_dropped == 3
         finally:
             api.under_test.loop.call_soon_threadsafe(hold.set)
         assert "UNAVAILABLE: objects were pruned concurrently" in str(first.result())

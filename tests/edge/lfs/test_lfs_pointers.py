@@ -12,7 +12,7 @@ from support.grpc_api import serving_api
 from support.levels import raise_level
 from support.lfs_http import Lfs
 from support.lfs_pointers import oid, pointer
-from support.maintenance import looked_after, run_upkeep
+from support.maintenance import looked_after, run_maintenance
 from support.waiting import eventually
 
 from quorepo.cluster.state.machine.lookups.lfs import lfs_files_page
@@ -115,7 +115,7 @@ def test_a_deleted_branch_comes_back_as_it_was_unless_a_prune_took_its_files(api
     assert repository.push(":early", ":gone") == ""
     assert repository.push("early") == ""
     repository.wait_hours(1)
-    assert run_upkeep(api, path, "prune", grace_s=60.0).lfs_files_dropped == 1
+    assert run_maintenance(api, path, "prune", grace_s=60.0).lfs_files_dropped == 1
     assert "LFS files are missing here: 'gone/0.bin'" in repository.push("gone")
 
 
@@ -162,7 +162,7 @@ def test_a_push_during_a_prune_keeps_its_file(api, path, repository, is_named):
         assert await asyncio.to_thread(repository.push, "main") == ""
 
     api.under_test.core.before_prune = push
-    run_upkeep(api, path, "prune", grace_s=60.0, unnamed_lfs_files=True)
+    run_maintenance(api, path, "prune", grace_s=60.0, unnamed_lfs_files=True)
     assert api.under_test.core.before_prune is None
     assert repository.files() == oids(b"main", b"wanted")
 
@@ -178,7 +178,8 @@ def test_an_upload_during_a_prune_keeps_its_file(api, path, repository):
 
     api.under_test.core.before_prune = upload
     assert (
-        run_upkeep(api, path, "prune", grace_s=60.0, unnamed_lfs_files=True).lfs_files_dropped == 1
+        run_maintenance(api, path, "prune", grace_s=60.0, unnamed_lfs_files=True).lfs_files_dropped
+        == 1
     )
     assert repository.files() == oids(b"twice")
 
@@ -196,7 +197,7 @@ def test_a_push_that_passed_its_check_is_refused_if_a_prune_took_the_last_file(
         try:
             push = thread.submit(repository.push, "main")
             eventually(core.holding.is_set)
-            run_upkeep(api, path, "prune", grace_s=60.0, unnamed_lfs_files=True)
+            run_maintenance(api, path, "prune", grace_s=60.0, unnamed_lfs_files=True)
         finally:
             core.hold = None
             api.under_test.loop.call_soon_threadsafe(hold.set)
@@ -225,7 +226,7 @@ def test_more_dead_files_than_one_command_takes_all_go(api, path, repository, mo
     repository.lfs.upload(b"never named")
     assert repository.push(":gone") == ""
     repository.wait_hours(1)
-    assert run_upkeep(api, path, "prune", grace_s=60.0).lfs_files_dropped == 5
+    assert run_maintenance(api, path, "prune", grace_s=60.0).lfs_files_dropped == 5
     assert repository.files() == oids(b"main", b"never named")
 
 

@@ -32,7 +32,7 @@ def api(tmp_path_factory):
 
 class Repositories:
     def __init__(self, server, client):
-        self.server, self.client, self.upkeep = server, client, server.edge.maintenance
+        self.server, self.client, self.maintenance = server, client, server.edge.maintenance
         self.maintain()
 
     def write(self, path, name, *contents, branch="main"):
@@ -47,16 +47,16 @@ class Repositories:
 
     def maintain(self):
         self.write("clock", "now", random.randbytes(9))  # all other packs are old by log time
-        self.server.do(self.upkeep._due.changed())
-        self.server.do(self.upkeep._search())
-        while self.upkeep._due.to_repack or self.upkeep._due.to_untangle:
-            self.server.do(self.upkeep._repack_next())
+        self.server.do(self.maintenance._due.changed())
+        self.server.do(self.maintenance._search())
+        while self.maintenance._due.to_repack or self.maintenance._due.to_untangle:
+            self.server.do(self.maintenance._repack_next())
 
     def maintain_days_later(self):
         self.maintain()
         later = mock.Mock(now_ms=lambda: int(1000 * (time.time() + 2 * DAY_S)))
-        with mock.patch.object(self.upkeep, "_clock", later):
-            self.server.do(self.upkeep._search())
+        with mock.patch.object(self.maintenance, "_clock", later):
+            self.server.do(self.maintenance._search())
         self.maintain()
 
     def view(self, path):
@@ -97,9 +97,9 @@ def test_commits_of_the_api_become_deltas_before_the_packs_are_many(repos, path,
 
 def test_under_many_pushes_a_short_merge_leaves_the_deltas_to_a_repack(repos, path):
     repos.edit(path, PACKS_MAX + 1)
-    repos.server.do(repos.upkeep._due.changed())
-    with mock.patch.object(repos.upkeep._short_search_pace, "pause_s", return_value=1):
-        repos.server.do(repos.upkeep._merge_short(repos.view(path).repository_id))
+    repos.server.do(repos.maintenance._due.changed())
+    with mock.patch.object(repos.maintenance._short_search_pace, "pause_s", return_value=1):
+        repos.server.do(repos.maintenance._merge_short(repos.view(path).repository_id))
     assert max(repos.packs(path).values()) > 7 * SIZE
     repos.maintain()
     assert repos.size(path) < 1.1 * SIZE
@@ -133,7 +133,7 @@ def test_a_burst_of_thin_pushes_is_merged_without_a_search(repos, path, tmp_path
     hourly = [row._replace(arrived_ms=3_600_000 * hour) for hour, row in enumerate(rows)]
     assert not consolidation._is_thin_burst(hourly)
     with mock.patch.object(switch, "build", wraps=switch.build) as build:
-        repos.server.do(repos.upkeep._merge_short(repos.view(path).repository_id))
+        repos.server.do(repos.maintenance._merge_short(repos.view(path).repository_id))
     assert build.call_args.args[0].options.cpu_s_max == 0
     assert max(repos.packs(path).values()) < 1.3 * SIZE
 
@@ -173,7 +173,7 @@ def test_an_old_pack_waits_for_its_turn_for_room_and_for_a_load(repos, bloated):
 def test_a_repack_makes_no_old_pack_young(repos, bloated):
     repos.edit(bloated, 1)
     young = repos.view(bloated).pack_rows[-1]
-    due = repos.upkeep._repacks.due(repos.view(bloated).repository_id, has_turn=True)
+    due = repos.maintenance._repacks.due(repos.view(bloated).repository_id, has_turn=True)
     assert [pack.arrived_ms < young.arrived_ms for pack in repos.server.do(due)] == [True]
 
 
@@ -252,10 +252,10 @@ def push_mirror(repos, path, folder, crossing):
 
 
 def forget_as_after_a_restart(repos):
-    repos.server.do(repos.upkeep._due.changed())
-    repos.upkeep._due.to_untangle.clear()
-    repos.upkeep._repacks._checked.clear()
-    repos.upkeep._turns_since_s = None
+    repos.server.do(repos.maintenance._due.changed())
+    repos.maintenance._due.to_untangle.clear()
+    repos.maintenance._repacks._checked.clear()
+    repos.maintenance._turns_since_s = None
 
 
 @pytest.mark.parametrize("event", ["none", "restart", "upgrade"])
@@ -298,19 +298,19 @@ def test_a_pack_with_few_missing_bases_is_checked_once_and_stays(repos, path, tm
 
 
 def test_untangling_waits_for_disk_space_a_load_the_table_and_its_pace(repos, path, tmp_path):
-    edge, upkeep = repos.server.edge, repos.upkeep
+    edge, maintenance = repos.server.edge, repos.maintenance
     paths = path, f"{path}-second"
     counts = [push_mirror(repos, one, tmp_path, 520) for one in paths]
-    turned_off = upkeep._storage_config.model_copy(update={"consolidate": False})
+    turned_off = maintenance._storage_config.model_copy(update={"consolidate": False})
 
     def tangled_after_a_step():
         ids = [repos.view(one).repository_id for one in paths]
-        repos.server.do(upkeep._due.count_again(ids))
-        repos.server.do(upkeep._repack_next())
+        repos.server.do(maintenance._due.count_again(ids))
+        repos.server.do(maintenance._repack_next())
         return sum(missing() > 0 for missing in counts)
 
     for obstacle in (
-        mock.patch.object(upkeep._due, "_storage_config", turned_off),
+        mock.patch.object(maintenance._due, "_storage_config", turned_off),
         mock.patch.object(
             edge.disk, "free_bytes", return_value=2 * edge.disk.reserve_bytes + 8 * SIZE
         ),
@@ -319,7 +319,7 @@ def test_untangling_waits_for_disk_space_a_load_the_table_and_its_pace(repos, pa
     ):
         with obstacle:
             assert tangled_after_a_step() == 2
-    with mock.patch.object(upkeep._repack_pace, "pause_s", return_value=1):
+    with mock.patch.object(maintenance._repack_pace, "pause_s", return_value=1):
         assert tangled_after_a_step() == 1
     for one in paths:
         repos.client.repositories.optimize(one)

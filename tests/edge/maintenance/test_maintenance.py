@@ -13,7 +13,13 @@ import pytest
 from support.edge import EdgeUnderTest
 from support.git import WorkTree, clone, git
 from support.grpc_api import Api, Refused, serving_api
-from support.maintenance import looked_after, optimize_elsewhere, packs_of, push_many, run_upkeep
+from support.maintenance import (
+    looked_after,
+    optimize_elsewhere,
+    packs_of,
+    push_many,
+    run_maintenance,
+)
 from support.waiting import eventually
 
 from quorepo.rpc.edge.maintenance import consolidation
@@ -38,7 +44,7 @@ def test_all_packs_become_one_and_clones_are_the_same(
 ) -> None:
     heads = push_many(api, work, path, 7)
     before = api.under_test.do(api.under_test.edge.reads.open(path))
-    outcome = run_upkeep(api, path, "optimize")
+    outcome = run_maintenance(api, path, "optimize")
     assert (outcome.packs_before, outcome.packs_after, outcome.packs_removed) == (7, 1, 7)
     assert outcome.objects == 21
     assert outcome.objects_dropped > 0  # bases of completed thin packs
@@ -54,7 +60,7 @@ def test_all_packs_become_one_and_clones_are_the_same(
     ids = {oid for pack in before.packs.packs for oid in pack.iter_oids()}
     assert len(ids) == 21
     assert all(before.packs.get(oid) == after.packs.get(oid) for oid in ids)
-    again = run_upkeep(api, path, "optimize")
+    again = run_maintenance(api, path, "optimize")
     assert (again.packs_before, again.packs_removed) == (1, 0)
 
 
@@ -62,7 +68,7 @@ def test_the_own_check_leaves_the_replicas_their_time(api: Api, work: WorkTree, 
     push_many(api, work, path, 2)
     core = api.under_test.core
     with mock.patch.object(core, "replicate_pack", wraps=core.replicate_pack) as replicate:
-        run_upkeep(api, path, "optimize")
+        run_maintenance(api, path, "optimize")
     assert replicate.call_args.args[3] == 2 * StorageLimits.worker_timeout_s
 
 
@@ -75,7 +81,7 @@ def test_push_in_between_is_kept_as_a_new_tail(api: Api, work: WorkTree, path: s
         await asyncio.to_thread(push_many, api, work, path, 1)
 
     core.before_replacement = push
-    outcome = run_upkeep(api, path, "optimize")
+    outcome = run_maintenance(api, path, "optimize")
     assert outcome.packs_removed == 4
     view = api.under_test.do(api.under_test.edge.reads.open(path))
     assert len(view.pack_digests) == 2
@@ -92,7 +98,7 @@ def test_stale_removal_is_tried_again_with_what_is_there_now(
         await asyncio.to_thread(push_many, api, work, path, 1)
 
     api.under_test.core.before_replacement = overtake
-    outcome = run_upkeep(api, path, "optimize")
+    outcome = run_maintenance(api, path, "optimize")
     assert (outcome.packs_after, outcome.packs_removed) == (1, 2)
 
 
@@ -109,7 +115,7 @@ def test_replicas_that_can_say_nothing_any_more_are_not_waited_for(
         await asyncio.Event().wait()
 
     core.before_replacement = overtake
-    outcome = run_upkeep(api, path, "optimize")
+    outcome = run_maintenance(api, path, "optimize")
     assert (outcome.packs_before, outcome.packs_removed) == (1, 0)
 
 
@@ -125,7 +131,7 @@ def test_without_a_leader_nothing_is_changed(api: Api, work: WorkTree, path: str
     core.before_replacement = lose
     try:
         with pytest.raises(Unavailable):
-            run_upkeep(api, path, "optimize")
+            run_maintenance(api, path, "optimize")
     finally:
         core.has_leader = True
     after = api.under_test.do(api.under_test.edge.reads.open(path))
@@ -140,12 +146,12 @@ def test_prune_removes_what_a_forced_push_left_after_the_grace_time(
     work.git("checkout", "--quiet", "--orphan", "other")
     head = work.commit("other", {"other.txt": "other\n"})
     work.git("push", "--quiet", "--force", api.under_test.url(path), "HEAD:refs/heads/main")
-    kept = run_upkeep(api, path, "prune", grace_s=3600.0)
+    kept = run_maintenance(api, path, "prune", grace_s=3600.0)
     assert kept.packs_removed == 0
     # One more push, so that log time is behind the pushes before.
     work.git("push", "--quiet", api.under_test.url(path), "HEAD:refs/heads/b")
     view = api.under_test.do(api.under_test.edge.reads.open(path))
-    outcome = run_upkeep(api, path, "prune", grace_s=0.0)
+    outcome = run_maintenance(api, path, "prune", grace_s=0.0)
     assert outcome.packs_removed == 2  # the third holds nothing that is dead
     # commit, tree, blob of each of the first two; the other commit has its own file and the old.
     assert outcome.objects_dropped == 5
@@ -156,7 +162,7 @@ def test_prune_removes_what_a_forced_push_left_after_the_grace_time(
     # What was pruned can be pushed again, from a client that verified nothing of the new epoch.
     work.git("push", "--quiet", api.under_test.url(path), "main:refs/heads/back")
     clone(api.under_test.url(path), tmp_path / "back", "--branch=back")
-    assert run_upkeep(api, path, "prune", grace_s=0.0).objects_dropped == 0
+    assert run_maintenance(api, path, "prune", grace_s=0.0).objects_dropped == 0
 
 
 @pytest.mark.parametrize(("grace_s", "packs_removed"), [(0.0, 2), (3600.0, 0), (None, 0)])
@@ -205,7 +211,7 @@ def test_push_verified_before_a_prune_is_verified_again(
     future = asyncio.run_coroutine_threadsafe(push(), api.under_test.loop)
     eventually(core.holding.is_set, what="the push is about to be ordered")
     hold, core.hold = core.hold, None
-    assert run_upkeep(api, path, "prune", grace_s=0.0).objects_dropped == 3
+    assert run_maintenance(api, path, "prune", grace_s=0.0).objects_dropped == 3
     api.under_test.loop.call_soon_threadsafe(hold.set)
     assert future.result(30) == 0
     view = api.under_test.do(api.under_test.edge.reads.open(path))
@@ -373,7 +379,7 @@ def test_more_packs_than_one_command_takes_are_merged_in_steps(
 ) -> None:
     monkeypatch.setattr(maintenance_plan, "RUN_PACKS_MAX", 3)
     push_many(api, work, path, 6)
-    outcome = run_upkeep(api, path, "optimize")
+    outcome = run_maintenance(api, path, "optimize")
     assert (outcome.packs_before, outcome.packs_after, outcome.objects) == (6, 1, 18)
     steps = [len(command.replace_packs.removed) for command in api.under_test.core.commands[-3:]]
     assert steps == [3, 3, 2]
@@ -402,7 +408,7 @@ def test_ref_to_an_object_that_is_pruned_meanwhile_is_refused(
     asking.start()
     eventually(core.holding.is_set, what="the update is about to be ordered")
     hold, core.hold = core.hold, None
-    assert run_upkeep(api, path, "prune", grace_s=0.0).objects_dropped == 3
+    assert run_maintenance(api, path, "prune", grace_s=0.0).objects_dropped == 3
     api.under_test.loop.call_soon_threadsafe(hold.set)
     asking.join()
     assert len(refused) == 1

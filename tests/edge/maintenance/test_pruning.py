@@ -14,7 +14,13 @@ from support.access import delete, undelete
 from support.edge import EdgeUnderTest
 from support.git import WorkTree, clone, git
 from support.grpc_api import Api, serving_api
-from support.maintenance import looked_after, optimize_elsewhere, packs_of, push_many, run_upkeep
+from support.maintenance import (
+    looked_after,
+    optimize_elsewhere,
+    packs_of,
+    push_many,
+    run_maintenance,
+)
 from support.repositories.packing import git_bytes
 from support.waiting import eventually
 
@@ -68,7 +74,7 @@ def test_pushes_in_between_cost_one_more_attempt_each_and_nothing_is_built_again
 
     core.before_prune = push
     try:
-        outcome = run_upkeep(api, path, "prune", grace_s=0.0)
+        outcome = run_maintenance(api, path, "prune", grace_s=0.0)
     finally:
         core.before_prune = None
     assert outcome.objects_dropped > 0
@@ -104,7 +110,7 @@ def test_a_folder_of_an_odd_mode_is_a_folder(
         assert git("cat-file", "blob", needed, cwd=target).stdout == "needed\n"
 
     check(tmp_path / "before")
-    assert run_upkeep(api, path, "prune", grace_s=0.0).objects_dropped > 0
+    assert run_maintenance(api, path, "prune", grace_s=0.0).objects_dropped > 0
     check(tmp_path / "after")
 
 
@@ -127,7 +133,7 @@ def test_what_a_push_in_between_needs_again_stays(
         await asyncio.to_thread(need_it)
 
     core.before_prune = push
-    outcome = run_upkeep(api, path, "prune", grace_s=0.0)
+    outcome = run_maintenance(api, path, "prune", grace_s=0.0)
     assert outcome.objects_dropped == 0
     assert "refused" in core.checked.outcomes
     assert bytes.fromhex(gone) in view_of(api, path).packs
@@ -141,7 +147,7 @@ def test_prune_overtaken_by_a_consolidation_is_not_refused_for_ever(
     under the same request id, and so got its answer until somebody pushed."""
     gone = force_away(api, work, path)
     api.under_test.core.before_replacement = lambda: optimize_elsewhere(api, path)
-    outcome = run_upkeep(api, path, "prune", grace_s=0.0)
+    outcome = run_maintenance(api, path, "prune", grace_s=0.0)
     assert outcome.objects_dropped > 0
     assert bytes.fromhex(gone) not in view_of(api, path).packs
 
@@ -169,7 +175,7 @@ def test_a_repository_that_is_deleted_meanwhile_is_not_pruned(api, work, path, m
 
     monkeypatch.setattr(api.under_test.edge.pruning, step, after_a_deletion)
     with pytest.raises(NotFound):
-        run_upkeep(api, path, "prune", grace_s=0.0)
+        run_maintenance(api, path, "prune", grace_s=0.0)
     undelete(api, key)
     assert bytes.fromhex(gone) in view_of(api, path).packs
 
@@ -187,7 +193,7 @@ def test_prune_gives_way_to_pushes_only_so_often(work: WorkTree, tmp_path: Path)
 
         api.under_test.core.before_prune = push
         with pytest.raises(Unavailable, match="prune_attempts_max"):
-            run_upkeep(api, "r", "prune", grace_s=0.0)
+            run_maintenance(api, "r", "prune", grace_s=0.0)
         assert attempts == 3
         assert bytes.fromhex(gone) in view_of(api, "r").packs
 

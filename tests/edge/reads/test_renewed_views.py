@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from support.git import WorkTree, git, refs_of, use_ref_files
 from support.grpc_api import Api
-from support.maintenance import run_upkeep
+from support.maintenance import run_maintenance
 
 from quorepo.cluster.state.lookups import by_key
 from quorepo.storage.git.protocol.ref_table import Block
@@ -55,7 +55,7 @@ def test_a_push_reads_one_row_of_packs_and_parses_no_other_ref(
         assert list(view.refs.items()) == fresh.refs
         assert view.pack_digests == [row.digest for row in fresh.packs]
         assert bytes.fromhex(work.head()) in view.packs
-        run_upkeep(api, path, "optimize")
+        run_maintenance(api, path, "optimize")
     assert len(view.pack_digests) == 1
 
 

@@ -11,7 +11,7 @@ import pytest
 from support.edge import TOKEN
 from support.git import WorkTree, git, refs_of
 from support.grpc_api import Api, serving_api
-from support.maintenance import run_upkeep
+from support.maintenance import run_maintenance
 from support.raw_http import CAPABILITIES, ZERO, blob_entry, blob_id, commands, pack, packets
 
 from quorepo.internal.v1 import log_pb2
@@ -241,7 +241,7 @@ def test_objects_that_a_prune_removes_between_two_parts_are_missed(
 
 
 def prune_now(api: Api, path: str) -> Any:
-    return run_upkeep(api, path, "prune", grace_s=0.0)
+    return run_maintenance(api, path, "prune", grace_s=0.0)
 
 
 def test_the_pack_comes_with_the_first_part_that_sets_a_ref(

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from support.git import BARE, ENVIRONMENT, git, refs_in
 from support.grpc_api import Api
-from support.maintenance import run_upkeep
+from support.maintenance import run_maintenance
 
 _BYTES = (0, 10, 300, 3000, 20_000, 100_000, 250_000, 300_000, 600_000)
 _CLIENTS_MAX = 4
@@ -81,7 +81,9 @@ class Grower:
 
     def _look_after(self) -> None:
         kind = self._chance.choice(["optimize", "prune"])
-        run_upkeep(self._api, self._path, kind, **({"grace_s": 0.0} if kind == "prune" else {}))
+        run_maintenance(
+            self._api, self._path, kind, **({"grace_s": 0.0} if kind == "prune" else {})
+        )
         self.steps.append(kind)
 
     # ---- its clients

@@ -216,23 +216,23 @@ async def test_a_node_tells_of_a_page_and_compares_what_differed_when_it_applied
     disk: Any = SimpleNamespace(
         layouts={GROUP: node.layout}, stores={}, held=DurablePacks(), space=nothing
     )
-    upkeep = ReplicaMaintenance(
+    maintenance = ReplicaMaintenance(
         replica_id="n1@d1", founding=log_pb2.Configuration(), disk=disk,
         apply=cast("Any", apply), packs=nothing, clients=nothing, raft=RaftConfig(),
         retention=Retention(sweep=False, retired_s=0, quarantine_s=0), on_fatal=nothing,
         metrics=ClusterMetrics(CollectorRegistry()), pack_sources=lambda group, replica: [],
         probe=nothing, files=nothing,
     )  # fmt: skip
-    for work in upkeep.work(nothing).values():
+    for work in maintenance.work(nothing).values():
         work.close()
     page = core_pb2.CoreVerifyRequest(fingerprints=True, limit=PAGE)
-    told = (await upkeep.verify(page)).fingerprints
+    told = (await maintenance.verify(page)).fingerprints
     assert [one.repository_id for one in told] == IDS[:PAGE]
     apply.on_difference(GROUP, IDS[1])
     await asyncio.sleep(0)
-    assert list(upkeep.compare_now.take()) == [(GROUP, IDS[1])]
-    await upkeep.verify(core_pb2.CoreVerifyRequest(start=True, repositories=told))
-    assert sorted(upkeep.compare_now.take()) == [(GROUP, name) for name in IDS[:PAGE]]
+    assert list(maintenance.compare_now.take()) == [(GROUP, IDS[1])]
+    await maintenance.verify(core_pb2.CoreVerifyRequest(start=True, repositories=told))
+    assert sorted(maintenance.compare_now.take()) == [(GROUP, name) for name in IDS[:PAGE]]
 
 
 async def watched(

@@ -178,18 +178,18 @@ def configured(
         )
         host: Any = Host()
         packs: Any = node.others
-        upkeep = ReplicaMaintenance(
+        maintenance = ReplicaMaintenance(
             replica_id="n1@d1", founding=log_pb2.Configuration(), disk=disk,
             apply=SimpleNamespace(), packs=packs, clients=nothing,  # type: ignore[arg-type]
             raft=RaftConfig(), retention=started[0].retention,
             metrics=ClusterMetrics(CollectorRegistry()), on_fatal=nothing,
             pack_sources=lambda group, replica: [], probe=nothing, files=packs,
         )  # fmt: skip
-        for work in upkeep.work(host).values():
+        for work in maintenance.work(host).values():
             work.close()
-        assert upkeep.scrub is not None
-        repairs.append(upkeep._repair)
-        return upkeep.scrub
+        assert maintenance.scrub is not None
+        repairs.append(maintenance._repair)
+        return maintenance.scrub
 
     yield made
     for repair in repairs:
