@@ -373,7 +373,7 @@ class EdgeMetrics:
             "Answers to git clients from what this node has, while no majority was there"
             " (git.serve_without_majority).",
         )
-        self.questions = self._counter(
+        self.queries = self._counter(
             "quorepo_history_questions",
             "Questions about history (logs, diffs, blame, archives), by where they are answered: "
             "edge (which includes the fronts) or worker.",

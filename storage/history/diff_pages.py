@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from msgspec import Struct
 
 from quorepo.storage.history.changed_paths import Change, changed_paths
-from quorepo.storage.history.history_jobs import Question
+from quorepo.storage.history.history_jobs import Query
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.patches import file_patch
 from quorepo.storage.history.renames import RenameOptions, find_renames
@@ -45,7 +45,7 @@ class DiffPage(Struct):
     count: int
 
 
-class PageOfDiff(Question[DiffPage]):
+class PageOfDiff(Query[DiffPage]):
     """The query for one page of a diff: the files from `start` on, until the page has `files_max`
     files or `lines_max` lines. `old` and `new` are commits; an empty `old` stands for no files."""
 

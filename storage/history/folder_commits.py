@@ -12,7 +12,7 @@ import time
 from msgspec import Struct
 
 from quorepo.storage.git.objects.tree_entries import TreeEntries
-from quorepo.storage.history.history_jobs import Question
+from quorepo.storage.history.history_jobs import Query
 from quorepo.storage.history.history_source import History, is_folder
 
 
@@ -28,7 +28,7 @@ class Traced(Struct):
     pending: list[tuple[bytes, bytes]]  # the commit at which the search goes on
 
 
-class FolderCommits(Question[Traced]):
+class FolderCommits(Query[Traced]):
     """The query for the last commit that changed each entry of a folder.
 
     It searches for at most `seconds`. When the walk for an entry reaches the tip of an `earlier`

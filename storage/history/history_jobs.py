@@ -18,7 +18,7 @@ _T = TypeVar("_T")
 _caches: LRUCache[tuple[Path, int, str], Caches] = LRUCache(_REPOSITORIES_CACHED_MAX)
 
 
-class Question(Job[_T]):
+class Query(Job[_T]):
     """A read-only query on a repository, which runs in the serving process or as a worker job."""
 
     name = "history_answer"

@@ -17,7 +17,7 @@ from quorepo.storage.git.objects.tree_entries import TreeEntries
 from quorepo.storage.git.tables.commit_graph import Commit
 from quorepo.storage.git.tables.commit_reader import CommitReader
 from quorepo.storage.git.tables.walk import CommitRange
-from quorepo.storage.history.history_jobs import Question
+from quorepo.storage.history.history_jobs import Query
 from quorepo.storage.history.history_source import History, is_folder
 from quorepo.storage.history.merge_base import merge_bases
 from quorepo.storage.history.rule_jobs import NewPack, changed_blobs, new_commits, open_with_new
@@ -63,7 +63,7 @@ class FindPointers(Job[list[FoundPointer]]):
         return _new_pointers(reader, self.tips, self.accepted, self.commits_max)
 
 
-class AllPointers(Question[list[FoundPointer]]):
+class AllPointers(Query[list[FoundPointer]]):
     """The query that lists, once each, the LFS pointers in the stored history of `tips`."""
 
     label = "lfs_pointers"

@@ -19,7 +19,7 @@ from quorepo.storage.history import log_walk, merge_base
 from quorepo.storage.history.attributes import Attributes
 from quorepo.storage.history.changed_paths import Change, PathFilter, changed_paths
 from quorepo.storage.history.checkup import Findings, check_everything
-from quorepo.storage.history.history_jobs import Question
+from quorepo.storage.history.history_jobs import Query
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.letter_case import find_in_any_case
 from quorepo.storage.history.patches import file_patch
@@ -52,7 +52,7 @@ def _page(items: Iterable[_T], offset: int, limit: int) -> Page[_T]:
     return Page(found[:limit], len(found) > limit)
 
 
-class Log(Question[Page[bytes]]):
+class Log(Query[Page[bytes]]):
     """The query for one page of the commits that `git log` would list."""
 
     label = "log"
@@ -64,7 +64,7 @@ class Log(Question[Page[bytes]]):
         return _page(log_walk.commits_of(history, self.query), self.offset, self.limit)
 
 
-class Count(Question[int]):
+class Count(Query[int]):
     """The query for the number of commits that `git log` would list."""
 
     label = "count"
@@ -75,7 +75,7 @@ class Count(Question[int]):
         return log_walk.count_commits(history, self.query, self.at_most)
 
 
-class Diverging(Question[tuple[int, int]]):
+class Diverging(Query[tuple[int, int]]):
     """The query for how many commits only `left` reaches, and how many only `right`."""
 
     label = "diverging"
@@ -88,7 +88,7 @@ class Diverging(Question[tuple[int, int]]):
         return log_walk.count_diverging(history, self.left, self.right, self.at_most)
 
 
-class IsAncestor(Question[bool]):
+class IsAncestor(Query[bool]):
     """The query whether the commit `descendant` reaches the commit `ancestor`."""
 
     label = "is_ancestor"
@@ -100,7 +100,7 @@ class IsAncestor(Question[bool]):
         return merge_base.is_ancestor(history, self.ancestor, self.descendant)
 
 
-class Reached(Question[list[bytes]]):
+class Reached(Query[list[bytes]]):
     """The query for those of `commits` that any of `tips` reaches.
 
     A tip is an object of any type.
@@ -122,7 +122,7 @@ class Reached(Question[list[bytes]]):
         return [oid for oid in self.commits if history.any_leads_to(key, tips, oid)]
 
 
-class Forced(Question[list[bool | None]]):
+class Forced(Query[list[bool | None]]):
     """The query whether each ref update (old, new) is anything but a fast-forward. The answer is
     None where `new` was pruned."""
 
@@ -142,7 +142,7 @@ class Forced(Question[list[bool | None]]):
         return [is_forced(old, new) if new in objects else None for old, new in self.moves]
 
 
-class MergeBases(Question[list[bytes]]):
+class MergeBases(Query[list[bytes]]):
     """The query for the best common ancestors of the first commit and the others."""
 
     label = "merge_bases"
@@ -153,7 +153,7 @@ class MergeBases(Question[list[bytes]]):
         return merge_base.merge_bases(history, self.commits[0], self.commits[1:])
 
 
-class Containing(Question[set[bytes]]):
+class Containing(Query[set[bytes]]):
     """The query for the tips whose history contains the commit `target`."""
 
     label = "containing"
@@ -164,7 +164,7 @@ class Containing(Question[set[bytes]]):
         return set(merge_base.containing(history, self.target, self.tips))
 
 
-class LastCommits(Question[list[bytes | None]]):
+class LastCommits(Query[list[bytes | None]]):
     """The query for the newest commit that changed each path; None where no commit had the path."""
 
     label = "last_commits"
@@ -176,7 +176,7 @@ class LastCommits(Question[list[bytes | None]]):
         return [log_walk.last_commit_for_path(history, self.tip, path) for path in self.paths]
 
 
-class Tree(Question[Page[Listed]]):
+class Tree(Query[Page[Listed]]):
     """The query for one page of a tree's entries, starting after the path `after`."""
 
     label = "tree"
@@ -209,7 +209,7 @@ class SizedBlob(Struct):
     pointer: LfsPointer | None
 
 
-class Blobs(Question[Page[SizedBlob]]):
+class Blobs(Query[Page[SizedBlob]]):
     """The query for one page of the files below a tree, starting after the path `after`."""
 
     label = "blobs"
@@ -263,7 +263,7 @@ class Comparison(Struct):
         return changes, ""
 
 
-class Changes(Question[Page[Change]]):
+class Changes(Query[Page[Change]]):
     """The query for one page of the paths that differ between two trees."""
 
     label = "changes"
@@ -287,7 +287,7 @@ class DiffTotals(Struct, tag=True):
     truncated_by: str
 
 
-class Stats(Question[DiffTotals]):
+class Stats(Query[DiffTotals]):
     """The query that counts the files and lines that differ between two trees."""
 
     label = "stats"
@@ -310,7 +310,7 @@ class Stats(Question[DiffTotals]):
         return DiffTotals(len(changes), additions, deletions, truncated_by)
 
 
-class Search(Question[Page[Match]]):
+class Search(Query[Page[Match]]):
     """The query for the lines in a tree's files that match a pattern, like `git grep`.
 
     A pattern can take unbounded time to match, so the search always runs in a worker process.
@@ -358,7 +358,7 @@ class Search(Question[Page[Match]]):
         return Page(matches, truncated_by=names[cut])
 
 
-class NamedFiles(Question[Page[bytes]]):
+class NamedFiles(Query[Page[bytes]]):
     """The query for the files below a folder whose paths contain all `words`, ignoring case."""
 
     label = "named_files"
@@ -379,7 +379,7 @@ class NamedFiles(Question[Page[bytes]]):
                 yield entry.path
 
 
-class Fsck(Question[Findings]):
+class Fsck(Query[Findings]):
     """The query that checks all of a repository's packs, objects and refs, like `git fsck`.
 
     `refs` are (name, id) pairs. `fork` is None unless the repository is a fork.

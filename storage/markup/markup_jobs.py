@@ -9,7 +9,7 @@ import contextlib
 
 from msgspec import Struct
 
-from quorepo.storage.history.history_jobs import Question
+from quorepo.storage.history.history_jobs import Query
 from quorepo.storage.history.history_source import History
 from quorepo.storage.markup.escaping import HTML_LENGTH_MAX, code_html
 from quorepo.storage.markup.links import Links
@@ -23,7 +23,7 @@ class Highlighted(Struct):
     language: str = ""
 
 
-class Highlight(Question[Highlighted]):
+class Highlight(Query[Highlighted]):
     """The job that highlights the syntax of a file's lines, which must have no line ends."""
 
     label = "highlight"
@@ -46,7 +46,7 @@ class Excerpt(Struct):
     lines: dict[int, str]
 
 
-class HighlightExcerpts(Question[list[dict[int, str]]]):
+class HighlightExcerpts(Query[list[dict[int, str]]]):
     """The job that returns the HTML of each excerpt's lines, until time or space runs out.
 
     It reads each file from its start, because an excerpt may begin inside a string or a comment.
@@ -85,7 +85,7 @@ class HighlightExcerpts(Question[list[dict[int, str]]]):
         }
 
 
-class RenderMarkdown(Question[str | None]):
+class RenderMarkdown(Query[str | None]):
     """The job that renders Markdown as sanitised HTML; None if it runs out of time or space."""
 
     label = "markdown"

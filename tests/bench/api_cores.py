@@ -34,7 +34,7 @@ _WARM_UP_S = 3
 _PATCH = {"format": diff_pb2.DIFF_FORMAT_PATCH, "grouped": True}
 
 
-class Questions:
+class Queries:
     """Seeded requests. Each node has its own instance, and so gets the same ones."""
 
     def __init__(self, log, copies):
@@ -84,10 +84,10 @@ class Questions:
 class Node(Metered):
     """A cluster of one node, with one gRPC channel and a pool of HTTP connections."""
 
-    def __init__(self, name, demo, questions):
+    def __init__(self, name, demo, queries):
         self.name = name
         self.demo = demo
-        self.questions = questions
+        self.queries = queries
         self._login = [("authorization", f"Bearer {demo.token}")]
         self.channel = grpc.aio.insecure_channel(demo.nodes["n1"].grpc)
         self.http = aiohttp.ClientSession(
@@ -96,7 +96,7 @@ class Node(Metered):
 
     async def ask(self, kind, way):
         """Makes one call, and parses no answer."""
-        request = getattr(self.questions, kind)()
+        request = getattr(self.queries, kind)()
         if kind == "page":
             async with self.http.get(request) as answer:
                 return await answer.read()
@@ -235,7 +235,7 @@ async def measure(root, tables, programs, arguments):
             stack.enter_context(demo)
             for number in range(arguments.copies):  # a fork would add walks to each read
                 git("push", demo.url("n1", f"r{number}"), "refs/heads/*", "refs/tags/*", cwd=source)
-            nodes.append(node := Node(name, demo, Questions(log, arguments.copies)))
+            nodes.append(node := Node(name, demo, Queries(log, arguments.copies)))
             stack.push_async_callback(node.channel.close)
             stack.push_async_callback(node.http.close)
         for node in nodes:

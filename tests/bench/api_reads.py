@@ -66,7 +66,7 @@ Ask = Callable[[str, str], Any]
 
 
 @dataclasses.dataclass
-class Question:
+class Query:
     """One row: the same question three times; each function takes a commit and a path."""
 
     name: str
@@ -190,7 +190,7 @@ class Node:
         return list(self.ask(self.blobs.BatchGetBlobs, request))
 
 
-def questions(node: Node, git: Git, chance: random.Random) -> list[Question]:
+def queries(node: Node, git: Git, chance: random.Random) -> list[Query]:
     lines = git.run("ls-tree", "-r", "--format=%(objecttype) %(objectname)", "main").splitlines()
     ids = [line.split()[1].decode() for line in lines if line.startswith(b"blob")]
     oids = [chance.choice(ids) for _ in range(BATCH)]
@@ -199,64 +199,64 @@ def questions(node: Node, git: Git, chance: random.Random) -> list[Question]:
         return f"large/{chance.randrange(LARGE_FILES)}"
 
     return [
-        Question(
+        Query(
             "GetCommit / git cat-file",
             lambda c, p: node.commit(c),
             lambda c, p: git.run("cat-file", "commit", c),
             lambda c, p: git.object(c),
         ),
-        Question(
+        Query(
             "GetCommit, linearizable, follower",
             lambda c, p: node.commit(c, "linearizable"),
             lambda c, p: git.run("cat-file", "commit", c),
             lambda c, p: git.object(c),
         ),
-        Question(
+        Query(
             "GetTreeEntry / git cat-file",
             lambda c, p: node.entry(c, p),
             lambda c, p: git.run("cat-file", "blob", f"{c}:{p}"),
             lambda c, p: git.object(f"{c}:{p}"),
         ),
-        Question(
+        Query(
             "GetTreeEntry, blob of 64 KiB",
             lambda c, p: node.entry("main", large(p)),
             lambda c, p: git.run("cat-file", "blob", f"main:{large(p)}"),
             lambda c, p: git.object(f"main:{large(p)}"),
         ),
-        Question(
+        Query(
             "ListTree / git ls-tree",
             lambda c, p: node.tree(c),
             lambda c, p: git.run("ls-tree", c),
             lambda c, p: git.object(f"{c}^{{tree}}"),
         ),
-        Question(
+        Query(
             "IsAncestor / git merge-base",
             lambda c, p: node.is_ancestor(c),
             lambda c, p: git.run("merge-base", "--is-ancestor", c, "main"),
         ),
-        Question(
+        Query(
             "ListCommits, 100 / git log",
             lambda c, p: node.log(c),
             lambda c, p: git.run("log", "-100", "--format=raw", c),
         ),
-        Question(
+        Query(
             "Diff, patch / git diff-tree -p -M",
             lambda c, p: node.diff(c),
             lambda c, p: git.run("diff-tree", "-p", "-M", c),
         ),
-        Question(
+        Query(
             "Blame / git blame, new files",
             lambda c, p: node.blame("main", p),
             lambda c, p: git.run("blame", "--porcelain", "main", "--", p),
             paths_once=True,
         ),
-        Question(
+        Query(
             "Blame / git blame, other commits",
             lambda c, p: node.blame(c, p),
             lambda c, p: git.run("blame", "--porcelain", c, "--", p),
             share=0.5,
         ),
-        Question(
+        Query(
             f"BatchGetBlobs, {BATCH}, each",
             lambda c, p: node.batch(oids),
             lambda c, p: subprocess.run(
@@ -273,7 +273,7 @@ def questions(node: Node, git: Git, chance: random.Random) -> list[Question]:
     ]
 
 
-def subjects(question: Question, repository: Repository, calls: int) -> list[tuple[str, str]]:
+def subjects(question: Query, repository: Repository, calls: int) -> list[tuple[str, str]]:
     """What a row asks about: a commit, and a path that it has. No pair twice, and no commit."""
     chance = random.Random(question.name)
     count = max(10, round(calls * question.share)) + WARM_UP
@@ -293,7 +293,7 @@ def cpu_ms(pids: Sequence[int]) -> tuple[float, float]:
     return used_s * 1000, sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) * 1000
 
 
-def measure(question: Question, repository: Repository, calls: int, pid: int) -> None:
+def measure(question: Query, repository: Repository, calls: int, pid: int) -> None:
     """Prints a row."""
     asks = [ask for ask in (question.api, question.git, question.open_git) if ask is not None]
     taken: list[list[float]] = [[] for _ in asks]
@@ -394,7 +394,7 @@ def table(node: Node, git: Git, calls: int, pid: int) -> None:
     heads = (f"{head:^22} " for head in ("API", "git process per call", "open cat-file"))
     print(f"{'ms':34}", *heads, f" ratio to {'CPU':>18}")
     print(f"{'':34}", *[f"{columns:>22} "] * 3, " proc    open     node     git ratio")
-    for question in questions(node, git, random.Random(3)):
+    for question in queries(node, git, random.Random(3)):
         measure(question, repository, calls, pid)
 
 

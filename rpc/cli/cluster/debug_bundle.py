@@ -136,12 +136,12 @@ class _Bundle:
         self.files: dict[str, str] = {}
         self.problems: dict[str, str] = {}
 
-    def ask(self, name: str, question: Callable[[], Any]) -> Any:
+    def ask(self, name: str, query: Callable[[], Any]) -> Any:
         """Adds an answer and returns it. A failure is reported and stops nothing."""
         from quorepo.storage.errors import QuorepoError
 
         try:
-            answer = question()
+            answer = query()
         except (Failure, QuorepoError, OSError, ValueError, http.client.HTTPException) as error:
             text = error.message if isinstance(error, Failure) else str(error)
             self.problems[name] = self._scrubber.clean(text)
@@ -201,10 +201,10 @@ def _of_the_cluster(bundle: _Bundle, settings: Settings) -> None:
     for node in found["nodes"]:
         if node["metrics"] and node["reachable"]:
             local = node["name"] == found["answered_by"] or stays_here(node["peer"])
-            question = functools.partial(
+            query = functools.partial(
                 _metrics, settings, node["metrics"], same_machine=asked_here and local
             )
-            bundle.ask(f"metrics/{node['name']}.txt", question)
+            bundle.ask(f"metrics/{node['name']}.txt", query)
     _add_profiles(bundle, settings, [node["name"] for node in found["nodes"] if node["reachable"]])
 
 

@@ -64,11 +64,11 @@ def complete_node(
     return _ask(context, ask)
 
 
-def _ask(context: click.Context, question: Callable[[Client], list[str]]) -> list[str]:
+def _ask(context: click.Context, query: Callable[[Client], list[str]]) -> list[str]:
     given = {**context.find_root().params}
     given.update({key: value for key, value in context.params.items() if value})
     try:
         with api_client(resolve_settings(given, timeout_s=_TIMEOUT_S)) as client:
-            return question(client)
+            return query(client)
     except Failure:
         return []

@@ -190,9 +190,9 @@ class _Guest:
         return found[0]
 
     async def _ask(self, callback: Callback) -> None:
-        question, kept_s = dataclasses.asdict(self.credential), callback.remember_s
+        payload, kept_s = dataclasses.asdict(self.credential), callback.remember_s
         try:
-            answer = await self._guests.sender.ask(callback, "login", self._path, question, _Login)
+            answer = await self._guests.sender.ask(callback, "login", self._path, payload, _Login)
             self._verdict = self._judged(answer)
         except Unavailable as error:
             self._verdict, kept_s = error.with_traceback(None), min(kept_s, _FAILURE_REMEMBERED_S)

@@ -92,8 +92,8 @@ class Retries:
         states, is_earlier = self.reads.states, False
         with contextlib.suppress(InvalidArgument, Unavailable):  # the handler reports these
             if made_ms := made_at_ms(parse_request_id(request_id).bytes):
-                question = partial(predates_rewind, seen_ms=made_ms, now_ms=int(1000 * time.time()))
-                is_earlier = await states.quickly(GROUP_STORAGE, question)
+                query = partial(predates_rewind, seen_ms=made_ms, now_ms=int(1000 * time.time()))
+                is_earlier = await states.quickly(GROUP_STORAGE, query)
         if is_earlier:
             await states.confirm()
             if not await self._applied(identity, request_id):

@@ -131,7 +131,7 @@ class Sender:
         callback: Callback,
         kind: Literal["push", "login", "rename"],
         repository: str,
-        question: Mapping[str, object],
+        payload: Mapping[str, object],
         expected: type[_Answer],
     ) -> _Answer:
         """Posts a question to a callback, and returns its parsed answer.
@@ -149,7 +149,7 @@ class Sender:
                     "path": path,
                     "repository": repository or None,
                 }
-                body = json.dumps({**about, **question}).encode()
+                body = json.dumps({**about, **payload}).encode()
                 try:
                     with metrics.callback_seconds.labels(kind).time():
                         async with asyncio.timeout(callback.timeout_s):

@@ -28,7 +28,7 @@ _REASON_CHARACTERS_MAX = 300  # each refused ref repeats it
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class RefQuestion:
+class PendingRefChange:
     """A pending change of refs, with all that callbacks need to approve or deny it."""
 
     origin: Origin
@@ -48,18 +48,18 @@ class Callbacks:
         self._advertise = advertise
         self._git = git
 
-    async def refusal_by(self, callbacks: Sequence[Callback], question: RefQuestion) -> str:
+    async def refusal_by(self, callbacks: Sequence[Callback], pending: PendingRefChange) -> str:
         """Asks all callbacks at once and closes the preview. Returns the first no; empty: all
         agree.
 
         Raises:
             Unavailable: no callback said no, and a callback could not tell.
         """
-        with contextlib.closing(question.preview):
-            return await first_refusal(self._ask(callback, question) for callback in callbacks)
+        with contextlib.closing(pending.preview):
+            return await first_refusal(self._ask(callback, pending) for callback in callbacks)
 
-    async def _ask(self, callback: Callback, question: RefQuestion) -> str:
-        origin, preview = question.origin, question.preview
+    async def _ask(self, callback: Callback, pending: PendingRefChange) -> str:
+        origin, preview = pending.origin, pending.preview
         path = callback.path(preview.path)
         # Hidden refs are for admins of `/`, and only these two kinds of callback must be theirs.
         hidden = () if path == "/" or callback.authenticates else self._git.hidden_prefixes
@@ -68,20 +68,20 @@ class Callbacks:
                 "name": name.decode("utf-8", "backslashreplace"),
                 "old": old,
                 "new": new,
-                "forced": name in question.forced,
+                "forced": name in pending.forced,
             }
-            for name, old, new in question.refs
+            for name, old, new in pending.refs
             if not is_hidden(name, hidden)
         ]
         if not refs:
             return ""
         with preview.token(f"callback of {path}") as token:
             payload = {
-                "repository_id": question.repository_id,
-                "creates": preview.creates or bool(question.source),
-                "source": question.source,
+                "repository_id": pending.repository_id,
+                "creates": preview.creates or bool(pending.source),
+                "source": pending.source,
                 "refs": refs,
-                "push_options": list(question.push_options),
+                "push_options": list(pending.push_options),
                 "token": token,
                 "endpoint": self._advertise.grpc_address,
             }

@@ -17,7 +17,7 @@ from quorepo.rpc.edge.fronts import messages
 from quorepo.rpc.edge.fronts.channels import RelayedStreams
 from quorepo.rpc.edge.fronts.link import Call, Handlers, Link
 from quorepo.rpc.edge.lfs.transfer_slots import TransferSlots
-from quorepo.rpc.edge.reads.query_workers import QuestionWorkers
+from quorepo.rpc.edge.reads.query_workers import QueryWorkers
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.request.phases import current_phases
 from quorepo.rpc.edge.request.read_slots import ReadSlots
@@ -33,7 +33,7 @@ class EdgeCalls:
     link: Link
     builds: EdgeBuilds
     logins: Logins
-    questions: QuestionWorkers
+    queries: QueryWorkers
     read_slots: ReadSlots
     reads: Reads
     refused_logins: RefusedLogins
@@ -61,11 +61,11 @@ class EdgeCalls:
     async def _run_job(self, asked: messages.RunJob, call: Call) -> bytes:
         builds, repository = self.builds, asked.order.repository
         job = asked.order.decode_job(asked.job)
-        if asked.question_on:
-            result = await self.questions.run(
+        if asked.query_on:
+            result = await self.queries.run(
                 job,
                 repository,
-                question_on=asked.question_on,
+                query_on=asked.query_on,
                 timeout_s=asked.timeout_s,
                 progress=call.tell if asked.tells_progress else None,
             )

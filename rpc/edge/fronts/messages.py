@@ -36,7 +36,7 @@ class RunJob(Message[bytes]):
     order: Order
     job: bytes
     negotiation_key: bytes = b""  # equal negotiations run once
-    question_on: str = ""  # a path: the job waits with the questions, and not with the fetches
+    query_on: str = ""  # a path: the job waits with the questions, and not with the fetches
     timeout_s: float | None = None  # of a question
     tells_progress: bool = False
 

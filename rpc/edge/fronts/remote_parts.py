@@ -49,7 +49,7 @@ class NeedsEdge(Unavailable):
 
 @dataclasses.dataclass(eq=False, repr=False)
 class RemoteBuilds:
-    """Implements `Builds` and `Questions` by calls to the edge."""
+    """Implements `Builds` and `Queries` by calls to the edge."""
 
     link: Link
 

@@ -226,11 +226,11 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
             raise InvalidArgument(f"order {request.order} is unknown")
         if request.follow and len(paths) != 1:
             raise InvalidArgument("follow needs the path of exactly one file")
-        question = commit_pb2.ListCommitsRequest()
-        question.CopyFrom(request)
+        filters = commit_pb2.ListCommitsRequest()
+        filters.CopyFrom(request)
         for field in ("page_token", "page_size", "consistency"):
-            question.ClearField(field)
-        key = PageKey("log", question.SerializeToString(deterministic=True))
+            filters.ClearField(field)
+        key = PageKey("log", filters.SerializeToString(deterministic=True))
         token = decoded_page(
             key, request.page_token, ("tips", "exclusions", *page_fields(request)), ("offset",)
         )
@@ -602,9 +602,9 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
             by_oid = dict(zip(wanted, commit_messages(view, wanted), strict=True))
             return [by_oid[oid] if oid else None for oid in found]
 
-        question = queries.LastCommits(bytes.fromhex(commit), paths)
+        query = queries.LastCommits(bytes.fromhex(commit), paths)
         commits = await self._history.ask(
-            view, queries.LastCommits, lambda history: question, finish, timeout_s
+            view, queries.LastCommits, lambda history: query, finish, timeout_s
         )
         for entry, last in zip(response.entries, commits, strict=True):
             if last is not None:

@@ -99,11 +99,11 @@ class PageKey:
     A token holds the key of the previous page's last row, and is valid only for the same query.
     """
 
-    def __init__(self, *question: str | bytes) -> None:
-        """`question` holds the request's values that must be the same on the next page."""
+    def __init__(self, *query: str | bytes) -> None:
+        """`query` holds the request's values that must be the same on the next page."""
         parts = (
             part.encode("utf-8", "surrogatepass") if isinstance(part, str) else part
-            for part in question
+            for part in query
         )
         digest = hashlib.sha256(b"\0".join(parts)).digest()
         self._digest = digest[:_QUERY_DIGEST_BYTES]

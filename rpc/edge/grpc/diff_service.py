@@ -130,10 +130,10 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
         """Returns a page of changed paths. The token pins the trees of the first page."""
         await self._guard.authorize("read", request.repository)
         api = self._api
-        question = request.options.SerializeToString(deterministic=True)
+        query = request.options.SerializeToString(deterministic=True)
         asked = request.range.SerializeToString(deterministic=True)
         asked += request.foreign.SerializeToString(deterministic=True)
-        key = PageKey("changes", request.repository, asked, question)
+        key = PageKey("changes", request.repository, asked, query)
         token = decoded_page(
             key, request.page_token, ("old", "new", *page_fields(request)), ("offset",)
         )

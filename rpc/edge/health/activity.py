@@ -17,7 +17,7 @@ from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.imports.running import Imports, Operation
 from quorepo.rpc.edge.members.peer_channels import NoAnswer, PeerChannels
-from quorepo.rpc.edge.reads.query_workers import QuestionWorkers
+from quorepo.rpc.edge.reads.query_workers import QueryWorkers
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, States
 from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.rights import ANYONE
@@ -137,20 +137,20 @@ class Activity:
         guard: Guard,
         imports: Imports,
         peers: PeerChannels,
-        questions: QuestionWorkers,
+        queries: QueryWorkers,
         states: States,
         node: NodeSection,
     ) -> None:
         self.own = ProcessActivity(guard, node, imports.under_way)
         self._fronts = fronts
         self._peers = peers
-        self._questions = questions
+        self._queries = queries
         self._states = states
         self._node = node
 
     async def of_node(self) -> pb.GetActivityResponse:
         """Returns this node's running requests, and its busiest repositories and users."""
-        self._questions.charge_running_jobs()
+        self._queries.charge_running_jobs()
         answer = self._joined([self.own.report(), *await self._fronts.activity()], _BUSIEST_OF_NODE)
         answer.nodes[0].requests = sum(process.requests for process in answer.nodes)
         answer.nodes[0].name = self._node.name

@@ -73,10 +73,8 @@ async def lfs_contents(
 ) -> LfsContents:
     """The repository's LFS files that a tree points to, loaded for the running task. Raises as
     `HistoryReads.ask`."""
-    question = queries.Blobs(tree, folder=b"", after=b"", limit=_ALL, lfs_only=True)
-    found = await history.ask(
-        view, queries.Blobs, lambda _: question, lambda _, page: page, timeout_s
-    )
+    query = queries.Blobs(tree, folder=b"", after=b"", limit=_ALL, lfs_only=True)
+    found = await history.ask(view, queries.Blobs, lambda _: query, lambda _, page: page, timeout_s)
     oids = {bytes.fromhex(blob.pointer[0]): blob.pointer[1] for blob in found.items if blob.pointer}
     await bring_lfs_files(reads, view, oids)
     rows = await reads.states.in_group(

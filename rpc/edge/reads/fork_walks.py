@@ -9,7 +9,7 @@ from typing import TypeVar
 from quorepo.cluster.state.lookups.forks import pushed_packs
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.forks import NeedsLongWalk
-from quorepo.rpc.edge.reads.query_workers import Questions
+from quorepo.rpc.edge.reads.query_workers import Queries
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.git.tables.fork_reach import FindReached
@@ -22,8 +22,8 @@ _T = TypeVar("_T")
 class ForkWalks:
     """Decides which stored objects the refs of a fork ever reached."""
 
-    def __init__(self, questions: Questions, reads: Reads, metrics: EdgeMetrics) -> None:
-        self._questions = questions
+    def __init__(self, queries: Queries, reads: Reads, metrics: EdgeMetrics) -> None:
+        self._queries = queries
         self._reads = reads
         self._metrics = metrics
 
@@ -49,8 +49,8 @@ class ForkWalks:
         )
         assert values is not None
         job = FindReached(values, oids)
-        reached = await self._questions.run(job, repository, question_on=view.path)
-        self._metrics.questions.labels(FindReached.name, "worker").inc()
+        reached = await self._queries.run(job, repository, query_on=view.path)
+        self._metrics.queries.labels(FindReached.name, "worker").inc()
         await reads.states.in_thread(lambda: reads.forks.remember(view, oids, reached))
 
     async def unreached(self, view: RepositoryView, oids: Collection[bytes]) -> set[bytes]:

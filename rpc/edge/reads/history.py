@@ -28,14 +28,14 @@ from quorepo.rpc.edge.memory_caches import MemoryCaches
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.fork_walks import ForkWalks
-from quorepo.rpc.edge.reads.query_workers import Questions, took_too_long
+from quorepo.rpc.edge.reads.query_workers import Queries, took_too_long
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import Foreign, RepositoryView
 from quorepo.storage.caches import trim
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
 from quorepo.storage.history import revisions
 from quorepo.storage.history.blame import BlameInterrupted, BlameState
-from quorepo.storage.history.history_jobs import Question
+from quorepo.storage.history.history_jobs import Query
 from quorepo.storage.history.history_source import Caches, History
 from quorepo.storage.history.streams import (
     PART_HEADER,
@@ -137,14 +137,14 @@ class HistoryReads:
         self,
         fork_walks: ForkWalks,
         memory: MemoryCaches,
-        questions: Questions,
+        queries: Queries,
         reads: Reads,
         metrics: EdgeMetrics,
         api: ApiSection,
         node: NodeSection,
     ) -> None:
         self._fork_walks = fork_walks
-        self._questions = questions
+        self._queries = queries
         self._reads = reads
         self._metrics = metrics
         self._api = api
@@ -213,8 +213,8 @@ class HistoryReads:
     async def ask(
         self,
         view: RepositoryView,
-        kind: type[Question[_Answer]],
-        prepare: Callable[[History], Question[_Answer]],
+        kind: type[Query[_Answer]],
+        prepare: Callable[[History], Query[_Answer]],
         finish: Callable[[History, _Answer], _T],
         timeout_s: float,
         timeout_limit: str = "read_timeout_s",
@@ -240,24 +240,24 @@ class HistoryReads:
         if kind.starts_in == "loop" or (is_short and kind.starts_in == "thread"):
             with contextlib.suppress(TooMuchWork):
                 found_at_once = self._at_once(view, small)
-                self._metrics.questions.labels(kind.label, "edge").inc()
+                self._metrics.queries.labels(kind.label, "edge").inc()
                 return found_at_once
 
-        def quickly() -> tuple[Question[_Answer], _T | None]:
-            question = prepare(self.history(view))
+        def quickly() -> tuple[Query[_Answer], _T | None]:
+            query = prepare(self.history(view))
             if kind.starts_in == "worker":
-                return question, None
+                return query, None
             try:
-                found = question.answer(self.history(view, _BUDGET))
+                found = query.answer(self.history(view, _BUDGET))
             except TooMuchWork:
-                return question, None
-            return question, finish(self.history(view), found)
+                return query, None
+            return query, finish(self.history(view), found)
 
-        question, result = await self._fork_walks.with_long_walks(view, quickly)
+        query, result = await self._fork_walks.with_long_walks(view, quickly)
         where = "worker" if result is None else "edge"
-        self._metrics.questions.labels(kind.label, where).inc()
+        self._metrics.queries.labels(kind.label, where).inc()
         if result is None:
-            found = await self._run(question, kind.label, view, timeout_s, timeout_limit)
+            found = await self._run(query, kind.label, view, timeout_s, timeout_limit)
             result = await self.read(view, lambda history: finish(history, found))
         return result
 
@@ -306,7 +306,7 @@ class HistoryReads:
         if found is None:
             found = await self._fork_walks.with_long_walks(view, quickly)
         where = "edge" if isinstance(found, list) else "worker"
-        self._metrics.questions.labels(kind.label, where).inc()
+        self._metrics.queries.labels(kind.label, where).inc()
         if isinstance(found, list):
             for part in found:
                 yield part
@@ -352,8 +352,8 @@ class HistoryReads:
     ) -> _T:
         repository = await self._reads.states.in_thread(view.describe)
         try:
-            return await self._questions.run(
-                job, repository, question_on=view.path, timeout_s=timeout_s, progress=progress
+            return await self._queries.run(
+                job, repository, query_on=view.path, timeout_s=timeout_s, progress=progress
             )
         except LimitExceeded as error:
             if error.limit != "limits.worker_timeout_s":

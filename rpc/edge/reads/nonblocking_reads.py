@@ -68,10 +68,10 @@ class NonblockingReads:
         for reader in self._readers.values():
             reader.close()
 
-    def ask(self, group: int, question: Callable[[Connection], _T]) -> _T | None:
-        """Runs `question` on a group's current state; None if that needs a reader thread."""
+    def ask(self, group: int, query: Callable[[Connection], _T]) -> _T | None:
+        """Runs `query` on a group's current state; None if that needs a reader thread."""
         reader = self._readers[group]
-        return None if reader.moment() is None else reader.read(question)
+        return None if reader.moment() is None else reader.read(query)
 
     def changed(
         self, group: int, repository_id: str, counter: int, request_id: bytes, limit: int

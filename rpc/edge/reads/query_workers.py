@@ -29,27 +29,27 @@ _PATIENCE_S: Final = 1.0
 _T = TypeVar("_T")
 
 
-class Questions(Protocol):
-    """The part of `QuestionWorkers` that a front can call."""
+class Queries(Protocol):
+    """The part of `QueryWorkers` that a front can call."""
 
     async def run(
         self,
         job: Job[_T],
         repository: PackSetDescription,
         *,
-        question_on: str,
+        query_on: str,
         timeout_s: float | None = None,
         progress: Callable[[str], None] | None = None,
     ) -> _T:
         """Runs a job as a question about the repository at a path."""
 
 
-def slots_of_strangers(workers: int) -> int:
+def anonymous_slots(workers: int) -> int:
     """Returns how many jobs may run at once for all anonymous callers together."""
     return max(1, workers // 4)
 
 
-class QuestionWorkers:
+class QueryWorkers:
     """Shares worker processes fairly among read queries such as log and diff. One per edge."""
 
     def __init__(
@@ -69,7 +69,7 @@ class QuestionWorkers:
             max(1, count - 1), queue_max, what, _OWN_PROCESSES, _PATIENCE_S, on_refusal
         )
         self._strangers = FairSemaphore(
-            slots_of_strangers(count), queue_max, what, 1, _PATIENCE_S, on_refusal
+            anonymous_slots(count), queue_max, what, 1, _PATIENCE_S, on_refusal
         )
 
     @contextlib.asynccontextmanager
@@ -95,14 +95,14 @@ class QuestionWorkers:
         job: Job[_T],
         repository: PackSetDescription,
         *,
-        question_on: str,
+        query_on: str,
         timeout_s: float | None = None,
         progress: Callable[[str], None] | None = None,
     ) -> _T:
-        """See `Questions`."""
+        """See `Queries`."""
         if timeout_s is None:
             timeout_s = self._limits.worker_timeout_s
-        async with self.one(question_on) as workers:
+        async with self.one(query_on) as workers:
             return await workers.run(job, repository, timeout_s, progress)
 
     def charge_running_jobs(self) -> None:

@@ -79,10 +79,10 @@ async def are_forced(
             moves[number] = change.old, change.new
     if not moves:
         return marks
-    question = Forced(list(moves.values()))
+    query = Forced(list(moves.values()))
     # The log leads back from a mistake, so it must not fail for the sake of its marks.
     with contextlib.suppress(DamagedPack, DeadlineExceeded, LimitExceeded, Unavailable):
-        found = await history.ask(view, Forced, lambda _: question, lambda _, it: it, timeout_s / 2)
+        found = await history.ask(view, Forced, lambda _: query, lambda _, it: it, timeout_s / 2)
         for number, is_forced in zip(moves, found, strict=True):
             marks[number] = is_forced
     return marks

@@ -110,14 +110,14 @@ class States:
         """What `function` reads from one group's state, in a reader thread."""
         return await self.in_thread(lambda: self.readers[group].read(function))
 
-    async def quickly(self, group: int, question: Callable[[Connection], _T]) -> _T:
+    async def quickly(self, group: int, query: Callable[[Connection], _T]) -> _T:
         """Runs a lookup of a few rows by key in a group's state; in a thread only if it must."""
-        answer = self.right_now(group, question)
-        return await self.in_group(group, question) if answer is None else answer
+        answer = self.right_now(group, query)
+        return await self.in_group(group, query) if answer is None else answer
 
-    def right_now(self, group: int, question: Callable[[Connection], _T]) -> _T | None:
+    def right_now(self, group: int, query: Callable[[Connection], _T]) -> _T | None:
         """Runs a lookup in a group's state without blocking; None if it would have to wait."""
-        return self.nonblocking.ask(group, question)
+        return self.nonblocking.ask(group, query)
 
     async def in_every_group(self, lookup: Callable[[Connection], list[_T]]) -> list[_T]:
         """The rows that a lookup finds in the states of all groups."""

@@ -125,7 +125,7 @@ class LfsCommand:
             yield change
 
     @contextlib.asynccontextmanager
-    async def question(self, action: str) -> AsyncIterator[None]:
+    async def audited_read(self, action: str) -> AsyncIterator[None]:
         """Audits the block as a read. In an upload session, only a refusal is recorded."""
         async with self.request_context(action, is_change=self.operation == "upload") as change:
             if change is not None:
@@ -134,7 +134,7 @@ class LfsCommand:
 
     async def _link(self) -> bytes:
         files = self.parts.files
-        async with self.question("lfs_authenticate"):
+        async with self.audited_read("lfs_authenticate"):
             open_it = files.writable if self.operation == "upload" else files.readable
             view = await open_it(self.path)
             resource = Resource(self.path, "" if view is None else view.repository_id)
@@ -202,7 +202,7 @@ class _Transfer:
         if (algorithm := request.arguments.get("hash-algo", "sha256")) != "sha256":
             raise InvalidArgument(f"hash-algo {algorithm[:32]!a} is not supported; use 'sha256'")
         files = [_file(*line.split(" ")[:2]) for line in await self._requests.lines()]
-        async with self._command.question("lfs_batch"):
+        async with self._command.audited_read("lfs_batch"):
             if self._command.operation == "download":
                 # git-lfs would pass over a `noop` in silence, so `get-object` names missing files.
                 await self._files.to_download(self._path, files)
@@ -240,7 +240,7 @@ class _Transfer:
 
     async def _verify(self, request: Request) -> bytes:
         file = _file(request.subject, request.arguments.get("size", ""))
-        async with self._command.question("lfs_batch"):
+        async with self._command.audited_read("lfs_batch"):
             _view, [verdict] = await self._files.to_download(self._path, [file])
             if isinstance(verdict, QuorepoError):
                 raise verdict
@@ -263,7 +263,7 @@ class _Transfer:
 
     async def _list_locks(self, request: Request) -> bytes:
         asked = request.arguments
-        async with self._command.question("lfs_locks"):
+        async with self._command.audited_read("lfs_locks"):
             locks, cursor = await self._locks.page(
                 self._path,
                 path=asked.get("path", ""),

@@ -128,8 +128,8 @@ class FileTexts:
             return kept
         whole = text.lines
         lines = [line[:_LINE_LENGTH_MAX] for line in whole[:_SHOWN_LINES_MAX]]
-        question = Highlight(spot.entry.name.decode(errors="replace"), lines, _CPU_S)
-        answer = await optional_answer(self._history, spot.page.view, question)
+        query = Highlight(spot.entry.name.decode(errors="replace"), lines, _CPU_S)
+        answer = await optional_answer(self._history, spot.page.view, query)
         found = answer[0] if answer else Highlighted()
         marked = found.lines or await self._states.in_thread(lambda: list(map(code_html, lines)))
         ends = list(itertools.accumulate(map(len, marked)))
@@ -146,8 +146,8 @@ class FileTexts:
         excerpts = await self._states.in_thread(lambda: excerpts_of(files))
         if not excerpts or time.monotonic() < (self._paused_until.get(key) or 0):
             return {}
-        question = HighlightExcerpts(list(excerpts.values()), _SHOWN_BYTES_MAX, _CPU_S)
-        if (answer := await optional_answer(self._history, view, question)) is None:
+        query = HighlightExcerpts(list(excerpts.values()), _SHOWN_BYTES_MAX, _CPU_S)
+        if (answer := await optional_answer(self._history, view, query)) is None:
             self._paused_until.keep(key, time.monotonic() + _PAUSE_S, 0)
             return {}
         colours = dict(zip(excerpts, answer[0], strict=False))
@@ -170,8 +170,8 @@ class FileTexts:
         if (rendered := self._documents.get(key)) is None:
             if time.monotonic() < (self._paused_until.get(key) or 0):
                 return None
-            question = RenderMarkdown(text.content, links, _CPU_S)
-            if (answer := await optional_answer(self._history, spot.page.view, question)) is None:
+            query = RenderMarkdown(text.content, links, _CPU_S)
+            if (answer := await optional_answer(self._history, spot.page.view, query)) is None:
                 self._paused_until.keep(key, time.monotonic() + _PAUSE_S, 0)
                 return None
             rendered = answer[0] or ""

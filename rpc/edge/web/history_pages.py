@@ -20,7 +20,7 @@ from quorepo.rpc.edge.web.file_texts import FileTexts
 from quorepo.rpc.edge.web.page import RepositoryPage, Route
 from quorepo.rpc.edge.web.ref_choices import ref_choices
 from quorepo.storage.history.diff_pages import PageOfDiff
-from quorepo.storage.history.history_jobs import Question
+from quorepo.storage.history.history_jobs import Query
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.log_walk import LogQuery
 from quorepo.storage.history.queries import Diverging, Log, MergeBases, Page
@@ -132,20 +132,20 @@ class HistoryPages:
     async def _log(self, page: RepositoryPage, query: LogQuery) -> dict[str, Any]:
         """The values for the macros of `commit_list.html`."""
         number = max(1, page.number("page", 1, _NUMBER_MAX))
-        question = Log(query, (number - 1) * _COMMITS, _COMMITS)
+        job = Log(query, (number - 1) * _COMMITS, _COMMITS)
 
         def finish(history: History, found: Page[bytes]) -> Page[Summary]:
             return Page([summary_of(history, oid) for oid in found.items], found.more)
 
         timeout_s = self._api.read_timeout_s
-        found = await self._history.ask(page.view, Log, lambda _: question, finish, timeout_s)
+        found = await self._history.ask(page.view, Log, lambda _: job, finish, timeout_s)
         return {"commits": found.items, "has_older": found.more, "number": number}
 
     async def _diff(self, page: RepositoryPage, old: bytes, new: bytes) -> dict[str, Any]:
         """The values for `diff.html`. `?file=N` shows more of one file; `?start=N` pages."""
         is_alone = bool(page.param("file"))
         start = page.number("file" if is_alone else "start", 0, _NUMBER_MAX)
-        question = PageOfDiff(
+        job = PageOfDiff(
             old,
             new,
             start,
@@ -154,16 +154,16 @@ class HistoryPages:
             file_lines_max=_ALONE_LINES_MAX if is_alone else _FILE_LINES_MAX,
             diff_file_bytes_max=self._api.diff_file_bytes_max,
         )
-        diff = await self._ask(page, question)
+        diff = await self._ask(page, job)
         colours = await self._texts.colours(page.view, (old, new, start, is_alone), diff.files)
         rows = functools.partial(diff_rows, colours)
         return {"diff": diff, "old": old, "new": new, "is_alone": is_alone, "rows": rows}
 
-    async def _ask(self, page: RepositoryPage, question: Question[_T]) -> _T:
+    async def _ask(self, page: RepositoryPage, job: Query[_T]) -> _T:
         return await self._history.ask(
             page.view,
-            type(question),
-            lambda _: question,
+            type(job),
+            lambda _: job,
             lambda _, answer: answer,
             self._api.read_timeout_s,
         )

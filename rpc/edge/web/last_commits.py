@@ -53,8 +53,8 @@ class LastCommits:
         if kept is not None and not kept[0].pending:
             return kept[1]
         earlier = kept or self._kept.get(latest)
-        question = FolderCommits(spot.commit, folder, names, _SEARCH_S, earlier and earlier[0])
-        if (answer := await optional_answer(self._history, view, question)) is None:
+        query = FolderCommits(spot.commit, folder, names, _SEARCH_S, earlier and earlier[0])
+        if (answer := await optional_answer(self._history, view, query)) is None:
             return kept[1] if kept else {}
         [traced] = answer
         known = {each.oid: each for each in earlier[1].values()} if earlier else {}

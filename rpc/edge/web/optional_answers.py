@@ -9,7 +9,7 @@ from typing import TypeVar
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.errors import QuorepoError, WorkerBug
-from quorepo.storage.history.history_jobs import Question
+from quorepo.storage.history.history_jobs import Query
 from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
@@ -21,17 +21,17 @@ _T = TypeVar("_T")
 
 
 async def optional_answer(
-    history: HistoryReads, view: RepositoryView, question: Question[_T]
+    history: HistoryReads, view: RepositoryView, query: Query[_T]
 ) -> tuple[_T] | None:
     """Returns a worker's answer in a tuple, or logs a failure or timeout and returns None."""
     try:
         async with asyncio.timeout(_WAIT_S):
             return await history.ask(
-                view, type(question), lambda _: question, lambda _, found: (found,), 2 * _WAIT_S
+                view, type(query), lambda _: query, lambda _, found: (found,), 2 * _WAIT_S
             )
     except (TimeoutError, QuorepoError) as error:
         cause = str(error) or f"no answer within {_WAIT_S:g} s"
-        about = fields(part=question.label, repository=view.path, error=cause)
+        about = fields(part=query.label, repository=view.path, error=cause)
         is_ours = isinstance(error, WorkerBug) or getattr(error, "http_status", 0) == 500
         log.log(
             logging.ERROR if is_ours else logging.INFO,

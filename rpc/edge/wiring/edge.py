@@ -95,7 +95,7 @@ class Edge(MaintenanceParts):
             link=link,
             builds=self.builds,
             logins=self.logins,
-            questions=self.questions,
+            queries=self.queries,
             read_slots=self.read_slots,
             reads=self.reads,
             refused_logins=self.refused_logins,

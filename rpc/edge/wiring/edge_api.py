@@ -72,7 +72,7 @@ def _operation_service(parts: MaintenanceParts) -> OperationService:
         commit_keys=parts.commit_keys,
         fsck=parts.fsck,
         push_slots=parts.push_slots,
-        questions=parts.questions,
+        queries=parts.queries,
         reads=parts.reads,
         transactions=parts.transactions,
         workers=parts.workers,

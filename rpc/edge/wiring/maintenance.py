@@ -163,7 +163,7 @@ class MaintenanceParts(Outbound):
             guard=self.guard,
             imports=self.imports,
             peers=self.peers,
-            questions=self.questions,
+            queries=self.queries,
             states=self.states,
             node=config.node,
         )

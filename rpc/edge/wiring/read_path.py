@@ -60,7 +60,7 @@ from quorepo.rpc.edge.reads.fork_walks import ForkWalks
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.loads import Loads
 from quorepo.rpc.edge.reads.past import Past
-from quorepo.rpc.edge.reads.query_workers import Questions
+from quorepo.rpc.edge.reads.query_workers import Queries
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE, States
@@ -208,12 +208,12 @@ class ReadPath:
         self.calls = NodeCalls(calls_max, counts) if front_count else Shares(calls_max)
         Bodies.counts = counts
 
-    def _wire_reads(self, config: NodeConfig, questions: Questions) -> None:
-        self.fork_walks = ForkWalks(questions, self.reads, self.metrics)
+    def _wire_reads(self, config: NodeConfig, queries: Queries) -> None:
+        self.fork_walks = ForkWalks(queries, self.reads, self.metrics)
         self.history = HistoryReads(
             fork_walks=self.fork_walks,
             memory=self.memory,
-            questions=questions,
+            queries=queries,
             reads=self.reads,
             metrics=self.metrics,
             api=config.api,

@@ -24,7 +24,7 @@ from quorepo.rpc.edge.grpc.ref_restore import RefRestores
 from quorepo.rpc.edge.grpc.ref_updates import RefUpdates
 from quorepo.rpc.edge.imports.separate_forks import SeparateForks
 from quorepo.rpc.edge.lfs.transfer_slots import TransferSlots
-from quorepo.rpc.edge.reads.query_workers import QuestionWorkers, slots_of_strangers
+from quorepo.rpc.edge.reads.query_workers import QueryWorkers, anonymous_slots
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.read_slots import ReadSlots
 from quorepo.rpc.edge.request.request_context import cpu_account, user_served
@@ -69,7 +69,7 @@ class WritePath(ReadPath):
         self._wire_limits(config, self.fronts.counts, front_count)
         self._wire_resources(config)
         self._wire_access(config)
-        self._wire_reads(config, self.questions)
+        self._wire_reads(config, self.queries)
         self._wire_fetches(config, self.builds, front_count)
         self._wire_gate(config)
         self._wire_pushes(config)
@@ -104,7 +104,7 @@ class WritePath(ReadPath):
             around=self.loads.held,
             has_spares=count > 1,
         )
-        self.questions = QuestionWorkers(self.workers, count, queue_max, config.limits, on_refusal)
+        self.queries = QueryWorkers(self.workers, count, queue_max, config.limits, on_refusal)
         self.builds = EdgeBuilds(
             cache=self.fetch_cache,
             disk=self.disk,
@@ -114,7 +114,7 @@ class WritePath(ReadPath):
             metrics=self.metrics,
             limits=config.limits,
         )
-        self.read_slots = ReadSlots(config.api.calls_max, slots_of_strangers(count))
+        self.read_slots = ReadSlots(config.api.calls_max, anonymous_slots(count))
         self.transfer_slots = TransferSlots(queue_max, self.metrics)
 
     def _wire_access(self, config: NodeConfig) -> None:

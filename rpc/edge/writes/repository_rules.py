@@ -18,7 +18,7 @@ from quorepo.rpc.edge.access.restrictions import Restrictions, Transfer
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.callbacks.previews import Previews
 from quorepo.rpc.edge.callbacks.records import Callback, callbacks_on
-from quorepo.rpc.edge.callbacks.ref_changes import Callbacks, RefQuestion, first_refusal
+from quorepo.rpc.edge.callbacks.ref_changes import Callbacks, PendingRefChange, first_refusal
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
@@ -112,8 +112,8 @@ class RepositoryRules:
         new = _head_value(change.branch, change.detached_oid)
         refs = {b"HEAD": change.detached_oid or None}
         preview = self._previews.new(view.path, view, view.object_format, refs, head=change.branch)
-        question = RefQuestion(origin, view.repository_id, preview, [(b"HEAD", old, new)])
-        if reason := await self._callbacks.refusal_by(callbacks, question):
+        pending = PendingRefChange(origin, view.repository_id, preview, [(b"HEAD", old, new)])
+        if reason := await self._callbacks.refusal_by(callbacks, pending):
             raise RefsRefused({b"HEAD": reason})
         directory = self._directory
         if (
@@ -328,8 +328,8 @@ class RepositoryRules:
             refs.append((b"HEAD", None, view.row.detached_head.hex()))
         head = only.head if only else b""
         preview = self._previews.new(path, view, view.object_format, left, head=head)
-        question = RefQuestion(origin, None, preview, refs, source=view.path)
-        if reason := await self._callbacks.refusal_by(callbacks, question):
+        pending = PendingRefChange(origin, None, preview, refs, source=view.path)
+        if reason := await self._callbacks.refusal_by(callbacks, pending):
             raise RefsRefused({b"refs/*": reason})
 
     def _callbacks_at_rename(self, source: Resource, new_path: str) -> list[Callback]:

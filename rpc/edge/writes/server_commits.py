@@ -26,7 +26,7 @@ from quorepo.rpc.edge.core_client.batches import beside_the_log
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
-from quorepo.rpc.edge.reads.query_workers import QuestionWorkers, took_too_long
+from quorepo.rpc.edge.reads.query_workers import QueryWorkers, took_too_long
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin
@@ -154,7 +154,7 @@ class Operations:
         commit_keys: CommitKeys,
         fsck: FsckRules,
         push_slots: PushSlots,
-        questions: QuestionWorkers,
+        queries: QueryWorkers,
         reads: Reads,
         transactions: Transactions,
         workers: WorkerPool,
@@ -168,7 +168,7 @@ class Operations:
         self._commit_keys = commit_keys
         self._fsck = fsck
         self._push_slots = push_slots
-        self._questions = questions
+        self._queries = queries
         self._reads = reads
         self._transactions = transactions
         self._workers = workers
@@ -387,7 +387,7 @@ class Operations:
                 api.read_timeout_s, or what the caller's deadline left of it.
         """
         try:
-            async with self._questions.one(view.path) as workers:
+            async with self._queries.one(view.path) as workers:
                 fsck = self._fsck.policy(view.path).overrides
                 job = CheckMerge(operation, self._merge_folder(), texts, fsck)
                 return await workers.run(job, view.describe(), timeout_s)

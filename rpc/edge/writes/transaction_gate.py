@@ -22,7 +22,7 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.ref_rules import RefRule, rules_for
 from quorepo.rpc.edge.callbacks.previews import Previews
 from quorepo.rpc.edge.callbacks.records import Callback, callbacks_on
-from quorepo.rpc.edge.callbacks.ref_changes import Callbacks, RefQuestion
+from quorepo.rpc.edge.callbacks.ref_changes import Callbacks, PendingRefChange
 from quorepo.rpc.edge.core_client.rejections import Reverify
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
@@ -323,7 +323,7 @@ class Gate:
         async with _turn(proposal.walks):
             with Phase("rules"), admitted():
                 forced = await self._rule_checker.forced(view, changes, packs)
-        question = RefQuestion(
+        pending = PendingRefChange(
             proposal.origin,
             proposal.reservation.repository_id,
             self._previews.new(
@@ -333,7 +333,7 @@ class Gate:
             proposal.push_options,
             forced=forced,
         )
-        reason = await self._callbacks.refusal_by(terms.callbacks, question)
+        reason = await self._callbacks.refusal_by(terms.callbacks, pending)
         return dict.fromkeys(new, reason) if reason else {}
 
 

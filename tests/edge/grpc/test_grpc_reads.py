@@ -21,7 +21,7 @@ from support.git import ENVIRONMENT, WorkTree
 from support.grpc_api import Api, Refused, serving_api
 from support.waiting import eventually
 
-from quorepo.storage.history.history_jobs import Question
+from quorepo.storage.history.history_jobs import Query
 from quorepo.storage.workers.jobs import Job
 from quorepo.v1 import (
     blob_pb2,
@@ -500,7 +500,7 @@ def test_a_worker_answers_what_is_too_much_for_the_edge(
     api: Api, work: WorkTree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("quorepo.rpc.edge.reads.history._BUDGET", 0)
-    for question in Question.__subclasses__():
+    for question in Query.__subclasses__():
         monkeypatch.setattr(question, "starts_in", "worker")
     monkeypatch.setattr("quorepo.rpc.edge.reads.history._STREAMED_HERE_BYTES_MAX", 0)
     asked: list[str] = []
@@ -518,7 +518,7 @@ def test_a_worker_answers_what_is_too_much_for_the_edge(
     test_blame_is_gits(api, work)
     test_refs_are_listed_by_what_they_point_to_contain_and_when(api, work)
     assert {"history_answer", "history_stream"} == set(asked)
-    counted_blames = api.under_test.edge.metrics.questions.labels("blame", "worker")
+    counted_blames = api.under_test.edge.metrics.queries.labels("blame", "worker")
     assert counted_blames._value.get() >= 1
     tmp = api.under_test.edge.config.node.data_dir / "tmp"
     assert list(tmp.glob("read-*")) == []

@@ -111,7 +111,7 @@ def test_a_worker_that_finishes_just_before_the_cancel_leaves_no_file(api, monke
     frames = []
     send = Link.send
     monkeypatch.setattr(Link, "send", late)
-    monkeypatch.setattr(api.under_test.edge.questions, "run", run)
+    monkeypatch.setattr(api.under_test.edge.queries, "run", run)
     call = api.repositories.CreateBundle(repository_pb2.CreateBundleRequest(path="a/b"), **OPTIONS)
     assert started.wait(PATIENCE_S)
     call.cancel()

@@ -450,7 +450,7 @@ def test_pointers_are_given_on_request(get):
 
 
 def test_no_archive_is_built_for_head_or_a_known_etag(api, get):
-    built = api.under_test.edge.metrics.questions.labels("archive", "worker")._value
+    built = api.under_test.edge.metrics.queries.labels("archive", "worker")._value
     before, tag = built.get(), get("archive/main.zip", method="HEAD").headers["ETag"]
     assert get("archive/main.zip", headers={"If-None-Match": tag}).status == 304
     assert built.get() == before

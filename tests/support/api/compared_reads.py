@@ -26,10 +26,10 @@ class ComparedReads:
 
     def compare(self, count: int) -> None:
         """Asks `count` times for something."""
-        questions: list[Callable[[str, str], None]] = [
+        queries: list[Callable[[str, str], None]] = [
             self._log, self._tree, self._files, self._patch, self._common, self._blame,
         ]  # fmt: skip
-        for question in self._chance.choices(questions, k=count if self._commits else 0):
+        for question in self._chance.choices(queries, k=count if self._commits else 0):
             self._ask(question, *self._chance.choices(self._commits, k=2))
 
     def _ask(self, question: Callable[[str, str], None], one: str, other: str) -> None:

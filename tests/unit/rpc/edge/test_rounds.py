@@ -11,7 +11,7 @@ from quorepo.rpc.edge.shared_rounds import Rounds
 from quorepo.storage.errors import Unavailable
 
 
-class Questions:
+class Queries:
     """What was asked, each answered when the test says so."""
 
     def __init__(self) -> None:
@@ -32,63 +32,63 @@ async def _settle() -> None:
 
 
 async def test_who_comes_while_a_question_is_open_waits_for_the_next_one() -> None:
-    questions = Questions()
-    rounds = Rounds(questions.ask)
+    queries = Queries()
+    rounds = Rounds(queries.ask)
     first = asyncio.create_task(rounds.ask(1, 30))
     await _settle()
     later = [asyncio.create_task(rounds.ask(number, 30)) for number in range(10)]
     await _settle()
-    assert questions.asked == 1
-    questions.open.pop().set_result(None)
+    assert queries.asked == 1
+    queries.open.pop().set_result(None)
     await first
     await _settle()
     assert not any(task.done() for task in later)
-    assert questions.asked == 2
-    questions.open.pop().set_result(None)
+    assert queries.asked == 2
+    queries.open.pop().set_result(None)
     assert await asyncio.gather(*later) == [-number for number in range(10)]
-    assert questions.asked == 2
+    assert queries.asked == 2
 
 
 async def test_a_failed_question_fails_those_who_shared_it_and_no_others() -> None:
-    questions = Questions()
-    rounds = Rounds(questions.ask)
+    queries = Queries()
+    rounds = Rounds(queries.ask)
     first = asyncio.create_task(rounds.ask(1, 30))
     await _settle()
     second = asyncio.create_task(rounds.ask(1, 30))
     await _settle()
-    questions.open.pop().set_exception(Unavailable("no leader"))
+    queries.open.pop().set_exception(Unavailable("no leader"))
     with pytest.raises(Unavailable, match="no leader"):
         await first
     await _settle()
-    questions.open.pop().set_result(None)
+    queries.open.pop().set_result(None)
     await second
 
 
 async def test_who_gives_up_holds_up_nobody() -> None:
-    questions = Questions()
-    rounds = Rounds(questions.ask)
+    queries = Queries()
+    rounds = Rounds(queries.ask)
     with pytest.raises(TimeoutError):
         await rounds.ask(1, 0.01)
     gone = asyncio.create_task(rounds.ask(1, 30))
     patient = asyncio.create_task(rounds.ask(1, 30))
     await _settle()
     gone.cancel()
-    questions.open.pop().set_result(None)  # nobody waits for this one any more
+    queries.open.pop().set_result(None)  # nobody waits for this one any more
     await _settle()
-    questions.open.pop().set_result(None)
+    queries.open.pop().set_result(None)
     await patient
     assert gone.cancelled()
 
 
 async def test_a_slow_question_does_not_delay_the_next_one() -> None:
-    questions = Questions()
-    rounds = Rounds(questions.ask, overlap_after_s=0.01)
+    queries = Queries()
+    rounds = Rounds(queries.ask, overlap_after_s=0.01)
     first = asyncio.create_task(rounds.ask(1, 30))
     await _settle()
     second = asyncio.create_task(rounds.ask(2, 30))
-    while questions.asked < 2 and not first.done():
+    while queries.asked < 2 and not first.done():
         await asyncio.sleep(0)
-    questions.open[1].set_result(None)
+    queries.open[1].set_result(None)
     assert await second == -2
-    questions.open[0].set_result(None)
+    queries.open[0].set_result(None)
     assert await first == -1

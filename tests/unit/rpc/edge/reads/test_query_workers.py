@@ -9,13 +9,13 @@ from quorepo.rpc.edge.request.rights import ANYONE
 from quorepo.storage.limits import StorageLimits
 
 
-def questions(count):
-    return query_workers.QuestionWorkers(mock.Mock(), count, 64, StorageLimits(), lambda: None)
+def queries(count):
+    return query_workers.QueryWorkers(mock.Mock(), count, 64, StorageLimits(), lambda: None)
 
 
 async def test_strangers_get_a_quarter_of_the_workers_and_a_user_gets_the_rest(monkeypatch):
     monkeypatch.setattr(query_workers, "_PATIENCE_S", 3600)
-    workers, working, end = questions(8), [], asyncio.Event()
+    workers, working, end = queries(8), [], asyncio.Event()
 
     async def ask(user):
         monkeypatch.setattr(query_workers, "user_served", lambda: user)
@@ -37,7 +37,7 @@ async def test_the_cpu_of_a_question_with_a_process_of_its_own_is_counted(monkey
     monkeypatch.setattr(query_workers, "_PATIENCE_S", 0)
     pool = mock.create_autospec(query_workers.WorkerPool)
     monkeypatch.setattr(query_workers, "WorkerPool", pool)
-    workers = questions(2)
+    workers = queries(2)
     async with contextlib.AsyncExitStack() as stack:
         for _ in range(2):
             await stack.enter_async_context(workers.one())
@@ -51,7 +51,7 @@ async def test_slow_questions_about_one_repository_hold_up_no_other_and_no_other
     monkeypatch.setattr(query_workers, "_PATIENCE_S", 0)
     pool = mock.create_autospec(query_workers.WorkerPool)
     monkeypatch.setattr(query_workers, "WorkerPool", pool)
-    workers, working, end = questions(2), [], asyncio.Event()
+    workers, working, end = queries(2), [], asyncio.Event()
 
     async def ask(user, repository):
         monkeypatch.setattr(query_workers, "user_served", lambda: user)
