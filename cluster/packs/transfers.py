@@ -23,7 +23,7 @@ _UNREACHED_LOOKS_MAX = 3
 _NARROW_UNREACHED_LOOKS_MAX = 20
 _QUEUED_FACTOR = 10  # a transfer may be silent this much longer behind others from the same peer
 _SLOW_BYTES_PER_S = 10e6
-_JUDGED_AFTER_S = 1.0
+_MEASURED_AFTER_S = 1.0
 _BLOCKED_S = 2.0  # a large socket buffer takes megabytes at once, and then nothing for seconds
 _WRITE_S_MAX = 0.25  # no more of one write counts, so a paused peer does not pass for a slow link
 
@@ -52,7 +52,7 @@ class Progress:
     @property
     def is_narrow(self) -> bool:
         """Whether several completed writes have shown a narrow link."""
-        return self.writing_s >= max(_JUDGED_AFTER_S, self.sent_bytes / _SLOW_BYTES_PER_S)
+        return self.writing_s >= max(_MEASURED_AFTER_S, self.sent_bytes / _SLOW_BYTES_PER_S)
 
 
 @dataclasses.dataclass(slots=True)

@@ -114,7 +114,7 @@ class KnownDisks:
         self._one_at_a_time: dict[str, asyncio.Lock] = {}
         self._writing = asyncio.Lock()
 
-    async def judge(self, first: peer_pb2.RaftFrame, *, another_is_here: bool) -> Verdict:
+    async def check_boot(self, first: peer_pb2.RaftFrame, *, another_is_here: bool) -> Verdict:
         """Checks a peer's boot record against its known disk, and saves it durably if it passes.
 
         Args:

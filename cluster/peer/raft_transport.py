@@ -375,7 +375,7 @@ class PeerTransport:
         older = self._incoming.get(replica_id)
         here = older is not None and older.boot_nonce != first.boot.nonce
         try:
-            verdict = await self._disks.judge(first, another_is_here=here)
+            verdict = await self._disks.check_boot(first, another_is_here=here)
         except Unavailable as error:
             verdict = Verdict("", str(error))
         if verdict.wrong:

@@ -338,10 +338,10 @@ def _member(node: dict[str, Any], document: dict[str, Any]) -> str:
 
 
 def _warnings(status: Any) -> list[str]:
-    from quorepo.rpc.edge.health.assessment import judge
+    from quorepo.rpc.edge.health.assessment import assess
 
     lines = []
-    for problem in judge(status).problems:
+    for problem in assess(status).problems:
         if problem.severity != "info":
             lines += _wrapped(f"{problem.severity}: {problem.what}")
             lines += _wrapped(f"  next: {problem.next_step}")

@@ -240,7 +240,7 @@ def _replay(rebuilt: Rebuilt, moment: Moment, hint: int) -> None:
     try:
         rebuilt.state.execute("BEGIN")
         if not _apply_log(rebuilt, moment, hint):
-            _judge_end(rebuilt, moment)
+            _verify_end(rebuilt, moment)
         rebuilt.state.execute("COMMIT")
     except FatalError as error:  # fatal for a replica, but this state is only a scratch file
         raise ArchiveUnusable(
@@ -298,7 +298,7 @@ def apply_members(rebuilt: Rebuilt, is_reached: Callable[[], bool]) -> None:
             apply_entries(rebuilt.state, [dataclasses.replace(entry, index=at, data=data)])
 
 
-def _judge_end(rebuilt: Rebuilt, moment: Moment) -> None:
+def _verify_end(rebuilt: Rebuilt, moment: Moment) -> None:
     """Checks against receipts and bases whether the log really ends where the replay did, and
     records the result in `rebuilt`."""
     log, reached = rebuilt.log, rebuilt.position.applied_index

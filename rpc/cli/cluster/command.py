@@ -55,28 +55,28 @@ def health(context: click.Context, /, settings: Settings) -> None:
       quorepo cluster health -o json | jq -r .verdict
     """
     from quorepo.rpc.cli.status import ask_status
-    from quorepo.rpc.edge.health.assessment import judge
+    from quorepo.rpc.edge.health.assessment import assess
 
     status = ask_status(settings)
-    judgement = judge(status)
+    assessment = assess(status)
     document = {
         "cluster_id": status.cluster_id or None,
         "answered_by": status.answered_by,
-        **judgement.document(),
+        **assessment.document(),
     }
 
     def lines() -> None:
-        say(f"{judgement.verdict}: {judgement.meaning} (as {status.answered_by} sees it)")
-        say(f"served now: {judgement.served}")
-        say(f"next failure: {judgement.next_failure}")
-        for problem in judgement.problems:
+        say(f"{assessment.verdict}: {assessment.meaning} (as {status.answered_by} sees it)")
+        say(f"served now: {assessment.served}")
+        say(f"next failure: {assessment.next_failure}")
+        for problem in assessment.problems:
             say(f"{problem.severity}: {problem.what}")
             say(f"  next: {problem.next_step}")
 
     emit(document, settings.output, lines)
     if warning := ca_file_warning(settings, days=365):
         click.echo(f"warning: {warning}", err=True)
-    context.exit(_CODES[judgement.verdict])
+    context.exit(_CODES[assessment.verdict])
 
 
 @command.command("cut-history")

@@ -176,7 +176,7 @@ def _of_the_cluster(bundle: _Bundle, settings: Settings) -> None:
     from google.protobuf.json_format import MessageToDict
 
     from quorepo.rpc.cli.status import ask_status, status_document
-    from quorepo.rpc.edge.health.assessment import judge
+    from quorepo.rpc.edge.health.assessment import assess
     from quorepo.v1 import cluster_pb2
 
     def ask(request: Any) -> dict[str, Any]:
@@ -192,7 +192,7 @@ def _of_the_cluster(bundle: _Bundle, settings: Settings) -> None:
     found = bundle.ask("status.json", status)
     if found is None:
         return
-    bundle.ask("health.json", lambda: judge(answers[0]).document())
+    bundle.ask("health.json", lambda: assess(answers[0]).document())
     bundle.ask("nodes.json", lambda: ask(cluster_pb2.ListNodesRequest()))
     history = cluster_pb2.ListMembershipChangesRequest(limit=_HISTORY)
     bundle.ask("history.json", lambda: ask(history))

@@ -30,7 +30,7 @@ from quorepo.rpc.common.client_tls import client_context, read_ca_file
 from quorepo.rpc.common.loopback import stays_here
 from quorepo.rpc.config.config_types import is_wildcard, split_address
 from quorepo.rpc.edge.access.tls import trusted_by
-from quorepo.rpc.edge.health.assessment import judge
+from quorepo.rpc.edge.health.assessment import assess
 from quorepo.rpc.edge.health.url_probe import answered_marker, is_behind_proxy, probe_url
 from quorepo.rpc.edge.health.url_problems import url_problem
 from quorepo.rpc.node.healthcheck import own_endpoint
@@ -382,12 +382,12 @@ def check_cluster(machine: Machine) -> Iterator[Finding]:
             "check its log, and that it accepts the token",
         )
         return
-    judgement = judge(status)
+    assessment = assess(status)
     yield Finding(
         14,
-        _VERDICTS[judgement.verdict],
-        f"{judgement.verdict}; served now: {judgement.served}",
-        "" if judgement.verdict == "healthy" else "see below",
+        _VERDICTS[assessment.verdict],
+        f"{assessment.verdict}; served now: {assessment.served}",
+        "" if assessment.verdict == "healthy" else "see below",
     )
-    for problem in judgement.problems:
+    for problem in assessment.problems:
         yield Finding(14, _SEVERITIES[problem.severity], problem.what, problem.next_step)

@@ -198,12 +198,12 @@ class AccessChanges:
             # A repeat must not open a repository that was moved away, or closed to its creator,
             # since.
             is_there = self._directory.resource(resource.path) == resource
-            judged = resource
+            checked = resource
             if (is_excluded or is_temporary(resource.path)) and not self._directory.rows(
                 access.grants_on, (identity.account,), (resource.repository_id,)
             ):
-                judged = Resource(resource.path)
-            if not (is_there and self._guard.may(identity, "write", judged)):
+                checked = Resource(resource.path)
+            if not (is_there and self._guard.may(identity, "write", checked)):
                 return
             # Anybody can repeat a request id and get its kept answer.
             if await self._reads.creator(resource.repository_id) == identity.user:

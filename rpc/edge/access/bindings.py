@@ -62,14 +62,14 @@ def bound_limit(directory: Directory, issuer: str, claims: Mapping[str, Any]) ->
     A refusal names claims and never their values, because any stranger has a valid token.
     """
     bindings = directory.remembered(_prepared, directory, issuer)
-    judged = [(bound.unmatched(claims), bound) for bound in bindings]
-    if not judged:
+    compared = [(bound.unmatched(claims), bound) for bound in bindings]
+    if not compared:
         raise Unauthenticated(
             "the token's issuer has no binding, so its tokens grant no access",
             next_step="ask an admin for one: quorepo access issuer bind",
         )
-    parts = tuple(bound.limit for unmatched, bound in judged if not unmatched)
-    missed = [each for each in judged if each[0]]
+    parts = tuple(bound.limit for unmatched, bound in compared if not unmatched)
+    missed = [each for each in compared if each[0]]
     # The nearest binding has the most claims that match, and then the fewest that do not.
     missed.sort(key=lambda each: (len(each[0]) - len(each[1].tests), len(each[0])))
     if not parts:

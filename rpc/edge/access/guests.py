@@ -193,14 +193,14 @@ class _Guest:
         payload, kept_s = dataclasses.asdict(self.credential), callback.remember_s
         try:
             answer = await self._guests.sender.ask(callback, "login", self._path, payload, _Login)
-            self._verdict = self._judged(answer)
+            self._verdict = self._verdict_of(answer)
         except Unavailable as error:
             self._verdict, kept_s = error.with_traceback(None), min(kept_s, _FAILURE_REMEMBERED_S)
         finally:
             self._asking = None
         self._fresh_until = monotonic() + kept_s
 
-    def _judged(self, answer: _Login) -> Identity | QuorepoError:
+    def _verdict_of(self, answer: _Login) -> Identity | QuorepoError:
         if not answer.allow:
             return _unknown(self.credential, answer.message or "")
         given = answer.limit()

@@ -72,7 +72,7 @@ class _NotForwarded(Unauthenticated):
     http_status = 403
 
 
-class _Judged(NamedTuple):
+class _Authenticated(NamedTuple):
     """The cached identity behind a credential. Its validity period is checked at each use."""
 
     identity: Identity
@@ -331,10 +331,12 @@ class Logins:
                 "only the users of auth.tokens_file",
                 next_step="use another node",
             )
-        judged = directory.remembered(self._judge, proof, self.users_file.users)
-        if isinstance(judged, _Refused):
-            raise RefusedToken(judged.message, next_step=judged.next_step, actor=judged.actor)
-        identity, begins_ms, used_ms, created_ms = judged
+        authenticated = directory.remembered(self._authenticate, proof, self.users_file.users)
+        if isinstance(authenticated, _Refused):
+            raise RefusedToken(
+                authenticated.message, next_step=authenticated.next_step, actor=authenticated.actor
+            )
+        identity, begins_ms, used_ms, created_ms = authenticated
         now_ms = directory.now_ms()
         if 0 < identity.expires_ms <= now_ms - overtime_ms:
             raise ExpiredCredential(identity.user, proof)
@@ -350,7 +352,7 @@ class Logins:
             return dataclasses.replace(identity, warning=expiry_warning(proof, identity.expires_ms))
         return identity
 
-    def _judge(self, proof: Proof, file_users: FileUsers) -> _Judged | _Refused:
+    def _authenticate(self, proof: Proof, file_users: FileUsers) -> _Authenticated | _Refused:
         if proof.kind != "signed":
             return self._stored(proof)
         name = issuer_of(proof.value)
@@ -363,12 +365,12 @@ class Logins:
             actor = f"{access_pb2.Issuer.FromString(record).name}:{claims.sub}"
             return _Refused(actor, error.message, error.next_step)
 
-    def _stored(self, proof: Proof, user: str = "") -> _Judged:
+    def _stored(self, proof: Proof, user: str = "") -> _Authenticated:
         """Looks up a credential in the directory. With `user`, a digest's prefix is enough."""
         for row in self._directory.rows(access.usable_credentials, *proof):
             if user in ("", row.user):
                 identity = Identity(row.user, "none", row.user, (), row.expires_ms, True, proof)
-                return _Judged(identity, used_ms=row.used_ms, created_ms=row.created_ms)
+                return _Authenticated(identity, used_ms=row.used_ms, created_ms=row.created_ms)
         raise _unknown(proof.kind)
 
     def _issuer(self, iss: str) -> bytes:
@@ -378,7 +380,7 @@ class Logins:
         record = next(iter(self._directory.rows(access.issuer, iss)), b"")
         return b"" if access_pb2.Issuer.FromString(record).url else record
 
-    def _issued(self, proof: Proof, claims: Issued | Job, key_id: str) -> _Judged:
+    def _issued(self, proof: Proof, claims: Issued | Job, key_id: str) -> _Authenticated:
         issuer = access_pb2.Issuer.FromString(self._issuer(claims.iss))
         actor = f"{issuer.name}:{claims.sub}"
         # In an incident, people paste the name that the audit shows.
@@ -406,7 +408,7 @@ class Logins:
             proof=proof,
         )
         begins_s = max(claims.nbf, claims.iat, claims.exp - issuer.life_max_s)
-        return _Judged(identity, int(begins_s * 1000) - _GRACE_MS)
+        return _Authenticated(identity, int(begins_s * 1000) - _GRACE_MS)
 
     def _is_revoked(self, claims: Issued | Job, issuer: str, sub: str) -> bool:
         rows = self._directory.rows
@@ -428,7 +430,7 @@ class Logins:
     def _minted_claims(self, token: bytes) -> Minted:
         return check_minted(token, tuple(self._directory.rows(access.signing_key)))
 
-    def _minted(self, proof: Proof, file_users: FileUsers) -> _Judged:
+    def _minted(self, proof: Proof, file_users: FileUsers) -> _Authenticated:
         claims = self._minted_claims(proof.value)
         issued_ms = 1000 * (claims.iat or claims.exp - _USUAL_LIFE_S)
         if any(issued_ms > one.to_ms for one in self._directory.rewinds[claims.rewinds :]):
@@ -455,7 +457,7 @@ class Logins:
             proof=proof,
         )
         begins_ms = claims.iat * 1000 - _DAY_MS  # one node's clock may have jumped
-        return _Judged(identity, begins_ms, created_ms=issued_ms)
+        return _Authenticated(identity, begins_ms, created_ms=issued_ms)
 
 
 def _refuse_other_clients(claims: Issued | Job, client_id: str) -> None:

@@ -146,8 +146,8 @@ class Preview:
         if real is not None and real.path == self.path:  # at a new path, all commits are new
             head = before.repository.detached_head
             # A landing is judged against the landings before it, which are not stored yet.
-            judged = {name: real.refs[name] for name in self._refs if name in real.refs}
-            view.refs_before = ({b"HEAD": head} if head else {}) | dict(before.refs) | judged
+            previewed = {name: real.refs[name] for name in self._refs if name in real.refs}
+            view.refs_before = ({b"HEAD": head} if head else {}) | dict(before.refs) | previewed
         return view
 
     def _row(self, before: RepositorySnapshot, detached: bytes | None) -> RepositoryRow:

@@ -43,7 +43,7 @@ _READY_POLL_INTERVAL_S = 0.5
 # (http/http_server.py).
 _TRANSFER_GRACE_S = 10.0
 _UNTIL_STOP_S = 1e6  # a grace that `stop` cuts short
-_UNJUDGED_CALLS = 16
+_UNCHECKED_CALLS = 16
 _GOAWAY_S_FIRST = 5.0  # a balancer has dropped the node by then
 _GOAWAY_S_MAX = 60.0
 
@@ -87,7 +87,7 @@ class GrpcServer:
         self._methods = methods
         # `Methods` shares api.calls_max between users. This bounds the calls that it has not
         # judged yet, or is refusing.
-        self._calls_max = 2 * api.calls_max + api.watchers_max * 5 // 4 + _UNJUDGED_CALLS
+        self._calls_max = 2 * api.calls_max + api.watchers_max * 5 // 4 + _UNCHECKED_CALLS
         self._server = self._new_server()
         self._closing: dict[asyncio.Task[None], grpc.aio.Server] = {}  # until their calls end
         self._kept_clients_at = time.monotonic()

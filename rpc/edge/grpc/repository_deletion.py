@@ -123,7 +123,7 @@ class DeletionCalls:
         view = await self._views.open(context, request.path, common_pb2.Consistency())
         expiry = log_pb2.End()
         if not request.never:
-            expiry = self._expiries.judged(caller(), view.path, request.expires_in_s)
+            expiry = self._expiries.validated(caller(), view.path, request.expires_in_s)
         done = await self._expiries.set(
             origin, view, expiry, time_left_s(context, PROPOSE_TIMEOUT_S)
         )

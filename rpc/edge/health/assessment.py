@@ -93,7 +93,7 @@ _NOT_SERVED = frozenset(
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Judgement:
+class Assessment:
     """The verdict on a cluster's health, with its problems and what each node serves.
 
     `problems` lists the worst problem first. `next_failure` tells the operator in words what would
@@ -131,7 +131,7 @@ class Judgement:
         return "; ".join(text.format(", ".join(nodes)) for text, nodes in alike.items())
 
 
-def judge(status: cluster_pb2.GetStatusResponse) -> Judgement:
+def assess(status: cluster_pb2.GetStatusResponse) -> Assessment:
     """Judges the cluster's health: lists its problems by severity, and what each node serves."""
     offsets_s = clock_offsets_s(status.nodes)
     members = list(filter(is_member, status.nodes))
@@ -174,7 +174,7 @@ def judge(status: cluster_pb2.GetStatusResponse) -> Judgement:
             for one in services
         ]
     refusing = refusing_pushes(status.tier)
-    return Judgement(
+    return Assessment(
         _verdict(problems),
         tuple(_of_a_cluster_given_up(problems, status)),
         tuple(

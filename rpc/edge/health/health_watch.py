@@ -15,7 +15,7 @@ from typing import get_args
 
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.background import BackgroundJob
-from quorepo.rpc.edge.health.assessment import KINDS, Judgement, Verdict, judge
+from quorepo.rpc.edge.health.assessment import KINDS, Assessment, Verdict, assess
 from quorepo.rpc.edge.health.clock_problems import clock_offsets_s, clock_text, is_refused
 from quorepo.rpc.edge.health.cluster_status import ClusterStatus
 from quorepo.rpc.edge.health.readiness import Readiness
@@ -34,7 +34,7 @@ class Look:
     """The result of one check of the cluster's health. `at_s` is its end time in Unix seconds."""
 
     status: cluster_pb2.GetStatusResponse
-    judgement: Judgement
+    assessment: Assessment
     at_s: float
 
 
@@ -73,17 +73,17 @@ class HealthWatch:
     async def look(self) -> Look:
         """Judges the cluster once, for all consumers."""
         status = await self._cluster_status.take()
-        judgement = judge(status)
-        kinds = collections.Counter(problem.kind for problem in judgement.problems)
-        self._count(judgement.verdict, kinds, status.cluster_id)
+        assessment = assess(status)
+        kinds = collections.Counter(problem.kind for problem in assessment.problems)
+        self._count(assessment.verdict, kinds, status.cluster_id)
         self._metrics.backup.status = status.backup
         for field, gauge in self._metrics.tier.items():
             gauge.set(getattr(status.tier, field))
         self._mind_the_clock(status)
-        pushing = {service.node for service in judgement.services if service.pushes}
+        pushing = {service.node for service in assessment.services if service.pushes}
         self._readiness.are_others_better = bool(pushing) and self._node.name not in pushing
-        self._tell(judgement)
-        self._last = Look(status, judgement, time.time())
+        self._tell(assessment)
+        self._last = Look(status, assessment, time.time())
         return self._last
 
     def _count(self, verdict: Verdict, kinds: Mapping[str, int], cluster_id: str) -> None:
@@ -108,10 +108,10 @@ class HealthWatch:
             f"the clock of this node is {clock_text(offset_s)}" if is_refused(offset_s) else ""
         )
 
-    def _tell(self, judgement: Judgement) -> None:
+    def _tell(self, assessment: Assessment) -> None:
         """Logs a change once it has lasted for two checks, so that an election causes no line."""
-        serious = [p for p in judgement.problems if p.severity != "info"]
-        summary = (judgement.verdict, [(p.kind, p.severity) for p in serious])
+        serious = [p for p in assessment.problems if p.severity != "info"]
+        summary = (assessment.verdict, [(p.kind, p.severity) for p in serious])
         before, self._seen = self._seen, summary
         if summary == self._logged or summary != before:
             return
@@ -120,9 +120,9 @@ class HealthWatch:
             logging.WARNING if serious else logging.INFO,
             "cluster health",
             extra=fields(
-                verdict=judgement.verdict,
-                served=judgement.served,
-                next_failure=judgement.next_failure,
+                verdict=assessment.verdict,
+                served=assessment.served,
+                next_failure=assessment.next_failure,
                 problems="; ".join(problem.what for problem in serious),
             ),
         )

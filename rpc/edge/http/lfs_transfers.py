@@ -118,8 +118,8 @@ class LfsTransfers:
                 request[RECORD].is_read = True
             checked = _checked(batch)
             files = [file for file in checked if isinstance(file, LfsFile)]
-            judge = self.files.to_upload if is_upload else self.files.to_download
-            view, verdicts = await judge(path, files)
+            check_batch = self.files.to_upload if is_upload else self.files.to_download
+            view, verdicts = await check_batch(path, files)
             ticket = None
             # A token would hold the forge's credential, so git-lfs must send that again.
             if view is not None and True in verdicts and not identity.by_forge:

@@ -156,9 +156,7 @@ class LfsFiles:
                 [verdict] = await self.verdicts(path, view, [file])
                 if isinstance(verdict, QuorepoError):
                     raise verdict
-            await self._add(
-                view, file, self._judged_at_the_end(view, file, incoming), caller().user
-            )
+            await self._add(view, file, self._rechecked_at_end(view, file, incoming), caller().user)
 
     async def store(
         self, view: RepositoryView, file: LfsFile, incoming: Incoming, actor: str
@@ -176,7 +174,7 @@ class LfsFiles:
         """Uploads bytes that this node has already. Raises as `receive`."""
         self._check_open(view.path, view)
         incoming = Incoming(pieces, self.limits.request_idle_s)
-        await self._add(view, file, self._judged_at_the_end(view, file, incoming), caller().user)
+        await self._add(view, file, self._rechecked_at_end(view, file, incoming), caller().user)
 
     async def _add(
         self, view: RepositoryView, file: LfsFile, pieces: AsyncIterator[bytes], actor: str
@@ -188,7 +186,7 @@ class LfsFiles:
         with Phase("store"):
             await self.lfs_uploads.add(view.group, view.repository_id, *file, pieces, origin)
 
-    async def _judged_at_the_end(
+    async def _rechecked_at_end(
         self, view: RepositoryView, file: LfsFile, incoming: Incoming
     ) -> AsyncIterator[bytes]:
         """Yields an upload's bytes, then checks right and quota again on the current path.

@@ -285,8 +285,8 @@ def _plan(
         members = members_of(status, group)
         after = change(members)
         plan.groups.append(_group_plan(action, group.group, members, after))
-        _judge(plan, plan.groups[-1], action)
-        _judge_lag(plan, group.group, members, after)
+        _assess(plan, plan.groups[-1], action)
+        _assess_lag(plan, group.group, members, after)
     return plan
 
 
@@ -325,7 +325,7 @@ def _spare(members: Sequence[MemberOf]) -> int:
     return sum(m.reachable and not m.lags for m in voters) - (len(voters) // 2 + 1)
 
 
-def _judge_lag(
+def _assess_lag(
     plan: cluster_pb2.MembershipPlan,
     group: int,
     before: Sequence[MemberOf],
@@ -349,7 +349,7 @@ def _lost(before: Sequence[MemberOf], after: Sequence[MemberOf]) -> frozenset[by
     return frozenset(digest for digest in named if all(digest in m.missing for m in full))
 
 
-def _judge(plan: cluster_pb2.MembershipPlan, group: cluster_pb2.GroupPlan, action: str) -> None:
+def _assess(plan: cluster_pb2.MembershipPlan, group: cluster_pb2.GroupPlan, action: str) -> None:
     before, after, number = group.before, group.after, group.group
     if before.tolerates < 0:
         plan.impossible.append(

@@ -156,8 +156,8 @@ def note_repository(path: str, repository_id: str, counter: int | None = None) -
         ctx.counters.setdefault(repository_id, counter)
     ctx.name_repository(path)
     if path in ctx.allowed:
-        for action, judged_id in ctx.allowed[path].items():
-            if judged_id != repository_id:
+        for action, authorized_id in ctx.allowed[path].items():
+            if authorized_id != repository_id:
                 ctx.require(action, Resource(path, repository_id))
                 ctx.allowed[path][action] = repository_id
             elif action == "read" and is_first_use and not ctx.has_proposed:

@@ -55,7 +55,7 @@ class Incoming:
         self.received_bytes = 0
         self._bytes_per_s_min = 0
         self._waited_s = 0.0  # for the client, since its pace was judged last
-        self._judged_bytes = 0  # that had been received then
+        self._checked_bytes = 0  # that had been received then
 
     def expect(self, bytes_per_s_min: int) -> None:
         """Enforces a minimum upload rate from now on: `limits.request_bytes_per_s_min`.
@@ -64,7 +64,7 @@ class Incoming:
         have to compute before it sends.
         """
         self._bytes_per_s_min = bytes_per_s_min
-        self._waited_s, self._judged_bytes = -self._idle_timeout_s, self.received_bytes
+        self._waited_s, self._checked_bytes = -self._idle_timeout_s, self.received_bytes
 
     async def read(self) -> bytes:
         """The next piece; b"" at the end.
@@ -83,7 +83,7 @@ class Incoming:
             self.received_bytes += len(piece)
             self._on_bytes(len(piece))
             if self._waited_s >= self._idle_timeout_s:
-                self._judge()
+                self._check_pace()
         return piece
 
     async def wait(self) -> None:
@@ -96,8 +96,8 @@ class Incoming:
             self._on_bytes(len(piece))
             self.push_back(piece)
 
-    def _judge(self) -> None:
-        pace = (self.received_bytes - self._judged_bytes) / self._waited_s
+    def _check_pace(self) -> None:
+        pace = (self.received_bytes - self._checked_bytes) / self._waited_s
         if pace < self._bytes_per_s_min:
             key = "limits.request_bytes_per_s_min"
             raise LimitExceeded(
@@ -106,7 +106,7 @@ class Incoming:
                 limit=key,
                 next_step=f"try again on a faster connection, or ask the operator to lower {key}",
             )
-        self._waited_s, self._judged_bytes = 0.0, self.received_bytes
+        self._waited_s, self._checked_bytes = 0.0, self.received_bytes
 
     async def _next(self) -> bytes:
         began = monotonic()

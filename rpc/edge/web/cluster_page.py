@@ -49,7 +49,7 @@ class ClusterPage:
         response = await page.render(
             "cluster.html",
             cluster=look.status,
-            judgement=look.judgement,
+            assessment=look.assessment,
             at_s=look.at_s,
             nodes=drawn_nodes(look),
             timeline=timeline(look),

@@ -54,7 +54,7 @@ class Timeline:
 
 def drawn_nodes(look: Look) -> list[DrawnNode]:
     """Returns the nodes to draw, in the order of their names."""
-    services = {service.node: service for service in look.judgement.services}
+    services = {service.node: service for service in look.assessment.services}
     return [
         DrawnNode(
             node,

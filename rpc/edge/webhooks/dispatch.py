@@ -85,7 +85,7 @@ class Dispatch:
         self._origins = origins
         self._node = node
         self._users_file = users_file
-        self._judged = -_HEALTH_S
+        self._health_checked_at = -_HEALTH_S
         self.stuck: list[str] = []  # by the saved states, so every node names the same webhooks
 
     def job(self) -> BackgroundJob:
@@ -107,11 +107,11 @@ class Dispatch:
 
     async def _should_deliver(self) -> bool:
         directory = self._directory
-        if time.monotonic() - self._judged >= _HEALTH_S:
+        if time.monotonic() - self._health_checked_at >= _HEALTH_S:
             stuck = await directory.many_rows(records.stuck, directory.now_ms())
             if more := stuck[_STUCK_NAMED:]:
                 stuck[_STUCK_NAMED:] = [f"{len(more)} more"]
-            self.stuck, self._judged = stuck, time.monotonic()
+            self.stuck, self._health_checked_at = stuck, time.monotonic()
         if not await leads(self._core, GROUP_DIRECTORY):
             return False
         await self._states.confirm(2 * _LEAD_S)  # fails on a leader that is cut off

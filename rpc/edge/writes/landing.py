@@ -142,7 +142,7 @@ class _Waiting:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class _Judged:
+class _Checked:
     """A push's transaction that has passed all checks, and is ready to be proposed."""
 
     proposal: Proposal
@@ -151,7 +151,7 @@ class _Judged:
 
 
 # What a push gets if all pushes before it land. None: another round.
-_Step = _Judged | Receipt | Exception | None
+_Step = _Checked | Receipt | Exception | None
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -298,7 +298,7 @@ class Landings:
             if not batch[1:]:
                 batch[0].settle(error)
             return
-        steps = await self._judge_all(view, branch, batch, chain) if chain else []
+        steps = await self._check_all(view, branch, batch, chain) if chain else []
         turns.round_s = time.monotonic() - started
         await self._commit(view, list(zip(batch, steps, strict=False)), turns)
 
@@ -361,7 +361,7 @@ class Landings:
             found = self._pruned[key] = frozenset(oid for oid in left if oid not in view.packs)
         return found
 
-    async def _judge_all(
+    async def _check_all(
         self,
         view: RepositoryView,
         branch: bytes,
@@ -392,7 +392,7 @@ class Landings:
                 [RefChange(branch, made.tip, made.onto)], False, one.push_options, False, "", None,
                 ahead=tuple(ahead),
             )  # fmt: skip
-            pending.append(one.run(self._judge(one, proposal, made)))
+            pending.append(one.run(self._check(one, proposal, made)))
             ahead += packs
         started = time.monotonic()
         # Also those behind a refusal: a callback may be reading its preview.
@@ -400,21 +400,21 @@ class Landings:
         steps: list[_Step] = []
         for step in pending:
             steps.append(step.result() if isinstance(step, asyncio.Task) else step)
-            if isinstance(step, asyncio.Task) and not isinstance(steps[-1], _Judged):
+            if isinstance(step, asyncio.Task) and not isinstance(steps[-1], _Checked):
                 break
         if time.monotonic() - started > PATIENCE_S:  # a right or a rule may have changed meanwhile
             for position, (one, step) in enumerate(zip(batch, steps, strict=False)):
-                if isinstance(step, _Judged) and not await one.run(self._still_holds(step)):
+                if isinstance(step, _Checked) and not await one.run(self._still_holds(step)):
                     return steps[:position]
         return steps
 
-    async def _judge(self, one: _Waiting, proposal: Proposal, made: Landed) -> _Step:
+    async def _check(self, one: _Waiting, proposal: Proposal, made: Landed) -> _Step:
         view, packs = proposal.verified.target.view, proposal.verified.packs
         assert view is not None
         try:
             for pack in beside_the_log(packs):
                 await self.transactions.replicate(proposal.reservation, pack)
-            verdict = await self.gate.judge(proposal)
+            verdict = await self.gate.check(proposal)
             if verdict.refused:
                 attempt = one.attempt
                 await self._recall(one, view)  # the same request may run through another node
@@ -429,18 +429,18 @@ class Landings:
         command.transaction.landing.SetInParent()
         for pushed, landed in made.commits:
             command.transaction.landing.commits.add(pushed_oid=pushed, landed_oid=landed)
-        return _Judged(proposal, verdict, command)
+        return _Checked(proposal, verdict, command)
 
-    async def _still_holds(self, judged: _Judged) -> bool:
+    async def _still_holds(self, checked: _Checked) -> bool:
         try:
-            return await self.gate.still_holds(judged.proposal, judged.verdict)
+            return await self.gate.still_holds(checked.proposal, checked.verdict)
         except Rejected:  # the next round tells the pusher
             return False
 
     async def _commit(
         self, view: RepositoryView, steps: Sequence[tuple[_Waiting, _Step]], turns: Turns
     ) -> None:
-        commands = [step.command for _, step in steps if isinstance(step, _Judged)]
+        commands = [step.command for _, step in steps if isinstance(step, _Checked)]
         results: list[log_pb2.Result] = []
         if commands:
             commands[0].transaction.landing.MergeFrom(turns.claim())
@@ -451,13 +451,13 @@ class Landings:
             except Exception as error:  # noqa: BLE001 - it belongs to the entry's pushers
                 is_certain = isinstance(error, Rejected | OutcomeUnknown)
                 failure = error if is_certain else OutcomeUnknown(f"the proposal failed: {error!r}")
-                for one in [one for one, step in steps if isinstance(step, _Judged)][:count]:
+                for one in [one for one, step in steps if isinstance(step, _Checked)][:count]:
                     one.settle(failure)
                 return
             results = list(result.shared_entry.results) or [result]
         is_unbroken, verdicts, revision = True, iter(results), view.revision
         for one, step in steps:
-            if isinstance(step, _Judged):
+            if isinstance(step, _Checked):
                 if (verdict := next(verdicts, None)) is None:
                     break
                 one.take(verdict)

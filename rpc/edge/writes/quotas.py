@@ -154,7 +154,7 @@ class Quotas:
         ended = {w for w in writers if w.task.done() and w.ctx not in self._guard.contexts}
         await self._reads.states.confirm()
 
-        def judge(
+        def find_refusals(
             tallies: FolderTallies, portions: Iterable[Mapping[bytes, int]]
         ) -> list[QuotaExceeded | None]:
             held = {folder: self._release(tallies, folder, ended) for folder in folders}
@@ -170,11 +170,11 @@ class Quotas:
             together = {digest: size for files in portions for digest, size in files.items()}
 
             def fits() -> bool:
-                return not (bounds.incomplete(folders) or any(judge(bounds, [together])))
+                return not (bounds.incomplete(folders) or any(find_refusals(bounds, [together])))
 
             if await self._locked(lambda d, s: bounds.update(d, s, folders), lambda _: fits()):
                 return [None] * len(portions)
-        found = await self._with_tallies(folders, lambda: judge(self._tallies, portions))
+        found = await self._with_tallies(folders, lambda: find_refusals(self._tallies, portions))
         for refusal in filter(None, found):
             check = "total_bytes" if refusal.excess_bytes else "repositories"
             self._metrics.rule_refusals.labels(check).inc()

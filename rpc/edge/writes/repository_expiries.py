@@ -32,7 +32,7 @@ class RepositoryExpiries:
     repository_rules: RepositoryRules
 
     def for_new(self, identity: Identity, path: str, in_s: float) -> log_pb2.End:
-        """Returns the expiry for a repository that is about to be made. Raises as `judged`."""
+        """Returns the expiry for a repository that is about to be made. Raises as `validated`."""
         becomes_admin = identity.is_replicated and not identity.limits
         if not (becomes_admin or self.guard.may(identity, "delete", Resource(path))):
             raise PermissionDenied(
@@ -40,9 +40,9 @@ class RepositoryExpiries:
                 "nothing was made",
                 next_step="use a token that may delete there",
             )
-        return self.judged(identity, path, in_s)
+        return self.validated(identity, path, in_s)
 
-    def judged(self, identity: Identity, path: str, in_s: float) -> log_pb2.End:
+    def validated(self, identity: Identity, path: str, in_s: float) -> log_pb2.End:
         """Returns the validated expiry, for a caller that has the right to delete.
 
         Raises: InvalidArgument, PermissionDenied.

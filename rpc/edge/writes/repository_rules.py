@@ -79,8 +79,8 @@ class RepositoryRules:
 
         for rule in rules:
             # A detached HEAD is what clones check out, and no transaction has judged its commit.
-            judges_commits = rule.no_force or rule.max_file_bytes or rule.require_signatures
-            may_point = not (command.detached_oid and judges_commits)
+            checks_commits = rule.no_force or rule.max_file_bytes or rule.require_signatures
+            may_point = not (command.detached_oid and checks_commits)
             if rule.may_push and may_point:
                 continue
             if command.any_old:
@@ -190,8 +190,8 @@ class RepositoryRules:
                 )
             counter = await self._check_arrival(origin, view, new_path, is_fork=True, only=only)
             chosen = only.message() if only else None
-            judged = log_pb2.ForkRepository(judged_counter=counter, only=chosen)
-            return lambda command: command.MergeFrom(judged)
+            checked = log_pb2.ForkRepository(judged_counter=counter, only=chosen)
+            return lambda command: command.MergeFrom(checked)
         except (RefsRefused, NotFound) as error:
             refusal = error
         taken = await self._reads.find(new_path, consistency="local")

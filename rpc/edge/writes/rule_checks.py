@@ -53,7 +53,7 @@ class RefsRefused(PermissionDenied):
         self.reasons = reasons
 
 
-def is_judged_by_name(change: RefChange) -> bool:
+def needs_name_check(change: RefChange) -> bool:
     """Returns whether a change needs `by_names`: it may create a ref, or is in refs/replace/.
 
     There a rule can refuse a ref that it does not match.

@@ -39,7 +39,7 @@ from quorepo.rpc.edge.writes.reservations import Reservation
 from quorepo.rpc.edge.writes.rule_checks import (
     RefsRefused,
     RuleChecker,
-    is_judged_by_name,
+    needs_name_check,
 )
 from quorepo.rpc.edge.writes.verification import Verified
 from quorepo.storage.errors import RepositoryNotFound, Unavailable
@@ -86,7 +86,7 @@ class Terms:
         """Whether a rule, callback, quota or LFS check could refuse one of the changes."""
         if (self.uses_lfs or self.quotas) and any(change.new for change in changes):
             return True
-        if any(rule.protects for rule in self.rules) and any(map(is_judged_by_name, changes)):
+        if any(rule.protects for rule in self.rules) and any(map(needs_name_check, changes)):
             return True
         return bool(self.rules or self.callbacks) and any(self.concern(c.name) for c in changes)
 
@@ -130,7 +130,7 @@ class Gate:
         self._reads = reads
         self._rule_checker = rule_checker
 
-    async def judge(self, proposal: Proposal) -> Verdict:
+    async def check(self, proposal: Proposal) -> Verdict:
         """Checks a transaction. The caller must propose without waiting for anything else.
 
         Raises:
@@ -166,7 +166,7 @@ class Gate:
         raise Unavailable("the rules change faster than they are checked", next_step="try again")
 
     async def still_holds(self, proposal: Proposal, verdict: Verdict) -> bool:
-        """Returns whether a verdict is still valid, for a caller that had to wait after `judge`.
+        """Returns whether a verdict is still valid, for a caller that had to wait after `check`.
 
         Raises what `RequestContext.require` raises.
         """
@@ -256,7 +256,7 @@ class Gate:
         )
         if checks.is_full or (size and _is_mostly_bases(view)):
             self._rule_checker.note_full(view)
-        if by_name := [change for change in proposal.changes if is_judged_by_name(change)]:
+        if by_name := [change for change in proposal.changes if needs_name_check(change)]:
             refs, head = (view.refs, view.head) if view else ({}, b"")
             is_new = _is_first(proposal, view)
             await self._reads.states.in_thread(

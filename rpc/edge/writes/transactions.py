@@ -199,7 +199,7 @@ class Transactions:
             LimitExceeded: too many changes for one log entry, for any caller.
             NotFound: the repository was deleted in between.
             AlreadyExists: `must_create`, and another request has made it.
-            Unavailable, and what `Gate.judge` raises: certainly not applied.
+            Unavailable, and what `Gate.check` raises: certainly not applied.
             OutcomeUnknown: it may be applied, now or later.
         """
         self._entry_limit.check_count(len(changes), "ref changes in one transaction")
@@ -271,7 +271,7 @@ class Transactions:
         reservation, changes, origin = proposal.reservation, proposal.changes, proposal.origin
         ends = time.monotonic() + timeout_s
         for attempt in itertools.count(1):
-            verdict = await self._gate.judge(proposal)
+            verdict = await self._gate.check(proposal)
             command = transaction_command(proposal, verdict)
             command.transaction.MergeFrom(extras)
             with Phase("commit"):
@@ -313,10 +313,10 @@ def refusal_reasons(
     result: log_pb2.TransactionResult, changes: Sequence[RefChange], object_format: ObjectFormat
 ) -> dict[int, str]:
     """Apply's refusals by position of the change, in the words that a git client is shown."""
-    judged = enumerate(zip(changes, result.refs, strict=True))
+    results = enumerate(zip(changes, result.refs, strict=True))
     return {
         position: refusal_reason(change, ref, object_format)
-        for position, (change, ref) in judged
+        for position, (change, ref) in results
         if ref.status != log_pb2.REF_STATUS_OK
     }
 

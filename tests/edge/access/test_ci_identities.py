@@ -30,7 +30,7 @@ from quorepo.cluster.peer.authority import issue_listener_certificate
 from quorepo.internal.v1.core_pb2 import CoreStatus
 from quorepo.rpc.edge.access import bindings, issuer_keys, owner_claims
 from quorepo.rpc.edge.grpc.commit_service import ANSWER_BYTES_MAX
-from quorepo.rpc.edge.health.assessment import judge
+from quorepo.rpc.edge.health.assessment import assess
 from quorepo.storage.errors import InvalidArgument
 from quorepo.v1 import access_pb2, cluster_pb2, event_pb2, repository_pb2
 
@@ -341,7 +341,7 @@ def test_a_broken_issuer_deletes_no_key(api, ci, app, monkeypatch):
     edge, status = api.under_test.edge, cluster_pb2.GetStatusResponse()
     status.nodes.add(name=edge.config.node.name, reachable=True, member="voter")
     edge.node_reports.add_reports(status.nodes, CoreStatus())
-    assert "issuer_keys_old" in {problem.kind for problem in judge(status).problems}
+    assert "issuer_keys_old" in {problem.kind for problem in assess(status).problems}
     ci.documents["/jwks"] = good
     refresh(api)
     assert ci.name not in keys.failing()

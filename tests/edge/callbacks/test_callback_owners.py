@@ -12,7 +12,7 @@ from quorepo import errors
 from quorepo.internal.v1.access_pb2 import ChangeAccess
 from quorepo.rpc.edge.access.narrowed_records import narrowed_callback
 from quorepo.rpc.edge.callbacks.records import callbacks_on, record_of
-from quorepo.rpc.edge.health.assessment import judge
+from quorepo.rpc.edge.health.assessment import assess
 from quorepo.v1 import callback_pb2
 from quorepo.v1.cluster_pb2 import GetStatusRequest
 
@@ -85,7 +85,9 @@ def test_a_groups_demotion_names_what_stops_and_health_counts_it(
         api.under_test.do(edge.owners.job().step())
         status = admin.call(GetStatusRequest(this_node_only=True))
         stopped = sum(node.stopped_callbacks for node in status.nodes)
-        assert ("callback_stopped" in {one.kind for one in judge(status).problems}) == bool(stopped)
+        assert ("callback_stopped" in {one.kind for one in assess(status).problems}) == bool(
+            stopped
+        )
         return stopped
 
     group = f"@{lead.user}"

@@ -91,13 +91,13 @@ def before_proposal(api, monkeypatch):
     """Runs an action once, between the next plan and its proposal."""
 
     def arm(action):
-        async def judge(gate, proposal):
-            monkeypatch.setattr(Gate, "judge", real)
+        async def check(gate, proposal):
+            monkeypatch.setattr(Gate, "check", real)
             await api.under_test.loop.run_in_executor(None, action)
             return await real(gate, proposal)
 
-        real = Gate.judge
-        monkeypatch.setattr(Gate, "judge", judge)
+        real = Gate.check
+        monkeypatch.setattr(Gate, "check", check)
 
     return arm
 

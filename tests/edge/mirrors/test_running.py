@@ -19,7 +19,7 @@ import quorepo
 from quorepo import errors
 from quorepo.internal.v1 import core_pb2
 from quorepo.internal.v1.core_pb2 import CoreCondition
-from quorepo.rpc.edge.health.assessment import judge
+from quorepo.rpc.edge.health.assessment import assess
 from quorepo.rpc.edge.imports import fetching
 from quorepo.rpc.edge.mirrors import runner
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY
@@ -40,7 +40,7 @@ def cli(endpoint, tmp_path):
 
 def finding(api, token=TOKEN):
     status = api.call(ClusterServiceStub(api.channel).GetStatus, GetStatusRequest(), token)
-    return "".join(one.what for one in judge(status).problems if one.kind == "mirror_stuck")
+    return "".join(one.what for one in assess(status).problems if one.kind == "mirror_stuck")
 
 
 def stored(api, text):

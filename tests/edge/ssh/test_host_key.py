@@ -25,7 +25,7 @@ from quorepo.cluster.peer.certificates import (
 )
 from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.config.sections import SshSection
-from quorepo.rpc.edge.health.assessment import judge
+from quorepo.rpc.edge.health.assessment import assess
 from quorepo.rpc.edge.ssh.algorithms import offered_algorithms
 from quorepo.rpc.edge.ssh.credentials import host_keys
 from quorepo.rpc.node.file_checks import file_warnings
@@ -134,7 +134,7 @@ def test_health_compares_what_nodes_offer(tmp_path: Path) -> None:
         status = cluster_pb2.GetStatusResponse(nodes=[{"name": "n1"}, {"name": "n2"}])
         views = [{"node": "n2", "access": report}]
         nodes[node].add_reports(status.nodes, core_pb2.CoreStatus(views=views))
-        return {one.kind: one.severity for one in judge(status).problems if "differ" in one.kind}
+        return {one.kind: one.severity for one in assess(status).problems if "differ" in one.kind}
 
     reports = {name: node._own_report() for name, node in nodes.items()}
     note = {"ssh_algorithms_differ": "info"}

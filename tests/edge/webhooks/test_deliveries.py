@@ -31,7 +31,7 @@ from quorepo.rpc.cli import mirror, webhook
 from quorepo.rpc.cli.access.callback import read_secret
 from quorepo.rpc.cli.repo import import_export
 from quorepo.rpc.edge.grpc.webhook_service import WebhookService
-from quorepo.rpc.edge.health.assessment import judge
+from quorepo.rpc.edge.health.assessment import assess
 from quorepo.rpc.edge.webhooks import deliverer, dispatch, outbox, records, slots
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.types import RefUpdate
@@ -333,13 +333,13 @@ def test_a_webhook_stops_with_its_owners_right(api, client, endpoint, team, rece
     edge, status = api.under_test.edge, GetStatusResponse()
     status.nodes.add(name=edge.config.node.name, reachable=True, member="voter")
     edge.node_reports.add_reports(status.nodes, CoreStatus())
-    assert "webhook_stuck" in {problem.kind for problem in judge(status).problems}
+    assert "webhook_stuck" in {problem.kind for problem in assess(status).problems}
     assert team not in str(status)  # the cluster page shows this one
     assert added.id in finding
     assert "is no longer an admin" in finding
     for token, is_told in ((TOKEN, True), (add_user(api, "read", "/").token, False)):
         status = api.call(ClusterServiceStub(api.channel).GetStatus, GetStatusRequest(), token)
-        [told] = [one.what for one in judge(status).problems if one.kind == "webhook_stuck"]
+        [told] = [one.what for one in assess(status).problems if one.kind == "webhook_stuck"]
         assert [word in told for word in (added.id, added.owner, team)] == [is_told] * 3
     assert not receiver.requests
     taken_over = client.webhooks.add(f"{team}/", receiver.url, secret=SECRET, replaces=added.id)

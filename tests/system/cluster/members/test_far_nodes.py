@@ -9,7 +9,7 @@ from support.git import WorkTree
 from support.nodes.sites import CALM, cluster_at_sites
 from support.waiting import eventually
 
-from quorepo.rpc.edge.health.assessment import judge
+from quorepo.rpc.edge.health.assessment import assess
 from quorepo.rpc.edge.health.slowness import round_trips
 from quorepo.v1 import cluster_pb2
 
@@ -22,7 +22,7 @@ def status(sites, name):
 
 def wait_for_problems(sites, name, *kinds):
     def found():
-        problems = judge(status(sites, name)).problems
+        problems = assess(status(sites, name)).problems
         assert {problem.kind for problem in problems} == set(kinds), problems
         return str(problems)
 
@@ -105,11 +105,11 @@ def test_the_tools_tell_the_truth_when_the_leader_dies_during_a_slow_copy(tmp_pa
         work.commit("large", {"noise": os.urandom(50_000_000)})
         sites.link("n1 n2 | n3", rtt_s=0.01, mbit=2, queue_s=0.03)
         sites.git("-C", str(work.path), "push", sites.url("n1", "app"), "main")
-        eventually(lambda: "if n1 or n2 fails" in judge(status(sites, "n1")).next_failure)
+        eventually(lambda: "if n1 or n2 fails" in assess(status(sites, "n1")).next_failure)
         assert "n3 is behind" in sites.cli("n1", "node", "drain", "n1", "--dry-run").stderr
 
         sites.kill("n1")
-        eventually(lambda: judge(status(sites, "n2")).problems[0].kind == "majority_behind")
+        eventually(lambda: assess(status(sites, "n2")).problems[0].kind == "majority_behind")
         for name in ("n2", "n3"):
             refused = sites.git("ls-remote", sites.url(name, "quiet"), check=False)
             assert "the leader waits for a voter that is still copying" in refused.stderr

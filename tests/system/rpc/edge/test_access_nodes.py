@@ -30,7 +30,7 @@ from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.reader import StateReader
 from quorepo.rpc.common.tokens import token_digest
 from quorepo.rpc.edge.access.users_file import load_users
-from quorepo.rpc.edge.health.assessment import judge
+from quorepo.rpc.edge.health.assessment import assess
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.v1 import event_pb2, event_pb2_grpc
 
@@ -70,7 +70,7 @@ def status(demo, node):
 
 
 def problems(demo, node):
-    return {problem.kind: problem.what for problem in judge(status(demo, node)).problems}
+    return {problem.kind: problem.what for problem in assess(status(demo, node)).problems}
 
 
 def wait_for_problems(demo, node, *kinds):

@@ -58,7 +58,7 @@ class Peer:
         record = boot.message()
         record.groups.add(group=1, term=term, last_index=last)
         first = peer_pb2.RaftFrame(from_replica=REPLICA, from_address=address, boot=record)
-        verdict = await self.disks.judge(first, another_is_here=here)
+        verdict = await self.disks.check_boot(first, another_is_here=here)
         assert verdict.passes_soon == verdict.problem.endswith("; try again")  # 0.6.0 goes by that
         return verdict.wrong or ("later" if verdict.problem else "")
 

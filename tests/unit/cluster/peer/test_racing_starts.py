@@ -75,11 +75,11 @@ async def test_a_start_is_not_heard_when_a_later_one_was_let_in_during_its_hello
     inbox = Inbox()
     transport.start(inbox)
     earlier, later = next_start(tmp_path), next_start(tmp_path)
-    stream: Any = Stream(earlier, lambda: disks.judge(later, another_is_here=False))
+    stream: Any = Stream(earlier, lambda: disks.check_boot(later, another_is_here=False))
     with pytest.raises(Refused, match="UNAVAILABLE: a newer process of this replica has connected"):
         await transport.serve(stream, "n2")
     assert inbox.received == []
-    stream = Stream(later, lambda: disks.judge(later, another_is_here=False))
+    stream = Stream(later, lambda: disks.check_boot(later, another_is_here=False))
     await transport.serve(stream, "n2")
     assert inbox.received == [(REPLICA, 1)]
     await transport.close()

@@ -18,7 +18,7 @@ from quorepo.rpc.cli.common.failures import EXIT_FOUND
 from quorepo.rpc.cli.doctor.archive_checks import check_tier
 from quorepo.rpc.cli.doctor.findings import Machine
 from quorepo.rpc.client.attempts import Attempts
-from quorepo.rpc.edge.health.assessment import KINDS, judge
+from quorepo.rpc.edge.health.assessment import KINDS, assess
 from quorepo.rpc.edge.health.procedures import add_new_node
 from quorepo.rpc.edge.health.tier_status import add_reports
 from quorepo.v1 import cluster_pb2
@@ -39,7 +39,7 @@ def judged(second=WELL, **figures):
         tier={"enabled": True, "has_backup": True, **figures},
     )
     add_reports(status.tier, core_pb2.CoreStatus(views=views))
-    return judge(status)
+    return assess(status)
 
 
 def reporting(**report):
@@ -66,18 +66,18 @@ def reporting(**report):
     ],
 )
 def test_each_trouble_has_one_finding(second, figures, kind):
-    judgement = judged(second, **figures)
-    assert [one.kind for one in judgement.problems] == ([kind] if kind else [])
-    assert (judgement.verdict == "healthy") == (not kind)
-    assert all(one.next_step and one.kind in KINDS for one in judgement.problems)
-    assert "hidden" not in str(judgement)
+    assessment = judged(second, **figures)
+    assert [one.kind for one in assessment.problems] == ([kind] if kind else [])
+    assert (assessment.verdict == "healthy") == (not kind)
+    assert all(one.next_step and one.kind in KINDS for one in assessment.problems)
+    assert "hidden" not in str(assessment)
     if kind in ("tier_lost", "tier_failing", "tier_loads_fail", "tier_full"):
-        assert "everything is served" not in judgement.meaning
+        assert "everything is served" not in assessment.meaning
 
 
 def test_a_cluster_without_a_backup_is_healthy_and_is_told_of_its_one_copy():
-    judgement = judged(has_backup=False)
-    assert (judgement.verdict, judgement.problems[0].kind) == ("healthy", "tier_one_copy")
+    assessment = judged(has_backup=False)
+    assert (assessment.verdict, assessment.problems[0].kind) == ("healthy", "tier_one_copy")
 
 
 @pytest.mark.parametrize(
@@ -85,8 +85,8 @@ def test_a_cluster_without_a_backup_is_healthy_and_is_told_of_its_one_copy():
     [(1001, [False, True], "degraded"), (2001, [False, False], "unavailable")],
 )
 def test_a_node_above_its_limit_is_not_said_to_take_pushes(new, pushes, verdict):
-    judgement = judged(reporting(backlog_bytes_max=2000), new_backlog_bytes=new)
-    assert ([one.pushes for one in judgement.services], judgement.verdict) == (pushes, verdict)
+    assessment = judged(reporting(backlog_bytes_max=2000), new_backlog_bytes=new)
+    assert ([one.pushes for one in assessment.services], assessment.verdict) == (pushes, verdict)
 
 
 def test_the_client_asks_each_node_once_for_a_load_and_keeps_the_cause():

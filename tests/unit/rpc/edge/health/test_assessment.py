@@ -8,7 +8,7 @@ import json
 import pytest
 from support.cli import Run
 
-from quorepo.rpc.edge.health.assessment import KINDS, judge
+from quorepo.rpc.edge.health.assessment import KINDS, assess
 from quorepo.v1 import cluster_pb2
 
 HOUR_MS = 3_600_000
@@ -272,7 +272,7 @@ def test_each_situation_has_its_verdict(name):
     change, verdict, kinds, served, next_failure, words = SITUATIONS[name]
     status = picture()
     change(status)
-    found = judge(status)
+    found = assess(status)
     assert found.verdict == verdict
     assert {p.kind for p in found.problems if p.severity != "info"} == kinds
     assert {p.kind for p in found.problems} <= set(KINDS)
@@ -287,14 +287,14 @@ def test_a_removed_member_is_never_to_be_started_as_it_is():
     for change in (recovered, old_ones_run):
         status = picture()
         change(status)
-        text = " ".join(p.next_step.lower() for p in judge(status).problems)
+        text = " ".join(p.next_step.lower() for p in assess(status).problems)
         assert "start it" not in text
         assert "systemctl start" not in text
         assert text.index("node export") < text.index("empty") < text.index("start n2")
 
 
 def steps(status, kind):
-    return " ".join(p.next_step for p in judge(status).problems if p.kind == kind)
+    return " ".join(p.next_step for p in assess(status).problems if p.kind == kind)
 
 
 def second_site(status):
@@ -319,7 +319,7 @@ def test_a_second_learner_is_not_told_to_take_over_too(sign):
     all_of(second_site, node(1, other_cluster_id=OTHER, peer_address="n2:7423"), sign)(
         status := picture()
     )
-    first, *rest = (problem.next_step for problem in judge(status).problems)
+    first, *rest = (problem.next_step for problem in assess(status).problems)
     assert "stop n1, run quorepo node export" in first
     assert 'cluster.join = ["n2:7423"]' in first
     assert "--learner" not in first  # it is at the site that goes on
@@ -330,7 +330,7 @@ def test_a_second_learner_is_not_told_to_take_over_too(sign):
 def test_a_restored_node_is_told_how_to_add_nodes(voters, verdict):
     status = picture(1)
     status.restored_voters, status.joins_by = voters, "token"
-    assert judge(status).verdict == verdict
+    assert assess(status).verdict == verdict
     assert "quorepo node token" in steps(status, "next_failure")
     status.joins_by = "peers"
     assert "set cluster.peers" in steps(status, "next_failure")
@@ -338,16 +338,16 @@ def test_a_restored_node_is_told_how_to_add_nodes(voters, verdict):
 
 def test_a_superseded_cluster_serves_clones_only_with_a_leader():
     condition(0, superseded_by=2)(status := picture(1))
-    assert judge(status).served.startswith("clones only at n1 (its cluster was superseded")
+    assert assess(status).served.startswith("clones only at n1 (its cluster was superseded")
     all_of(leaderless, node(0, ready=False, phase="superseded"))(status)
-    assert judge(status).served.startswith("nothing at n1")
+    assert assess(status).served.startswith("nothing at n1")
 
 
 def test_nodes_of_the_version_before_are_judged_without_their_condition():
     status = picture()
     for one in status.nodes:
         one.ClearField("condition")
-    assert judge(status).verdict == "healthy"
+    assert assess(status).verdict == "healthy"
 
 
 def test_what_several_groups_have_is_told_once():
@@ -356,14 +356,14 @@ def test_what_several_groups_have_is_told_once():
     status.groups[1].group = 7
     down(2)(status)
     status.groups[1].replicas[2].reachable = status.groups[1].replicas[2].connected = False
-    assert [p.what for p in judge(status).problems if "tolerates" in p.what] == [
+    assert [p.what for p in assess(status).problems if "tolerates" in p.what] == [
         "groups 1, 7: tolerates no further failure (3 voters, 2 reachable, majority 2)"
     ]
 
 
 @pytest.mark.parametrize(("nodes", "told"), [(1, 0), (2, 1), (3, 0)])
 def test_a_small_cluster_is_healthy_as_it_is(nodes, told):
-    found = judge(picture(nodes))
+    found = assess(picture(nodes))
     assert found.verdict == "healthy"
     assert [problem.severity for problem in found.problems] == ["info"] * told
 
@@ -382,7 +382,7 @@ def test_the_exit_code_tells(run: Run):
 
 def test_a_superseded_cluster_does_not_promise_pushes():
     condition(0, superseded_by=2)(status := picture())
-    assert judge(status).next_failure == "pushes have already stopped"
+    assert assess(status).next_failure == "pushes have already stopped"
 
 
 def with_far_node(far, round_trip_ms, **values):
@@ -398,18 +398,18 @@ def with_far_node(far, round_trip_ms, **values):
 
 
 def test_a_far_follower_is_no_problem_and_a_far_leader_is():
-    assert not judge(with_far_node("n3", 120)).problems
+    assert not assess(with_far_node("n3", 120)).problems
     status = with_far_node("n1", 120)
-    (problem,) = judge(status).problems
+    (problem,) = assess(status).problems
     assert "the leader n1 is 120 ms away from a majority, n2 only 1 ms" in problem.what
     assert "transfer-leader --to n2" in problem.next_step
     status.nodes[0].condition.preferred_leaders.append("n1")
-    assert not judge(status).problems
+    assert not assess(status).problems
 
 
 @pytest.mark.parametrize(("slow", "verdict"), [(True, "degraded"), (False, "healthy")])
 def test_each_slow_link_is_named_once(slow, verdict):
-    found = judge(with_far_node("n3", 700, slow=slow))
+    found = assess(with_far_node("n3", 700, slow=slow))
     assert found.verdict == verdict
     assert [
         problem.what.partition(" has a round trip of 700")[0] for problem in found.problems
@@ -422,7 +422,7 @@ def test_each_slow_link_is_named_once(slow, verdict):
 @pytest.mark.parametrize(("position", "names_link"), [(0, False), (2, True)])
 def test_a_node_that_lags_by_one_entry_for_long_is_slow(position, names_link):
     condition(position, lag_ms=25_000)(status := picture())
-    (problem,) = judge(status).problems
+    (problem,) = assess(status).problems
     assert problem.what.startswith(f"n{position + 1} has not applied what was committed 25 s ago")
     assert ("link between n1 and" in problem.next_step) == names_link
 
@@ -431,7 +431,7 @@ def test_a_node_that_lags_by_one_entry_for_long_is_slow(position, names_link):
 def test_a_leader_that_is_not_preferred_is_told(name, severity):
     status = picture()
     status.nodes[0].condition.preferred_leaders.append(name)
-    assert [(p.kind, p.severity) for p in judge(status).problems] == [
+    assert [(p.kind, p.severity) for p in assess(status).problems] == [
         ("leader_misplaced", severity)
     ]
 
@@ -439,21 +439,23 @@ def test_a_leader_that_is_not_preferred_is_told(name, severity):
 def test_a_dead_link_is_named_once_both_ends_report_it():
     status = picture()
     status.nodes[1].condition.silent_peers.append("n3")
-    assert not judge(status).problems
+    assert not assess(status).problems
     status.nodes[2].condition.silent_peers.append("n2")
-    (problem,) = judge(status).problems
+    (problem,) = assess(status).problems
     assert problem.what == "the link between n2 and n3 is down, though both answer n1"
-    assert "may fail" not in judge(status).next_failure
+    assert "may fail" not in assess(status).next_failure
 
 
 def test_unstable_links_warn_but_cost_no_vote_and_no_readiness():
     status = picture()
-    before = judge(status)
+    before = assess(status)
     status.nodes[1].condition.unstable_peers.append("n3")
-    assert [p.what for p in judge(status).problems] == ["the link between n2 and n3 keeps breaking"]
+    assert [p.what for p in assess(status).problems] == [
+        "the link between n2 and n3 keeps breaking"
+    ]
     for node in status.nodes:
         node.condition.unstable_peers[:] = {"n1", "n2", "n3"} - {node.name}
-    found = judge(status)
+    found = assess(status)
     assert [problem.kind for problem in found.problems] == ["link_unstable"] * 3
     assert (found.verdict, found.services) == ("degraded", before.services)
     assert "may fail" in before.next_failure
@@ -475,13 +477,13 @@ COPYING = all_of(condition(2, lag_ms=64_000, copying=True), replica(2, match_ind
 )
 def test_a_voter_whose_log_lags_for_long_is_no_spare(voters, change, next_failure):
     change(status := picture(voters))
-    assert judge(status).next_failure == next_failure
+    assert assess(status).next_failure == next_failure
 
 
 @pytest.mark.parametrize(("ready", "verdict"), [(True, "degraded"), (False, "unavailable")])
 def test_a_leader_that_waits_for_a_copy_is_told_with_the_cure(ready, verdict):
     all_of(COPYING, down(1), node(0, ready=ready), node(2, ready=ready))(status := picture())
-    found = judge(status)
+    found = assess(status)
     assert (found.verdict, "everything" in found.meaning) == (verdict, False)
     assert "the leader n1 is waiting for n3, which is behind and is copying" in str(found.problems)
     assert steps(status, "majority_behind").startswith("start n2, or wait")
@@ -489,14 +491,14 @@ def test_a_leader_that_waits_for_a_copy_is_told_with_the_cure(ready, verdict):
 
 def test_a_cluster_that_serves_nothing_is_unavailable_whatever_the_cause():
     all_of(*(node(position, ready=False) for position in range(3)))(status := picture())
-    found = judge(status)
+    found = assess(status)
     assert (found.verdict, found.problems[0].kind) == ("unavailable", "nothing_served")
 
 
 @pytest.mark.parametrize(("copying", "words"), [(True, "steadily"), (False, "no files")])
 def test_a_slow_node_tells_whether_its_copy_moves(copying, words):
     condition(2, lag_ms=25_000, copying=copying)(status := picture())
-    assert judge(status).problems[0].what.endswith(words)
+    assert assess(status).problems[0].what.endswith(words)
 
 
 @pytest.mark.parametrize(
@@ -522,7 +524,7 @@ def test_an_expiry_is_named_early_and_degrades_late(days_left, lifetime_days, ve
                 lifetime_s=lifetime_days * 86400,
                 expire_time={"seconds": days * 86400},
             )
-    found = judge(status)
+    found = assess(status)
     assert (found.verdict, [problem.kind for problem in found.problems]) == (verdict, kinds)
     assert all(problem.what.startswith("n2, n3: ") for problem in found.problems)
 
@@ -546,7 +548,7 @@ def url(position, state, address="https://user:hush@lb.invalid"):
 def test_only_a_url_that_has_stopped_working_degrades(changes, verdict, kind):
     status = picture()
     all_of(*changes)(status)
-    found = judge(status)
+    found = assess(status)
     (problem,) = [one for one in found.problems if one.kind != "drained"]
     assert (found.verdict, problem.kind) == (verdict, kind)
     assert "https://lb.invalid" in problem.what
