@@ -349,14 +349,14 @@ class _Core:
             self._service.tier = TierState(
                 evictor, self._metrics, settings.tier_url, settings.data_dir
             )
-            packs.make_room = loader.make_room
+            packs.reclaim_space = loader.reclaim_space
         elif settings.retention.sweep:
             assert self._host is not None
             archived = self._service.feed.archived_index if self._service.feed else None
             merged = MergedPacks(
                 GROUP_STORAGE, self._host, maintenance.sweeper, disk.space, archived
             )
-            self._service.merged, packs.make_room = merged, merged.make_room
+            self._service.merged, packs.reclaim_space = merged, merged.reclaim_space
             self._background.spawn(merged.run(), "free merged packs")
         stack.push_async_callback(loader.close)
         self._background.spawn(evictor.run(), "evict")
@@ -374,7 +374,7 @@ class _Core:
         if self._settings.tier_stores is not None:
             assert maintenance.scrub is not None
             maintenance.scrub.from_store = loader.stage
-            gate.await_room = maintenance.receiver.await_room = loader.await_room
+            gate.await_space = maintenance.receiver.await_space = loader.await_space
 
     def _votes(self, group: int) -> bool:
         assert self._host is not None

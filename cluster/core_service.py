@@ -371,7 +371,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
                 self.merged.readers = request.readers
             return core_pb2.LoadResponse()
         if request.room_bytes and self.merged is not None:
-            await self.merged.make_room(request.room_bytes)
+            await self.merged.reclaim_space(request.room_bytes)
             return core_pb2.LoadResponse()
         answer = await self.loader.answer(request)
         if answer.problem and self.tier is not None:

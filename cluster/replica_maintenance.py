@@ -121,7 +121,7 @@ class ReplicaMaintenance:
         progress = self.receiver.progress(group.group)
         if progress is not None:
             group.catch_up.CopyFrom(progress)
-        if group.group in self._packs.lacks_room:
+        if group.group in self._packs.lacks_space:
             group.catch_up.doing = "disk full"
 
     def work(self, host: RaftHost) -> dict[str, Coroutine[Any, Any, None]]:

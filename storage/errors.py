@@ -227,7 +227,7 @@ class OutcomeUnknown(QuorepoError):
 
 
 # What a file operation says of a disk that must not be trusted any more.
-NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT})
+NO_SPACE = frozenset({errno.ENOSPC, errno.EDQUOT})
 _EUCLEAN = getattr(errno, "EUCLEAN", errno.EIO)  # only Linux has it
 _DISK_FAILED = frozenset({errno.EIO, errno.EROFS, _EUCLEAN, errno.ENODEV, errno.ENXIO})
 
@@ -241,7 +241,7 @@ class FatalError(BaseException):
     """
 
     EXIT_BUG: ClassVar[int] = 70
-    EXIT_NO_ROOM: ClassVar[int] = 73  # started again until the disk has room
+    EXIT_NO_SPACE: ClassVar[int] = 73  # started again until the disk has room
     EXIT_IO_ERROR: ClassVar[int] = 74
     EXIT_WRONG_DISK: ClassVar[int] = 76  # on record; the next start takes part in nothing
     EXIT_CONFIG: ClassVar[int] = 78
@@ -252,12 +252,12 @@ class FatalError(BaseException):
 
     @classmethod
     def of_disk(cls, error: OSError, message: str) -> Self:
-        """Returns the error for a failed file operation, with EXIT_IO_ERROR or EXIT_NO_ROOM unless
+        """Returns the error for a failed file operation, with EXIT_IO_ERROR or EXIT_NO_SPACE unless
         file descriptors ran out. A restart can repeat the write, and trusts no page that a failed
         fsync left."""
         if error.errno in (errno.EMFILE, errno.ENFILE):  # the disk is fine, and a restart helps
             return cls(message)
-        code = cls.EXIT_NO_ROOM if error.errno in NO_ROOM else cls.EXIT_IO_ERROR
+        code = cls.EXIT_NO_SPACE if error.errno in NO_SPACE else cls.EXIT_IO_ERROR
         return cls(message, exit_code=code)
 
     @classmethod

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import IO
 
-from quorepo.storage.errors import NO_ROOM, ConfigError, FatalError, QuorepoError
+from quorepo.storage.errors import NO_SPACE, ConfigError, FatalError, QuorepoError
 from quorepo.storage.garbage import collect_regularly, collect_seldom
 from quorepo.storage.logs import print_error
 from quorepo.storage.sampler import offer_samples
@@ -98,9 +98,9 @@ def run_process(name: str, main: Callable[[], int | None]) -> int:
         if isinstance(error, PermissionError) and error.filename:
             print_error(f"{name}: {error}; give the node's user access to it")
             return FatalError.EXIT_IO_ERROR
-        if error.errno in NO_ROOM:
+        if error.errno in NO_SPACE:
             print_error(f"{name}: {error}; free space or enlarge the disk")
-            return FatalError.EXIT_NO_ROOM
+            return FatalError.EXIT_NO_SPACE
         if error.errno != errno.EADDRINUSE:
             raise
         print_error(f"{name}: {error}; stop what listens there or choose another address")

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from quorepo.storage.errors import NO_ROOM
+from quorepo.storage.errors import NO_SPACE
 from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
@@ -53,7 +53,7 @@ class DiskProbe:
         try:
             await asyncio.to_thread(self._write)
         except OSError as error:
-            if error.errno not in NO_ROOM:  # which the reserve tells
+            if error.errno not in NO_SPACE:  # which the reserve tells
                 log.error("a test write to the disk failed", extra=fields(error=str(error)))
         finally:
             taken_s = self._monotonic() - self._began_at

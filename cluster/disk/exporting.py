@@ -37,7 +37,7 @@ from quorepo.storage.disk.layout import GroupLayout, pack_copies
 from quorepo.storage.disk.lfs_files import lfs_name, lfs_oid
 from quorepo.storage.disk.links import share
 from quorepo.storage.disk.syncing import sync_file_system
-from quorepo.storage.errors import NO_ROOM, FatalError, Rejected
+from quorepo.storage.errors import NO_SPACE, FatalError, Rejected
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.verify.bare_check import first_fault
 
@@ -280,7 +280,7 @@ def _copied_whole(source: Path, target: Path, digest: bytes) -> bool:
     try:
         shutil.copyfile(source, target)
     except OSError as error:
-        if error.errno in NO_ROOM or error.errno == errno.EACCES:
+        if error.errno in NO_SPACE or error.errno == errno.EACCES:
             raise
         return False  # the next place may have the file
     with target.open("rb") as file:

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
 from quorepo.storage.errors import (
-    NO_ROOM,
+    NO_SPACE,
     DamagedPack,
     FatalError,
     StorageFull,
@@ -52,7 +52,7 @@ class FileThreads:
         try:
             return await self._run(function, *arguments)
         except OSError as error:
-            if error.errno in NO_ROOM:
+            if error.errno in NO_SPACE:
                 raise StorageFull(f"no room for the pack: {error.strerror}") from error
             if error.errno in (errno.EMFILE, errno.ENFILE):
                 raise Unavailable(f"no file can be opened now: {error.strerror}") from error

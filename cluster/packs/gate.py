@@ -133,7 +133,7 @@ class StagedPackGate:
         self._sources = sources
         self.packs_arrived: Callable[[int], None] = lambda group: None
         # With a tier: returns when evictions have freed so many bytes. Raises Unavailable.
-        self.await_room: Callable[[int], Awaitable[None]] | None = None
+        self.await_space: Callable[[int], Awaitable[None]] | None = None
         self._checks = checks
         self._level = level
         self._running: dict[bytes, asyncio.Task[None]] = {}
@@ -207,9 +207,9 @@ class StagedPackGate:
         except QuorepoError as error:
             # The leader sends the entry again with its next heartbeat, and the fetch starts anew.
             log.warning("could not fetch a pack", extra=fields(pack=need.digest, error=str(error)))
-            if isinstance(error, StorageFull) and self.await_room is not None:
+            if isinstance(error, StorageFull) and self.await_space is not None:
                 with contextlib.suppress(Unavailable):  # the next fetch reports it again
-                    await self.await_room(need.pack_bytes + need.index_bytes)
+                    await self.await_space(need.pack_bytes + need.index_bytes)
             await asyncio.sleep(_RETRY_INTERVAL_S)
             return
         self.packs_arrived(group)

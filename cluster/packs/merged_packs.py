@@ -54,7 +54,7 @@ class MergedPacks:
                 if removed:  # a file keeps its room until every process has closed it
                     self._closed_at = ended + REMOVED_PACKS_S + 2
 
-    async def make_room(self, size_bytes: int) -> None:
+    async def reclaim_space(self, size_bytes: int) -> None:
         """Waits until so many bytes fit above the reserve, or no more room is likely to come."""
         began = time.monotonic()
         self._waiters += 1

@@ -46,7 +46,7 @@ from quorepo.storage.disk.layout import GroupLayout, ensure_repository, promote_
 from quorepo.storage.disk.lfs_files import is_lfs_file_there, lfs_oid
 from quorepo.storage.disk.links import CopyFailed
 from quorepo.storage.disk.unreadable_packs import note_unreadable
-from quorepo.storage.errors import NO_ROOM, QuorepoError, Unavailable
+from quorepo.storage.errors import NO_SPACE, QuorepoError, Unavailable
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.logs import fields
 
@@ -267,7 +267,7 @@ class PackRepair:
         except FileNotFoundError:
             return False
         except CopyFailed as error:
-            if error.errno in NO_ROOM:
+            if error.errno in NO_SPACE:
                 raise
             note_unreadable(layout, location.digest)
             return False

@@ -107,8 +107,8 @@ class PackReceiver:
         self._check_replacement = check_replacement
         self._check_space = check_space  # raises StorageFull when so many bytes may not come in
         # With a tier: returns when evictions have freed so many bytes, or cannot.
-        self.make_room: Callable[[int], Awaitable[None]] | None = None
-        self.lacks_room: set[int] = set()  # groups whose last pack had no room on this disk
+        self.reclaim_space: Callable[[int], Awaitable[None]] | None = None
+        self.lacks_space: set[int] = set()  # groups whose last pack had no room on this disk
         self._arrivals: dict[tuple[int, bytes], asyncio.Future[None]] = {}
         self._coming: set[IncomingPack] = set()
         self._streams: dict[IncomingPack, tuple[int, bytes]] = {}  # of growing files
@@ -162,7 +162,7 @@ class PackReceiver:
             store_lfs_files(layout, contents)
 
         with observe(self._metrics, action):
-            self._check_room(group, size)
+            self._check_group_space(group, size)
             # A fetch for the gate waits for these bytes. These bytes wait for no fetch.
             keys = [(group, lfs_name(oid)) for oid in contents]
             with self._announced([key for key in keys if key not in self._arrivals]):
@@ -297,7 +297,7 @@ class PackReceiver:
             call.cancel()
         self._fetched_at[group] = self._links.received_at[peer.node] = time.monotonic()
         await pace(size := sum(map(len, contents)))
-        await self._await_room(functools.partial(self._check_room, group), size)
+        await self._await_space(functools.partial(self._check_group_space, group), size)
         packs = zip(request.packs, contents, strict=False)
         staged = await self._files.write(stage_small, layout_of(self._layouts, group), packs)
         self._metrics.packs.labels("fetch_in", "ok").inc(len(staged))
@@ -505,13 +505,15 @@ class PackReceiver:
         self, layout: GroupLayout, header: peer_pb2.PackHeader, action: str
     ) -> AsyncIterator[IncomingPack]:
         size = header.pack_bytes + header.index_bytes
-        check_room: Callable[[int], None] = functools.partial(self._check_room, header.group)
+        check_space: Callable[[int], None] = functools.partial(
+            self._check_group_space, header.group
+        )
         if header.growing:  # no entry waits for the file, so a refusal is not this replica's state
-            check_room = self._check_space
-        await self._await_room(check_room, size)
+            check_space = self._check_space
+        await self._await_space(check_space, size)
         writer = writer_for(layout, header)
         incoming = IncomingPack(
-            writer, self._files.write, self._limits.batch_bytes, size, check_room
+            writer, self._files.write, self._limits.batch_bytes, size, check_space
         )
         if header.growing:  # a slow client must not keep room from the pushes
             self._streams[incoming] = header.group, header.digest
@@ -527,20 +529,20 @@ class PackReceiver:
             incoming.abandon()
             self._files.soon(writer.discard)  # harmless after `finish`
 
-    async def _await_room(self, check_room: Callable[[int], None], size: int) -> None:
+    async def _await_space(self, check_space: Callable[[int], None], size: int) -> None:
         def needed_bytes() -> int:
             # What was promised room before has to fit as well, or both would end half way.
             return size + sum(incoming.missing_bytes for incoming in self._coming)
 
         try:
-            check_room(needed_bytes())
+            check_space(needed_bytes())
         except StorageFull:
-            if self.make_room is None:
+            if self.reclaim_space is None:
                 raise
-            await self.make_room(needed_bytes())
-            check_room(needed_bytes())
+            await self.reclaim_space(needed_bytes())
+            check_space(needed_bytes())
 
-    def _check_room(self, group: int, size_bytes: int) -> None:
-        self.lacks_room.add(group)
+    def _check_group_space(self, group: int, size_bytes: int) -> None:
+        self.lacks_space.add(group)
         self._check_space(size_bytes)
-        self.lacks_room.discard(group)
+        self.lacks_space.discard(group)

@@ -38,9 +38,9 @@ from typing import Any
 from quorepo.cluster.peer.roster import node_of_replica
 from quorepo.cluster.raft.promises import Promised
 from quorepo.internal.v1 import peer_pb2
-from quorepo.storage.disk.disk_space import make_room
+from quorepo.storage.disk.disk_space import reclaim_space
 from quorepo.storage.disk.layout import write_durably
-from quorepo.storage.errors import NO_ROOM, FatalError, StorageFull
+from quorepo.storage.errors import NO_SPACE, FatalError, StorageFull
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.logs import fields
 
@@ -238,9 +238,9 @@ def _write(path: Path, data: bytes, *, needed: bool) -> None:
             write_durably(path, data)
             return
         except OSError as error:
-            if needed and make_room(error):
+            if needed and reclaim_space(error):
                 continue
-            if error.errno in NO_ROOM:
+            if error.errno in NO_SPACE:
                 raise StorageFull(f"cannot write {path}: {error.strerror}") from error
             raise FatalError(
                 f"cannot write {path}: {error}; a restarted peer cannot connect without it; "

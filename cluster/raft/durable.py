@@ -21,9 +21,9 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from quorepo.storage.disk.disk_space import make_room
+from quorepo.storage.disk.disk_space import reclaim_space
 from quorepo.storage.empty_disk_advice import advice_to_empty
-from quorepo.storage.errors import NO_ROOM, FatalError, Unavailable
+from quorepo.storage.errors import NO_SPACE, FatalError, Unavailable
 from quorepo.storage.failpoints import failpoint
 
 if sys.platform != "win32":  # the command line imports this module there too
@@ -49,13 +49,13 @@ def fatal_on_os_error(action: str, path: Path) -> Iterator[None]:
 
     Raises:
         FatalError: with EXIT_IO_ERROR, which the supervisor does not answer with a restart, or
-            EXIT_NO_ROOM.
+            EXIT_NO_SPACE.
     """
     try:
         yield
     except OSError as error:
         code = errno.errorcode.get(error.errno or 0, "unknown error")
-        next_step = _FREE_SPACE if error.errno in NO_ROOM else _CHECK
+        next_step = _FREE_SPACE if error.errno in NO_SPACE else _CHECK
         if isinstance(error, PermissionError):
             next_step = "the node's user must own its files; quorepo doctor checks that"
         message = f"cannot {action} {str(path)!r}: {error.strerror or error} ({code}); {next_step}"
@@ -70,7 +70,7 @@ def write_fully(descriptor: int, data: bytes, offset: int) -> None:
             written = os.pwrite(descriptor, rest, offset)
             rest, offset = rest[written:], offset + written
         except OSError as error:
-            if not make_room(error):
+            if not reclaim_space(error):
                 raise
 
 
@@ -111,7 +111,7 @@ def replace_durably(path: Path, chunks: Sequence[bytes], failpoint_prefix: str) 
                 # A second fsync may not report what the first lost, and the file uses space.
                 with contextlib.suppress(OSError):
                     os.unlink(temporary)
-                if not make_room(error):
+                if not reclaim_space(error):
                     raise
         failpoint(f"{failpoint_prefix}.before_dir_fsync")
         sync_directory(path.parent)

@@ -133,7 +133,7 @@ class SnapshotReceiver:
         self._progress: dict[int, core_pb2.CatchUpProgress] = {}
         self.host: RaftHost | None = None
         # With a tier: returns when evictions have freed so many bytes. Raises Unavailable.
-        self.await_room: Callable[[int], Awaitable[None]] | None = None
+        self.await_space: Callable[[int], Awaitable[None]] | None = None
 
     def offered(
         self, group: int, index_min: int, configuration: log_pb2.Configuration, leader: str
@@ -195,7 +195,7 @@ class SnapshotReceiver:
     async def _pull(self, group: int) -> bool:
         offer = self._offers[group]
         sources = self._sources(offer)
-        await self._check_room(0)
+        await self._check_space(0)
         manifest = await self._open(sources[0], group, offer.index_min)
         staged = await self._files.write(StagedSnapshot.begin, self._layouts[group], manifest)
         log.info(
@@ -213,7 +213,7 @@ class SnapshotReceiver:
         )
         pace = RateLimit(self._config.snapshot_bytes_per_s)
         async with self._kept(sources[0], manifest):
-            await self._check_room(manifest.database_bytes - staged.received_bytes)
+            await self._check_space(manifest.database_bytes - staged.received_bytes)
             if not staged.complete:
                 await self._read(sources[0], staged, pace)
                 await self._files.write(staged.verify)
@@ -227,14 +227,14 @@ class SnapshotReceiver:
             switch.add_done_callback(self._switches.discard)
             return await shielded(switch)
 
-    async def _check_room(self, size_bytes: int) -> None:
+    async def _check_space(self, size_bytes: int) -> None:
         """Raises StorageFull, or Unavailable if evictions do not make the room."""
         try:
             self._space.check_new(size_bytes)
         except StorageFull:
-            if self.await_room is None:
+            if self.await_space is None:
                 raise
-            await self.await_room(size_bytes)
+            await self.await_space(size_bytes)
 
     def _sources(self, offer: _Offer) -> list[PeerAddress]:
         """Returns the peers to fetch from; the leader first, because it keeps its log for us."""
@@ -318,7 +318,7 @@ class SnapshotReceiver:
         progress = self._progress[group]
         progress.packs_done = len(packs) - len(missing)
         progress.bytes_done += sum(map(_pack_size, packs)) - size
-        await self._check_room(size)
+        await self._check_space(size)
         log.info("packs of a snapshot", extra=fields(group=group, missing=len(missing), bytes=size))
         waiting = collections.deque(await self._fetch_batches(group, sources, missing, pace))
         lost: set[bytes] = set()

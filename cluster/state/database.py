@@ -60,7 +60,7 @@ def fatal_from_sqlite(error: sqlite3.Error, doing: str) -> FatalError:
     code = _primary_code(error)
     exit_code = FatalError.EXIT_IO_ERROR if code in _IO_CODES else FatalError.EXIT_BUG
     if code == sqlite3.SQLITE_FULL:
-        exit_code = FatalError.EXIT_NO_ROOM
+        exit_code = FatalError.EXIT_NO_SPACE
     hint = "; another process writes this state file" if code in _BUSY_CODES else ""
     name = getattr(error, "sqlite_errorname", type(error).__name__)
     return FatalError(f"{doing}: {error} ({name}){hint}", exit_code=exit_code)

@@ -53,7 +53,7 @@ from quorepo.cluster.state.machine.lookups.tier import stored_among
 from quorepo.cluster.state.machine.schema import local_indexes
 from quorepo.cluster.state.machine.schema.recovery import repository_cut
 from quorepo.internal.v1 import log_pb2
-from quorepo.storage.disk.disk_space import make_room
+from quorepo.storage.disk.disk_space import reclaim_space
 from quorepo.storage.disk.fork_folders import Fork
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, fsync_file
 from quorepo.storage.disk.lfs_files import lfs_name
@@ -224,7 +224,7 @@ class StateStore:
         """
         with self._lock:
             with self._ending_on_failure("applying to"):
-                effects = self._with_room(lambda: self._commit(entries, files))
+                effects = self._retry_if_disk_full(lambda: self._commit(entries, files))
                 retired = self._still_deleted(r for effect in effects for r in effect.retire)
                 packs = self._removed(pack for effect in effects for pack in effect.retire_packs)
                 if retired or packs:
@@ -308,7 +308,7 @@ class StateStore:
         # before. It has to change a page: SQLite skips the write of a row that stays the same.
         self._connection.execute("PRAGMA synchronous=FULL")
         try:
-            self._with_room(self._count_sync)
+            self._retry_if_disk_full(self._count_sync)
         finally:
             self._connection.execute("PRAGMA synchronous=NORMAL")
 
@@ -317,14 +317,14 @@ class StateStore:
             self._connection.execute("UPDATE local SET syncs = syncs + 1")
             failpoint("state.sync.before_commit")
 
-    def _with_room(self, transaction: Callable[[], T]) -> T:
+    def _retry_if_disk_full(self, transaction: Callable[[], T]) -> T:
         """Runs a transaction. If a full disk rolls it back, frees spare space and retries while
         there is any. Its file operations are safe to repeat."""
         while True:
             try:
                 return transaction()
             except sqlite3.Error as error:
-                if not make_room(error):
+                if not reclaim_space(error):
                     raise
 
     @contextlib.contextmanager

@@ -24,7 +24,7 @@ from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.storage.disk.cold_folders import evict_packs, folder_of, last_uses, pack_sizes
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.lfs_files import lfs_folders, lfs_name, lfs_oids_in
-from quorepo.storage.errors import NO_ROOM, NotFound, QuorepoError, Unavailable
+from quorepo.storage.errors import NO_SPACE, NotFound, QuorepoError, Unavailable
 from quorepo.storage.git.protocol.peeled_file import keep_peeled
 from quorepo.storage.logs import fields
 from quorepo.storage.packs.pack_set import describe
@@ -43,7 +43,7 @@ _AWAITED_SHARE_MAX = 0.5  # the same while a load waits for room
 _SWEEP_INTERVAL_S = 60.0
 _REPLACED_KEPT_S = 3600.0  # for readers that began before the replacement
 _REPLACED_KEPT_S_MIN = 10.0  # when nothing else can go: a reader's retry is better than a full disk
-_PASSING = {*NO_ROOM, errno.EMFILE, errno.ENFILE}  # any other error of the disk ends the core
+_PASSING = {*NO_SPACE, errno.EMFILE, errno.ENFILE}  # any other error of the disk ends the core
 _NOTHING_CAN_GO = "its files are in use, or not stored yet, or the log still needs them"
 
 _Sizes = dict[bytes, int]  # of files, by name

@@ -43,9 +43,9 @@ log = logging.getLogger(__name__)
 
 _ANSWER_S = 1.0
 _DOWNLOADS_MAX = 13  # with the reserve for other repositories, as many as the store has threads
-_ROOM_WAIT_S = 40.0  # longer than a lease
+_SPACE_WAIT_S = 40.0  # longer than a lease
 _WRITE_WAIT_S = 15.0  # longer than the lease on a short disk
-_ROOM_LOOK_S = 0.1
+_SPACE_POLL_S = 0.1
 _HOLDERS_MAX = 100  # that are asked for a link: a cold repository may have 100,000 cold forks
 _FIRST_USE_AGE_S = 86_400.0  # a unit that was used once goes before those of the last day
 _PRUNE_LEASES = 20  # a checked prune waits so many leases for the slowest replica
@@ -101,7 +101,7 @@ class Loader:
         """Starts or joins a load, and returns its result or progress. For a request with
         `room_bytes`, it only waits for evictions."""
         if request.room_bytes:
-            await self.make_room(request.room_bytes)
+            await self.reclaim_space(request.room_bytes)
             return core_pb2.LoadResponse()
         key = request.repository_id, tuple(request.digests), tuple(request.lfs_oids)
         if key not in self._running:
@@ -158,7 +158,7 @@ class Loader:
         if tier is None or not files:
             return False
         load, write = _Load("", (), ()), disk.store_threads.write
-        async with self._room_for(_size(files[0])):
+        async with self._space_for(_size(files[0])):
             try:
                 from_tier = functools.partial(disk.stores.download, tier.tier_id)
                 await write(self._download, load, files[0], from_tier, self._quarantine)
@@ -170,17 +170,17 @@ class Loader:
                     raise failure from error
         return True
 
-    async def await_room(self, size: int) -> None:
+    async def await_space(self, size: int) -> None:
         """Returns when evictions have made room for so many bytes. Raises Unavailable."""
-        async with self._room_for(size):
+        async with self._space_for(size):
             return
 
-    async def make_room(self, size: int) -> None:
+    async def reclaim_space(self, size: int) -> None:
         """Waits briefly for evictions to free `size` bytes. The caller checks the disk again."""
         with contextlib.suppress(Unavailable):
             tier = await self._disk.read(tier_of)
             if tier is not None and not self._evictor.problem:
-                async with self._room_for(size, _WRITE_WAIT_S):
+                async with self._space_for(size, _WRITE_WAIT_S):
                     return
 
     async def close(self) -> None:
@@ -257,7 +257,7 @@ class Loader:
         self._arriving[file.digest] = arrived = asyncio.Event()
         try:
             if not await self._disk.disk_threads.write(self._place, load, file, None):
-                async with self._room_for(_size(file)), self._downloads.slot(load.repository_id):
+                async with self._space_for(_size(file)), self._downloads.slot(load.repository_id):
                     await self._fetch(load, file)
             load.done_bytes += _size(file)
         finally:
@@ -265,18 +265,18 @@ class Loader:
             arrived.set()
 
     @contextlib.asynccontextmanager
-    async def _room_for(self, size: int, wait_s: float = 0.0) -> AsyncIterator[None]:
+    async def _space_for(self, size: int, wait_s: float = 0.0) -> AsyncIterator[None]:
         """Waits for evictions rather than touch the reserve: for `wait_s`, or while they go on."""
-        space, deadline = self._disk.space, time.monotonic() + (wait_s or _ROOM_WAIT_S)
+        space, deadline = self._disk.space, time.monotonic() + (wait_s or _SPACE_WAIT_S)
         space.look_again()  # the writer may have measured later than this process
         while not self._fits(size):
             if self._evictor.is_evicting and not (wait_s or self._evictor.problem):
-                deadline = time.monotonic() + _ROOM_WAIT_S
+                deadline = time.monotonic() + _SPACE_WAIT_S
             if time.monotonic() > deadline or size > space.total_bytes() - space.reserve_bytes:
                 raise Unavailable("the disk of this node has no room for it, even after evictions")
             self._evictor.awaited_bytes += size
             try:
-                await asyncio.sleep(_ROOM_LOOK_S)
+                await asyncio.sleep(_SPACE_POLL_S)
             finally:
                 self._evictor.awaited_bytes -= size
         self._coming_bytes += size
@@ -287,12 +287,13 @@ class Loader:
 
     def _fits(self, size: int) -> bool:
         space = self._disk.space
-        room = space.free_bytes() - space.reserve_bytes
+        usable_bytes = space.free_bytes() - space.reserve_bytes
         promised = self._coming_bytes
-        if room < promised + size:  # the written part of a download has left the free room already
+        # The written part of a download has left the free room already.
+        if usable_bytes < promised + size:
             promised = max(0, promised - _bytes_in(self._folders))
         self._evictor.promised_bytes = promised
-        return not space.low() and room >= promised + size
+        return not space.low() and usable_bytes >= promised + size
 
     async def _fetch(self, load: _Load, file: log_pb2.PackAddition) -> None:
         disk = self._disk

@@ -22,8 +22,8 @@ from pathlib import Path
 
 from quorepo.rpc.node.out_of_service import answer_probes
 from quorepo.storage.disk.disk_error import note_of, write_note
-from quorepo.storage.disk.disk_space import keep_spare, make_room
-from quorepo.storage.errors import NO_ROOM
+from quorepo.storage.disk.disk_space import keep_spare, reclaim_space
+from quorepo.storage.errors import NO_SPACE
 from quorepo.storage.logs import fields
 from quorepo.storage.process import DAMAGE
 
@@ -61,7 +61,7 @@ def is_disk_error(cause: str, data_dir: Path, *, was_writable: bool) -> bool:
             file.flush()
             os.fsync(file.fileno())
     except OSError as error:
-        if error.errno in NO_ROOM or error.errno == errno.EFBIG:
+        if error.errno in NO_SPACE or error.errno == errno.EFBIG:
             return False
         if error.errno == errno.EROFS:
             return was_writable
@@ -138,7 +138,7 @@ class DiskWatch:
                 write_note(self._data_dir, note)
                 return
             except OSError as error:
-                if make_room(error):
+                if reclaim_space(error):
                     continue
                 if error.errno != logged_errno:
                     logged_errno = error.errno

@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 
 _NEVER_RESTARTED = frozenset({FatalError.EXIT_IO_ERROR, FatalError.EXIT_CONFIG})
 # These ends do not show that a start cannot succeed. On a full disk the edge still serves.
-_NO_FAILED_START = frozenset({EXIT_OK, FatalError.EXIT_NO_ROOM, -signal.SIGKILL, -signal.SIGTERM})
+_NO_FAILED_START = frozenset({EXIT_OK, FatalError.EXIT_NO_SPACE, -signal.SIGKILL, -signal.SIGTERM})
 _REAP_AGAIN_S = 0.1
 # glibc gives threads up to eight heaps for each core, and each heap keeps the room of the largest
 # buffers that it ever had. With a tier, a node grew by half a GiB in half an hour on two cores.

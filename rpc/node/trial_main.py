@@ -36,13 +36,13 @@ def _run() -> int:
     backup, storage = config.backup, config.storage
     space = DiskReserve(scratch, storage.reserve_bytes, storage.reserve_inodes)
 
-    def room(size_bytes: int) -> None:
+    def check_space(size_bytes: int) -> None:
         space.check_new(size_bytes + storage.reserve_bytes // 2)  # pushes go on meanwhile
 
     try:
         scratch.mkdir(mode=0o700)
         archive = Archive.open(backup.url, backup.key_file)
-        report = verify(archive, Scope(backup.verify_repositories), scratch, room)
+        report = verify(archive, Scope(backup.verify_repositories), scratch, check_space)
         for finding in report.findings[:_LOGGED_FINDINGS_MAX]:
             details = fields(fault=finding.text, moments=finding.moments)
             log.warning("a trial restore found a fault", extra=details)

@@ -6,9 +6,9 @@ nothing. Both states end when free space rises a little above their threshold. I
 because a file system without a free inode takes no new file.
 
 Other programs can use up the reserve. So the file `spare-room` holds a few MiB of it, and empty
-files in `spare-inodes` hold some inodes. When a small, essential write finds no room, `make_room`
-frees one piece and the write is repeated. It frees only a piece, because the program that filled
-the disk may take the freed space too.
+files in `spare-inodes` hold some inodes. When a small, essential write finds no room,
+`reclaim_space` frees one piece and the write is repeated. It frees only a piece, because the
+program that filled the disk may take the freed space too.
 
 Thread-safe. Measuring the disk takes some microseconds, and the result is cached briefly.
 """
@@ -26,7 +26,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Literal
 
-from quorepo.storage.errors import NO_ROOM, StorageFull
+from quorepo.storage.errors import NO_SPACE, StorageFull
 from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
@@ -103,17 +103,17 @@ _spares: dict[Path, _Spare] = {}
 
 
 def keep_spare(data_dir: Path) -> None:
-    """Lets `make_room` free the space preallocated there, also by an earlier process."""
+    """Lets `reclaim_space` free the space preallocated there, also by an earlier process."""
     _spares.setdefault(data_dir, _Spare(data_dir))
 
 
-def make_room(error: OSError | sqlite3.Error) -> bool:
+def reclaim_space(error: OSError | sqlite3.Error) -> bool:
     """Frees spare space if `error` means a full disk; returns whether to retry a small write.
 
     Retry the write, the transaction or a whole new file, but never the fsync of the same file.
     """
     if isinstance(error, OSError):
-        is_full = error.errno in NO_ROOM
+        is_full = error.errno in NO_SPACE
     else:
         is_full = getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_FULL
     if not is_full or not any(spare.give_up() for spare in list(_spares.values())):
@@ -199,7 +199,7 @@ class DiskReserve:
         if self._reserve_bytes and (self.low() or self._lacks(size_bytes, self._reserve_bytes)):
             raise self._refusal(self._reserve_bytes)
 
-    async def await_room(self, size_bytes: int = 0) -> None:
+    async def await_space(self, size_bytes: int = 0) -> None:
         """Checks the space like `check_new`, but tries evicting before it fails.
 
         Also raises what `evict` raises.

@@ -19,7 +19,7 @@ import uuid
 from collections.abc import Callable
 from pathlib import Path
 
-from quorepo.storage.errors import NO_ROOM
+from quorepo.storage.errors import NO_SPACE
 from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
@@ -101,9 +101,9 @@ def _linked(source: Path | str, target: Path | str) -> bool:
 
 def _copy(source: Path, temporary: Path, kept: Path) -> None:
     size = source.stat().st_size
-    no_room = CopyFailed(errno.ENOSPC, f"no room for a copy of {kept.name} ({size} bytes)")
+    no_space = CopyFailed(errno.ENOSPC, f"no room for a copy of {kept.name} ({size} bytes)")
     if shutil.disk_usage(kept.parent).free < size + _LEFT_FREE_BYTES:
-        raise no_room
+        raise no_space
     try:
         temporary.touch(0o600)
         shutil.copyfile(source, temporary)
@@ -111,8 +111,8 @@ def _copy(source: Path, temporary: Path, kept: Path) -> None:
             os.fsync(copy.fileno())
             is_whole = _is_whole(copy, size, kept)
     except OSError as error:
-        if error.errno in NO_ROOM:
-            raise no_room from error
+        if error.errno in NO_SPACE:
+            raise no_space from error
         raise
     if not is_whole:
         raise CopyFailed(errno.EBADMSG, f"{source} is damaged, and was not copied")

@@ -54,7 +54,7 @@ def _of_names(prefix: bytes, added: list[bytes], folder: Tree) -> Iterator[str]:
     if not added:
         return
     taken = {_folded(name): name for name in sorted(folder.keys() - added)}
-    room = _PATH_CHARACTERS_MAX - len(characters(prefix))
+    remaining = _PATH_CHARACTERS_MAX - len(characters(prefix))
     for name in added:
         path, text = prefix + name, characters(name)
         twin = taken.setdefault(_folded(name), name)
@@ -68,7 +68,7 @@ def _of_names(prefix: bytes, added: list[bytes], folder: Tree) -> Iterator[str]:
             yield f"Windows cannot check out {shown(path)}: {cause}"
         elif _NOT_UTF8.search(text):
             yield f"macOS cannot check out {shown(path)}: its name is not valid UTF-8"
-        elif len(text) > room >= -1:  # otherwise a folder above it is too long already
+        elif len(text) > remaining >= -1:  # otherwise a folder above it is too long already
             yield (
                 f"Windows needs core.longpaths to check out {shown(path)}: it has more than "
                 f"{_PATH_CHARACTERS_MAX} characters"

@@ -179,12 +179,12 @@ class _Merge:
 
     def with_texts(self, conflicts: list[Conflict], texts: Texts) -> list[Conflict]:
         """The conflicts, each with its text or with the cause why it has none, after `run`."""
-        found, room = [], TEXT_BYTES_MAX
+        found, remaining = [], TEXT_BYTES_MAX
         for conflict in conflicts:
             is_wanted = not texts.paths or conflict.path in texts.paths
-            text = self._text(conflict, texts.labels, room if is_wanted else 0)
+            text = self._text(conflict, texts.labels, remaining if is_wanted else 0)
             if isinstance(text, bytes):
-                room -= len(text)
+                remaining -= len(text)
                 found.append(dataclasses.replace(conflict, text=text))
             else:
                 found.append(dataclasses.replace(conflict, no_text=text))
@@ -302,19 +302,19 @@ class _Merge:
         size = int(value[:9]) if isinstance(value, bytes) and value.isdigit() else 0
         return min(size, _MARKER_SIZE_MAX) or _MARKER_SIZE
 
-    def _text(self, conflict: Conflict, labels: Sequence[bytes], room: int) -> bytes | NoText:
+    def _text(self, conflict: Conflict, labels: Sequence[bytes], remaining: int) -> bytes | NoText:
         path = conflict.path
         if conflict.kind not in (Kind.CONTENT, Kind.ADD_ADD):
             return NoText.NO_LINES
         size = max(self._history.size(file[1]) for file in map(_file, self._paths[path]) if file)
-        if size <= room:
+        if size <= remaining:
             names = [self._old_paths.get((path, side), path) for side in (_OURS, _THEIRS)]
             if names[0] != names[1]:
                 labels = [b"%b:%b" % pair for pair in zip(labels, names, strict=True)]
             lines = self._merged_lines(path, labels)
             if lines is None:
                 return NoText.BINARY
-            if (size := len(lines[0])) <= room:
+            if (size := len(lines[0])) <= remaining:
                 return lines[0]
         return NoText.TOO_LARGE if size > TEXT_BYTES_MAX else NoText.LEFT_OUT
 

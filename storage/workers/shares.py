@@ -47,12 +47,12 @@ def user_of(caller: str) -> str:
     return caller.partition(_BEFORE_NAME)[0]
 
 
-def has_room(count_max: int, holders: Collection[str], caller: str) -> bool:
+def has_capacity(count_max: int, holders: Collection[str], caller: str) -> bool:
     """Returns whether the caller's share allows another slot. `holders` has a name per slot."""
     shares = Shares(count_max)
     for holder, count in collections.Counter(holders).items():
         shares.add(holder, count)
-    return shares.has_room(caller)
+    return shares.has_capacity(caller)
 
 
 class _Tally:
@@ -85,7 +85,7 @@ class Shares(_Tally):
         self._count_max = count_max
         self.reserve = max(1, count_max // _FOR_OTHERS)
 
-    def has_room(self, caller: str) -> bool:
+    def has_capacity(self, caller: str) -> bool:
         """Whether the caller gets another slot.
 
         Any user may fill `count_max`. A reserve of a quarter lies above that, and a user gets a
@@ -102,7 +102,7 @@ class Shares(_Tally):
 
     def take(self, caller: str) -> bool:
         """Returns whether the caller got a slot."""
-        if not self.has_room(caller):
+        if not self.has_capacity(caller):
             return False
         self.add(caller, 1)
         return True
@@ -142,7 +142,7 @@ class Line(Generic[_Slot]):
         self.waiting.append(waiter)
         return waiter
 
-    def check_room(self, waiter: Waiter[_Slot], what: str) -> None:
+    def check_capacity(self, waiter: Waiter[_Slot], what: str) -> None:
         """Removes the waiter and raises Unavailable if the line is full. `what` names the waiters
         in the message."""
         if waiter.given.done() or waiter.is_admitted:
@@ -168,12 +168,12 @@ class Line(Generic[_Slot]):
 
     def first(
         self,
-        has_room: Callable[[str], bool] | None = None,
+        has_capacity: Callable[[str], bool] | None = None,
         among: Callable[[Waiter[_Slot]], bool] | None = None,
     ) -> Waiter[_Slot] | None:
         """Returns the waiter that gets the next slot, or None. Users with fewer slots go first.
 
-        `has_room` filters the callers, and `among` the waiters.
+        `has_capacity` filters the callers, and `among` the waiters.
         """
         if not self.waiting:
             return None
@@ -181,7 +181,7 @@ class Line(Generic[_Slot]):
         for waiter in filter(among, self.waiting):
             if waiter.caller not in firsts and not waiter.given.done():
                 firsts[waiter.caller] = waiter
-        callers = list(filter(has_room, firsts) if has_room else firsts)
+        callers = list(filter(has_capacity, firsts) if has_capacity else firsts)
         if not callers:
             return None
         # `min` returns the first of equals.
@@ -224,7 +224,7 @@ class Slots:
         """Requests a slot and returns the waiter, which the caller must later pass to `end`."""
         waiter = self.line.join(caller)
         # This overtakes nobody unfairly: every waiter for whom there was room has its slot.
-        if self.shares.has_room(caller):
+        if self.shares.has_capacity(caller):
             self._give(waiter)
         return waiter
 
@@ -235,7 +235,7 @@ class Slots:
             return
         self.shares.give_back(waiter.caller)
         self.line.ended(waiter.caller)
-        while (first := self.line.first(self.shares.has_room)) is not None:
+        while (first := self.line.first(self.shares.has_capacity)) is not None:
             self._give(first)
 
     @contextlib.asynccontextmanager
@@ -288,7 +288,7 @@ class FairSemaphore:
         """Holds a slot; yields whether it is extra. Raises Unavailable when too many wait."""
         waiter = self._line.join(caller, about)
         self._serve()
-        self._line.check_room(waiter, self._what)
+        self._line.check_capacity(waiter, self._what)
         loop = asyncio.get_running_loop()
         timer = loop.call_later(self._patience_s, self._waited, waiter)
         try:

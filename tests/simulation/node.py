@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from simulation.cluster import Cluster
 
 
-_DISK_ENDS = (FatalError.EXIT_IO_ERROR, FatalError.EXIT_NO_ROOM)
+_DISK_ENDS = (FatalError.EXIT_IO_ERROR, FatalError.EXIT_NO_SPACE)
 
 
 class Node(Ledger):

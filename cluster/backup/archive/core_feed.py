@@ -27,7 +27,7 @@ BASES = "backup-bases"  # in the data directory; has a group's folder while its 
 
 _SEGMENT_BYTES = 8 * 1024**2
 _READ_BYTES = 128 * 1024  # per errand on the Raft thread
-_ROOM_BYTES_MIN = 128 * 1024**2  # above the reserve: more than the journal grows between two cuts
+_FREE_BYTES_MIN = 128 * 1024**2  # above the reserve: more than the journal grows between two cuts
 _CACHE_PATIENCE_MS = 60_000  # for an archiver that is behind, on a disk that evictions keep full
 _LOOK_INTERVAL_S = 1.0
 _SWEEP_PATIENCE_S = 3600.0  # then health says that a base holds the sweep back
@@ -136,8 +136,8 @@ class ArchiveFeed:
         """The first entry that the journal must keep for the archive."""
         bytes_max = self._settings.journal_bytes_max
         self._known.journal_used = extent.journal_bytes / max(1, bytes_max)
-        room_bytes = self._space.free_bytes() - self._space.reserve_bytes
-        is_short = room_bytes < _ROOM_BYTES_MIN or self._space.low()
+        usable_bytes = self._space.free_bytes() - self._space.reserve_bytes
+        is_short = usable_bytes < _FREE_BYTES_MIN or self._space.low()
         if self.has_tier and now_ms() - self._backlogs[group].oldest_ms < _CACHE_PATIENCE_MS:
             is_short = False  # each eviction cuts the log, and would leave a gap in a sound archive
         if extent.journal_bytes > bytes_max or is_short:

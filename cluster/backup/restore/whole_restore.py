@@ -178,8 +178,8 @@ class _Run:
                 stack.enter_context(_after_superseding())
                 plan = stack.enter_context(planned(self.wanted, number, disk.scratch))
                 self._fetch(plan, advance)
-            room = {key: report[key] for key in ("needed_bytes", "free_bytes")}
-            report = self.report(plan) | room
+            sizes = {key: report[key] for key in ("needed_bytes", "free_bytes")}
+            report = self.report(plan) | sizes
             self._install(plan, cluster_id)
             self.own_archive.refuse_overtaken(number)
             return report

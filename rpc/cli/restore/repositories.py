@@ -223,8 +223,8 @@ def _report_text(items: Sequence[_Item], at: datetime | None, *, with_cost: bool
     lines += ["\n".join(_lines(item)).replace("\n", "\n  ") for item in items]
     if with_cost:
         size, seconds = _cost(items)
-        room = f", up to about {decimal(2 * max(_cost([one])[0] for one in items))} of scratch"
-        lines.append(f"{decimal(size)} to fetch{room if size else ''}, roughly {seconds} s")
+        space = f", up to about {decimal(2 * max(_cost([one])[0] for one in items))} of scratch"
+        lines.append(f"{decimal(size)} to fetch{space if size else ''}, roughly {seconds} s")
     return "\n".join(lines)
 
 

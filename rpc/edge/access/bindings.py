@@ -145,7 +145,7 @@ def checked_binding(
     )
 
 
-def check_room(directory: Directory, issuer: str, binding: access_pb2.Binding) -> None:
+def check_limit(directory: Directory, issuer: str, binding: access_pb2.Binding) -> None:
     """Raises InvalidArgument if the binding would be one too many."""
     rows = directory.rows(access.policies_on, BINDING, ("/",))
     others = [row for row in rows if row.name != f"{issuer}/{binding.name}"]

@@ -50,7 +50,7 @@ class Claim(Protocol):
     answer: Answer | None
     source: str  # hit, shared or built
 
-    async def check_room(self) -> None:
+    async def check_capacity(self) -> None:
         """Raises Unavailable if a build could neither run nor wait."""
 
     async def build(self, packs: PackSource, prepare: Prepare, tell: Tell) -> Answer:
@@ -132,8 +132,8 @@ class EdgeClaim:
         """Whether `build` would start a build now."""
         return not (self._cache.get(self._key) or self._cache.is_building(self._key))
 
-    async def check_room(self) -> None:
-        self._builds.slots.check_room()
+    async def check_capacity(self) -> None:
+        self._builds.slots.check_capacity()
 
     async def build(self, packs: PackSource, prepare: Prepare, tell: Tell) -> Answer:
         builds, disk, loads = self._builds, self._builds.disk, self._builds.loads
@@ -148,11 +148,11 @@ class EdgeClaim:
             # An answer must leave twice the reserve free, and is hardly larger than the packs.
             size = min(packs.packs_bytes, disk.total_bytes() // 4)
             async with loads.held(packs.repository):
-                await loads.make_room(disk.reserve_bytes + size)
+                await loads.reclaim_space(disk.reserve_bytes + size)
 
-        make_room = evict_others if loads.is_on else None
+        reclaim_space = evict_others if loads.is_on else None
         self.answer = await self._cache.build(
-            self._key, packs.object_format, build, tell, make_room, self._seen
+            self._key, packs.object_format, build, tell, reclaim_space, self._seen
         )
         return self.answer
 

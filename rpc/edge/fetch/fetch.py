@@ -48,7 +48,7 @@ from quorepo.rpc.edge.reads.advertisement import UPLOAD_PACK, Advertisement, enc
 from quorepo.rpc.edge.reads.fork_walks import ForkWalks
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.reads.sources import Cache, NoRoom
+from quorepo.rpc.edge.reads.sources import Cache, NoSpace
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.phases import Phase, spent_s
@@ -543,7 +543,7 @@ class _Fetch:
                 reply = self._small_reply(seen, data, len(pack), is_whole=bool(preamble))
                 return await self._send_small(reply, source)
             if source == "built" and not self._answering:
-                await claim.check_room()  # a busy node says so in an ERR packet, while it can
+                await claim.check_capacity()  # a busy node says so in an ERR packet, while it can
             self._answering = True
             if answer is None:
                 with self._phase("pack"):
@@ -772,7 +772,7 @@ class _CacheFetch(_Fetch):
         request, sent_bytes = self._request, 0
         try:
             return await super()._answer()
-        except NoRoom:
+        except NoSpace:
             if self._answering:
                 raise
         async with contextlib.aclosing(self._cache.pass_fetch(request)) as parts:

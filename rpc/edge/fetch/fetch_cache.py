@@ -37,7 +37,7 @@ from quorepo.storage.tasks import log_failure, shielded
 
 # Makes the answer in the new file, if one is needed, and returns the job's result.
 Build = Callable[[Path, Tell], Awaitable[BuiltPack]]
-MakeRoom = Callable[[], Awaitable[None]]
+ReclaimSpace = Callable[[], Awaitable[None]]
 
 _READ_BYTES = 1 << 20
 _ANSWERS_MAX = 100_000
@@ -183,19 +183,19 @@ class FetchCache:
         object_format: ObjectFormat,
         build: Build,
         listener: Tell,
-        make_room: MakeRoom | None = None,
+        reclaim_space: ReclaimSpace | None = None,
         view: bytes = b"",
     ) -> Answer:
         """Returns the cached answer, or calls `build` once for all concurrent requests.
 
-        `listener` hears of its progress. A full disk gets `make_room` and a second attempt. `view`
-        is the digest of the view that `build` reads. Raises what `build` raises.
+        `listener` hears of its progress. A full disk gets `reclaim_space` and a second attempt.
+        `view` is the digest of the view that `build` reads. Raises what `build` raises.
         """
         if (answer := self.get(key)) is not None:
             return answer
 
         async def call(tell: Tell) -> Answer:
-            return await self._build(key, object_format, build, tell, make_room, view)
+            return await self._build(key, object_format, build, tell, reclaim_space, view)
 
         return await self._builds.run(key, call, listener)
 
@@ -210,7 +210,7 @@ class FetchCache:
         try:
             while not task.done():
                 await asyncio.wait({task}, timeout=_LOOK_INTERVAL_S)
-                self._check_room(disk, file)
+                self._check_space(disk, file)
             return task.result()
         finally:
             if not task.done():
@@ -254,7 +254,7 @@ class FetchCache:
         object_format: ObjectFormat,
         build: Build,
         tell: Tell,
-        make_room: MakeRoom | None,
+        reclaim_space: ReclaimSpace | None,
         view: bytes,
     ) -> Answer:
         file = self._files.new()
@@ -262,11 +262,11 @@ class FetchCache:
             try:
                 result = await build(file, tell)
             except StorageFull:
-                if not (self._drop_unused() or make_room):
+                if not (self._drop_unused() or reclaim_space):
                     raise
                 file.unlink(missing_ok=True)
-                if make_room is not None:
-                    await make_room()
+                if reclaim_space is not None:
+                    await reclaim_space()
                 await asyncio.sleep(_LOOK_INTERVAL_S)  # until the room that was made is seen
                 result = await build(file, tell)
             own = any(path == file for path, _, _ in result.parts)
@@ -290,7 +290,7 @@ class FetchCache:
             self._oversized[key] = answer.file_bytes
         return answer
 
-    def _check_room(self, disk: DiskReserve, file: Path) -> None:
+    def _check_space(self, disk: DiskReserve, file: Path) -> None:
         """Raises StorageFull if an answer's file takes disk space that pushes need.
 
         All answers together may always use a quarter of the reserve, so reads go on with a full

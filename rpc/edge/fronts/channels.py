@@ -35,7 +35,7 @@ class RelayedStreams(Outflow):
     def __init__(self, link: Link, channel: int) -> None:
         super().__init__(link, channel)
         self._input, self._has_ended = bytearray(), False
-        self._arrived, self.has_room = asyncio.Event(), asyncio.Event()
+        self._arrived, self.writable = asyncio.Event(), asyncio.Event()
 
     async def feed(self, data: bytes) -> None:
         """Takes input, and waits while more than a window of it is unread."""
@@ -43,8 +43,8 @@ class RelayedStreams(Outflow):
         self._has_ended = not data
         self._arrived.set()
         if len(self._input) > _WINDOW_BYTES:
-            self.has_room.clear()
-            await self.has_room.wait()
+            self.writable.clear()
+            await self.writable.wait()
 
     async def read(self, bytes_max: int) -> bytes:
         while not (self._input or self._has_ended):
@@ -53,7 +53,7 @@ class RelayedStreams(Outflow):
         data = bytes(memoryview(self._input)[:bytes_max])
         del self._input[:bytes_max]
         if len(self._input) <= _WINDOW_BYTES:
-            self.has_room.set()
+            self.writable.set()
         count_received(len(data))
         return data
 

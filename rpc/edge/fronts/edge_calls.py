@@ -122,7 +122,7 @@ class EdgeCalls:
             identity = await self.logins.by_key(asked.session.key)
             return await self.ssh_commands.serve(identity, asked.session, streams, call.tell)
         finally:
-            self._channels.pop(asked.channel).has_room.set()
+            self._channels.pop(asked.channel).writable.set()
 
     async def _feed(self, asked: messages.ChannelData, _call: Call) -> None:
         if streams := self._channels.get(asked.channel):

@@ -68,7 +68,7 @@ class UseClaim(Message[bytes | None]):
     """Calls a method of a claim, or returns its answer's trailer."""
 
     claim: int
-    method: Literal["check_room", "narrow", "drop", "trailer"]
+    method: Literal["check_capacity", "narrow", "drop", "trailer"]
 
 
 class TakeSlot(Message[None]):

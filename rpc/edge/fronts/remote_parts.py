@@ -96,8 +96,8 @@ class _Claim:
         self._link, self._number, self.source = link, number, source
         self.answer = self._answer(cached) if cached else None
 
-    async def check_room(self) -> None:
-        await self._link.call(messages.UseClaim(self._number, "check_room"))
+    async def check_capacity(self) -> None:
+        await self._link.call(messages.UseClaim(self._number, "check_capacity"))
 
     async def narrow(self) -> None:
         await self._link.call(messages.UseClaim(self._number, "narrow"))

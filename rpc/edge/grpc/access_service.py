@@ -19,7 +19,7 @@ from quorepo.rpc.config.listener_config import AdvertiseSection
 from quorepo.rpc.edge.access.access_changes import AccessChanges, new_key
 from quorepo.rpc.edge.access.access_list import START
 from quorepo.rpc.edge.access.bindings import (
-    check_room,
+    check_limit,
     checked_binding,
     conditions_text,
     likely_mistakes,
@@ -473,7 +473,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
             raise InvalidArgument(f"issuer {name!r} has no URL: its tokens name their own rights")
         has_people = any(issuer.client_id for issuer in self._stored(name))
         binding = checked_binding(request.binding, "".join(urls), has_people=has_people)
-        check_room(self._directory, name, binding)
+        check_limit(self._directory, name, binding)
         warnings = list(likely_mistakes(self._directory, binding, "".join(urls)))
         policy = entries.SetPolicy(
             kind=BINDING,

@@ -73,7 +73,7 @@ class StreamReply:
         """`on_bytes` is told how many bytes were handed on (for metrics)."""
         self._on_bytes = on_bytes
         self._pieces: asyncio.Queue[bytes | None] = asyncio.Queue()
-        self._room = asyncio.Semaphore(_PIECES_AHEAD)
+        self._buffer_slots = asyncio.Semaphore(_PIECES_AHEAD)
         self._digest = hashlib.sha256()
         self.size_bytes = 0
         self.revision: common_pb2.Revision | None = None  # for the trailer
@@ -85,7 +85,7 @@ class StreamReply:
     async def write(self, data: Bytes) -> bool:
         """Queues a copy; waits while the client is slow. A client that is gone cancels the work."""
         for piece in _split(data):
-            await self._room.acquire()
+            await self._buffer_slots.acquire()
             self._pieces.put_nowait(piece)
         return True
 
@@ -116,7 +116,7 @@ class StreamReply:
             self.size_bytes += len(piece)
             self._on_bytes(len(piece))
             yield piece
-            self._room.release()
+            self._buffer_slots.release()
 
 
 def _split(data: Bytes) -> Iterator[bytes]:

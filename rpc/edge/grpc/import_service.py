@@ -98,7 +98,7 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
         with self._new.telling_the_end("bundle", path) as log_fields:
             made = await self._new.made_before(path, origin)
             if made is None:
-                self._new.check_room()
+                self._new.check_space()
                 on_bytes = self._metrics.bytes_received.labels("bundle").inc
                 idle_s = self._limits.request_idle_s
                 incoming = Incoming(request.chunks(), idle_s, on_bytes)

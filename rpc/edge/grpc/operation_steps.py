@@ -184,7 +184,7 @@ class OperationSteps:
         self, view: RepositoryView, ref: bytes, operation: Operation
     ) -> tuple[bytes, merging.Answer, list[log_pb2.PackAddition]]:
         if view.foreign:
-            await self._disk.await_room()
+            await self._disk.await_space()
         if isinstance(operation, CommitFiles) and operation.apply_attributes:
             operation.own_urls = await self._lfs_checker.own_urls()
         made = await self._operations.make(view, ref, operation, self._disk.reserve_bytes, caller())

@@ -27,7 +27,7 @@ from quorepo.rpc.edge.lfs.files import LfsFiles, Verdict
 from quorepo.rpc.edge.lfs.links import lfs_url
 from quorepo.rpc.edge.lfs.tokens import SCHEME, Operation, Ticket, TransferTokens
 from quorepo.rpc.edge.metrics import EdgeMetrics
-from quorepo.rpc.edge.reads.sources import NoRoom
+from quorepo.rpc.edge.reads.sources import NoSpace
 from quorepo.rpc.edge.request.http_keys import RECORD
 from quorepo.rpc.edge.request.request_context import count_sent
 from quorepo.rpc.edge.request.rights import Identity, Resource
@@ -248,7 +248,7 @@ def _batch_entry(
     confirmation: str | None = None,
 ) -> dict[str, Any]:
     entry: dict[str, Any] = {"oid": asked.oid, "size": asked.size}
-    if isinstance(verdict, NoRoom) and verdict.link:
+    if isinstance(verdict, NoSpace) and verdict.link:
         entry |= {"authenticated": True, "actions": {operation: verdict.link}}
     elif isinstance(verdict, QuorepoError):
         entry["error"] = {"code": verdict.http_status, "message": str(verdict)}

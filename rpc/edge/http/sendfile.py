@@ -45,7 +45,7 @@ async def send_file(
     try:
         offset = part.start
         while offset < part.stop:
-            await _room_in(connection)
+            await _until_writable(connection)
             count = await file.send_to(connection, offset, part.stop)
             offset += count
             on_bytes(count)
@@ -119,10 +119,10 @@ async def _flush(request: web.Request, transport: asyncio.Transport) -> None:
             transport.set_write_buffer_limits()
 
 
-async def _room_in(connection: int) -> None:
-    loop, has_room = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_writer(connection, has_room.set)
+async def _until_writable(connection: int) -> None:
+    loop, writable = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_writer(connection, writable.set)
     try:
-        await has_room.wait()
+        await writable.wait()
     finally:
         loop.remove_writer(connection)

@@ -176,7 +176,7 @@ class LfsImport:
         wanted = [file for file, verdict in zip(wanted, verdicts, strict=True) if verdict is True]
         if not wanted:
             return
-        await parts.disk.await_room(sum(file.size for file in wanted))
+        await parts.disk.await_space(sum(file.size for file in wanted))
         layout = parts.states.layout(view.group)
         # After a failure, files are removed only when the process is gone and can make none.
         with contextlib.ExitStack() as removals:

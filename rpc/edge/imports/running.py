@@ -48,7 +48,7 @@ from quorepo.storage.errors import (
     Unavailable,
 )
 from quorepo.storage.limits import StorageLimits
-from quorepo.storage.workers.shares import has_room
+from quorepo.storage.workers.shares import has_capacity
 
 log = logging.getLogger(__name__)
 
@@ -165,9 +165,9 @@ class Imports:
         if made is not None:
             self._done(operation, made)
         else:
-            self._new.check_room()
+            self._new.check_space()
             running = [o.share_of for o in self._operations.values() if not o.over]
-            if not has_room(self._config.concurrent_max, running, operation.share_of):
+            if not has_capacity(self._config.concurrent_max, running, operation.share_of):
                 raise Unavailable(
                     f"this node runs {len(running)} imports already (imports.concurrent_max)",
                     next_step="try again later, or use another node",

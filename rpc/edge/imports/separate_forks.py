@@ -95,8 +95,8 @@ class SeparateForks:
             source.object_format, list(refs.items()), choice.head, source.revision, transfer
         )
         await new.check_refs(content)
-        new.check_room()
-        await self.disk.await_room(sum(row.pack_bytes for row in source.pack_rows))
+        new.check_space()
+        await self.disk.await_space(sum(row.pack_bytes for row in source.pack_rows))
         async with Upload(self.reads.states.layout(source.group), self.disk) as upload:
             async with self.push_slots.take():
                 job = PackReached(list(dict.fromkeys(refs.values())), upload.path)

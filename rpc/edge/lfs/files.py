@@ -181,7 +181,7 @@ class LfsFiles:
     ) -> None:
         if (refusal := self._too_large(file)) is not None:
             raise refusal
-        await self.disk.await_room(file.size)
+        await self.disk.await_space(file.size)
         origin = self.origins.new(actor)
         with Phase("store"):
             await self.lfs_uploads.add(view.group, view.repository_id, *file, pieces, origin)
@@ -276,7 +276,7 @@ class LfsFiles:
                     next_step="ask an admin to raise the rule's --max-repository-bytes",
                 )
             else:
-                verdicts[file] = self._too_large(file) or self._no_room(file) or True
+                verdicts[file] = self._too_large(file) or self._space_error(file) or True
                 total += file.size if verdicts[file] is True else 0
         wanted = [file for file, verdict in verdicts.items() if verdict is True]
         key, portions = view.repository_id if view else "", [{f.oid: f.size} for f in wanted]
@@ -297,7 +297,7 @@ class LfsFiles:
             return None
         return exceeded(self.limits, "lfs_file_bytes_max", f"the LFS file has {file.size} bytes")
 
-    def _no_room(self, file: LfsFile) -> StorageFull | None:
+    def _space_error(self, file: LfsFile) -> StorageFull | None:
         disk = self.disk
         # With a tier the upload asks for its room, so a mere question evicts nothing.
         may_fit = self.reads.loads.is_on and file.size <= disk.total_bytes() - disk.reserve_bytes

@@ -179,7 +179,7 @@ class PackSwitch:
             for row in rows
         ]  # fmt: skip
 
-    async def backlog_room(self) -> int:
+    async def backlog_budget(self) -> int:
         """Returns the bytes that an automatic run may rewrite.
 
         A new pack joins the tier's backlog, and pushes must keep half of the room below
@@ -206,7 +206,7 @@ class PackSwitch:
         would not leave the reserve of this node's disk. Loads the packs if one is evicted.
         """
         loads = self._reads.loads
-        await self._disk.await_room(replaced_bytes)
+        await self._disk.await_space(replaced_bytes)
         worker = self._short_worker if is_short else self._long_worker
         # Packs that are here get no lease, because a lease counts as a use.
         async with (

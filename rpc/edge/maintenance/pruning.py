@@ -172,7 +172,7 @@ class Pruning:
         """Prunes a repository if enough of it is unreachable. Raises as `prune`."""
         settings = self._storage_config
         started_s = self._now_s()
-        entry_limit = max(1, await self._pack_switch.backlog_room())
+        entry_limit = max(1, await self._pack_switch.backlog_budget())
         options = _Options(
             None,
             settings.dead_fraction_max,

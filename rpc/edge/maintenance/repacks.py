@@ -115,9 +115,9 @@ class Repacks:
 
     async def _bound(self) -> Bound:
         # The old packs stay on the disk for a while, and pushes must keep their room.
-        room = (self._disk.free_bytes() - 2 * self._disk.reserve_bytes) // 4
-        backlog_room = await self._pack_switch.backlog_room()
-        return Bound(min(self._settings.consolidation_bytes_max, room, backlog_room))
+        usable_bytes = (self._disk.free_bytes() - 2 * self._disk.reserve_bytes) // 4
+        backlog_budget = await self._pack_switch.backlog_budget()
+        return Bound(min(self._settings.consolidation_bytes_max, usable_bytes, backlog_budget))
 
     def _searched_bytes(self, repository_id: str, digest: bytes) -> int | None:
         path, _ = self._states.layout(GROUP_STORAGE).pack_paths(repository_id, digest)

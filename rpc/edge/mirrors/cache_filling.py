@@ -39,7 +39,7 @@ from quorepo.rpc.edge.mirrors.pulling import MirrorWriter, PullRuns, haves_of
 from quorepo.rpc.edge.mirrors.records import Mirror, State, named_refs
 from quorepo.rpc.edge.mirrors.refusals import bisect, explain, pause_after
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.reads.sources import NoRoom
+from quorepo.rpc.edge.reads.sources import NoSpace
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.origin import Clock
 from quorepo.rpc.edge.request.record import RefChange
@@ -153,7 +153,7 @@ class CacheFills:
             for key in entries:
                 self._running.pop(key, None)
             error = None if task.cancelled() else task.exception()
-            if isinstance(error, NoRoom):  # its reader is served, and the folder's status tells
+            if isinstance(error, NoSpace):  # its reader is served, and the folder's status tells
                 return
             if isinstance(error, QuorepoError):
                 log.warning("cache not filled", extra=fields(path=mirror.path, error=str(error)))
@@ -252,7 +252,7 @@ class Fill:
             if self._fills.space.may_pass(mirror):
                 if isinstance(error, QuotaExceeded):  # a full disk takes no writes
                     await self._forget(is_wanted)
-                raise NoRoom(error.message) from error
+                raise NoSpace(error.message) from error
             if isinstance(error, StorageFull):
                 raise
             raise await self._refusal(wants, dict.fromkeys(wants, error.why), _RETRY_S) from error
@@ -439,7 +439,7 @@ class Fill:
 
     async def _download(self, view: RepositoryView, wants: Wants, upload: Upload) -> None:
         pulls = self._pulls
-        pulls.new_repositories.check_room()  # or the forge would send a pack in vain
+        pulls.new_repositories.check_space()  # or the forge would send a pack in vain
         full, free_bytes = await self._check_space(view) or (None, 0)
         haves = await pulls.reads.states.in_thread(lambda: _haves(view, wants))
         with upload.path.open("wb") as file:

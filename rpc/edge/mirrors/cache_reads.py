@@ -34,7 +34,7 @@ from quorepo.rpc.edge.mirrors.records import HEAD, READ_PRECISION, Mirror, State
 from quorepo.rpc.edge.mirrors.refusals import bisect
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView, SelectedView
-from quorepo.rpc.edge.reads.sources import NoRoom
+from quorepo.rpc.edge.reads.sources import NoSpace
 from quorepo.rpc.edge.reads.states import GROUP_STORAGE
 from quorepo.rpc.edge.request.origin import Clock
 from quorepo.rpc.edge.request.phases import Phase
@@ -289,7 +289,7 @@ class CacheRead:
     async def prepare(self, request: FetchRequest) -> tuple[RepositoryView, FetchRequest]:
         """See `Cache`."""
         if self.stand_in:
-            raise NoRoom("this cache has no room for another repository")
+            raise NoSpace("this cache has no room for another repository")
         with self._unless_down():
             await self._check()
             wants = set(request.wants)
@@ -505,7 +505,7 @@ class CacheRead:
             return False
         try:
             await self._fills.space.admit(self._mirror, {file.oid: file.size for file in files})
-            await self._fills.pulls.disk.await_room(sum(file.size for file in files))
+            await self._fills.pulls.disk.await_space(sum(file.size for file in files))
         except (QuotaExceeded, StorageFull):  # or the download names those that do not fit
             return not self._fills.space.may_pass(self._mirror)
         return True
@@ -513,7 +513,7 @@ class CacheRead:
     async def _pass_files(self, files: Collection[LfsFile]) -> dict[bytes, QuorepoError]:
         links, passed = await self._session.lfs_links(list(files)), dict[bytes, QuorepoError]()
         for file in files:
-            passed[file.oid] = error = NoRoom("this cache has no room for the LFS file")
+            passed[file.oid] = error = NoSpace("this cache has no room for the LFS file")
             error.link = links.get(file.oid)
         self._caches.metrics.cache_passed.labels("LFS file").inc(len(files))
         return passed

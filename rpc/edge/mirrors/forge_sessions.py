@@ -282,10 +282,10 @@ class Session:
 
     def _keep(self, new: Listing) -> Listing:
         if (began := new.began) > self._refused_at:
-            kept, room = [new], _OLDER_COST_MAX
+            kept, remaining = [new], _OLDER_COST_MAX
             for old in self.listings()[:_LISTINGS_MAX]:
                 is_replaced = old.began < began and all(map(new.covers, old.prefixes))
-                if not is_replaced and (len(kept) == 1 or (room := room - old.cost) >= 0):
+                if not is_replaced and (len(kept) == 1 or (remaining := remaining - old.cost) >= 0):
                     kept.append(old)
             self._listings = sorted(kept, key=lambda each: -each.began)
             self._allowed_at = max(self._allowed_at, began)

@@ -40,13 +40,13 @@ async def stream_fetch(
     sessions: ForgeSessions, mirror: Mirror, remote: Remote, request: FetchRequest
 ) -> AsyncGenerator[Negotiation | bytes]:
     """Yields the negotiation, and then the pack in the client's frames. Raises as `Session`."""
-    loop, room = asyncio.get_running_loop(), threading.Semaphore(_BUFFERED_MAX)
+    loop, buffer_slots = asyncio.get_running_loop(), threading.Semaphore(_BUFFERED_MAX)
     parts: asyncio.Queue[Negotiation | bytes | None] = asyncio.Queue()
 
     def read(client: SourceClient) -> None:
         with contextlib.closing(_answer(client, remote, request)) as answer:
             for part in answer:
-                while not room.acquire(timeout=_POLL_S):
+                while not buffer_slots.acquire(timeout=_POLL_S):
                     if client.cancelled.is_set():
                         return
                 loop.call_soon_threadsafe(parts.put_nowait, part)
@@ -57,7 +57,7 @@ async def stream_fetch(
     try:
         while (part := await parts.get()) is not None:
             yield part
-            room.release()
+            buffer_slots.release()
         await task
     except TimeoutError:
         raise SourceFailed("it took longer than imports.timeout_s", next_step=TRY_LATER) from None

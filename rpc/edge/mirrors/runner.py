@@ -131,9 +131,9 @@ class _Runs:
         self._servers: dict[tuple[str, str], Shares]
         self._servers = collections.defaultdict(lambda: Shares(_RUNS_OF_A_SERVER_MAX))
 
-    def has_room(self, turn: _Turn) -> bool:
+    def has_capacity(self, turn: _Turn) -> bool:
         bounds = self._bounds(turn, is_retry=turn.failures > 0 and not turn.is_asked)
-        return all(shares.has_room(caller) for shares, caller in bounds)
+        return all(shares.has_capacity(caller) for shares, caller in bounds)
 
     def add(self, turn: _Turn) -> None:
         for shares, caller in self._bounds(turn, is_retry=turn.failures > 0):
@@ -352,7 +352,7 @@ class MirrorRunner:
             held = runs.all.of(user_of(turn.caller)), runs.all.of(turn.caller)
             return *held, not turn.is_asked, turn.due
 
-        while due := [turn for turn in due if not turn.is_running and runs.has_room(turn)]:
+        while due := [turn for turn in due if not turn.is_running and runs.has_capacity(turn)]:
             turn = min(due, key=rank)
             runs.add(turn)
             now = time.monotonic()

@@ -269,7 +269,7 @@ class _Transfer:
         )
         run, packs, timeout_s = parts.workers.run, view.describe(), parts.config.timeout_s
         found = await run(Negotiate(fetch, tips, []), packs, timeout_s)
-        await parts.disk.await_room(
+        await parts.disk.await_space(
             0 if found.common else sum(p.pack_bytes for p in view.pack_rows)
         )
         pack = view.layout.new_upload()

@@ -36,7 +36,7 @@ _UNLEASED_MS = 6000  # stands for a lease of files that are here, while the core
 _REPLACED_MAX = 1000  # digests that a busy repository's lease keeps for readers of older views
 _COLD_LOADS_MAX = 16  # at a time: the core, which knows no users, has no more threads for them
 _CALL_TIMEOUT_S = 10.0
-_ROOM_TIMEOUT_S = 20.0  # longer than the core waits for evictions
+_SPACE_TIMEOUT_S = 20.0  # longer than the core waits for evictions
 _WARM_TIMEOUT_S = 1.0  # for the lease of files that are here
 _PATIENCE = 0.8  # of a caller's time; the answer must still reach the caller
 _NEXT_STEP = "try again; if it persists, tell the operator: quorepo tier status"
@@ -190,9 +190,9 @@ class Loads:
             self._lfs_readers[task] = (group, repository_id), oids
             task.add_done_callback(lambda ended: self._lfs_readers.pop(ended, None))
 
-    async def make_room(self, size_bytes: int) -> None:
+    async def reclaim_space(self, size_bytes: int) -> None:
         """Returns when the core has made that much room, or cannot. Raises Unavailable."""
-        await self._core.load(core_pb2.LoadRequest(room_bytes=size_bytes or 1), _ROOM_TIMEOUT_S)
+        await self._core.load(core_pb2.LoadRequest(room_bytes=size_bytes or 1), _SPACE_TIMEOUT_S)
 
     def give_up(self, group: int, repository_id: str) -> None:
         """Expires a repository's lease in the edge, so that the next reader asks the core again."""

@@ -16,7 +16,7 @@ from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
 Need = Literal["repository", "refs", "listing", "missing", "stored"]
 
 
-class NoRoom(Rejected):
+class NoSpace(Rejected):
     """Raised when a cache cannot store something that its reader may get from the forge instead."""
 
     link: dict[str, object] | None = None  # of an LFS file: the forge's download action
@@ -38,7 +38,7 @@ class Cache(Protocol):
         """Stores what a fetch needs. Returns the only view and request to answer it from."""
 
     def pass_fetch(self, request: FetchRequest) -> AsyncGenerator[Negotiation | bytes]:
-        """Yields the forge's negotiation and then its pack's frames, after NoRoom."""
+        """Yields the forge's negotiation and then its pack's frames, after NoSpace."""
 
     async def lfs_files(self, files: Collection[tuple[bytes, int]]) -> dict[bytes, QuorepoError]:
         """Stores LFS files, by id and size. Returns the errors of those not to be served."""

@@ -60,9 +60,9 @@ class NodeCalls(Shares):
         super().__init__(count_max)
         self._counts = counts
 
-    def has_room(self, caller: str) -> bool:
+    def has_capacity(self, caller: str) -> bool:
         self.taken = self._counts.total(_CALLS)
-        return super().has_room(caller)
+        return super().has_capacity(caller)
 
     def add(self, caller: str, count: int) -> None:
         self._counts.add(_CALLS, count)

@@ -133,20 +133,20 @@ class RequestSlots:
         if self._stopping.is_set():
             raise NotAcceptingWork("this node is shutting down", next_step="try again")
 
-    def check_room(self) -> None:
+    def check_capacity(self) -> None:
         """Raises Unavailable when a request of the current user could neither run nor wait."""
         self.check_open()
         user = user_served()
-        if not (self._slots.shares.has_room(user) or self._waiting.has_room(user)):
+        if not (self._slots.shares.has_capacity(user) or self._waiting.has_capacity(user)):
             raise self._busy("push.waiting_max", f"{self._waiting.taken} {self._MANY} are queued")
 
     @contextlib.asynccontextmanager
     async def take(self) -> AsyncIterator[None]:
         """Waits for a slot and holds it. No later queue refuses the holder as busy.
 
-        Raises Unavailable when the wait was too long, and as `check_room`.
+        Raises Unavailable when the wait was too long, and as `check_capacity`.
         """
-        self.check_room()
+        self.check_capacity()
         waiter = self._slots.ask(user_served())
         try:
             if not waiter.given.done():

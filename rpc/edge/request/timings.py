@@ -64,14 +64,14 @@ class Timings:
             details["trace"] = trace_id
         if record is not None:
             record.details.update(details)
-        elif self._has_room():
+        elif self._has_capacity():
             about = {name: value for name, value in request._asdict().items() if value}
             details = {**about, "seconds": round(whole_s, 4), **details}
             if self._left_out:
                 details["left_out"], self._left_out = self._left_out, 0
             log.info("slow request", extra={"fields": details})
 
-    def _has_room(self) -> bool:
+    def _has_capacity(self) -> bool:
         if (now := time.monotonic()) >= self._minute_ends:
             self._minute_ends, self._lines = now + 60, 0
         self._lines += 1

@@ -191,7 +191,7 @@ class Upload:
         self._lock = threading.Lock()
 
     async def __aenter__(self) -> Upload:
-        await self._disk.await_room()
+        await self._disk.await_space()
         return self
 
     async def __aexit__(self, *exception: object) -> None:
@@ -221,14 +221,14 @@ class Upload:
                 await self._write(batch)
                 batch = bytearray()
         if not self.size_bytes and 0 < len(batch) <= held_bytes_max:
-            await self._disk.await_room(len(batch))
+            await self._disk.await_space(len(batch))
             self.held = bytes(batch)
         elif batch or not self.size_bytes:
             await self._write(batch)
         self._close()
 
     async def _write(self, batch: bytearray) -> None:
-        await self._disk.await_room(len(batch))
+        await self._disk.await_space(len(batch))
         await asyncio.to_thread(self._write_all, batch)
         self.size_bytes += len(batch)
 

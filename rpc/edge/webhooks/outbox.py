@@ -64,7 +64,7 @@ class Outbox:
         self._lanes: dict[str, tuple[deque[Due], asyncio.Task[None]]] = {}  # by repository
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether the outbox can queue another page of events."""
         return len(self._waiting) < _WAITING_MAX
 

@@ -73,12 +73,12 @@ def _listed(history: History, old: bytes, new: bytes) -> list[dict[str, Any]]:
         if count > _COMMITS_MAX:
             raise TooMuchWork
 
-    entries, named, room = [], set(), _PATH_BYTES_MAX
+    entries, named, remaining = [], set(), _PATH_BYTES_MAX
     for oid in reversed(commits_between(history.reader, [new], [old], tick=tick).new):
         commit, entry = history.commit(oid), commit_entry(history, oid)
         base = history.commit(commit.parents[0]).tree if commit.parents else None
         for change in changed_paths(history, base, commit.tree):
-            if (room := room - len(change.path)) < 0:
+            if (remaining := remaining - len(change.path)) < 0:
                 raise TooMuchWork
             named.add(change.path)
             entry[_LISTS.get(change.status, "modified")].append(change.path.decode())

@@ -73,7 +73,7 @@ class Routing:
                 except CursorOutOfRange as error:  # the next term reports the loss
                     raise Unavailable(error.message) from error
                 seen = None if has_more else number
-            if starts := {box.read_to for box in self.behind if box.has_room}:
+            if starts := {box.read_to for box in self.behind if box.has_capacity}:
                 # The oldest collects the others on its way. The newest need not wait for that.
                 for start in {min(starts), max(starts)}:
                     has_more |= await self._catch_up(start)
@@ -154,7 +154,7 @@ class Routing:
         takers = self._by_scope.with_any({key for item in page.items for key in item.scopes})
         for box in takers:
             self.cursor_of(box)
-            if not box.has_room:
+            if not box.has_capacity:
                 self.behind.add(box)
         self.active |= takers
         self._was_wanted = bool(takers) if page.items else self._was_wanted
@@ -179,7 +179,7 @@ class Routing:
             if later(start, cursor) == cursor and cursor.transactions <= page.end.transactions
         }
         self._hand_out(
-            page, erased, {box for box in self.behind if box.read_to in within and box.has_room}
+            page, erased, {box for box in self.behind if box.read_to in within and box.has_capacity}
         )
         return page.end != start
 

@@ -159,7 +159,7 @@ class ReadPath:
             config.node.data_dir, config.storage.reserve_bytes, config.storage.reserve_inodes
         )
         self.loads = Loads(self.core, config.node.data_dir, expects_tier=bool(config.tier.url))
-        self.disk.evict = self.loads.make_room
+        self.disk.evict = self.loads.reclaim_space
         self.job_runner = JobRunner(core, self.metrics, on_fatal, changes)
         layouts = {group: GroupLayout(config.node.data_dir, group) for group in GROUPS}
         self.pack_cache = PackCache(

@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Hashable
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.request_context import user_served
 from quorepo.storage.errors import Unavailable
-from quorepo.storage.workers.shares import has_room, nearness
+from quorepo.storage.workers.shares import has_capacity, nearness
 
 
 class _Line:
@@ -55,7 +55,7 @@ class BranchQueues:
         user = user_served()
         if line.holder is None:
             line.holder = ticket
-        elif not has_room(self._waiting_max, line.waiting.values(), user):
+        elif not has_capacity(self._waiting_max, line.waiting.values(), user):
             raise Unavailable(
                 f"{len(line.waiting)} other requests are already queued for this branch "
                 "(api.branch_writers_max); nothing was changed",

@@ -33,7 +33,7 @@ from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.lfs_files import LfsWriter, check_content
-from quorepo.storage.errors import NO_ROOM, QuorepoError, StorageFull, Unavailable
+from quorepo.storage.errors import NO_SPACE, QuorepoError, StorageFull, Unavailable
 from quorepo.storage.failpoints import failpoint
 
 _SMALL_BYTES_MAX = 512 * 1024  # such a file waits in memory for its copies
@@ -194,7 +194,7 @@ class LfsUploads:
             async for batch in batches:
                 if writing is not None:
                     await writing
-                await self._disk.await_room(_BATCH_BYTES)
+                await self._disk.await_space(_BATCH_BYTES)
                 writing = asyncio.ensure_future(write(batch))
             if writing is not None:
                 await writing
@@ -236,7 +236,7 @@ async def _on_disk(work: Callable[[list[bytes]], None], batch: list[bytes]) -> N
     try:
         await asyncio.to_thread(work, batch)
     except OSError as error:
-        if error.errno in NO_ROOM:
+        if error.errno in NO_SPACE:
             raise StorageFull(f"no disk space for the LFS file: {error.strerror}") from error
         raise Unavailable(f"this node cannot write the LFS file: {error.strerror}") from error
 

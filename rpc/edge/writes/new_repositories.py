@@ -154,7 +154,7 @@ class NewRepositories:
         self._reads.check_new_path(path)
         return None
 
-    def check_room(self) -> None:
+    def check_space(self) -> None:
         """Refuses before anything is received: a drained or full node takes no packs.
 
         Raises:

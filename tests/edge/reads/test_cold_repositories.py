@@ -311,11 +311,11 @@ def test_a_write_that_exceeds_the_free_room_asks_for_evictions(
 def test_a_clone_whose_answer_needs_room_asks_for_evictions(
     server, tier, work, cold, monkeypatch, tmp_path
 ):
-    def check_room(disk, file):
+    def check_space(disk, file):
         if not any(request.room_bytes for request in tier.requests):
             raise StorageFull("the disk of this node is full")
 
-    monkeypatch.setattr(server.edge.fetches.fetch_cache, "_check_room", check_room)
+    monkeypatch.setattr(server.edge.fetches.fetch_cache, "_check_space", check_space)
     clone(server.url(cold), tmp_path / "copy", "--depth=1")
     assert sum(bool(request.room_bytes) for request in tier.requests) == 1
 

@@ -122,7 +122,7 @@ class SmallDisks(Demo):
                 ballast.write(bytes(min(left // 4096 * 4096, 1 << 20)))
                 ballast.flush()
 
-    def make_room(self, name: str) -> None:
+    def reclaim_space(self, name: str) -> None:
         (self.disk(name) / "ballast").unlink(missing_ok=True)
 
 

@@ -95,7 +95,7 @@ def base_intervals(
     log: ArchivedLog,
     starts: Sequence[Stamp],
     scratch: Path,
-    room: SpaceCheck = lambda size_bytes: None,
+    check_space: SpaceCheck = lambda size_bytes: None,
     *,
     compare_rows: bool = True,
 ) -> Iterator[BaseInterval]:
@@ -103,7 +103,7 @@ def base_intervals(
 
     The scratch folder holds at most two states at a time.
     """
-    with contextlib.closing(_Replayer(log, scratch, room, compare_rows)) as replayer:
+    with contextlib.closing(_Replayer(log, scratch, check_space, compare_rows)) as replayer:
         for start, end in itertools.zip_longest(starts, starts[1:]):
             interval = BaseInterval(start, end, start.time_ms)
             try:
@@ -118,9 +118,9 @@ def base_intervals(
 
 class _Replayer:
     def __init__(
-        self, log: ArchivedLog, scratch: Path, room: SpaceCheck, compare_rows: bool
+        self, log: ArchivedLog, scratch: Path, check_space: SpaceCheck, compare_rows: bool
     ) -> None:
-        self._log, self._scratch, self._room = log, scratch, room
+        self._log, self._scratch, self._check_space = log, scratch, check_space
         self._compare_rows = compare_rows
         self._listed = log.segment_indexes()
         self._files = contextlib.ExitStack()
@@ -155,7 +155,7 @@ class _Replayer:
         log, start = self._log, interval.start
         if start != EMPTY:
             record = log.base(start)
-            self._room(record.state.size_bytes + record.catalog.size_bytes)
+            self._check_space(record.state.size_bytes + record.catalog.size_bytes)
         paths = [self._scratch / f"{start}.{kind}" for kind in ("state", "catalog")]
         with contextlib.ExitStack() as files:
             for path in paths:
@@ -178,7 +178,7 @@ class _Replayer:
         state: sqlite3.Connection,
         catalog: Catalog,
     ) -> None:
-        self._room(0)
+        self._check_space(0)
         last = interval.end.log_index if interval.end else segment.last_index
         entries = [entry for entry in self._log.entries(segment) if entry.index <= last]
         catalog.add_segment(self._log.timeline, segment)

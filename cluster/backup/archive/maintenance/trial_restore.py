@@ -70,10 +70,10 @@ class Scope:
 
 
 def verify(
-    archive: Archive, scope: Scope, scratch: Path, room: SpaceCheck = lambda size_bytes: None
+    archive: Archive, scope: Scope, scratch: Path, check_space: SpaceCheck = lambda size_bytes: None
 ) -> Report:
     """Runs a trial restore. Any exception, such as a store outage, means there is no verdict."""
-    trial = _Trial(archive, scope, scratch, room)
+    trial = _Trial(archive, scope, scratch, check_space)
     newest = logs_of(archive, trial.report.timeline)
     has_begun = any(log.bases() or log.receipts() for log in newest)
     if not has_begun and len(timeline_numbers(archive)) > 1:
@@ -91,8 +91,15 @@ def verify(
 
 
 class _Trial:
-    def __init__(self, archive: Archive, scope: Scope, scratch: Path, room: SpaceCheck) -> None:
-        self._archive, self._scope, self._scratch, self._room = archive, scope, scratch, room
+    def __init__(
+        self, archive: Archive, scope: Scope, scratch: Path, check_space: SpaceCheck
+    ) -> None:
+        self._archive, self._scope, self._scratch, self._check_space = (
+            archive,
+            scope,
+            scratch,
+            check_space,
+        )
         self.report = Report(str(scope), timeline_at(archive))
         self._purged = archive.purge_times()
         self._paths: dict[str, str] = {}
@@ -126,7 +133,8 @@ class _Trial:
         for stamp in log.bases()[-1:]:
             with contextlib.suppress(ArchiveDamaged):  # `rebuild` reports it
                 base = log.base(stamp)
-                self._room(2 * (base.state.size_bytes + base.catalog.size_bytes))  # with its WAL
+                # Twice the size leaves space for the WAL.
+                self._check_space(2 * (base.state.size_bytes + base.catalog.size_bytes))
         try:
             rebuilt = rebuild(log, folder)
         except (ArchiveDamaged, NotFound) as fault:
@@ -185,10 +193,10 @@ class _Trial:
 
     def _fetch(self, log: ArchivedLog, sources: list[Source], folder: Path) -> list[str]:
         """Downloads packs into `folder`, updates the report, and returns the faults."""
-        self._room(sum(map(disk_bytes, sources)))
+        self._check_space(sum(map(disk_bytes, sources)))
         faults = []
         for source, fault in fetch_packs(log, sources, folder):
-            self._room(0)  # the node writes to this disk too
+            self._check_space(0)  # the node writes to this disk too
             self._faults[_key(log, source)] = fault
             blob = Blob.of_pack(source.pack)
             if not fault:
@@ -212,7 +220,7 @@ class _Trial:
                 until_ms = known[0].time_ms if known else None
                 self._add(Finding(text, everything, log.timeline, floor.time_ms, until_ms))
         for interval in base_intervals(
-            log, known[0 if everything else -2 :], self._scratch, self._room
+            log, known[0 if everything else -2 :], self._scratch, self._check_space
         ):
             self._check_interval(log, interval)
             if everything:

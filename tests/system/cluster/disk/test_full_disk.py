@@ -47,7 +47,7 @@ def room(disks: SmallDisks) -> Iterator[None]:
     before = _processes(disks)
     yield
     for name in disks.nodes:
-        disks.make_room(name)
+        disks.reclaim_space(name)
     assert _processes(disks) == before, "a process died of the full disk"
 
 
@@ -118,7 +118,7 @@ def test_a_leader_without_room_hands_over_and_pushes_go_on(
     clone(disks.url(full, path), tmp_path / "clone")
     eventually(lambda: _readiness(disks, full) == [503, 503, 200], what="a better node")
 
-    disks.make_room(full)
+    disks.reclaim_space(full)
     _wait_for_push(disks, work, full, path)
     _check_equal(disks, path, tmp_path)
 
@@ -141,7 +141,7 @@ def test_a_follower_without_any_room_lags_and_catches_up(
     refused = git("ls-remote", disks.url(full, path), check=False).stderr
     assert "the disk of this node is full" in refused
     assert "leader" not in refused
-    disks.make_room(full)
+    disks.reclaim_space(full)
     eventually(
         lambda: git("ls-remote", disks.url(full, path), check=False).returncode == 0,
         timeout_s=40, what=f"{full} caught up",
@@ -177,7 +177,7 @@ def test_a_disk_without_a_free_byte_votes_and_reads_go_on(
     work.commit("without its disk")
     work.git("push", "--quiet", disks.url(other, path), "main")
 
-    disks.make_room(full)
+    disks.reclaim_space(full)
     _wait_for_push(disks, work, full, path)
     _check_equal(disks, path, tmp_path)
 
@@ -227,7 +227,7 @@ def test_all_disks_fill_under_pushes_and_nothing_acknowledged_is_lost(
         eventually(lambda name=name: _readiness(disks, name) == [503, 200, 200], what=name)
 
     for name in names:
-        disks.make_room(name)
+        disks.reclaim_space(name)
     _wait_for_push(disks, work, "n3", path)
     refs = refs_of(disks.url("n3", path))
     assert {ref: refs.get(ref) for ref in acknowledged} == acknowledged

@@ -855,7 +855,7 @@ def test_a_full_disk_frees_no_pack_that_a_front_reads(node, work, path):
     response = node.fetch(node.connect(), path, head).getresponse()
     read, unread = merge(path), merge(f"{path}-unread")
     node.demo.fill("n1", 32 * MIB)
-    node.stack.callback(node.demo.make_room, "n1")
+    node.stack.callback(node.demo.reclaim_space, "n1")
     eventually(lambda: not unread & retired())
     assert read <= retired()
     assert is_whole(response)

@@ -16,7 +16,7 @@ from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.disk.disk_probe import DiskProbe
 from quorepo.cluster.disk.disk_watch import DiskWatch
 from quorepo.storage.disk import disk_space
-from quorepo.storage.disk.disk_space import DiskReserve, keep_spare, make_room
+from quorepo.storage.disk.disk_space import DiskReserve, keep_spare, reclaim_space
 from quorepo.storage.errors import StorageFull
 
 RESERVE = 1000
@@ -137,9 +137,9 @@ def test_spare_inodes_are_given_up_for_a_file_that_must_be_made(tmp_path, monkey
     assert not space.lacks_spare()
     spare = tmp_path / "spare-inodes"
     assert len(list(spare.iterdir())) == 10
-    assert make_room(NO_SPACE)
+    assert reclaim_space(NO_SPACE)
     assert len(list(spare.iterdir())) < 10, "the caller may make a file or two now"
-    while make_room(NO_SPACE):
+    while reclaim_space(NO_SPACE):
         pass
     assert list(spare.iterdir()) == []
 
@@ -168,20 +168,20 @@ async def test_spare_room_is_allocated_given_up_and_allocated_again(
 
     await watch.look()
     assert spare_bytes() == 0, "only a core keeps any"
-    assert not make_room(NO_SPACE)
+    assert not reclaim_space(NO_SPACE)
     keep_spare(tmp_path)
     await watch.look()
     assert spare_bytes() == 4 * MIB
-    assert not make_room(OSError(errno.EIO, "a broken disk")), "that is no matter of room"
+    assert not reclaim_space(OSError(errno.EIO, "a broken disk")), "that is no matter of room"
     assert spare_bytes() == 4 * MIB
 
     assert not host.space_changed.called
     disk.becomes(0)
     full = sqlite3.OperationalError("database or disk is full")
     full.sqlite_errorcode = sqlite3.SQLITE_FULL
-    assert make_room(full)
+    assert reclaim_space(full)
     assert 3 * MIB < spare_bytes() < 4 * MIB, "whoever filled the disk takes what is given up, too"
-    while make_room(NO_SPACE):
+    while reclaim_space(NO_SPACE):
         pass
     assert spare_bytes() == 0
     for free_bytes, spare in ((0, 0), (11 * MIB, 0), (13 * MIB, 4 * MIB)):

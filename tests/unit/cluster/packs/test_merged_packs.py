@@ -42,7 +42,7 @@ async def test_the_slowest_of_edge_follower_and_backup_decides(
     merged = merged_packs.MergedPacks(1, host, sweeper, full, feed.archived_index)
     merged.readers.applied_index = 8
     running = asyncio.create_task(merged.run())
-    await merged.make_room(1)
+    await merged.reclaim_space(1)
     running.cancel()
     assert asked == {expected}
 
@@ -65,11 +65,11 @@ async def test_a_writer_gets_room_although_the_core_has_measured_another_moment(
     host = SimpleNamespace(status=lambda group: SimpleNamespace(role="follower"))
     sweeper = SimpleNamespace(sweep_merged=sweep_merged)
     merged = merged_packs.MergedPacks(1, host, sweeper, core, None)
-    edge.evict, running = merged.make_room, asyncio.create_task(merged.run())
+    edge.evict, running = merged.reclaim_space, asyncio.create_task(merged.run())
     assert core.free_bytes() == 9000
     disk.f_bavail = seen_by_writer
     assert edge.free_bytes() == seen_by_writer
     disk.f_bavail = 1020
-    await edge.await_room(size)
+    await edge.await_space(size)
     running.cancel()
     assert edge.free_bytes() == 9000

@@ -381,7 +381,7 @@ async def test_pack_ends_where_the_disk_fills_while_it_arrives(lab: Lab) -> None
         await one.sender.stage(two.peer, LARGE.header)
     assert asked[0] == len(LARGE.pack) + len(LARGE.index)
     assert len(asked) == 3
-    assert two.receiver.lacks_room == {1}
+    assert two.receiver.lacks_space == {1}
     await assert_lacks(two, LARGE)
 
 
@@ -394,13 +394,13 @@ async def test_a_pack_without_room_waits_for_evictions(lab: Lab) -> None:
         if size_bytes > sum(freed):
             raise StorageFull("below the reserve")
 
-    async def make_room(size_bytes: int) -> None:
+    async def reclaim_space(size_bytes: int) -> None:
         freed.append(size_bytes)
 
-    two.receiver._check_space, two.receiver.make_room = check, make_room
+    two.receiver._check_space, two.receiver.reclaim_space = check, reclaim_space
     await one.sender.stage(two.peer, LARGE.header)
     assert_holds(two, LARGE)
-    assert not two.receiver.lacks_room
+    assert not two.receiver.lacks_space
 
 
 async def test_room_for_one_pack_is_not_promised_to_two(lab: Lab) -> None:

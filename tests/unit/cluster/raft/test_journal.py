@@ -429,7 +429,7 @@ def test_io_error_is_fatal_and_never_retried(
     with pytest.raises(FatalError) as first:
         journal.sync()
     is_full = code == errno.ENOSPC
-    ends_with = FatalError.EXIT_NO_ROOM if is_full else FatalError.EXIT_IO_ERROR
+    ends_with = FatalError.EXIT_NO_SPACE if is_full else FatalError.EXIT_IO_ERROR
     assert first.value.exit_code == ends_with
     assert segments(tmp_path)[0] in str(first.value)
     assert errno.errorcode[code] in str(first.value)
@@ -465,7 +465,7 @@ def test_start_on_a_full_disk_leaves_nothing_and_is_tried_again(
         patch.setattr(os, "pwrite", Failing(errno.ENOSPC, os.pwrite))
         with pytest.raises(FatalError, match="free space") as full:
             Journal.open(tmp_path)
-    assert full.value.exit_code == FatalError.EXIT_NO_ROOM
+    assert full.value.exit_code == FatalError.EXIT_NO_SPACE
     assert sorted(tmp_path.iterdir()) == files
     with Journal.open(tmp_path) as journal:
         assert entries(journal, 1) == expected(1, 1, 3)

@@ -139,11 +139,11 @@ async def test_a_full_disk_waits_for_evictions_and_then_asks_for_the_snapshot() 
     metrics = ClusterMetrics(CollectorRegistry())
     receiver = SnapshotReceiver(replica_id="n2@d2", config=RaftConfig(), metrics=metrics, **parts)
 
-    async def await_room(size: int) -> None:
+    async def await_space(size: int) -> None:
         assert not source.opened
         evicted.set()
 
-    receiver.await_room = await_room
+    receiver.await_space = await_space
     receiver.offered(GROUP, 8, log_pb2.Configuration(replicas=[LEADER]), LEADER.replica_id)
     await asyncio.wait_for(evicted.wait(), 10)
     assert source.opened == 1

@@ -110,7 +110,7 @@ def test_packs_are_promoted_before_anybody_sees_their_refs(
     ("error", "exit_code"),
     [
         (OSError(5, "Input/output error"), FatalError.EXIT_IO_ERROR),
-        (OSError(28, "No space left on device"), FatalError.EXIT_NO_ROOM),
+        (OSError(28, "No space left on device"), FatalError.EXIT_NO_SPACE),
         (FatalError("journal", exit_code=FatalError.EXIT_IO_ERROR), FatalError.EXIT_IO_ERROR),
         (KeyError("bug"), FatalError.EXIT_BUG),
         (MemoryError(), FatalError.EXIT_BUG),
@@ -282,7 +282,7 @@ def test_full_disk_is_fatal_with_its_own_exit_code_and_rolls_back(
     many = [update(f"refs/heads/{number:08}", 1) for number in range(2000)]
     with pytest.raises(FatalError) as caught:
         store.apply_batch([log.command(transaction(*many), request=7)], RecordingFiles())
-    assert caught.value.exit_code == FatalError.EXIT_NO_ROOM
+    assert caught.value.exit_code == FatalError.EXIT_NO_SPACE
     assert store.export() == before
 
 

@@ -208,7 +208,7 @@ async def test_a_load_waits_until_an_eviction_has_made_room(replica):
 
 
 async def test_a_load_gives_up_if_leases_keep_all_room(replica, monkeypatch):
-    monkeypatch.setattr(loading, "_ROOM_WAIT_S", 0.3)
+    monkeypatch.setattr(loading, "_SPACE_WAIT_S", 0.3)
     _, used = await replica.cold("cold"), await replica.stored("used")
     await replica.load("used")
     replica.disk_bytes = FILE_BYTES
@@ -266,7 +266,7 @@ async def test_a_peer_with_a_damaged_copy_does_not_hide_the_cause(replica):
 
 
 async def test_the_written_part_of_a_download_takes_its_room_only_once(replica, monkeypatch):
-    monkeypatch.setattr(loading, "_ROOM_WAIT_S", 0.3)
+    monkeypatch.setattr(loading, "_SPACE_WAIT_S", 0.3)
     await replica.cold("large")
     await replica.cold("next")
     async with during_download(replica, "large"):
@@ -278,7 +278,7 @@ async def test_evictions_make_room_beside_a_download_that_has_not_begun(replica)
     await replica.cold("cold")
     idle = await replica.stored("idle")
     replica.disk_bytes = 2 * FILE_BYTES
-    async with replica.evicting(), replica.loader._room_for(FILE_BYTES):
+    async with replica.evicting(), replica.loader._space_for(FILE_BYTES):
         assert (await replica.load("cold")).lease_ms
     assert not replica.has("idle", idle)
 
