@@ -41,7 +41,7 @@ _REPLACEMENT_RETRY_S = 0.5
 # The longest wait for one attempt. A lost leader is noticed much earlier.
 _ATTEMPT_TIMEOUT_S = 5.0
 _FETCH_PAUSE_S = 10.0  # after this long without progress, a write stops waiting for a replica
-_LOOK_INTERVAL_S = 1.0
+_POLL_INTERVAL_S = 1.0
 # A leader whose disk is full hands over to another, if there is one with room.
 _DISK_FULL_RETRIED_S = 2.0
 # The most copies to one replica that continue after their request has ended. Each holds 1 to 2 MiB
@@ -249,7 +249,7 @@ class ProposalDriver:
         only queue behind this one."""
         began = time.monotonic()
         attempt = asyncio.wrap_future(self._host.propose(group, payload, ends - began))
-        while not (await asyncio.wait([attempt], timeout=_LOOK_INTERVAL_S))[0]:
+        while not (await asyncio.wait([attempt], timeout=_POLL_INTERVAL_S))[0]:
             goes_on = self._is_catching_up(group)
             if time.monotonic() > (ends if goes_on else began + _ATTEMPT_TIMEOUT_S):
                 return Proposal(Outcome.UNKNOWN, reason="timeout")

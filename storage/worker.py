@@ -107,13 +107,13 @@ def _serve(requests: IO[bytes], answers: IO[bytes], limits: StorageLimits) -> in
 def _each(requests: IO[bytes]) -> Iterator[tuple[bytes, bytes]]:
     """Yields each order with its job. Closes removed packs between jobs and while idle, and
     gives memory back when it becomes idle."""
-    look_at = time.monotonic() + REMOVED_PACKS_S
+    check_at = time.monotonic() + REMOVED_PACKS_S
     released_cpu_s = time.process_time()
     while True:
-        left_s = look_at - time.monotonic()
+        left_s = check_at - time.monotonic()
         if left_s <= 0:
             _close_removed_packs()
-            look_at = time.monotonic() + REMOVED_PACKS_S
+            check_at = time.monotonic() + REMOVED_PACKS_S
         elif select.select([requests], [], [], min(left_s, _IDLE_S))[0]:
             order, body = read_body(requests), read_body(requests)
             if order is None or body is None:

@@ -27,7 +27,7 @@ from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
 
-_LOOK_INTERVAL_S = 1.0
+_POLL_INTERVAL_S = 1.0
 # Bounds the log's index in memory, and the Raft thread's passes over it.
 _CATCH_UP_ENTRIES_MAX = 300_000
 # Of the archive's limit. A longer journal would soon end the archive's pin, and risk a gap.
@@ -56,7 +56,7 @@ class Compactor:
         space: DiskReserve,
         archive_pin: ArchivePin | None = None,
         archive_bytes_max: float = math.inf,
-        interval_s: float = _LOOK_INTERVAL_S,
+        interval_s: float = _POLL_INTERVAL_S,
     ) -> None:
         """`pinned_index(group)` is the oldest entry that an outgoing snapshot still needs."""
         self._host = host
@@ -76,7 +76,7 @@ class Compactor:
         while True:
             await asyncio.sleep(self._interval_s)
             await asyncio.get_running_loop().run_in_executor(None, self._sync_packs)
-            await self.look()
+            await self.compact_due()
 
     def _sync_packs(self) -> None:
         """Syncs packs early, so that a sync of the state, which must have these packs, does not
@@ -84,7 +84,7 @@ class Compactor:
         for group, store in sorted(self._stores.items()):
             sync_packs_now(self._layouts[group], store)
 
-    async def look(self) -> None:
+    async def compact_due(self) -> None:
         """Compacts the logs that have grown enough, then removes unneeded journal segments."""
         for group, extent in (await asyncio.wrap_future(self._host.extents())).items():
             self._metrics.observe_log(group, extent)

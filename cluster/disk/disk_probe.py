@@ -44,10 +44,10 @@ class DiskProbe:
     async def run(self) -> None:
         """Probes the disk at each interval, for ever."""
         while True:
-            await self.look()
+            await self.probe()
             await asyncio.sleep(_INTERVAL_S)
 
-    async def look(self) -> None:
+    async def probe(self) -> None:
         """Makes one test write, without a timeout. Logs a disk that fails or hangs."""
         self._began_at = self._monotonic()
         try:

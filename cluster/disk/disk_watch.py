@@ -21,7 +21,7 @@ from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
 
-_LOOK_INTERVAL_S = 0.5
+_POLL_INTERVAL_S = 0.5
 _HAND_OVER_INTERVAL_S = 5.0  # between attempts: where to is known from the followers' answers
 # between attempts, so that a process that fills the disk does not get new room at each check
 _SPARE_INTERVAL_S = 5.0
@@ -56,10 +56,10 @@ class DiskWatch:
     async def run(self) -> None:
         """Checks the disk at each interval, for ever."""
         while True:
-            await self.look()
-            await asyncio.sleep(_LOOK_INTERVAL_S)
+            await self.check()
+            await asyncio.sleep(_POLL_INTERVAL_S)
 
-    async def look(self) -> None:
+    async def check(self) -> None:
         """Publishes free space and renews the spare. A low or hung disk gives up leadership."""
         low, full = self._space.low(), self._space.full()
         free_inodes = self._space.free_inodes()

@@ -73,7 +73,7 @@ class StoredSizes:
         """Updates the size metrics at intervals, until it is cancelled."""
         try:
             while True:
-                await asyncio.to_thread(self.look)
+                await asyncio.to_thread(self.measure)
                 await asyncio.sleep(_INTERVAL_S)
         finally:
             self.close()
@@ -83,7 +83,7 @@ class StoredSizes:
         for reader in self._readers.values():
             reader.close()
 
-    def look(self) -> None:
+    def measure(self) -> None:
         """Updates the metrics of repository count and stored bytes. Blocks."""
         for group, reader in self._readers.items():
             with contextlib.suppress(Unavailable):  # a snapshot is being installed: next time

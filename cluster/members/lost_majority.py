@@ -151,7 +151,9 @@ def _identity(data_dir: Path) -> NodeIdentity:
     return identity
 
 
-async def look(data_dir: Path, groups: Sequence[int], scratch: Path | None = None) -> Survivor:
+async def inspect_disk(
+    data_dir: Path, groups: Sequence[int], scratch: Path | None = None
+) -> Survivor:
     """Summarizes the logs, voters and repositories on a surviving node's disk. It opens the disk as
     a start does, so the node must be stopped. With a `scratch` folder, it writes only there.
 
@@ -163,7 +165,7 @@ async def look(data_dir: Path, groups: Sequence[int], scratch: Path | None = Non
     async with _opened(data_dir, groups, scratch) as disk:
         directory = StateReader(disk.layouts[groups[0]])
         try:
-            looks = tuple(_look_at(disk, identity, group, directory) for group in groups)
+            summaries = tuple(_inspect_group(disk, identity, group, directory) for group in groups)
             repositories = _repositories(disk, groups, directory)
         finally:
             directory.close()
@@ -177,7 +179,7 @@ async def look(data_dir: Path, groups: Sequence[int], scratch: Path | None = Non
         identity.node,
         identity.replica_id,
         cluster_id,
-        looks,
+        summaries,
         repositories,
         timeline,
         tuple(others.items()),
@@ -222,7 +224,7 @@ def _path(directory: StateReader, repository_id: str) -> str:
     return rows[0].path if rows else repository_id
 
 
-def _look_at(
+def _inspect_group(
     disk: NodeDisk, identity: NodeIdentity, group: int, directory: StateReader
 ) -> GroupSummary:
     store, journal = disk.stores[group], disk.journal

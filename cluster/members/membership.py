@@ -35,7 +35,7 @@ from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
 
-_LOOK_INTERVAL_S = 0.2
+_POLL_INTERVAL_S = 0.2
 _CHANGE_TIMEOUT_S = 5.0
 _READ_TIMEOUT_S = 5.0
 _PROPOSE_TIMEOUT_S = 10.0
@@ -142,10 +142,10 @@ class Membership:
     async def run(self) -> None:
         """Advances membership changes at each interval, for ever."""
         while True:
-            await self.look()
-            await asyncio.sleep(_LOOK_INTERVAL_S)
+            await self.reconcile()
+            await asyncio.sleep(_POLL_INTERVAL_S)
 
-    async def look(self) -> None:
+    async def reconcile(self) -> None:
         """Takes at most one step in each group that this node leads."""
         await self._read()
         running = self.desired_members.running

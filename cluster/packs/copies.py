@@ -20,7 +20,7 @@ from quorepo.cluster.raft.interface import GroupStatus
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import Unavailable
 
-_LOOK_INTERVAL_S = 0.1
+_POLL_INTERVAL_S = 0.1
 _RETRY_INTERVAL_S = 0.02
 _PULL_START_S = 2.0
 _AHEAD_FACTOR = 4  # a copy that is this much further than the preferred one is kept instead
@@ -138,7 +138,7 @@ class Copies:
         """Waits a moment for a copy to end, and then updates."""
         tasks = [copy.task for copy in self.running.values()]
         if tasks:
-            await asyncio.wait(tasks, timeout=_LOOK_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(tasks, timeout=_POLL_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
         held = len(self.holders)
         self.update()
         if len(self.holders) == held and (not tasks or any(task.done() for task in tasks)):

@@ -14,7 +14,7 @@ from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.packs.pack_set import REMOVED_PACKS_S
 
-_LOOK_INTERVAL_S = 0.5
+_POLL_INTERVAL_S = 0.5
 _TIME_SHARE_MAX = 0.02  # for rounds that no write waits for
 _MARGIN_BYTES_MAX = 1024**3
 _NEEDED_WAIT_S = 6.0  # for the edge and the backup to report that they are past a merge
@@ -43,7 +43,7 @@ class MergedPacks:
         """Removes packs that merges have replaced whenever the disk is short of room, for ever."""
         space, due_at = self._space, 0.0
         while True:
-            await asyncio.sleep(_LOOK_INTERVAL_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
             began, margin = time.monotonic(), min(space.total_bytes() // 5, _MARGIN_BYTES_MAX)
             if self._waiters or (began >= due_at and self._lacks(margin)):
                 removed, self._are_left = await self._sweeper.sweep_merged(
@@ -58,13 +58,13 @@ class MergedPacks:
         """Waits until so many bytes fit above the reserve, or no more room is likely to come."""
         began = time.monotonic()
         self._waiters += 1
-        self._space.look_again()  # the writer has measured later than this process
+        self._space.drop_measurement()  # the writer has measured later than this process
         try:
             while self._lacks(size_bytes) and (now := time.monotonic()) < began + _WAIT_S_MAX:
                 may_go = self._are_left and now < began + _NEEDED_WAIT_S
                 if self._round_at >= began and not may_go and now >= self._closed_at:
                     return
-                await asyncio.sleep(_LOOK_INTERVAL_S / 5)
+                await asyncio.sleep(_POLL_INTERVAL_S / 5)
         finally:
             self._waiters -= 1
 

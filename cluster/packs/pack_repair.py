@@ -54,8 +54,8 @@ log = logging.getLogger(__name__)
 
 _NAMED_MAX = 1000  # digests in a status
 # Where nothing is missing: a look at the files of 100,000 packs takes seconds that commits miss.
-_LOOK_INTERVAL_S = 3600.0
-_COUNTED_MAX = 20_000  # a count reads the whole pack table, so only `look` counts more packs
+_POLL_INTERVAL_S = 3600.0
+_COUNTED_MAX = 20_000  # a count reads the whole pack table, so only `scan` counts more packs
 
 
 @dataclasses.dataclass(slots=True)
@@ -106,7 +106,7 @@ class PackRepair:
         self._counted: dict[int, tuple[int, int]] = {}  # the state that each total is of
         self._asked = asyncio.Event()
         self._loop: asyncio.AbstractEventLoop | None = None
-        held.on_lost = self._look_soon
+        held.on_lost = self._scan_soon
 
     def describe(self, group: core_pb2.CoreGroupStatus) -> None:
         """Adds what is missing to a group's status."""
@@ -119,17 +119,17 @@ class PackRepair:
     async def run(self) -> None:
         """Finds and fetches missing packs, at intervals and on request, for ever."""
         loop = self._loop = asyncio.get_running_loop()
-        look_at = loop.time()
+        scan_at = loop.time()
         try:
             while True:
                 is_asked = self._asked.is_set()
-                due = is_asked or loop.time() >= look_at
+                due = is_asked or loop.time() >= scan_at
                 self._asked.clear()
                 if due:
-                    look_at = loop.time() + _LOOK_INTERVAL_S
+                    scan_at = loop.time() + _POLL_INTERVAL_S
                 for group in self._layouts:
                     if due:
-                        await self.look(group, is_urgent=is_asked)
+                        await self.scan(group, is_urgent=is_asked)
                     else:
                         await self._count(group)
                         await self._fetch_missing(group)
@@ -143,7 +143,7 @@ class PackRepair:
         for reader in self._readers.values():
             reader.close()
 
-    def _look_soon(self) -> None:
+    def _scan_soon(self) -> None:
         """Requests a search for missing packs, from any thread. `run` begins with one anyway."""
         if self._loop is not None:
             with contextlib.suppress(RuntimeError):  # it has ended, and the next start looks
@@ -161,7 +161,7 @@ class PackRepair:
                 self._known.setdefault(group, _Known()).total = total
                 self._counted[group] = applied
 
-    async def look(self, group: int, *, is_urgent: bool = True) -> None:
+    async def scan(self, group: int, *, is_urgent: bool = True) -> None:
         """Finds what is missing in a group, page by page, and fetches it."""
         reader, known, scan = self._readers[group], _Known(), ScanPace()
         was_missing = bool(self._known.get(group, known).missing)
@@ -191,11 +191,11 @@ class PackRepair:
             return
         log.warning("packs are missing", extra=fields(group=group, packs=len(known.missing)))
         for location in list(known.missing):
-            look = functools.partial(self._in_thread, self._missing_among, group, [location])
+            scan = functools.partial(self._in_thread, self._missing_among, group, [location])
             try:
                 # The second look: the peers may have evicted a pack whose row has just come here.
                 is_missing = (
-                    await look() and not await self._restore(group, location) and await look()
+                    await scan() and not await self._restore(group, location) and await scan()
                 )
             except QuorepoError as error:
                 log.info(

@@ -102,7 +102,7 @@ class Scrubber:
         for group, kind in itertools.product(layouts, ("missing", "damaged")):
             metrics.scrub_faults.labels(group, kind)  # an alert sees no increase from nothing
         self._asked = asyncio.Event()
-        self._suspects_looked_s = 0.0  # all of the monotonic clock
+        self._suspects_checked_s = 0.0  # all of the monotonic clock
         self._suspected_s: dict[bytes, float] = {}
         # By inode and time of change. A pass reads a file that forks share only once.
         self._shared_digests: dict[tuple[int, int], bytes] = {}
@@ -229,9 +229,9 @@ class Scrubber:
     async def _check_suspects(self) -> None:
         """Checks suspect packs. Their faults go into the report of the running or the last pass."""
         now_s = time.monotonic()
-        if now_s < self._suspects_looked_s + _SUSPECTS_INTERVAL_S:
+        if now_s < self._suspects_checked_s + _SUSPECTS_INTERVAL_S:
             return
-        self._suspects_looked_s = now_s
+        self._suspects_checked_s = now_s
         last_s = self._suspected_s
         for group, layout in self._layouts.items():
             taken = await self._in_thread(take_unreadable, layout)
@@ -254,7 +254,7 @@ class Scrubber:
     async def _repair_missing(self, report: core_pb2.CoreNodeVerification) -> int:
         """Fetches the missing packs after a check; returns how many faults are left."""
         for group in self._layouts:
-            await self._repair.look(group, is_urgent=self._is_awaited or bool(report.faults))
+            await self._repair.scan(group, is_urgent=self._is_awaited or bool(report.faults))
         for fault in report.faults:
             if fault.kind == "missing":
                 layout = self._layouts[fault.group]

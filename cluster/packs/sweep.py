@@ -262,7 +262,7 @@ class Sweeper:
             return 0
         index = await self._settled_index(group)
 
-        def look(connection: sqlite3.Connection) -> list[_Found]:
+        def query(connection: sqlite3.Connection) -> list[_Found]:
             found = {
                 row: list(_of_evicted(connection, layout, *row[:2]))
                 for row in rows - done
@@ -272,7 +272,7 @@ class Sweeper:
             return list(itertools.chain(*found.values()))
 
         async with self._locks[group]:
-            found = await read(look)
+            found = await read(query)
         if not found:
             return 0
         # Only up to the entries that brought the files, which have mostly left the log already.
@@ -282,7 +282,7 @@ class Sweeper:
         if await self.cut_behind(group, digests, pin):
             self._note_wait(group, "a member that is down or behind")
         async with self._locks[group]:
-            found = await read(look)
+            found = await read(query)
             if await self._awaits_base(group):
                 self._note_wait(group, _BASE)
                 return 0
@@ -325,8 +325,8 @@ class Sweeper:
 
         def find(index_max: int) -> tuple[list[_Found], int, bool]:
             retired = retired_packs(layout)  # before the state is read, which then knows why
-            look = functools.partial(merged_packs, among=retired)
-            merged = self._stores[group].read("reading merges of", look) if retired else {}
+            query = functools.partial(merged_packs, among=retired)
+            merged = self._stores[group].read("reading merges of", query) if retired else {}
             found, cut_at = [], 0
             for digest, merges in merged.items():
                 last = max(index for _, _, index in merges)
@@ -426,7 +426,7 @@ class Sweeper:
         retired = retired_packs(layout)  # before the state is read, which then knows why
         retention_ms = int(1000 * self._retention.retired_s)
 
-        def look(connection: sqlite3.Connection) -> list[_Found]:
+        def query(connection: sqlite3.Connection) -> list[_Found]:
             horizon_ms = retention_horizon_ms(connection, log_ms, retention_ms)
             found = [
                 _Found("quarantine", frozenset({digest}), tuple(files))
@@ -445,7 +445,7 @@ class Sweeper:
             found += _of_damaged(connection, layout, first_index)
             return [*found, *self._of_deleted(connection, group, horizon_ms, first_index)]
 
-        return store.read("looking for what may be swept in", look)
+        return store.read("looking for what may be swept in", query)
 
     def _of_deleted(
         self, connection: sqlite3.Connection, group: int, horizon_ms: int, first_index: int

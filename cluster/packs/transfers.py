@@ -16,11 +16,11 @@ T = TypeVar("T")
 
 # Up to this size a file's time is the round trip, not the bytes, so many are fetched at once.
 SMALL_BYTES_MAX = 128 * 1024
-_LOOK_INTERVAL_S = 1.0
-_UNREACHED_LOOKS_MAX = 3
+_POLL_INTERVAL_S = 1.0
+_UNREACHED_POLLS_MAX = 3
 # A copy that fills a narrow link can break Raft's connection itself, and its writes wait for
 # seconds while the socket buffer drains. Ending it then would send the whole file again.
-_NARROW_UNREACHED_LOOKS_MAX = 20
+_NARROW_UNREACHED_POLLS_MAX = 20
 _QUEUED_FACTOR = 10  # a transfer may be silent this much longer behind others from the same peer
 _SLOW_BYTES_PER_S = 10e6
 _MEASURED_AFTER_S = 1.0
@@ -73,19 +73,19 @@ class Watchdog:
         loop, began, unreached = asyncio.get_running_loop(), time.monotonic(), 0
         timer: asyncio.TimerHandle
 
-        def look() -> None:
+        def poll() -> None:
             nonlocal timer, unreached
             self.progress.is_alive = not self.is_unreached(self.node)
             unreached = 0 if self.progress.is_alive else unreached + 1
             heard_at = max(began, self.received_at.get(self.node, 0))
             ends = min(heard_at + self.silent_s_max, began + _QUEUED_FACTOR * self.silent_s_max)
-            looks = _NARROW_UNREACHED_LOOKS_MAX if self.progress.is_narrow else _UNREACHED_LOOKS_MAX
-            if unreached >= looks or time.monotonic() > ends:
+            polls = _NARROW_UNREACHED_POLLS_MAX if self.progress.is_narrow else _UNREACHED_POLLS_MAX
+            if unreached >= polls or time.monotonic() > ends:
                 timeout.reschedule(0)
             else:
-                timer = loop.call_later(_LOOK_INTERVAL_S, look)
+                timer = loop.call_later(_POLL_INTERVAL_S, poll)
 
-        timer = loop.call_later(_LOOK_INTERVAL_S, look)
+        timer = loop.call_later(_POLL_INTERVAL_S, poll)
         try:
             async with asyncio.timeout(None) as timeout:
                 result = await step

@@ -25,7 +25,7 @@ from quorepo.storage.errors import FatalError, Unavailable
 
 LEASE_S = 30.0
 _SHORT_LEASE_S = 6.0  # while the disk is short of room: idle repositories must go soon
-_STORE_THREADS, _LOOK_THREADS = 16, 8
+_STORE_THREADS, _CHECK_THREADS = 16, 8
 _FREE_SHARE = 5  # a fifth of the disk, without tier.free_bytes_min
 
 Unit = str | bytes  # the thing that is leased and evicted: a repository's id, or an LFS file's oid
@@ -172,7 +172,7 @@ class CachedDisk:
         self.between_batches = functools.partial(apply.between_batches, group)
         # A store that hangs blocks these threads, and no others.
         self.store_threads = FileThreads(_STORE_THREADS, on_fatal)
-        self.look_threads = FileThreads(_LOOK_THREADS, on_fatal)  # rule E4 waits for no download
+        self.check_threads = FileThreads(_CHECK_THREADS, on_fatal)  # rule E4 waits for no download
         self.disk_threads = FileThreads(2, on_fatal)
         self._disk, self._stores, self._free_bytes_min = disk, stores, free_bytes_min
         self.reader = StateReader(self.layout)

@@ -31,7 +31,7 @@ from quorepo.storage.packs.pack_set import describe
 
 log = logging.getLogger(__name__)
 
-_LOOK_INTERVAL_S = 0.5
+_POLL_INTERVAL_S = 0.5
 _RETRY_S = 5.0
 _UNITS_MAX = 200  # in one round, which reads the journal and syncs the state
 _ROUND_BYTES_MAX = 256 * 1024**2  # a round frees nothing until it has read all its copies
@@ -76,7 +76,7 @@ class Evictor:
         # The edge may count on leases of the core before this one.
         patient_until = time.monotonic() + LEASE_S
         while True:
-            await asyncio.sleep(_LOOK_INTERVAL_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
             if time.monotonic() < patient_until and not (self.awaited_bytes or disk.space.low()):
                 continue
             try:
@@ -237,20 +237,20 @@ class Evictor:
         disk, stores = self._disk, self._disk.stores
         if (tier := await disk.read(tier_of)) is None:
             raise Unavailable("the tier is not enabled")
-        await disk.look_threads.read(stores.check, tier.tier_id, self._cluster_id)
-        await disk.look_threads.read(stores.note_position, self._cluster_id, tier)
+        await disk.check_threads.read(stores.check, tier.tier_id, self._cluster_id)
+        await disk.check_threads.read(stores.note_position, self._cluster_id, tier)
         unread = {file.digest for file in files if file.digest not in self._proven}
 
         def is_there(file: log_pb2.PackAddition) -> bool:
             is_sound = stores.has_copy(file, read=file.digest in unread)
             return is_sound or stores.heal(file, self._paths(owners, file.digest))
 
-        looks = [asyncio.create_task(disk.look_threads.read(is_there, one)) for one in files]
+        checks = [asyncio.create_task(disk.check_threads.read(is_there, one)) for one in files]
         try:
-            seen = await asyncio.gather(*looks)
+            seen = await asyncio.gather(*checks)
         finally:  # after a failure, thousands of looks would each wait for the store's timeout
-            for look in looks:
-                look.cancel()
+            for check in checks:
+                check.cancel()
         sound = {file.digest for file, is_seen in zip(files, seen, strict=True) if is_seen}
         self._proven.update(dict.fromkeys(sound & unread))
         return sound

@@ -268,7 +268,7 @@ class Loader:
     async def _space_for(self, size: int, wait_s: float = 0.0) -> AsyncIterator[None]:
         """Waits for evictions rather than touch the reserve: for `wait_s`, or while they go on."""
         space, deadline = self._disk.space, time.monotonic() + (wait_s or _SPACE_WAIT_S)
-        space.look_again()  # the writer may have measured later than this process
+        space.drop_measurement()  # the writer may have measured later than this process
         while not self._fits(size):
             if self._evictor.is_evicting and not (wait_s or self._evictor.problem):
                 deadline = time.monotonic() + _SPACE_WAIT_S

@@ -87,14 +87,14 @@ class TierTasks:
     def tick(self) -> None:
         """Refreshes this node's role, wakes the threads, and reports to the core if due. On an idle
         node this costs one call, and no thread reads the state."""
-        self.threads.attempt("tier look", self._look)
+        self.threads.attempt("tier look", self._update_role)
         self.threads.wake()
         report = self.report()
         if report != self._heard.report or self._heard.silent_ms >= _SILENT_MS_MAX:
             with contextlib.suppress(CoreAway):  # the next tick repeats it
                 self._node.report_tier(report)
 
-    def _look(self) -> None:
+    def _update_role(self) -> None:
         """Learns this node's role. A superseded cluster has none."""
         status = self._node.status()
         self._heard = status.tier

@@ -373,7 +373,7 @@ def _watch(settings: Settings, interval_s: float) -> None:
                 pause.wait(interval_s)
         with Live(console=screen, screen=True, auto_refresh=False) as live:
             while True:
-                last = _look(settings)
+                last = _render_status(settings)
                 live.update(last, refresh=True)
                 pause.wait(interval_s)
     except KeyboardInterrupt:
@@ -381,7 +381,7 @@ def _watch(settings: Settings, interval_s: float) -> None:
             screen.print(last)
 
 
-def _look(settings: Settings) -> Any:
+def _render_status(settings: Settings) -> Any:
     from rich.console import Group
     from rich.text import Text
 

@@ -73,7 +73,7 @@ def repository_of(method: Method, header: Any) -> str:
     return getattr(header, "path", "") if is_of_repository else ""
 
 
-def only_looks(header: Any) -> bool:
+def is_read_only(header: Any) -> bool:
     """Returns whether a write method's request changes nothing: a dry run or an advertisement."""
     return getattr(header, "dry_run", False) or getattr(header, "advertise", False)
 
@@ -87,7 +87,7 @@ def give_ids(header: Any) -> None:
     """Gives a request an id unless it has one. The later ids of a batch follow from its first id,
     so a caller who repeats the batch with that id repeats all its requests."""
     first = first_request(header)
-    if getattr(first, "request_id", None) in ("", b"") and not only_looks(first):
+    if getattr(first, "request_id", None) in ("", b"") and not is_read_only(first):
         made = new_request_uuid()
         first.request_id = str(made) if isinstance(first.request_id, str) else made.bytes
     for number, request in enumerate(getattr(header, "requests", ())):

@@ -63,7 +63,7 @@ class ConfigWatch:
         self._started = started
         self._path = path
         # The file's state at its first reading is unknown, so the first check reads it again.
-        self._look: tuple[object, ...] = ()
+        self._stamps: tuple[object, ...] = ()
         self._problem = ""
         self._needs_restart: list[str] = []  # the keys, as last logged
 
@@ -77,13 +77,13 @@ class ConfigWatch:
 
     def refresh(self) -> None:
         """Checks the file once, and reloads it if it has changed."""
-        look = file_stamps([self._path])
-        if look == self._look:
+        stamps = file_stamps([self._path])
+        if stamps == self._stamps:
             if self._problem:  # counted at each look: the alert lasts as long as the mistake
                 self._metrics.config_reloads.labels("failed").inc()
             return
         self._reload()
-        self._look = look  # from before the read, so that a change meanwhile is read again
+        self._stamps = stamps  # from before the read, so that a change meanwhile is read again
 
     def _reload(self) -> None:
         metrics = self._metrics

@@ -34,7 +34,7 @@ if TYPE_CHECKING:  # a node without listen.ssh does not load that library
 log = logging.getLogger(__name__)
 
 _GRPC_GRACE_S = 2.0
-_LOOK_INTERVAL_S = 0.05
+_POLL_INTERVAL_S = 0.05
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -92,7 +92,7 @@ class EdgeStop:
             if now() >= deadline:
                 log.warning("writes outlast node.stop_timeout_s", extra=fields(writes=writes))
                 return
-            await _wait(failed, _LOOK_INTERVAL_S)
+            await _wait(failed, _POLL_INTERVAL_S)
 
     def _writes(self) -> int:
         contexts = (ctx for ctx in self.edge.guard.contexts if isinstance(ctx, AuditedRequest))

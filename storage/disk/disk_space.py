@@ -39,7 +39,7 @@ _SPARE_BYTES = 8 * 1024 * 1024
 _SPARE_INODES = 64
 _SPARE_INODES_PIECE = 4  # a new segment of the journal, and what a vote and a commit may need
 _SPARE_PIECE_BYTES = 64 * 1024  # more than a vote, the entry of a new term, or its apply takes
-_LOOK_INTERVAL_S = 0.25
+_POLL_INTERVAL_S = 0.25
 _RECOVERY_MARGIN = 1.05  # of the mark: what is freed and used again must not switch it to and fro
 
 
@@ -146,7 +146,7 @@ class DiskReserve:
         self._statvfs = statvfs or os.statvfs
         self._monotonic = monotonic
         self._lock = threading.Lock()
-        self._looked_at = float("-inf")
+        self._checked_at = float("-inf")
         self._free_bytes = 0
         self._total_bytes = 0
         self._free_inodes: int | None = None
@@ -160,23 +160,23 @@ class DiskReserve:
 
     def free_bytes(self) -> int:
         """Bytes that this user may still write."""
-        self._look()
+        self._measure()
         return self._free_bytes
 
     def total_bytes(self) -> int:
         """The size of the file system."""
-        self._look()
+        self._measure()
         return self._total_bytes
 
     def free_inodes(self) -> int | None:
         """Files that this user may still make; None: the file system makes inodes as it needs
         them."""
-        self._look()
+        self._measure()
         return self._free_inodes
 
     def lack(self) -> Lack:
         """Returns what is below its reserve: "bytes", "inodes", or "" for neither."""
-        self._look()
+        self._measure()
         return self._low
 
     def low(self) -> bool:
@@ -185,12 +185,12 @@ class DiskReserve:
 
     def full(self) -> bool:
         """Whether free space is below half the reserve, so that even peers' data is refused."""
-        self._look()
+        self._measure()
         return bool(self._full)
 
-    def look_again(self) -> None:
+    def drop_measurement(self) -> None:
         """Drops the cached measurement of free space, after room was freed."""
-        self._looked_at = float("-inf")
+        self._checked_at = float("-inf")
 
     def check_new(self, size_bytes: int = 0) -> None:
         """Raises StorageFull when `size_bytes` of something new would not leave the reserve."""
@@ -212,7 +212,7 @@ class DiskReserve:
             # The evicting process may never have seen the disk low, and would not free the margin.
             margin = math.ceil(self._reserve_bytes * (_RECOVERY_MARGIN - 1)) if self.low() else 0
             await self.evict(max(size_bytes, margin))
-            self.look_again()
+            self.drop_measurement()
             self.check_new(size_bytes)
 
     def check_taken_over(self, size_bytes: int) -> None:
@@ -265,12 +265,12 @@ class DiskReserve:
             next_step="remove small files from its file system (df -i), or lower " + INODES_KEY,
         )
 
-    def _look(self) -> None:
+    def _measure(self) -> None:
         now = self._monotonic()
-        if now < self._looked_at + _LOOK_INTERVAL_S:
+        if now < self._checked_at + _POLL_INTERVAL_S:
             return
         with self._lock:
-            self._looked_at = now
+            self._checked_at = now
             status = self._statvfs(self._path)
             self._free_bytes = status.f_bavail * status.f_frsize
             self._total_bytes = status.f_blocks * status.f_frsize

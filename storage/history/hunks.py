@@ -17,12 +17,12 @@ from quorepo.storage.common_bytes import common_end, common_start
 from quorepo.storage.history.history_source import Hunk
 
 _TRIMMED_BLOCK = 1024
-_LOOKED_BACK_MAX = 50  # lines
+_LOOKBEHIND_MAX = 50  # lines
 _COMPARED_BYTES_MAX = 4096
 _FLAGS = DiffOption.INDENT_HEURISTIC | DiffOption.FORCE_TEXT  # the former is git's default
 _OLD, _NEW = (pygit2.Oid(raw=bytes(19) + number) for number in (b"\1", b"\2"))
 _BLOB = 3
-_LOOKED_AHEAD_MAX = 22  # lines; xdiff's indent heuristic looks past 20 blank ones
+_LOOKAHEAD_MAX = 22  # lines; xdiff's indent heuristic looks past 20 blank ones
 _LAST_HEADING = re.compile(rb".*\n(?=[A-Za-z_$])", re.DOTALL)  # a line that a hunk's header quotes
 _HUNK_HEADER = re.compile(rb"\n@@ -(\d+)(\S*) \+(\d+)")
 
@@ -50,7 +50,7 @@ def patch(old: bytes, new: bytes, context_lines: int) -> tuple[bytes, int, int]:
         heading = _LAST_HEADING.match(old, 0, start)
         start = heading.end() if heading else 0
         lines = old.count(b"\n", 0, start)
-        cut = _needless_tail(old, new, context_lines + _LOOKED_AHEAD_MAX)
+        cut = _needless_tail(old, new, context_lines + _LOOKAHEAD_MAX)
         old, new = old[start : len(old) - cut], new[start : len(new) - cut]
     found = _compared(old, new, context_lines)
     text = found.data
@@ -146,7 +146,7 @@ def needless_head(old: bytes, new: bytes) -> int:
     if not gone.isdisjoint(added):
         return 0
     seen = gone | added
-    for _ in range(_LOOKED_BACK_MAX):
+    for _ in range(_LOOKBEHIND_MAX):
         before = old.rfind(b"\n", 0, start - 1) + 1
         line = old[before : start - 1]
         if line not in seen and line.strip():

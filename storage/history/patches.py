@@ -11,7 +11,7 @@ from quorepo.storage.history.attributes import Attributes
 from quorepo.storage.history.changed_paths import Change, Side
 from quorepo.storage.history.history_source import History
 
-_BINARY_LOOKED_AT = 8000  # git's FIRST_FEW_BYTES
+_BINARY_CHECK_BYTES = 8000  # git's FIRST_FEW_BYTES
 _BYTES_PER_STEP = 4096  # of a budget: about as much work as reading a small tree
 _PLAIN = bytes(range(32, 127)).translate(None, b'"\\')
 _ESCAPES = {7: b"\\a", 8: b"\\b", 9: b"\\t", 10: b"\\n", 11: b"\\v", 12: b"\\f", 13: b"\\r"}
@@ -129,7 +129,7 @@ def _is_binary_pair(change: Change, old: bytes, new: bytes, attributes: Attribut
 
 def is_binary(content: bytes) -> bool:
     """Guesses as git does: a NUL near the start means binary."""
-    return b"\0" in content[:_BINARY_LOOKED_AT]
+    return b"\0" in content[:_BINARY_CHECK_BYTES]
 
 
 def quoted(path: bytes) -> bytes:

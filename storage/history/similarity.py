@@ -15,7 +15,7 @@ from quorepo.storage.history.history_source import History
 
 SCORE_MAX = 60_000
 _CHUNKS = re.compile(rb"[^\n]{0,63}\n|[^\n]{1,64}")
-_BINARY_LOOKED_AT = 8000
+_BINARY_CHECK_BYTES = 8000
 _BYTES_PER_STEP = 4096  # of a budget
 _COST_OF_READING = 16  # comparisons; what is kept takes several times the memory of the file
 
@@ -69,7 +69,7 @@ class Similarity:
         if chunks is None:
             content = self._history.blob(side.oid)
             self.compared_bytes += _COST_OF_READING * len(content)
-            if b"\0" not in content[:_BINARY_LOOKED_AT]:
+            if b"\0" not in content[:_BINARY_CHECK_BYTES]:
                 content = content.replace(b"\r\n", b"\n")
             chunks = self._chunks[side.oid] = Counter(_CHUNKS.findall(content))
         return chunks

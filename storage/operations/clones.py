@@ -26,7 +26,7 @@ _LINK, _REGULAR = 0o120000, (0o100644, 0o100755)
 _NAME_BYTES_MAX, _PATH_BYTES_MAX = 255, 4095  # NAME_MAX, and PATH_MAX without the NUL
 _REFUSED_NAMES = Name.DOT | Name.DOTDOT | Name.DOTGIT
 _WARNINGS_MAX = 5  # they are stored in the log
-_LOOKED_AT_FILES_MAX, _LOOKED_AT_BYTES_MAX = 100_000, 64 * 1024 * 1024
+_SCANNED_FILES_MAX, _SCANNED_BYTES_MAX = 100_000, 64 * 1024 * 1024
 _BYTES_PER_STEP = 4096
 _INCOMPLETE = (
     "clones may show files as modified: too much changed to compare it all with .gitattributes"
@@ -63,8 +63,8 @@ def dirty_files(history: History, tree: bytes, changed: Changed) -> list[str]:
     Raises Rejected for an attribute at which a checkout ends.
     """
     attributes = Attributes(history, tree)
-    files = dict(itertools.islice(_affected(history, tree, changed), _LOOKED_AT_FILES_MAX))
-    is_whole, bytes_left = len(files) < _LOOKED_AT_FILES_MAX, _LOOKED_AT_BYTES_MAX
+    files = dict(itertools.islice(_affected(history, tree, changed), _SCANNED_FILES_MAX))
+    is_whole, bytes_left = len(files) < _SCANNED_FILES_MAX, _SCANNED_BYTES_MAX
     warnings = []
     for path, oid in files.items():
         values = attributes.of(path)

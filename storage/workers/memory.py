@@ -39,7 +39,7 @@ logger = logging.getLogger(__name__)
 
 SMALL_BYTES_MAX: Final = 512 * MIB
 _WORKERS_MAX: Final = 32  # one edge keeps no more of them busy
-_LOOK_S: Final = 0.02
+_POLL_S: Final = 0.02
 _GROWTH_BYTES_FREE: Final = 16 * MIB  # a job that grows less never waits for the cgroup's memory
 _IDLE_BYTES_FREE: Final = 48 * MIB  # an idle worker may always keep that much
 _NODE_BYTES: Final = 192 * MIB  # of an idle supervisor, core and edge
@@ -119,11 +119,11 @@ class MemorySlots:
         self._job: str | None = None  # None also during a look, which the timer must not reenter
         self._began_bytes = 0
         self._is_large = False
-        allocation_hooks.append(self._look)
+        allocation_hooks.append(self._check)
         # A timer of CPU time lets idle workers sleep. `CpuBudget` has the other one.
-        signal.signal(signal.SIGVTALRM, lambda *_: self._look())
+        signal.signal(signal.SIGVTALRM, lambda *_: self._check())
         signal.siginterrupt(signal.SIGVTALRM, False)
-        signal.setitimer(signal.ITIMER_VIRTUAL, _LOOK_S, _LOOK_S)
+        signal.setitimer(signal.ITIMER_VIRTUAL, _POLL_S, _POLL_S)
         atexit.register(signal.setitimer, signal.ITIMER_VIRTUAL, 0)  # the exit removes the handler
 
     @contextlib.contextmanager
@@ -148,7 +148,7 @@ class MemorySlots:
         """Returns whether the node can afford an idle worker of `size` bytes."""
         return size <= _IDLE_BYTES_FREE or size <= self._limits.free_bytes() // 4
 
-    def _look(self, coming_bytes: int = 0) -> None:
+    def _check(self, coming_bytes: int = 0) -> None:
         job, self._job = self._job, None
         if job is None:
             return
@@ -185,7 +185,7 @@ class MemorySlots:
             logger.warning("large job waits for memory", extra=fields(job=job, slots=self._count))
             fcntl.lockf(self._file, fcntl.LOCK_EX, 1, 0)
             while not self._take_slot():
-                threading.Event().wait(_LOOK_S)  # no call waits for any one of several locks
+                threading.Event().wait(_POLL_S)  # no call waits for any one of several locks
             fcntl.lockf(self._file, fcntl.LOCK_UN, len(_WAITERS), _WAITERS.start)
         fcntl.lockf(self._file, fcntl.LOCK_UN, 1, 0)
 

@@ -51,7 +51,7 @@ from chaos.mixed_work import EAGER, IMPORTS, parser_of
 from quorepo import Client, errors
 
 _SPARED = "n3"
-_LOOK_INTERVAL_S = 10.0
+_POLL_INTERVAL_S = 10.0
 _COPY_INTERVAL_S = 300.0
 _LEASE_S = 65  # a cache evicts nothing that was read in the last minute
 _FLAT_AFTER_S = 1200  # caches fill at first
@@ -305,7 +305,7 @@ class Run:
         return is_done
 
     def _keep_up(self):
-        while not self._ended.wait(_LOOK_INTERVAL_S):
+        while not self._ended.wait(_POLL_INTERVAL_S):
             self.uses.append(_use_of(self._demo.nodes[_SPARED].pid))
             self._looks += 1
             if self._looks % 2 == 0:

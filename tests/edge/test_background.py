@@ -157,7 +157,7 @@ def test_health_names_a_job_while_it_keeps_failing(node, client, caplog):
         return 1 / divisors[0]
 
     def problems():
-        found = node.do(node.edge.health_watch.look()).assessment.problems
+        found = node.do(node.edge.health_watch.check()).assessment.problems
         return [problem.what for problem in found if problem.kind == "job_failing"]
 
     job = BackgroundJob("sums", divide, 0.01)
@@ -308,7 +308,7 @@ def test_health_names_an_overdue_job_until_it_has_run(node, client):
 
     def problems():
         node.do(node.edge.node_reports.job().step())
-        found = node.do(node.edge.health_watch.look()).assessment.problems
+        found = node.do(node.edge.health_watch.check()).assessment.problems
         return [problem.what for problem in found if problem.kind == "job_overdue"]
 
     async def step():

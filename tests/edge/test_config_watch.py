@@ -45,9 +45,9 @@ class Node:
         self.watch = ConfigWatch(
             server.edge.fsck, server.edge.metrics, server.edge.config, self.path
         )
-        self.look()
+        self.check()
 
-    def look(self, content=None):
+    def check(self, content=None):
         if content is not None:
             new = self.path.with_suffix(".new")  # another inode: two changes may be of one moment
             new.write_text(content)
@@ -97,18 +97,18 @@ def commit_without_space(work):
 def test_the_next_push_is_checked_as_the_file_says_now(node, work):
     oid = commit_without_space(work)
     url = node.server.url("team/app")
-    node.look(node.before + STRICT)
+    node.check(node.before + STRICT)
     refused = work.git("push", url, f"{oid}:refs/heads/main", check=False)
     assert "missingSpaceBeforeDate" in refused.stderr
-    node.look(node.before)
+    node.check(node.before)
     work.git("push", "--quiet", url, f"{oid}:refs/heads/main")
 
 
 def test_what_needs_a_restart_is_named_and_not_taken(node, caplog):
-    node.look(node.before.replace("create_on_push = true", "create_on_push = false") + STRICT)
+    node.check(node.before.replace("create_on_push = true", "create_on_push = false") + STRICT)
     assert node.severity() == "error"
     assert node.server.edge.config.push.create_on_push
-    node.look()
+    node.check()
     [(level, line)] = told(caplog)
     assert level == "INFO"
     assert line == {"taken": "git.fsck", "needs_restart": "push.create_on_push"}
@@ -119,28 +119,28 @@ def test_what_needs_a_restart_is_named_and_not_taken(node, caplog):
     ["[git.fsck", '[git.fsck]\n"*" = { badTree = "ignore" }\n', "[no_such_section]\n"],
 )
 def test_a_file_that_is_wrong_is_told_once_and_changes_nothing(node, caplog, wrong):
-    node.look(node.before + STRICT)
+    node.check(node.before + STRICT)
     caplog.clear()
     for _ in range(2):
-        node.look(node.before + wrong)
+        node.check(node.before + wrong)
     assert node.severity() == "error", "what was in force stays"
     [(level, line)] = told(caplog)
     assert (level, "node.toml" in line["error"]) == ("ERROR", True)
-    node.look()
+    node.check()
     assert node.failed() == 3, "the alert lasts as long as the mistake"
 
-    node.look(node.before + STRICT)
-    node.look()
+    node.check(node.before + STRICT)
+    node.check()
     assert node.failed() == 3
     assert len(told(caplog)) == 2, "that it is right again is told too"
 
 
 def test_the_environment_goes_before_the_changed_file(node, monkeypatch):
     monkeypatch.setenv("QUOREPO_GIT__FSCK", '{ "*" = { missingSpaceBeforeDate = "warn" } }')
-    node.look(node.before + STRICT)
+    node.check(node.before + STRICT)
     assert node.severity() == "warn"
 
 
 def test_a_file_that_says_the_same_in_other_words_is_not_told(node, caplog):
-    node.look(f"# a comment\n{node.before}")
+    node.check(f"# a comment\n{node.before}")
     assert told(caplog) == []

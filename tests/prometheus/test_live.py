@@ -237,7 +237,7 @@ def test_every_rule_evaluates_and_none_fires_while_all_is_well(prometheus):
 
 def test_what_the_rules_name_is_there(prometheus):
     """A selector that finds nothing is no error to Prometheus: its alert just never fires."""
-    looked_at = 0
+    examined = 0
     for rule in yaml.safe_load(RULES.read_text())["groups"][0]["rules"]:
         labels = {"instance", "job"}
         for name, matchers in _SELECTOR.findall(rule["expr"]):
@@ -248,10 +248,10 @@ def test_what_the_rules_name_is_there(prometheus):
                 continue
             for one in alternatives(matchers):
                 labels |= prometheus.wait_for(name + one, rule["alert"])[0][0].keys()
-                looked_at += 1
+                examined += 1
         told = set(re.findall(r"\$labels\.(\w+)", str(rule["annotations"])))
         assert told <= labels, rule["alert"]
-    assert looked_at > 30
+    assert examined > 30
 
 
 def alternatives(matchers):

@@ -38,7 +38,7 @@ _ROOMY = SimpleNamespace(
     free_bytes=lambda: 2**40,
     total_bytes=lambda: 2**40,
     reserve_bytes=0,
-    look_again=lambda: None,
+    drop_measurement=lambda: None,
 )
 
 

@@ -414,7 +414,7 @@ MUTATIONS |= {
         storing, "store", "stores.check(tier.tier_id, cluster_id)", "pass"
     ),
     "tier S4: evicts by any place": source(
-        _Evictor, "_seen_in_the_tier", "await disk.look_threads.read(stores.check,", "(0,"
+        _Evictor, "_seen_in_the_tier", "await disk.check_threads.read(stores.check,", "(0,"
     ),
     "tier S5: a backlog without a limit": source(
         backlog_limit.BacklogLimit, "check", "if self._is_exceeded:", "if False:"

@@ -25,7 +25,7 @@ _PR_SET_CHILD_SUBREAPER = 36
 # For the command, to end by itself once it was told to: pytest stops the clusters of its tests and
 # says which test it was in. What is left then is killed.
 _GRACE_S = 30.0
-_LOOK_S = 1.0
+_POLL_S = 1.0
 
 
 def keep_orphans(keep: bool = True) -> None:
@@ -90,7 +90,7 @@ def _wait(command: int, ends: set[signal.Signals]) -> tuple[int | None, signal.S
     # `make` does not when it is the first itself, as in a window that was opened for it.
     watched = signal.SIGHUP in ends and _has_terminal()
     while (code := _reap(command)) is None and time.monotonic() < patience_end:
-        got = signal.sigtimedwait({*ends, signal.SIGCHLD}, _LOOK_S)
+        got = signal.sigtimedwait({*ends, signal.SIGCHLD}, _POLL_S)
         # After a stop (Ctrl-Z) that outlasts the timeout, Python returns arbitrary bytes.
         number = next((end for end in ends if got and got.si_signo == end), None)
         if number is None and told is None and watched and not _has_terminal():

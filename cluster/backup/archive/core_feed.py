@@ -29,7 +29,7 @@ _SEGMENT_BYTES = 8 * 1024**2
 _READ_BYTES = 128 * 1024  # per errand on the Raft thread
 _FREE_BYTES_MIN = 128 * 1024**2  # above the reserve: more than the journal grows between two cuts
 _CACHE_PATIENCE_MS = 60_000  # for an archiver that is behind, on a disk that evictions keep full
-_LOOK_INTERVAL_S = 1.0
+_POLL_INTERVAL_S = 1.0
 _SWEEP_PATIENCE_S = 3600.0  # then health says that a base holds the sweep back
 _REQUEST_TTL_S = 5.0  # after its caller last repeated it
 
@@ -91,7 +91,7 @@ class ArchiveFeed:
         """Measures each group's backlog of unarchived entries at intervals, for ever."""
         while True:
             await self._measure()
-            await asyncio.sleep(_LOOK_INTERVAL_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
 
     async def _measure(self) -> None:
         for group, backlog in self._backlogs.items():

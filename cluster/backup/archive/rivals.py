@@ -12,7 +12,7 @@ from quorepo.cluster.backup.archive.core_feed import now_ms
 from quorepo.cluster.backup.archive.faults import ArchiveUnusable
 from quorepo.cluster.backup.archive.vault import Archive
 
-LOOK_INTERVAL_S = 5.0  # of a leader, for a segment that it did not write
+POLL_INTERVAL_S = 5.0  # of a leader, for a segment that it did not write
 NOTICE_S = 15.0  # by then a running rival has left its sign
 _RIVALS = "rivals"
 _SIGN_INTERVAL_MS = 300_000

@@ -71,7 +71,7 @@ class Archiver:
         for group in self._groups:
             self.threads.spawn(f"log {group}", functools.partial(self._upload, group))
             self.threads.spawn(f"bases {group}", functools.partial(self._keep_restorable, group))
-        self.threads.spawn("survey", self._look)
+        self.threads.spawn("survey", self._scan)
         tick_s = min(max(self._config.segment_interval_s, _TICK_S_MIN), _TICK_S_MAX)
         while True:
             self.view = self._ask_core(tick_s)
@@ -168,10 +168,10 @@ class Archiver:
         if scanner := self._scanner:
             scanner.is_outdated = True
 
-    def _look(self) -> None:
+    def _scan(self) -> None:
         if self.leads_directory():
             self._scanner = self._scanner or ArchiveScanner(self.archive())
-            self._survey = self._scanner.look(self.view.requests)
+            self._survey = self._scanner.scan(self.view.requests)
         else:
             self._scanner = self._survey = None
 
@@ -213,7 +213,7 @@ class Archiver:
 
 
 def _problem_of(error: Exception, url: str) -> archiver_pb2.ArchiverProblem:
-    look = "quorepo backup status shows the cause to admins"
+    advice = "quorepo backup status shows the cause to admins"
     if isinstance(error, ArchiveUnusable | ArchiveDamaged | PacksLost | StoredFilesLost):
         what = str(error).removesuffix(f"; {error.next_step}").replace(url, "the archive")
         return archiver_pb2.ArchiverProblem(
@@ -226,7 +226,7 @@ def _problem_of(error: Exception, url: str) -> archiver_pb2.ArchiverProblem:
     elif isinstance(error, ArchiveUnavailable):
         what, step = (
             "requests to the store fail",
-            f"check backup.url, the credentials and the store; {look}",
+            f"check backup.url, the credentials and the store; {advice}",
         )
     elif isinstance(error, TierFails):
         what, step = (
@@ -234,9 +234,9 @@ def _problem_of(error: Exception, url: str) -> archiver_pb2.ArchiverProblem:
             "quorepo tier status",
         )
     elif isinstance(error, NoVerdict):
-        what, step = "the trial restore did not finish", f"run quorepo backup verify; {look}"
+        what, step = "the trial restore did not finish", f"run quorepo backup verify; {advice}"
     else:
-        what, step = "the archiver fails", f"look at the node's disk and log; {look}"
+        what, step = "the archiver fails", f"advice at the node's disk and log; {advice}"
     detail = str(error).removesuffix(f"; {step}")
     return archiver_pb2.ArchiverProblem(what=what, detail=detail[:1000], next_step=step)
 
@@ -247,16 +247,16 @@ class ArchiveScanner:
     def __init__(self, archive: Archive) -> None:
         self._archive = archive
         self._survey = archiver_pb2.ArchiveSurvey()
-        self._looked_at = self._listed_at = -math.inf
+        self._checked_at = self._listed_at = -math.inf
         self._pause_s = 0.0
         self.is_outdated = False  # another thread may set it
 
-    def look(self, requests: Sequence[archiver_pb2.BackupWish]) -> archiver_pb2.ArchiveSurvey:
+    def scan(self, requests: Sequence[archiver_pb2.BackupWish]) -> archiver_pb2.ArchiveSurvey:
         """Returns the archive's size, oldest moment and last verification. Asks the store only for
         a new request, or when the last answer is old."""
         now, last = time.monotonic(), self._survey
         is_asked = not {request.id for request in requests}.issubset(last.granted)
-        if not (is_asked or self.is_outdated) and now - self._looked_at < _INTERVAL_S:
+        if not (is_asked or self.is_outdated) and now - self._checked_at < _INTERVAL_S:
             return last
         self.is_outdated = False
         survey = archiver_pb2.ArchiveSurvey(
@@ -271,5 +271,5 @@ class ArchiveScanner:
                 sizes = [one.size_bytes for one in self._archive.objects()]
                 survey.size_bytes, self._listed_at = sum(sizes), now
                 self._pause_s = (len(sizes) - _FEW_OBJECTS) * _PAUSE_PER_OBJECT_S
-        self._survey, self._looked_at = survey, now
+        self._survey, self._checked_at = survey, now
         return survey

@@ -17,7 +17,7 @@ from quorepo.cluster.backup.archive.faults import (
     ArchiveDamaged,
     ArchiveUnavailable,
 )
-from quorepo.cluster.backup.archive.rivals import LOOK_INTERVAL_S, OtherHistory
+from quorepo.cluster.backup.archive.rivals import POLL_INTERVAL_S, OtherHistory
 from quorepo.cluster.backup.archiver.archiver_node import OwnNode
 from quorepo.cluster.state.lookups.purges import purged_after
 from quorepo.cluster.state.lookups.timelines import timeline_starts
@@ -56,7 +56,7 @@ class LogUpload:
         self._purge_index = 0  # of the last purge that was noted
         self._recheck_at = -math.inf
         self._rewind_index = 0  # of the last rewind that was noted
-        self._round_at = self._receipt_at = self._looked_at = -math.inf
+        self._round_at = self._receipt_at = self._checked_at = -math.inf
         self._receipt_index = 0
 
     def step(self, applied_index: int, interval_s: float) -> None:
@@ -71,12 +71,12 @@ class LogUpload:
             self.write_receipt(recheck=now >= self._recheck_at)
         elif is_busy:
             self.archive_up_to(applied_index)
-        elif now - self._looked_at >= LOOK_INTERVAL_S:
-            self._look_for_rival()
-            self._looked_at = now
+        elif now - self._checked_at >= POLL_INTERVAL_S:
+            self._check_for_rival()
+            self._checked_at = now
         self._round_at = now
 
-    def _look_for_rival(self) -> None:
+    def _check_for_rival(self) -> None:
         """Checks if another cluster wrote the next segment, which an idle cluster would miss."""
         with self._lock:
             if self.log.archive.bucket.exists(self.log.segment_name(self.index + 1)):

@@ -18,9 +18,9 @@ from quorepo.cluster.backup.archive.chain import is_blob
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
 from quorepo.cluster.backup.archive.vault import MARKS, parallel_map
 
-_SINGLE_LOOKS_MAX = 200  # for more names, listings are cheaper
+_SINGLE_LOOKUPS_MAX = 200  # for more names, listings are cheaper
 # The pause after a look at all objects grows with its price. Meanwhile a few objects stand for all.
-_PAUSE_PER_LISTED_S, _PAUSE_PER_LOOK_S = 0.01, 0.5
+_PAUSE_PER_LISTED_S, _PAUSE_PER_LOOKUP_S = 0.01, 0.5
 _SAMPLE = 16
 
 
@@ -83,7 +83,7 @@ class NeededObjects:
             self._follow(index)
         count = len(self._seen) if is_full else min(_SAMPLE, len(self._seen))
         unlisted, listed = self._unseen.union(random.sample(self._seen_list, count)), 0
-        if len(unlisted) > _SINGLE_LOOKS_MAX and is_full:
+        if len(unlisted) > _SINGLE_LOOKUPS_MAX and is_full:
             for folder in (PACKS, LFS, f"{self._log.folder}/segments"):
                 if any(name.startswith(folder) for name in unlisted):
                     for one in bucket.listing(folder):
@@ -102,7 +102,7 @@ class NeededObjects:
         self._seen |= self._unseen
         self._unseen = set()
         if is_full:
-            pause_s = listed * _PAUSE_PER_LISTED_S + len(unlisted) * _PAUSE_PER_LOOK_S
+            pause_s = listed * _PAUSE_PER_LISTED_S + len(unlisted) * _PAUSE_PER_LOOKUP_S
             self._again_at = time.monotonic() + pause_s
 
     def _is_purged(self, name: str) -> bool:

@@ -24,7 +24,7 @@ from quorepo.storage.errors import Unavailable
 from quorepo.storage.process import PARENT_VARIABLE
 
 _FIRST_S = 600.0  # a new node has other work
-_LOOK_S = 60.0
+_POLL_S = 60.0
 _RETRY_S = 3600.0
 
 
@@ -74,14 +74,14 @@ class TrialSchedule:
         first_s = min(interval_s, _FIRST_S)
         # It is never started, because health reports a late trial as `backup_unverified`.
         self._schedule = Schedule(data_dir, "trial", interval_s, first_s=first_s, clock=clock)
-        self._looked_at = clock()
+        self._checked_at = clock()
         self._failure, self._failed_at = "", -math.inf
 
     def step(self, archive: Archive) -> None:
         """Runs a trial if one is due. After one without a verdict, raises NoVerdict until a trial
         has a verdict."""
-        if self._schedule.is_due() and self._has_passed(_LOOK_S, self._looked_at):
-            self._look(archive)
+        if self._schedule.is_due() and self._has_passed(_POLL_S, self._checked_at):
+            self._poll(archive)
         if self._failure:
             raise NoVerdict(self._failure)
 
@@ -89,8 +89,8 @@ class TrialSchedule:
         """Returns whether a pause is over. A clock that was set back ends it too."""
         return abs(self._clock() - since) >= min(self._interval_s, pause_s)
 
-    def _look(self, archive: Archive) -> None:
-        now = self._looked_at = self._clock()
+    def _poll(self, archive: Archive) -> None:
+        now = self._checked_at = self._clock()
         # A record from a clock that is far ahead must not stop the trials.
         times = (time_ms / 1000 for time_ms, _ in verification_times(archive))
         last = max((one for one in times if one < now + _FIRST_S), default=-math.inf)

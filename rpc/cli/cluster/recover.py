@@ -80,13 +80,13 @@ def recover(
     require_linux()
     from quorepo.cluster.backup.site.takeover import Takeover
     from quorepo.cluster.core import GROUPS
-    from quorepo.cluster.members.lost_majority import furthest, look
+    from quorepo.cluster.members.lost_majority import furthest, inspect_disk
 
     with stopped_node(config, compare, dry_run=dry_run) as (node, scratch):
-        survivors = [asyncio.run(look(node.node.data_dir, GROUPS, scratch))]
+        survivors = [asyncio.run(inspect_disk(node.node.data_dir, GROUPS, scratch))]
         for path in compare:  # these may be another user's, and are never changed
             with scratch_folder(scratch or node.node.data_dir) as folder:
-                survivors.append(asyncio.run(look(path, GROUPS, folder)))
+                survivors.append(asyncio.run(inspect_disk(path, GROUPS, folder)))
         best = furthest(survivors)
         settings = takeover_settings(node, "recover", without_archive=without_archive)
         takeover = Takeover(best, settings)

@@ -93,10 +93,10 @@ def _take_over(
     from quorepo.cluster.backup.site.old_site import OldSite
     from quorepo.cluster.backup.site.takeover import Takeover
     from quorepo.cluster.core import GROUPS
-    from quorepo.cluster.members.lost_majority import look
+    from quorepo.cluster.members.lost_majority import inspect_disk
     from quorepo.rpc.config.node_config import load_peer_credentials
 
-    survivor = asyncio.run(look(node.node.data_dir, GROUPS, scratch))
+    survivor = asyncio.run(inspect_disk(node.node.data_dir, GROUPS, scratch))
     if not survivor.others:
         raise _refused(f"{survivor.node} is already the only member", "start it")
     settings = takeover_settings(node, "promote", without_archive=flags["without_archive"])

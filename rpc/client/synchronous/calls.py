@@ -194,7 +194,7 @@ class Calls:
         return self._transport.attempts(
             requests.id_of(header),
             timeout_s or method.timeout_s,
-            changes=method.changes and not requests.only_looks(header),
+            changes=method.changes and not requests.is_read_only(header),
             repeatable=method.repeatable,
         )
 

@@ -144,7 +144,7 @@ class Guard:
         """
         if not (resource.repository_id and self.may(identity, "create", resource)):
             return False
-        return await self._reads.states.in_thread(lambda: self._reads.look(resource.path)) is None
+        return await self._reads.states.in_thread(lambda: self._reads.lookup(resource.path)) is None
 
     async def authorize_past(self, resource: Resource) -> None:
         """Checks that this request may read a repository as of a moment. Raises as `require`.

@@ -47,7 +47,7 @@ from quorepo.storage.logs import fields
 log = logging.getLogger(__name__)
 
 _T = TypeVar("_T")
-_LOOK_S = 1.0  # a node whose disk hangs must still refuse quickly
+_LOOKUP_TIMEOUT_S = 1.0  # a node whose disk hangs must still refuse quickly
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -122,7 +122,7 @@ class Retries:
                 error = other
         if identity is not None and may_be_retry and isinstance(error, Unavailable):
             with contextlib.suppress(Unavailable, TimeoutError):
-                if await asyncio.wait_for(self._applied(identity, request_id), _LOOK_S):
+                if await asyncio.wait_for(self._applied(identity, request_id), _LOOKUP_TIMEOUT_S):
                     why = error.message.removesuffix("; nothing was changed")
                     error = _no_result(why)
         if identity is not None and isinstance(

@@ -44,7 +44,7 @@ _ANSWERS_MAX = 100_000
 _NEGOTIATIONS_MAX = 4096
 # The limit for all kept negotiations together; about 60 bytes each.
 _NEGOTIATED_IDS_MAX = 500_000
-_LOOK_INTERVAL_S = 0.25  # how often it is asked whether a growing file still has room
+_POLL_INTERVAL_S = 0.25  # how often it is asked whether a growing file still has room
 # Not the loop's own threads: pushes need those, and a hash of gigabytes takes many seconds.
 _hashing = ThreadPoolExecutor(32, "hash")
 
@@ -209,7 +209,7 @@ class FetchCache:
         task = asyncio.create_task(work)
         try:
             while not task.done():
-                await asyncio.wait({task}, timeout=_LOOK_INTERVAL_S)
+                await asyncio.wait({task}, timeout=_POLL_INTERVAL_S)
                 self._check_space(disk, file)
             return task.result()
         finally:
@@ -267,7 +267,7 @@ class FetchCache:
                 file.unlink(missing_ok=True)
                 if reclaim_space is not None:
                     await reclaim_space()
-                await asyncio.sleep(_LOOK_INTERVAL_S)  # until the room that was made is seen
+                await asyncio.sleep(_POLL_INTERVAL_S)  # until the room that was made is seen
                 result = await build(file, tell)
             own = any(path == file for path, _, _ in result.parts)
             answer = Answer(

@@ -13,7 +13,7 @@ from quorepo.storage.history.blame import BlamedLines
 from quorepo.storage.history.streams import BlameHeader, BlameHunk, Part
 from quorepo.v1 import commit_pb2, common_pb2
 
-_COMMITS_PER_LOOK = 100  # read at a time
+_COMMITS_PER_READ = 100  # read at a time
 
 _Response = commit_pb2.BlameResponse
 ReadCommits = Callable[[Sequence[bytes]], Awaitable[Sequence[commit_pb2.Commit]]]
@@ -42,7 +42,7 @@ async def blame_messages(
     async for part in parts:
         assert isinstance(part, BlameHunk)
         batch.append(part.lines)
-        if len(batch) == _COMMITS_PER_LOOK:
+        if len(batch) == _COMMITS_PER_READ:
             for hunk in await hunks.made_of(batch):
                 for message in stream.hunk(hunk):
                     yield message

@@ -186,7 +186,7 @@ class GrpcServer:
             if known and self._readiness.was_away():
                 await self._tell(ready=False)  # until it is known what happened meanwhile
                 known = False
-            ready = await self._readiness.look()
+            ready = await self._readiness.check()
             if ready != known:
                 log.info("readiness", extra=fields(ready=ready))
                 await self._tell(ready=ready)

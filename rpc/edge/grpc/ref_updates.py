@@ -119,8 +119,8 @@ class RefUpdates:
         self._limits = limits
         # A batch has more transactions than the workers' queue has slots.
         self._walks = OwnSlots(workers_config.count)
-        self._looks: Rounds[Sequence[_Request], Sequence[_Ready | QuorepoError]]
-        self._looks = Rounds(self._look)
+        self._checks: Rounds[Sequence[_Request], Sequence[_Ready | QuorepoError]]
+        self._checks = Rounds(self._check)
 
     async def batch(
         self, request: ref_pb2.BatchUpdateRefsRequest, identity: Identity, timeout_s: float
@@ -191,27 +191,27 @@ class RefUpdates:
         if not requests:
             return ()
         try:
-            return await self._looks.ask(requests, timeout_s)
+            return await self._checks.ask(requests, timeout_s)
         except (Unavailable, TimeoutError) as error:
             # One for each: an error is reported with the request id of its own request.
-            return [_not_looked_at(error) for _ in requests]
+            return [_not_checked(error) for _ in requests]
 
-    async def _look(
+    async def _check(
         self, calls: Sequence[Sequence[_Request]], timeout_s: float
     ) -> Sequence[Sequence[_Ready | QuorepoError]]:
         """Checks the requests of all waiting calls with one read index and one reader job."""
         reads = self._reads
         await reads.states.confirm(timeout_s)
 
-        def look() -> list[list[_Ready | QuorepoError]]:
+        def check() -> list[list[_Ready | QuorepoError]]:
             paths = dict.fromkeys(request.path for requests in calls for request in requests)
-            views = {path: reads.look(path) for path in paths}
+            views = {path: reads.lookup(path) for path in paths}
             return [
                 [_checked(request, views[request.path]) for request in requests]
                 for requests in calls
             ]
 
-        return await reads.states.in_thread(look)
+        return await reads.states.in_thread(check)
 
     def _item(self, outcome: Outcome) -> ref_pb2.BatchUpdateRefsItem:
         item = ref_pb2.BatchUpdateRefsItem(request_id=outcome.request_id)
@@ -348,7 +348,7 @@ class RefUpdates:
         return result
 
 
-def _not_looked_at(error: Exception) -> Unavailable:
+def _not_checked(error: Exception) -> Unavailable:
     if isinstance(error, Unavailable):
         return Unavailable(error.message, next_step=error.next_step)
     return Unavailable("this node's state was not read in time", next_step="try again")

@@ -68,7 +68,7 @@ class RepositoryPurges:
         path = request.path and normalize_path(request.path)
         first = await self._reads.results.of(origin)
 
-        def look(connection: Connection) -> list[RepositoryRow]:
+        def read(connection: Connection) -> list[RepositoryRow]:
             ids = [request.repository_id]
             if path:
                 ids = (
@@ -82,7 +82,7 @@ class RepositoryPurges:
         found = [
             (group, row)
             for group in reads.states.groups
-            for row in await reads.states.in_group(group, look)
+            for row in await reads.states.in_group(group, read)
         ]
         if len(found) > 1:
             ids = ", ".join(row.repository_id for _, row in found[:_NAMED_MAX])

@@ -30,7 +30,7 @@ _INTERVAL_S = 5.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Look:
+class HealthCheck:
     """The result of one check of the cluster's health. `at_s` is its end time in Unix seconds."""
 
     status: cluster_pb2.GetStatusResponse
@@ -60,17 +60,17 @@ class HealthWatch:
         self._logged: object = ("healthy", [])
         self._seen: object = None
         self._cluster_id = ""
-        self._last: Look | None = None
+        self._last: HealthCheck | None = None
 
     def job(self) -> BackgroundJob:
         """Returns the job that checks the cluster. After an error the last judgement stays."""
-        return BackgroundJob("health", self.look, _INTERVAL_S, starts_at_once=True)
+        return BackgroundJob("health", self.check, _INTERVAL_S, starts_at_once=True)
 
-    async def last_look(self) -> Look:
+    async def last_check(self) -> HealthCheck:
         """Returns the last check's result, and runs a check only if there is none yet."""
-        return self._last or await self.look()
+        return self._last or await self.check()
 
-    async def look(self) -> Look:
+    async def check(self) -> HealthCheck:
         """Judges the cluster once, for all consumers."""
         status = await self._cluster_status.take()
         assessment = assess(status)
@@ -83,7 +83,7 @@ class HealthWatch:
         pushing = {service.node for service in assessment.services if service.pushes}
         self._readiness.are_others_better = bool(pushing) and self._node.name not in pushing
         self._tell(assessment)
-        self._last = Look(status, assessment, time.time())
+        self._last = HealthCheck(status, assessment, time.time())
         return self._last
 
     def _count(self, verdict: Verdict, kinds: Mapping[str, int], cluster_id: str) -> None:

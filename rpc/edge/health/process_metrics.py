@@ -75,7 +75,7 @@ class ProcessMetrics(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Implements Collector."""
-        named, workers = self._look()
+        named, workers = self._measure()
         cpu = CounterMetricFamily(
             "process_cpu_seconds", "CPU time, of the user and the system.", labels=["process"]
         )
@@ -105,7 +105,7 @@ class ProcessMetrics(Collector):
             value=dropped_lines(),
         )
 
-    def _look(self) -> tuple[dict[str, Process], list[Process]]:
+    def _measure(self) -> tuple[dict[str, Process], list[Process]]:
         """Returns the usage of the main processes, by name, and of the workers. Also updates the
         workers' total CPU time."""
         named, workers = {}, []

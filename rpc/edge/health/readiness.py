@@ -41,7 +41,7 @@ _AWAY_S = 5.0  # without a look: this process was paused
 class Readiness:
     """Tracks whether this node is ready to serve, for /readyz and gRPC's health check.
 
-    It has no timer of its own, so its owner must call `look` regularly.
+    It has no timer of its own, so its owner must call `check` regularly.
     """
 
     def __init__(
@@ -71,7 +71,7 @@ class Readiness:
         self._leaderless_since = math.inf
         self._node = node
         self._monotonic = monotonic
-        self._looked_at = float("-inf")
+        self._checked_at = float("-inf")
         self._caught_up = False
         self._confirmed_terms: list[int] = []
         self._asking = asyncio.Lock()
@@ -88,7 +88,7 @@ class Readiness:
 
     def is_cut_off(self) -> bool:
         """Whether this node has had no leader for so long that others may commit without it."""
-        return self._looked_at >= self._leaderless_since + _CUT_OFF_S
+        return self._checked_at >= self._leaderless_since + _CUT_OFF_S
 
     async def leave(self) -> None:
         """Reports "not ready" from now on, and sends connected clients back to the balancer."""
@@ -97,9 +97,9 @@ class Readiness:
 
     def was_away(self) -> bool:
         """Whether the last check was so long ago that its result is stale."""
-        return self._monotonic() > self._looked_at + _AWAY_S
+        return self._monotonic() > self._checked_at + _AWAY_S
 
-    async def look(self) -> bool:
+    async def check(self) -> bool:
         """Checks and returns whether this node is ready, for gRPC's health check."""
         if self.was_away():
             self._caught_up = False
@@ -125,13 +125,13 @@ class Readiness:
             ready = False
         if not ready:
             self._caught_up = False
-        self._looked_at = self._monotonic()
+        self._checked_at = self._monotonic()
         await self._track(status, ready=ready and not status.draining)
         return ready
 
     async def _track(self, status: core_pb2.CoreStatus, *, ready: bool) -> None:
         """Records how long this node has been unready, and decides whether it sheds its clients."""
-        now = self._looked_at
+        now = self._checked_at
         if ready:
             self._ready_at = now
         self._unready_since = math.inf if ready else min(self._unready_since, now)
@@ -188,7 +188,7 @@ class Readiness:
             return Service(name, clones=False, pushes=False, why="its core does not answer")
 
     async def _service(self, name: str) -> Service:
-        await self.look()
+        await self.check()
         # Asks no other node, so that a hanging node delays no caller here.
         status = await self._own_status.core_status(CORE_TIMEOUT_S, this_node_only=True)
         own = self._own_status.message(status, caught_up=self.caught_up)

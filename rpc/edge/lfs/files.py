@@ -242,16 +242,16 @@ class LfsFiles:
         reader, layout = self.reads.states.reader(view.group), self.reads.states.layout(view.group)
         may_be_evicted = self.reads.loads.is_on and await self.sizes(view, [oid])
 
-        def look() -> OpenFile | None:
+        def read() -> OpenFile | None:
             rows = reader.read(lambda each: lfs_files_among(each, view.repository_id, [oid]))
             return OpenFile(layout, oid, rows[oid].size) if rows else None
 
         for _ in range(_LOADS_MAX if may_be_evicted else 0):
             await self.reads.loads.need_lfs(layout, view.repository_id, [oid])
             # An operator's eviction may end the lease before the file is open.
-            if file := await self.reads.states.in_thread(lambda: _if_here(layout, oid, look)):
+            if file := await self.reads.states.in_thread(lambda: _if_here(layout, oid, read)):
                 return file
-        return await self.reads.states.in_thread(look)
+        return await self.reads.states.in_thread(read)
 
     async def verdicts(
         self, path: str, view: RepositoryView | None, files: Sequence[LfsFile]
@@ -369,7 +369,7 @@ def caller() -> Identity:
 
 
 def _if_here(
-    layout: GroupLayout, oid: bytes, look: Callable[[], OpenFile | None]
+    layout: GroupLayout, oid: bytes, read: Callable[[], OpenFile | None]
 ) -> OpenFile | None:
-    """Calls `look` if the file is on disk; else returns None, as `look` would report damage."""
-    return look() if layout.lfs_path(oid).exists() else None
+    """Calls `read` if the file is on disk; else returns None, as `read` would report damage."""
+    return read() if layout.lfs_path(oid).exists() else None

@@ -121,13 +121,13 @@ class LfsLocks:
             return [], ""
         size = limit if 0 < limit < _PAGE_MAX else _PAGE_MAX
 
-        def look(state: Connection) -> list[LockRow]:
+        def read(state: Connection) -> list[LockRow]:
             if not lock_id and not path:
                 return locks_from(state, view.repository_id, _text(cursor), size + 1)
             lock = find_lock(state, view.repository_id, _text(lock_id), _text(path))
             return [lock] if lock else []
 
-        locks = await self.reads.states.in_group(view.group, look)
+        locks = await self.reads.states.in_group(view.group, read)
         return locks[:size], locks[size].path if len(locks) > size else ""
 
     async def _changeable(self, repository: str) -> RepositoryView:

@@ -120,42 +120,42 @@ class Derivation:
         self._pauses: dict[str, _Pause] = {}  # by repository id
         self.waiting = 0  # packs that wait for their derived files, or are being given them
 
-    def look(self, view: RepositoryView) -> None:
+    def check(self, view: RepositoryView) -> None:
         """Queues the view's packs that lack derived files. May be called in any thread."""
         found = view.describe(), view.pack_rows, view.row.counter
         pause = self._pauses.get(view.repository_id)
         if pause is not None and view.row.counter >= pause.counter + _BUSY_REVISIONS:
             pause.put_off = found
         else:
-            self._look(*found)
+            self._check(*found)
 
-    def _look(self, repository: PackSetDescription, rows: Sequence[PackRow], counter: int) -> None:
+    def _check(self, repository: PackSetDescription, rows: Sequence[PackRow], counter: int) -> None:
         key = repository.key
         wanted = underived(repository, rows, lambda digest: (key, digest) in self._seen)
         if wanted:
             with contextlib.suppress(RuntimeError):  # the loop is closed: this process ends
                 self._loop.call_soon_threadsafe(self._put, repository, wanted, counter)
 
-    def _look_after_load(self, repository: PackSetDescription) -> None:
+    def _check_after_load(self, repository: PackSetDescription) -> None:
         """Queues loaded packs again: eviction removed their derived files, and the tier may have
         had none."""
         for digest in repository.packs:
             self._seen.pop((repository.key, digest), None)
         reader = self._reads.states.reader(repository.group)
 
-        def look() -> None:
+        def check() -> None:
             with contextlib.suppress(Unavailable):  # a snapshot came, so the next view is new
                 if (row := reader.repository(repository.repository_id)) is not None:
                     rows = reader.packs(repository.repository_id)
                     loaded = [one for one in rows if one.digest in repository.packs]
-                    self._look(repository, loaded, row.counter)
+                    self._check(repository, loaded, row.counter)
 
-        self._loop.run_in_executor(None, look)
+        self._loop.run_in_executor(None, check)
 
     def job(self) -> BackgroundJob:
         """Returns the job that makes the files. From now on new views fill the queue."""
-        self._reads.on_new_view = self.look
-        self._reads.loads.on_loaded = self._look_after_load
+        self._reads.on_new_view = self.check
+        self._reads.loads.on_loaded = self._check_after_load
         worker = KeptWorker(self._limits)
 
         async def step() -> None:
@@ -208,4 +208,4 @@ class Derivation:
 
     def _end_pause(self, repository_id: str) -> None:
         if (found := self._pauses.pop(repository_id).put_off) is not None:
-            self._look(*found)
+            self._check(*found)

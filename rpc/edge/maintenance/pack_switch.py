@@ -42,7 +42,7 @@ from quorepo.storage.workers.kept_worker import KeptWorker
 
 log = logging.getLogger(__name__)
 
-_LOOK_INTERVAL_S = 2.0  # between two looks whether checks are worth waiting for
+_POLL_INTERVAL_S = 2.0  # between two looks whether checks are worth waiting for
 
 Progress = Callable[[str], None]
 _T = TypeVar("_T")
@@ -161,11 +161,11 @@ class PackSwitch:
             self._reads.states.layout(GROUP_STORAGE).repositories,
         )
 
-        def look() -> bool:
+        def check() -> bool:
             rows = reader.packs(repository_id)
             return all(is_stored(folder, repository_id, row.digest) for row in rows)
 
-        return await asyncio.to_thread(look)
+        return await asyncio.to_thread(check)
 
     async def sizes(self, repository_id: str, rows: Sequence[PackRow]) -> list[PackSize]:
         """Returns the size, age and sharing of each pack, for planning a merge or prune."""
@@ -250,7 +250,7 @@ class PackSwitch:
             )
         )
         try:
-            while not (await asyncio.wait({checks}, timeout=_LOOK_INTERVAL_S))[0]:
+            while not (await asyncio.wait({checks}, timeout=_POLL_INTERVAL_S))[0]:
                 rows = await asyncio.to_thread(
                     self._reads.states.reader(view.group).packs, view.repository_id
                 )

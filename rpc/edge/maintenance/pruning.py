@@ -124,7 +124,7 @@ class Pruning:
         self._metrics = metrics
         self._storage_config = storage_config
         self._storage = reads.states.reader(GROUP_STORAGE)
-        self._looked_s: dict[str, float] = {}  # when repositories were looked at, Unix time
+        self._checked_s: dict[str, float] = {}  # when repositories were looked at, Unix time
         # Revisions at which everything was old and too little dead: they stay that way.
         self._clean: dict[str, int] = {}
         # The dead bytes that walks found, by `_walk_key`, the last used last. The forks of a
@@ -162,7 +162,7 @@ class Pruning:
         settings = self._storage_config
         if not settings.prune or self._clean.get(use.repository_id) == use.counter:
             return False
-        last_s = max(since_s, self._looked_s.get(use.repository_id, 0.0))
+        last_s = max(since_s, self._checked_s.get(use.repository_id, 0.0))
         interval_s = settings.prune_interval_s
         return turn_of(use.repository_id, self._now_s(), interval_s) != turn_of(
             use.repository_id, last_s, interval_s
@@ -180,15 +180,15 @@ class Pruning:
             is_automatic=True,
         )
         await self._prune(path, origin, options, silent)
-        self._looked_s[use.repository_id] = started_s  # one that failed is tried again before
+        self._checked_s[use.repository_id] = started_s  # one that failed is tried again before
 
     def leave_out(self, use: PackUse) -> None:
         """Skips the repository's automatic prune until its next interval."""
-        self._looked_s[use.repository_id] = self._now_s()
+        self._checked_s[use.repository_id] = self._now_s()
 
     def forget(self, known: Container[str]) -> None:
         """Drops what is remembered of repositories that are not `known` any more."""
-        for table in (self._looked_s, self._clean):
+        for table in (self._checked_s, self._clean):
             for repository_id in [one for one in table if one not in known]:
                 del table[repository_id]
 

@@ -185,8 +185,8 @@ class Freshness:
         ):
             oid = bytes.fromhex(found[1].decode())
             if len(oid) == len(view.object_format.zero):
-                look = functools.partial(self.reads.stored_here, view, [oid])
-                need = "stored" if await self.reads.states.in_thread(look) else "missing"
+                lookup = functools.partial(self.reads.stored_here, view, [oid])
+                need = "stored" if await self.reads.states.in_thread(lookup) else "missing"
         await self._update(path, need, None)
         if need == "refs" and (mirror := self._with_skipped_refs(path)):
             self._refuse_skipped(mirror, skipped_refs.named_by(mirror.state, revision))

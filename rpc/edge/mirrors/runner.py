@@ -195,7 +195,7 @@ class MirrorRunner:
 
     async def _tick(self) -> None:
         try:
-            await self._look()
+            await self._poll()
             if await self._is_in_charge():
                 await self._schedule()
                 self._start_due()
@@ -226,7 +226,7 @@ class MirrorRunner:
                 self._reported[what, path] = time.monotonic()
                 self.failures.report(log, what, path, error)
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         for key in [key for key, turn in self._running.items() if not turn.is_running]:
             self._catalog.stale.add(self._running.pop(key).mirror.repository_id)
         await self._catalog.update()

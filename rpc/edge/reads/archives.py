@@ -23,7 +23,7 @@ from quorepo.storage.history.history_source import History
 from quorepo.storage.packs.read_budget import TooMuchWork
 
 _FEW_REFS = 1000
-_LOOKED_AT_TREES_MAX = 5000
+_SCANNED_TREES_MAX = 5000
 _ALL = 2**31
 
 
@@ -101,7 +101,7 @@ def _refs(view: RepositoryView, tree: bytes) -> Refs:
     """
     if len(view.refs) > _FEW_REFS:
         with contextlib.suppress(TooMuchWork):
-            if not may_substitute(History(view.packs, budget=_LOOKED_AT_TREES_MAX), tree):
+            if not may_substitute(History(view.packs, budget=_SCANNED_TREES_MAX), tree):
                 return Refs()
     seen = view.git_view()
     return Refs(list(seen.refs), seen.head, seen.detached_head)

@@ -99,7 +99,7 @@ class Directory:
     def remembered(self, function: Callable[[*_Arguments], _T], *arguments: *_Arguments) -> _T:
         """The result of a function that depends only on its arguments and the directory."""
         if self._changes is None or self._changes.number != self._number:
-            self._look()
+            self._check_for_changes()
         remembered, key = self._remembered, (function, arguments)
         try:
             found: _T = remembered[key]
@@ -275,7 +275,7 @@ class Directory:
         except Unavailable:  # no state, so nothing to go by
             return 0
 
-    def _look(self) -> None:
+    def _check_for_changes(self) -> None:
         number = None if self._changes is None else self._changes.number
         moment = self._nonblocking.moment()
         if moment is None or moment != self._moment:
@@ -284,7 +284,7 @@ class Directory:
 
     def _changes_after(self, index: int) -> tuple[int, list[AccessChange] | None]:
         [found] = self._read(lambda connection: [changes_after(connection, index)])
-        self._look()  # the core counts a change only after it has become visible
+        self._check_for_changes()  # the core counts a change only after it has become visible
         return found
 
     def _uses_access(self) -> bool:

@@ -31,7 +31,7 @@ from quorepo.storage.workers.shares import Slots
 log = logging.getLogger(__name__)
 
 IN_USE = "a request is reading it"
-_LOOK_S = 0.5  # whether a renewal is due, or a tier was enabled
+_POLL_S = 0.5  # whether a renewal is due, or a tier was enabled
 _UNLEASED_MS = 6000  # stands for a lease of files that are here, while the core does not answer
 _REPLACED_MAX = 1000  # digests that a busy repository's lease keeps for readers of older views
 _COLD_LOADS_MAX = 16  # at a time: the core, which knows no users, has no more threads for them
@@ -238,7 +238,7 @@ class Loads:
             if time.monotonic() >= self._renew_at:
                 await self.renew()
 
-        return BackgroundJob("leases", step, _LOOK_S, starts_at_once=True, is_vital=True)
+        return BackgroundJob("leases", step, _POLL_S, starts_at_once=True, is_vital=True)
 
     async def renew(self) -> None:
         """Extends the leases that are in use, in one call for each group. Raises Unavailable."""

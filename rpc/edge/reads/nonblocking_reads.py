@@ -95,7 +95,7 @@ class NonblockingReads:
         """Returns a repository's changes since the revision of `known`; None if unknown."""
         return self._readers[group].changes_since(known, changes_max)
 
-    def look(self, path: str) -> Found | None:
+    def lookup(self, path: str) -> Found | None:
         """Looks up the repository at a normalized path in this node's current state. Returns None
         if there is none or the lookup would wait; ask in a reader thread then."""
         known = self._remembered.get(path)
@@ -129,7 +129,7 @@ class NonblockingReads:
         return found
 
     def renamed_at(self, path: str, repository_id: str) -> int | None:
-        """Returns `counter_at_rename` for what `look` has just found; None if it is unknown."""
+        """Returns `counter_at_rename` for what `lookup` has just found; None if it is unknown."""
         known = self._remembered.get(path)
         if known is None or known.found.path.repository_id != repository_id:
             return None

@@ -153,7 +153,7 @@ class Reads:
         packs = repository.open(self._pack_cache)
         return [oid for oid in oids if oid in packs]
 
-    def look(self, path: str) -> RepositoryView | None:
+    def lookup(self, path: str) -> RepositoryView | None:
         """Returns a view without refs of the repository at a normalized path, or None. Blocks.
 
         A ref update needs only its row and objects; refs may be many and change with every call. It
@@ -299,7 +299,7 @@ class Reads:
 
         After a small change it updates the view here: a thread would take three times as long.
         """
-        found = self._nonblocking.look(path)
+        found = self._nonblocking.lookup(path)
         view = None if found is None else self._views.get(found.row.repository_id)
         if found is None or view is None:
             return None
@@ -360,12 +360,12 @@ class Reads:
     async def creator(self, repository_id: str) -> str:
         """The actor that created a repository; empty if this node does not know it."""
 
-        def look() -> str:
+        def read() -> str:
             for row in self._directory.paths_of(repository_id):
                 return self._readers[row.group].creator(repository_id)
             return ""
 
-        return await self.states.in_thread(look)
+        return await self.states.in_thread(read)
 
     def check_new_path(self, path: str) -> None:
         """Raises InvalidArgument if a normalized path brings in a name with invisible characters.
@@ -378,7 +378,7 @@ class Reads:
             prefix += f"{component}/"
             if not (problem := invisible_part(component)) or is_temporary(path):
                 continue
-            if not (self._directory.paths(limit=1, prefix=prefix) or self.look(path)):
+            if not (self._directory.paths(limit=1, prefix=prefix) or self.lookup(path)):
                 raise InvalidArgument(
                     f"repository path {path!r} has {problem}", next_step="type the path without it"
                 )
@@ -387,10 +387,10 @@ class Reads:
         """The paths of other repositories that differ from this one in case alone, as far as this
         node knows."""
 
-        def look() -> list[str]:
-            return [other for other in self._directory.paths_alike(path) if self.look(other)]
+        def read() -> list[str]:
+            return [other for other in self._directory.paths_alike(path) if self.lookup(other)]
 
-        return await self.states.in_thread(look)
+        return await self.states.in_thread(read)
 
     @property
     def _directory(self) -> StateReader:

@@ -47,7 +47,7 @@ class StoredResults:
     ) -> list[StoredResult]:
         """Returns the results of a request's successful steps (by default all), of any caller."""
 
-        def look(connection: Connection) -> list[StoredResult]:
+        def read(connection: Connection) -> list[StoredResult]:
             found: list[StoredResult] = []
             seen: set[bytes] = set()
             for start in itertools.count(0, _NUMBERS_AT_ONCE):
@@ -59,11 +59,11 @@ class StoredResults:
                 seen |= ids
             return found
 
-        def look_in_all() -> list[StoredResult]:
+        def read_all() -> list[StoredResult]:
             readers = map(self._states.reader, groups or self._states.groups)
-            return [one for each in readers for one in each.read(look) if self._took_effect(one)]
+            return [one for each in readers for one in each.read(read) if self._took_effect(one)]
 
-        return await self._states.in_thread(look_in_all)
+        return await self._states.in_thread(read_all)
 
     async def own(self, origin: Origin, *steps: Step) -> list[StoredResult]:
         """Returns those results of `applied` that belong to the origin's actor."""

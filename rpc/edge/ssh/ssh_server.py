@@ -44,7 +44,7 @@ _UNANSWERED_MAX = 15  # keepalives; then the client counts as gone
 _HANG_UP_S = 1.0  # for a client to take the end of its command; `ssh` fails if it is cut off before
 _USUAL_LOGIN_S = 10.0  # a client without a prompt needs less, even on a busy node
 _KEY_EXCHANGE_S = 3.0  # it comes before any prompt
-_LOOK_INTERVAL_S = 0.02
+_POLL_INTERVAL_S = 0.02
 _MSG_IGNORE = 2  # RFC 4253, section 11.2
 
 
@@ -156,7 +156,7 @@ class SshServer:
         now = time.monotonic()
         latest = now + _HANG_UP_S
         while now < min(latest, max(self.connections.values(), default=0.0) + _HANG_UP_S):
-            await asyncio.sleep(_LOOK_INTERVAL_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
             now = time.monotonic()
         for connection in list(self.connections):  # one without a command may stay for days
             connection.abort()

@@ -45,14 +45,14 @@ class ClusterPage:
     async def _show(self, page: Page) -> web.StreamResponse:
         await self._guard.authorize("read")
         activity = await self._running(page) if self._guard.may(page.identity, "admin") else None
-        look, is_paused = await self._health_watch.last_look(), bool(page.param("paused"))
+        check, is_paused = await self._health_watch.last_check(), bool(page.param("paused"))
         response = await page.render(
             "cluster.html",
-            cluster=look.status,
-            assessment=look.assessment,
-            at_s=look.at_s,
-            nodes=drawn_nodes(look),
-            timeline=timeline(look),
+            cluster=check.status,
+            assessment=check.assessment,
+            at_s=check.at_s,
+            nodes=drawn_nodes(check),
+            timeline=timeline(check),
             activity=activity,
             requests=[one for one in activity.requests if _is_work(one)] if activity else [],
             requests_shown=_REQUESTS_SHOWN,

@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 import re
 
-from quorepo.rpc.edge.health.health_watch import Look
+from quorepo.rpc.edge.health.health_watch import HealthCheck
 from quorepo.rpc.edge.health.services import Service
 from quorepo.v1 import cluster_pb2
 
@@ -52,18 +52,18 @@ class Timeline:
     marks: list[Mark]
 
 
-def drawn_nodes(look: Look) -> list[DrawnNode]:
+def drawn_nodes(check: HealthCheck) -> list[DrawnNode]:
     """Returns the nodes to draw, in the order of their names."""
-    services = {service.node: service for service in look.assessment.services}
+    services = {service.node: service for service in check.assessment.services}
     return [
         DrawnNode(
             node,
             services.get(node.name),
-            [group.group for group in look.status.groups if group.leader == node.name],
-            _entries_behind(node.name, look.status),
+            [group.group for group in check.status.groups if group.leader == node.name],
+            _entries_behind(node.name, check.status),
             _disk_percent(node.condition),
         )
-        for node in look.status.nodes
+        for node in check.status.nodes
     ]
 
 
@@ -83,16 +83,16 @@ def _disk_percent(condition: cluster_pb2.NodeCondition) -> int | None:
     return round(100 * (total - condition.disk_free_bytes) / total) if total else None
 
 
-def timeline(look: Look) -> Timeline:
+def timeline(check: HealthCheck) -> Timeline:
     """Places the elections that the nodes remember on a time axis that ends at the check."""
     won = []
-    for group in look.status.groups:
-        at_s = look.at_s
+    for group in check.status.groups:
+        at_s = check.at_s
         for one in group.elections:  # the clocks of the nodes differ, but the terms are in order
             at_s = min(at_s, one.time.ToMilliseconds() / 1000)
             won.append((at_s, group.group, one))
-    span_s = max([_SPAN_S_MIN, *((look.at_s - at_s) * _SPAN_MARGIN for at_s, _, _ in won)])
-    start_s = look.at_s - span_s
+    span_s = max([_SPAN_S_MIN, *((check.at_s - at_s) * _SPAN_MARGIN for at_s, _, _ in won)])
+    start_s = check.at_s - span_s
     marks = [
         Mark(group, one.term, one.leader, at_s, round(100 * (at_s - start_s) / span_s, 1))
         for at_s, group, one in won

@@ -51,7 +51,7 @@ _ARCHIVE_TYPES = {
     "zip": "application/zip",
     "tar": "application/x-tar",
 }
-_LOOKED_AT_TREES_MAX = 5000
+_SCANNED_TREES_MAX = 5000
 _KEPT_BYTES = 1024 * 1024
 
 
@@ -213,7 +213,7 @@ class Downloads:
                 found = await self.history.read(
                     page.view,
                     lambda history: may_substitute(history, history.root_of(commit)[1]),
-                    budget=_LOOKED_AT_TREES_MAX,
+                    budget=_SCANNED_TREES_MAX,
                 )
             except TooMuchWork:
                 found = True

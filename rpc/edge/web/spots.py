@@ -143,7 +143,7 @@ class Spots:
         """Resolves a page's `REV/PATH` to a tree entry, or to a redirect's URL if it is missing."""
         found = await self.commits.locate(page.view, page.rest, may_write=page.may_write)
 
-        def look(history: History) -> Spot | str:
+        def locate(history: History) -> Spot | str:
             root = _root(history, page, found)
             try:
                 return root.at(history, found.path)
@@ -152,7 +152,7 @@ class Spots:
                     return url
                 raise
 
-        return await self.history.read(page.view, look, small=True)
+        return await self.history.read(page.view, locate, small=True)
 
 
 def _root(history: History, page: RepositoryPage, found: Located) -> Spot:

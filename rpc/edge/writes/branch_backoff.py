@@ -23,10 +23,10 @@ from quorepo.storage.errors import NotFound, Unavailable
 
 _WAIT_S_MIN: Final = 0.05  # a small commit takes 10 to 20 ms
 _WAIT_S_MAX: Final = 3.2
-_LOOKS: Final = 10  # in one wait, whether the other is done
+_POLLS: Final = 10  # in one wait, whether the other is done
 _LATELY_S: Final = 5.0  # who has not changed a branch for that long is in nobody's way
 _LOSSES_AGE_MS: Final = 1000
-_REQUESTS_LOOKED_AT: Final = 20
+_REQUESTS_SCANNED: Final = 20
 _BRANCHES_MAX: Final = 1000
 _OWN_LOSSES_MAX: Final = 1000
 
@@ -46,7 +46,7 @@ class _Winner:
     wait_s: float = _WAIT_S_MIN
     # Losses that were answered with a wait.
     known: collections.deque[bytes] = dataclasses.field(
-        default_factory=lambda: collections.deque(maxlen=2 * _REQUESTS_LOOKED_AT)
+        default_factory=lambda: collections.deque(maxlen=2 * _REQUESTS_SCANNED)
     )
 
 
@@ -83,7 +83,7 @@ class BranchBackoff:
         view = self._reads.at_hand(path)
         if view is None or view.refs.get(ref) != winner.tip:
             return  # another one won the last race
-        lost = self._reads.lost_races(view, ref, _LOSSES_AGE_MS, _REQUESTS_LOOKED_AT)
+        lost = self._reads.lost_races(view, ref, _LOSSES_AGE_MS, _REQUESTS_SCANNED)
         new = [one for one in lost if one not in self._own_losses and one not in winner.known]
         if not new or loop.time() - winner.waited_until_s < winner.wait_s:
             return
@@ -100,7 +100,7 @@ class BranchBackoff:
         (path, ref), loop = branch, asyncio.get_running_loop()
         end_s = loop.time() + wait_s
         while loop.time() < end_s:
-            await asyncio.sleep(wait_s / _LOOKS)
+            await asyncio.sleep(wait_s / _POLLS)
             try:
                 await self._reads.states.confirm(max(0.001, end_s - loop.time()))
                 view = await self._reads.open(path, consistency="local")

@@ -20,7 +20,7 @@ from quorepo.rpc.edge.request.origin import Origins
 from quorepo.rpc.edge.writes.reservations import Reservation
 from quorepo.storage.errors import OutcomeUnknown, Unavailable
 
-_LOOK_S = 0.005
+_POLL_S = 0.005
 _TURN_S_MIN, _TURN_S_MAX = 1.0, 30.0
 
 
@@ -65,7 +65,7 @@ class Turns:
         ):
             if now() > end_s:
                 return False
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
         return True
 
     async def _line(self) -> list[Turn]:

@@ -351,8 +351,8 @@ class NewRepositories:
         if len(parts) > 1 and (record := current_change()) is not None:
             record.asked(_changes(content))
         # Prepares a view for the next reader, and the derived files of a large pack.
-        look = self._reads.find(path, consistency="local")
-        self._tasks.spawn(look, f"look at {path}")
+        lookup = self._reads.find(path, consistency="local")
+        self._tasks.spawn(lookup, f"look at {path}")
         await self._access_changes.make_creator_admin(
             origin, Resource(path, series.reservation.repository_id)
         )

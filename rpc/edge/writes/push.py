@@ -672,8 +672,8 @@ class _Push:
             self._warn(self._pushes.restrictions.warnings(self._identity, transfer, made))
         if any(pack.object_count >= CHANGES_OBJECTS_MIN for pack in verified.packs):
             # A new view starts the work on the derived files of a large pack.
-            look = self._pushes.reads.find(self._path, consistency="local")
-            self._pushes.tasks.spawn(look, f"look at {self._path}")
+            lookup = self._pushes.reads.find(self._path, consistency="local")
+            self._pushes.tasks.spawn(lookup, f"look at {self._path}")
 
     async def _land(self, verified: Verified, verification: Verification) -> None:
         try:

@@ -144,7 +144,7 @@ class Repositories:
         repository, by this node's states."""
         reader = self._reads.states.reader
 
-        def look() -> Reservation | None:
+        def read() -> Reservation | None:
             if (row := reader(GROUP_DIRECTORY).path(path)) is None:
                 return None
             repository = reader(row.group).repository(row.repository_id)
@@ -157,7 +157,7 @@ class Repositories:
             grants = frozenset((grant.subject, grant.role) for grant in rows)
             return Reservation(path, key, row.group, grants) if grants else None
 
-        return await self._reads.states.in_thread(look)
+        return await self._reads.states.in_thread(read)
 
     async def _after_write(self, path: str, repository_id: str) -> RepositoryView:
         """The state after a write of this node. Apply may reach this node's disk a moment later."""

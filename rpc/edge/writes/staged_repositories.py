@@ -155,7 +155,7 @@ class StagedRepositories:
 
     def _living(self, start: str) -> list[tuple[Reservation, int]]:
         """The repositories whose paths have this prefix, each with its revision."""
-        views = [self._reads.look(row.path) for row in self._directory.paths(prefix=start)]
+        views = [self._reads.lookup(row.path) for row in self._directory.paths(prefix=start)]
         return [
             (Reservation(view.path, view.repository_id, view.group), view.row.counter)
             for view in views

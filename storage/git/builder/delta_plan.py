@@ -27,7 +27,7 @@ FIRST_FLIGHT_BYTES: Final = 14_000
 
 # Work is counted in inflated bytes, about 5 ns each. Other steps cost as much as so many bytes.
 _COPY_WORK: Final = 700  # for each object of the answer
-_LOOK_WORK: Final = 10_000  # to find an earlier version and both sizes
+_LOOKUP_WORK: Final = 10_000  # to find an earlier version and both sizes
 _DELTA_WORK: Final = 30_000
 _STEP_WORK: Final = 4_000  # to apply a stored delta, without copying the content
 _COPIED_BYTES_PER_WORK: Final = 24
@@ -42,7 +42,7 @@ _BUDGET_PER_STORED_BYTE: Final = 3
 _BUDGET_LEVEL: Final = 2_000_000  # above it the budget grows slowly: distant versions share less
 # A clone is cached for many clients. For a shallow fetch, git's server searches for deltas too.
 _THOROUGH_FACTOR: Final = 6
-_LOOKS_PART: Final = 4  # of the budget
+_LOOKUPS_PART: Final = 4  # of the budget
 # A large file may compress a thousand times, so even those that are always tried have a budget.
 _LARGE_BUDGET_FREE: Final = 128 << 20
 _LARGE_BUDGET_PER_STORED_BYTE: Final = 64
@@ -74,15 +74,15 @@ def plan_deltas(selection: Selection, thin: bool) -> set[Place]:
     free = _CLONE_BUDGET_FREE if selection.is_clone else _BUDGET_FREE
     budget = free + earned - _COPY_WORK * len(selection)
     large_budget = _LARGE_BUDGET_FREE + _LARGE_BUDGET_PER_STORED_BYTE * stored_bytes
-    looks = budget // _LOOKS_PART // _LOOK_WORK
+    lookups = budget // _LOOKUPS_PART // _LOOKUP_WORK
     planned = set()
     others: list[tuple[float, int, Place]] = []
     for index, (entry_bytes, _, number, part) in enumerate(by_size):
         is_large = entry_bytes >= LARGE_ENTRY_BYTES_MIN
         is_unmerged = len(part.marks) <= _COMMIT_OBJECTS_MAX
-        if index >= looks and not (is_large or is_unmerged):
+        if index >= lookups and not (is_large or is_unmerged):
             continue
-        budget -= _LOOK_WORK
+        budget -= _LOOKUP_WORK
         place, pack, stored_base = (part, number), part.pack, part.bases[number]
         base, sent, steps = next(selection.earlier_versions(place), (b"", None, 0))
         if not steps or not (thin or sent):

@@ -29,7 +29,7 @@ from quorepo.storage.git.tables.pack_changes import loaded_changes
 from quorepo.storage.git.tables.walk import CommitRange, commits_between
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
 
-_HAVES_LOOKED_INTO_MAX = 16
+_HAVES_SEARCHED_MAX = 16
 _PAIRED_FILES_MAX = 64  # more are mostly a checkout, with one version of each
 
 
@@ -182,7 +182,7 @@ class _Selector:
         """Returns a shallow client's newest commits, if they may have files of the new commits that
         the parents do not show. That is not so when it only continues its branches."""
         reader, grafts = self._reader, self._grafts
-        haves = self._haves.commits[:_HAVES_LOOKED_INTO_MAX] if grafts else []
+        haves = self._haves.commits[:_HAVES_SEARCHED_MAX] if grafts else []
         if not haves or not all(reader.parents(oid, grafts) for oid in commits.new):
             return haves
         behind = {parent for oid in haves for parent in reader.parents(oid, grafts)}

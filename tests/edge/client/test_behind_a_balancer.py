@@ -133,8 +133,8 @@ def test_the_python_client_reconnects_and_keeps_its_download(
 
 def test_a_generated_client_is_moved_once_its_download_is_whole(node, balancer, large, monkeypatch):
     monkeypatch.setattr(grpc_server, "_GOAWAY_S_FIRST", 0)
-    looked_at = node.edge.readiness._looked_at
-    eventually(lambda: node.edge.readiness._looked_at > looked_at, what="the new time applies")
+    checked_at = node.edge.readiness._checked_at
+    eventually(lambda: node.edge.readiness._checked_at > checked_at, what="the new time applies")
     request, content = large
     with grpc.insecure_channel(balancer.address) as channel:
         download = blob_pb2_grpc.BlobServiceStub(channel).ReadBlob(request, metadata=LOGIN)
@@ -154,7 +154,7 @@ def test_a_drained_node_ends_keep_alive_and_takes_pushes_during_its_delay(
     work.commit("first")
     work.git("push", node.url(path), "main")
     monkeypatch.setattr(node.edge.readiness, "_ready_at", time.monotonic() - 3600)
-    node.do(node.edge.readiness.look())
+    node.do(node.edge.readiness.check())
     assert "drained" in work.git("push", node.url(path), "main:late", check=False).stderr
 
 

@@ -235,7 +235,7 @@ def fill_the_disk(api, _client, _path, patch):
     disk = api.under_test.edge.disk
     full = os.statvfs_result((4096, 4096, 10**6, 0, 0, 10**6, 10**6, 10**6, 0, 255))
     patch.setattr(disk, "_statvfs", lambda _path: full)
-    disk.look_again()
+    disk.drop_measurement()
 
 
 def fill_the_logs_disk(api, _client, _path, patch):
@@ -307,7 +307,7 @@ def test_a_retry_changes_nothing_and_is_not_rejected_whatever_came_between(
                 change(api, client, one, patch)
             before = state()
             told = conclusions(api, call)
-        api.under_test.edge.disk.look_again()
+        api.under_test.edge.disk.drop_measurement()
         # Without its log a node may not be able to tell whether all steps were made.
         allowed = {"applied", "unknown"} if change is fill_the_logs_disk else {"applied"}
         assert told <= allowed, change.__name__

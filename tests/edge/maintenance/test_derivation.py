@@ -60,16 +60,16 @@ def test_the_packs_of_a_busy_repository_wait_until_it_is_quiet(server, work, pat
     watch, watched = queue._watch_pause, []
     monkeypatch.setattr(queue, "_watch_pause", lambda *arguments: watched.append(arguments))
 
-    async def look():
+    async def check():
         view = await server.edge.reads.open(path)
-        queue.look(view)
+        queue.check(view)
         await asyncio.sleep(0)
         waiting.append(queue.waiting)
 
     for number in range(4):
         work.commit(f"commit {number}")
         work.git("push", "--quiet", server.url(path), "main")
-        server.do(look())
+        server.do(check())
     assert waiting == [1, 2, 2, 2]
     monkeypatch.setattr(queue, "_watch_pause", watch)
     monkeypatch.setattr(derivation, "_QUIET_S", 0.01)

@@ -72,7 +72,7 @@ def test_derived_files_are_made_after_a_load_and_not_for_a_listing(api, work, mo
 
     async def list_then_load():
         view = await edge.reads.open("r")
-        edge.derivation.look(view)
+        edge.derivation.check(view)
         await asyncio.sleep(0)
         assert not edge.derivation._seen
         await edge.loads.need(view.describe())

@@ -311,7 +311,7 @@ def test_automatic_runs_merge_small_packs_and_not_the_large_one_below_them(
 @pytest.fixture
 def never_searched(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[EdgeUnderTest]:
     """A leader that follows the changes, and whose first search is an hour away."""
-    monkeypatch.setattr(consolidation, "_LOOKS", 10**6)
+    monkeypatch.setattr(consolidation, "_POLLS", 10**6)
     with looked_after(tmp_path, packs_max=3, consolidation_interval_s=3600.0) as server:
         yield server
 

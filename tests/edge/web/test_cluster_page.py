@@ -54,7 +54,7 @@ def test_the_page_refreshes_itself_until_it_is_paused(api):
 def test_many_tabs_ask_the_other_nodes_once(api, monkeypatch):
     edge, asked = api.under_test.edge, []
     browser = signed_in(api, add_user(api, "admin").token)
-    api.under_test.do(edge.health_watch.look())
+    api.under_test.do(edge.health_watch.check())
     of_cluster = edge.activity.of_cluster
 
     async def counted(authorization):

@@ -17,7 +17,7 @@ from support.waiting import PATIENCE_S
 
 _KINDS = ("packs", "lfs")
 _DELAY_S = 1.5
-_LOOK_S = 0.05
+_POLL_S = 0.05
 
 
 class BadFolder:
@@ -51,7 +51,7 @@ class BadFolder:
         ended, older = threading.Event(), self._pieces()
 
         def lose() -> None:
-            while not ended.wait(_LOOK_S):
+            while not ended.wait(_POLL_S):
                 for path in self._pieces() - older:
                     path.unlink(missing_ok=True)
                     self.lost_uploads += 1

@@ -101,7 +101,7 @@ class Site:
         build(self.work, *SHAPES["flat"](3))
 
         async def has_level():
-            await self.stepped.edge.health_watch.look()
+            await self.stepped.edge.health_watch.check()
             return self.stepped.edge.directory.level == LEVEL
 
         eventually(lambda: self.stepped.do(has_level))

@@ -31,9 +31,11 @@ _ENDLESS_EDGE_JOBS = {"webhooks", "mirrors", "derived files", "readiness"}
 # The core's jobs have loops of their own. These wait too long, so the test takes their steps.
 _CORE_ROUNDS = {
     "sweep": {"sweep": lambda part: part.sweep(1)},
-    "measure what is stored": {"measure what is stored": lambda part: asyncio.to_thread(part.look)},
+    "measure what is stored": {
+        "measure what is stored": lambda part: asyncio.to_thread(part.measure)
+    },
     "repair packs": {
-        "hourly search for lost packs": lambda part: part.look(1),
+        "hourly search for lost packs": lambda part: part.scan(1),
         "repair packs": lambda part: part._count(1),
     },
 }

@@ -87,7 +87,7 @@ class CachedReplica(SweptReplica):
     async def stop(self):
         await self.loader.close()
         await self.disk.store_threads.close()
-        await self.disk.look_threads.close()
+        await self.disk.check_threads.close()
         await self.disk.disk_threads.close()
         self._apply.stop()
         self.disk.close()
@@ -209,7 +209,7 @@ class CachedReplica(SweptReplica):
     def total_bytes(self):
         return self.disk_bytes
 
-    def look_again(self):
+    def drop_measurement(self):
         """Does nothing, because each call measures anew."""
 
     def free_bytes(self):

@@ -86,7 +86,7 @@ class Site(Cluster):
     def compact(self, **how):
         """Compacts the logs of the nodes that stay, and returns their lengths."""
         for node in self.others:
-            asyncio.run(self.compactor(node, **how).look())
+            asyncio.run(self.compactor(node, **how).compact_due())
         logs = [node.group(group).log for node in self.others for group in GROUPS]
         return [log.last_index - log.first_index for log in logs]
 

@@ -281,7 +281,7 @@ async def test_a_replacement_does_not_wait_for_a_slow_link_beyond_the_majority()
 
 @pytest.mark.parametrize("outcome", [Outcome.APPLIED, Outcome.UNKNOWN])
 async def test_a_write_waits_only_as_long_as_files_arrive(monkeypatch, outcome):
-    for name in ("PATIENT_S_MIN", "_ATTEMPT_TIMEOUT_S", "_LOOK_INTERVAL_S"):
+    for name in ("PATIENT_S_MIN", "_ATTEMPT_TIMEOUT_S", "_POLL_INTERVAL_S"):
         monkeypatch.setattr(proposals, name, 0.01)
     host, stager, attempt = FakeHost(), FakeStager(), Future()
     host.propose, stager.fetched_at = lambda *_: attempt, lambda _: time.monotonic()
@@ -296,7 +296,7 @@ async def test_a_write_waits_only_as_long_as_files_arrive(monkeypatch, outcome):
 
 @pytest.mark.parametrize("end", ["applied", "progress", "leader", "connected", "votes", "bound"])
 async def test_a_write_waits_only_as_long_as_a_voter_catches_up(monkeypatch, end):
-    for name in ("PATIENT_S_MIN", "_ATTEMPT_TIMEOUT_S", "_LOOK_INTERVAL_S"):
+    for name in ("PATIENT_S_MIN", "_ATTEMPT_TIMEOUT_S", "_POLL_INTERVAL_S"):
         monkeypatch.setattr(proposals, name, 0.01)
     host, attempt, ended = FakeHost(), Future(), None
 

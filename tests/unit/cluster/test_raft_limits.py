@@ -245,10 +245,10 @@ def test_compaction_bytes_min_is_when_a_log_is_cut_to_half_of_it(tmp_path: Path)
     with one_replica(tmp_path, configured(compaction_bytes_min=20_000)) as replica:
         replica.grow(lambda extent: extent.record_bytes >= 18_000)
         before = replica.extent()
-        asyncio.run(replica.compactor.look())
+        asyncio.run(replica.compactor.compact_due())
         assert replica.extent().first_index == before.first_index
         replica.grow(lambda extent: extent.record_bytes >= 20_000)
-        asyncio.run(replica.compactor.look())
+        asyncio.run(replica.compactor.compact_due())
         after = replica.extent()
         assert after.first_index > before.first_index
         assert 9_000 < after.record_bytes <= 10_000
@@ -260,10 +260,10 @@ def test_compaction_entries_min_is_when_a_log_is_cut_to_trailing_entries(tmp_pat
         tmp_path, configured(compaction_entries_min=30, trailing_entries=7)
     ) as replica:
         replica.grow(lambda extent: extent.last_index == 29)
-        asyncio.run(replica.compactor.look())
+        asyncio.run(replica.compactor.compact_due())
         assert replica.extent().first_index == 1
         replica.grow(lambda extent: extent.last_index == 30)
-        asyncio.run(replica.compactor.look())
+        asyncio.run(replica.compactor.compact_due())
         assert (replica.extent().first_index, replica.extent().last_index) == (30 - 7, 30)
 
 
@@ -300,7 +300,7 @@ def test_the_journal_stays_short_beside_a_log_that_is_never_due(tmp_path: Path) 
             replica.propose(GROUP, 2000)
             longest = max(longest, replica.extent().journal_bytes)
             kept = max(kept, replica.extent(OTHER).last_index - replica.extent(OTHER).first_index)
-            asyncio.run(replica.compactor.look())
+            asyncio.run(replica.compactor.compact_due())
         assert 80_000 < longest < 80_000 + 2 * 4096, "four times as long as one log may be"
         assert kept > 30, "nothing is cut while there is room"
         other = replica.extent(OTHER)
@@ -317,7 +317,7 @@ def test_a_long_journal_is_removed_segment_by_segment(tmp_path: Path) -> None:
         replica.pinned[GROUP] = 5  # by who pulls a snapshot
         for _ in range(100):
             replica.propose(GROUP, 2000)
-        asyncio.run(replica.compactor.look())
+        asyncio.run(replica.compactor.compact_due())
         assert replica.extent().first_index == 5
         before = replica.extent().journal_segments
         assert before > 40
@@ -331,7 +331,7 @@ def test_a_long_journal_is_removed_segment_by_segment(tmp_path: Path) -> None:
             return timeout_s
 
         replica.host.step = counted  # type: ignore[method-assign]
-        asyncio.run(replica.compactor.look())
+        asyncio.run(replica.compactor.compact_due())
         assert replica.extent().journal_segments < 10
         assert max(removed) == 1
 
@@ -432,7 +432,7 @@ def test_a_wipe_takes_dropped_entries_off_the_disk_and_keeps_the_others(tmp_path
     async def wipe():
         await replica.compactor.cut_before(GROUP, index)
         await replica.compactor.wipe_before(GROUP, index)
-        await replica.compactor.look()
+        await replica.compactor.compact_due()
 
     groups = (GROUP, GROUP + 1)
     with one_replica(tmp_path, configured(), groups=groups) as replica:

@@ -166,11 +166,11 @@ async def test_spare_room_is_allocated_given_up_and_allocated_again(
     def spare_bytes() -> int:
         return sum(path.stat().st_blocks * 512 for path in tmp_path.iterdir())
 
-    await watch.look()
+    await watch.check()
     assert spare_bytes() == 0, "only a core keeps any"
     assert not reclaim_space(NO_SPACE)
     keep_spare(tmp_path)
-    await watch.look()
+    await watch.check()
     assert spare_bytes() == 4 * MIB
     assert not reclaim_space(OSError(errno.EIO, "a broken disk")), "that is no matter of room"
     assert spare_bytes() == 4 * MIB
@@ -187,6 +187,6 @@ async def test_spare_room_is_allocated_given_up_and_allocated_again(
     for free_bytes, spare in ((0, 0), (11 * MIB, 0), (13 * MIB, 4 * MIB)):
         disk.becomes(free_bytes)
         disk.now += 10.0
-        await watch.look()
+        await watch.check()
         assert spare_bytes() == spare
     assert host.space_changed.call_count == 2, "of the engine's groups, which rest"

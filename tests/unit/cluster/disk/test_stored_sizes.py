@@ -27,7 +27,7 @@ def sizes(tmp_path):
 
     def apply(*bodies):
         store.apply_batch([log.command(body) for body in bodies], RecordingFiles())
-        measured.look()
+        measured.measure()
         on_disk = sum(path.stat().st_size for path in layout.state_dir.glob("state.*"))
         assert registry.get_sample_value("quorepo_state_bytes", {"group": "1"}) == on_disk > 0
         names = ("quorepo_repositories", "quorepo_stored_pack_bytes")

@@ -83,7 +83,7 @@ async def test_a_push_waits_for_a_moving_copy_while_raft_reconnects(copies, lead
 
 
 async def test_a_moving_copy_outlasts_a_short_loss_of_rafts_connection(monkeypatch):
-    monkeypatch.setattr(transfers, "_LOOK_INTERVAL_S", 0)
+    monkeypatch.setattr(transfers, "_POLL_INTERVAL_S", 0)
     checks = []
 
     def is_unreached(node):

@@ -104,9 +104,9 @@ class Node:
         self.repair.describe(status)
         return status.packs_missing
 
-    def look(self) -> None:
+    def scan(self) -> None:
         assert self.repair is not None
-        asyncio.run(self.repair.look(GROUP))
+        asyncio.run(self.repair.scan(GROUP))
 
     def stored(self, repository_id: str) -> bool:
         return all(p.exists() for p in self.layout.pack_paths(repository_id, LOST.digest))
@@ -190,10 +190,10 @@ def test_until_it_is_back_a_lost_pack_is_not_vouched_for_and_its_readers_are_tol
         packs.get(bytes(20))
     node.stop()
     node.start()  # a restart knows it by the state
-    node.look()
+    node.scan()
     assert node.missing() == 2
     node.others.reachable = True
-    node.look()
+    node.scan()
     assert node.missing() == 0
     assert node.stored(REPOSITORY)
     assert node.stored(OTHER)
@@ -207,13 +207,13 @@ async def test_the_disk_is_not_searched_again_and_again_while_nothing_is_missing
     repair = node.repair
     assert repair is not None
     looks: list[int] = []
-    look = repair.look
+    scan = repair.scan
 
     async def counted(group: int, **how) -> None:
         looks.append(group)
-        await look(group, **how)
+        await scan(group, **how)
 
-    monkeypatch.setattr(repair, "look", counted)
+    monkeypatch.setattr(repair, "scan", counted)
     monkeypatch.setattr(repair, "_interval_s", 0.001)
     running = asyncio.create_task(repair.run())
 
@@ -254,7 +254,7 @@ def test_where_nobody_fetches_lost_packs_their_entry_is_not_applied(node: Node) 
 def test_a_deleted_repository_lacks_nothing_and_stays_where_it_is(node: Node) -> None:
     """Its folder came back within a minute, and the sweep never found it."""
     node.commit(DELETE)
-    node.look()
+    node.scan()
     assert node.missing() == 0
     assert node.kept()
     assert not node.layout.repository(REPOSITORY).exists()
@@ -269,7 +269,7 @@ def test_what_a_deleted_repository_lost_comes_back_to_it_there(node: Node, *, wh
         shutil.rmtree(folder)
     else:
         lose(list((folder / "objects/pack").iterdir()))
-    node.look()
+    node.scan()
     assert node.missing() == 0
     assert node.kept()
     assert not node.layout.repository(REPOSITORY).exists()

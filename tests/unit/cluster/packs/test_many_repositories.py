@@ -200,7 +200,7 @@ async def test_repair_finds_a_lost_pack_on_every_page(template, monkeypatch):
         raise Unavailable("no node answers")
 
     repair, status = replica.repair(fetch), core_pb2.CoreGroupStatus(group=GROUP)
-    await repair.look(GROUP)
+    await repair.scan(GROUP)
     repair.describe(status)
     repair.close()
     assert (status.packs_total, status.packs_missing) == (9, 9)
@@ -345,6 +345,6 @@ async def test_only_a_routine_search_for_lost_packs_rests(template, monkeypatch,
     monkeypatch.setattr(rate_limit, "_SCAN_FREE_S", 0)
     monkeypatch.setattr(asyncio, "sleep", rest)
     repair = template(1).repair()
-    await repair.look(GROUP, is_urgent=is_urgent)
+    await repair.scan(GROUP, is_urgent=is_urgent)
     repair.close()
     assert bool(rests) is not is_urgent

@@ -25,7 +25,7 @@ from quorepo.storage.disk.disk_space import DiskReserve
 async def test_the_slowest_of_edge_follower_and_backup_decides(
     tmp_path, monkeypatch, follower, archived, expected
 ):
-    monkeypatch.setattr(merged_packs, "_LOOK_INTERVAL_S", 0.001)
+    monkeypatch.setattr(merged_packs, "_POLL_INTERVAL_S", 0.001)
     replicas = [ReplicaStatus("n2@disk", "n2", True, *follower)]
     status = SimpleNamespace(role="leader", first_index=3, replicas=replicas)
     host, full = SimpleNamespace(status=lambda group: status), DiskReserve(tmp_path, 2**62)
@@ -51,7 +51,7 @@ async def test_the_slowest_of_edge_follower_and_backup_decides(
 async def test_a_writer_gets_room_although_the_core_has_measured_another_moment(
     tmp_path, monkeypatch, seen_by_writer, size
 ):
-    monkeypatch.setattr(merged_packs, "_LOOK_INTERVAL_S", 0.001)
+    monkeypatch.setattr(merged_packs, "_POLL_INTERVAL_S", 0.001)
     disk = SimpleNamespace(f_bavail=9000, f_blocks=10_000, f_frsize=1, f_files=0, now=0)
     core, edge = (
         DiskReserve(tmp_path, 1000, statvfs=lambda _: disk, monotonic=lambda: disk.now)

@@ -374,7 +374,7 @@ def test_packs_that_are_missing_are_counted_until_they_are_back(node: Node) -> N
     digest = node.digests[0]
     for path in node.paths(digest):
         path.unlink()
-    asyncio.run(node.repair.look(GROUP))
+    asyncio.run(node.repair.scan(GROUP))
     assert node.metric("quorepo_packs_missing", group="1") == 1
     status = core_pb2.CoreGroupStatus(group=GROUP)
     node.repair.describe(status)
@@ -382,7 +382,7 @@ def test_packs_that_are_missing_are_counted_until_they_are_back(node: Node) -> N
     assert status.missing_bytes == 2 * len(CONTENTS[0])
     assert list(status.missing_digests) == [digest]
     node.others.copies[digest] = (CONTENTS[0], index_of(CONTENTS[0]))
-    asyncio.run(node.repair.look(GROUP))
+    asyncio.run(node.repair.scan(GROUP))
     assert node.metric("quorepo_packs_missing", group="1") == 0
     assert node.metric("quorepo_packs_repaired_total", group="1", outcome="restored") == 1
     assert node.paths(digest)[0].read_bytes() == CONTENTS[0]

@@ -480,7 +480,7 @@ async def test_a_pull_succeeds_only_if_the_pack_is_on_that_disk(lab):
 
 @pytest.mark.parametrize("cause", ["silent", "unreached"])
 async def test_a_sender_that_stalls_does_not_hold_up_a_fetch(lab, monkeypatch, cause):
-    monkeypatch.setattr(transfers, "_LOOK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(transfers, "_POLL_INTERVAL_S", 0.01)
     one, two, three = [await lab.node(name) for name in ("n1", "n2", "n3")]
     SMALL.put(two.layout)
     three.receiver._links._is_unreached = lambda node: cause == "unreached" and node == "n1"

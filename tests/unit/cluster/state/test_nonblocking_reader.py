@@ -141,17 +141,17 @@ def test_a_path_stays_cached_until_the_change_counter_advances(
         changes=edge,
     )
     directory.apply(reserve("a/b"))
-    assert told.look("a/b") is None
+    assert told.lookup("a/b") is None
     writer.apply(transaction(update(MAIN, 1)))  # what is not there is asked for every time
     for number in range(2, 5):
-        found = told.look("a/b")
-        assert found == asked.look("a/b")
+        found = told.lookup("a/b")
+        assert found == asked.lookup("a/b")
         writer.apply(transaction(update(MAIN, number, number - 1)))
-        assert told.look("a/b") is found  # nobody was told of it yet
+        assert told.lookup("a/b") is found  # nobody was told of it yet
         core.count()
     record_wrong_disk(layout.data_dir, "older-start", "an old copy", "n2")
     core.count()
-    assert told.look("a/b") is None
+    assert told.lookup("a/b") is None
     for glances in (asked, told):
         glances.close()
     directory.store.close()
@@ -166,24 +166,24 @@ def test_path_lookup_follows_changes_of_the_directory_and_the_storage_group(
     glances = NonblockingReads(
         {0: NonblockingReader(directory_layout), 1: NonblockingReader(layout)}, directory=0
     )
-    assert glances.look("a/b") is None
+    assert glances.lookup("a/b") is None
     directory.apply(reserve("a/b"))
-    assert glances.look("a/b") is None  # reserved, and no repository yet
+    assert glances.lookup("a/b") is None  # reserved, and no repository yet
     writer.apply(transaction(update(MAIN, 1)))
-    first = glances.look("a/b")
+    first = glances.lookup("a/b")
     assert isinstance(first, Found)
-    assert glances.look("a/b") is first
+    assert glances.lookup("a/b") is first
     directory.apply(reserve("other", "another"))  # changes nothing here
-    again = glances.look("a/b")
+    again = glances.lookup("a/b")
     assert again is not None
     assert again.row is first.row
     writer.apply(transaction(update(MAIN, 2, 1)))
-    moved = glances.look("a/b")
+    moved = glances.lookup("a/b")
     assert moved is not None
     assert moved.row.counter == 2
     writer.apply(log_pb2.DeleteRepository(repository_id=REPOSITORY))
-    assert glances.look("a/b") is None
+    assert glances.lookup("a/b") is None
     directory.apply(log_pb2.ReleasePath(path="a/b", repository_id=REPOSITORY))
-    assert glances.look("a/b") is None
+    assert glances.lookup("a/b") is None
     glances.close()
     directory.store.close()

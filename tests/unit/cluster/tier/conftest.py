@@ -6,7 +6,7 @@ from quorepo.cluster.tier import eviction
 
 @pytest.fixture
 async def replica(tmp_path, monkeypatch):
-    monkeypatch.setattr(eviction, "_LOOK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(eviction, "_POLL_INTERVAL_S", 0.01)
     replica = CachedReplica(tmp_path)
     yield replica
     await replica.stop()

@@ -283,7 +283,7 @@ async def test_an_eviction_waits_for_no_download(replica):
 
 
 async def test_a_store_that_fails_is_not_asked_for_the_other_files(replica, monkeypatch):
-    for number in range(cached_disk._LOOK_THREADS + 3):
+    for number in range(cached_disk._CHECK_THREADS + 3):
         replica.push("a", f"pack {number}")
     await replica.store_all("a")
     count, timed_out = itertools.count(), threading.Event()
@@ -298,8 +298,8 @@ async def test_a_store_that_fails_is_not_asked_for_the_other_files(replica, monk
         await replica.evictor.evict_now("a")
     await replica.disk.read(lambda state: None)  # the cancellations reach the threads' queue
     timed_out.set()
-    await replica.disk.look_threads.close()
-    assert next(count) <= cached_disk._LOOK_THREADS + 1
+    await replica.disk.check_threads.close()
+    assert next(count) <= cached_disk._CHECK_THREADS + 1
 
 
 async def test_no_lease_waits_while_an_eviction_reads_the_journal(replica, monkeypatch):

@@ -80,11 +80,11 @@ class Budget:
 
     def __init__(self, versions: int) -> None:
         self.versions = versions
-        self.looked_at = 0
+        self.examined = 0
 
     def __call__(self) -> None:
-        self.looked_at += 1
-        if self.looked_at % self.versions == 0:
+        self.examined += 1
+        if self.examined % self.versions == 0:
             raise TooMuchWork
 
 
@@ -104,7 +104,7 @@ def test_a_blame_goes_on_where_another_process_gave_up(tmp_path: Path, versions:
             except BlameInterrupted as error:
                 begun = sent(error.state)
         assert found == whole
-        assert limited.looked_at == unlimited.looked_at
+        assert limited.examined == unlimited.examined
         most = max(most, parts)
     assert most > 2
 

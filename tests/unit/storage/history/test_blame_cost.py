@@ -30,15 +30,15 @@ def test_commits_that_leave_the_file_alone_are_passed_by(tmp_path: Path) -> None
     store.add(git_bytes("pack-objects", "--all", "--stdout", "-q", cwd=git_dir))
     tip = bytes.fromhex(git_bytes("rev-parse", "main", cwd=git_dir).decode())
     caches = Caches()
-    looked_at = 0
+    examined = 0
 
     def tick() -> None:
-        nonlocal looked_at
-        looked_at += 1
+        nonlocal examined
+        examined += 1
 
     found = blame(History(store.packs, caches), tip, b"d/file", 1, 3, 1 << 20, tick)
     assert [lines.line_count for lines in found] == [1, 1, 1]
-    assert looked_at == 3
+    assert examined == 3
     # The next blame compares nothing again, even after the other caches have been dropped.
     again = History(store.packs, Caches(caches))
     with mock.patch.object(again, "blob", side_effect=AssertionError):

@@ -180,7 +180,7 @@ def test_prune_of_everything_leaves_no_pack(tmp_path: Path) -> None:
 # ---- the second look at a prune
 
 
-def look_again(store: PackStore, answer: Pruned, before: list[bytes], roots: list[bytes]) -> None:
+def recheck(store: PackStore, answer: Pruned, before: list[bytes], roots: list[bytes]) -> None:
     """The short check: only the packs that were not there `before`, and the new roots."""
     added = [] if answer.pack is None else [answer.pack.digest]
     later = frozenset(store.digests).difference(before)
@@ -194,9 +194,9 @@ def test_second_look_sees_every_way_to_a_dead_object(tmp_path: Path) -> None:
     in_one_pack(store)
     answer, _ = pruned(store, prune_job(store, [first, third], []))
     before = list(store.digests)
-    look_again(store, answer, before, [first, third])
+    recheck(store, answer, before, [first, third])
     with pytest.raises(CorruptPack, match=f"{second.hex()}, which is needed again"):
-        look_again(store, answer, before, [third, second])
+        recheck(store, answer, before, [third, second])
     live_tree = object_id(TREE, tree(("100644", b"file", object_id(BLOB, b"content 0"))))
     submodule = tree(("160000", b"module", second))
     cases = {
@@ -214,7 +214,7 @@ def test_second_look_sees_every_way_to_a_dead_object(tmp_path: Path) -> None:
         writer.whole(type_num, content)
         store.add(writer.finish())
         try:
-            look_again(store, answer, before, [])
+            recheck(store, answer, before, [])
             assert not needs_it, name
         except CorruptPack:
             assert needs_it, name
@@ -254,7 +254,7 @@ def test_second_look_finds_what_a_walk_over_everything_finds(
         except CorruptPack:
             expected = False
         try:
-            look_again(store, answer, before, roots)
+            recheck(store, answer, before, roots)
             found = True
         except CorruptPack:
             found = False

@@ -39,7 +39,7 @@ def test_foreign_folders_of_the_volume_are_not_read(site, archive, root):
     size_bytes = sum(path.stat().st_size for path in site.files())
     (foreign := root / "lost+found").mkdir()
     (foreign / "loop").symlink_to(foreign)  # a walk fails on it, also as root
-    assert overview(archive).size_bytes == ArchiveScanner(archive).look([]).size_bytes == size_bytes
+    assert overview(archive).size_bytes == ArchiveScanner(archive).scan([]).size_bytes == size_bytes
 
 
 def test_nothing_is_written_to_a_bare_mount_point(root, monkeypatch):

@@ -103,7 +103,7 @@ def test_two_uploaders_write_one_log(node, log):
 @pytest.mark.parametrize("leader", ["same", "lists", "next"])
 def test_backup_now_replaces_what_the_store_lost(node, root, kind, leader, monkeypatch):
     if leader == "lists":
-        monkeypatch.setattr(needed_objects, "_SINGLE_LOOKS_MAX", 0)
+        monkeypatch.setattr(needed_objects, "_SINGLE_LOOKUPS_MAX", 0)
     led = back_up(node.lead())
     node.push()
     node.upload()
@@ -119,7 +119,7 @@ def test_backup_now_replaces_what_the_store_lost(node, root, kind, leader, monke
 @pytest.mark.parametrize("looks", ["at all", "at a sample"])
 def test_an_archive_that_is_emptied_gets_a_base_by_itself(node, root, kind, looks, monkeypatch):
     pause_s = 0 if looks == "at all" else 3600
-    monkeypatch.setattr(needed_objects, "_PAUSE_PER_LOOK_S", pause_s)
+    monkeypatch.setattr(needed_objects, "_PAUSE_PER_LOOKUP_S", pause_s)
     monkeypatch.setattr(needed_objects, "_SAMPLE", 16 if pause_s else 0)
     led = back_up(node.lead())
     node.push()

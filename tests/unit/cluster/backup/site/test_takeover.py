@@ -21,7 +21,7 @@ from quorepo.cluster.backup.site import old_site
 from quorepo.cluster.backup.site.takeover import Takeover, TakeoverSettings
 from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.members.formation import voter
-from quorepo.cluster.members.lost_majority import look, refuse_unfinished
+from quorepo.cluster.members.lost_majority import inspect_disk, refuse_unfinished
 from quorepo.cluster.raft.entries import COMMAND, encode_entry
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.state.machine.lookups.pack_table import live_packs
@@ -81,7 +81,7 @@ class Lost:
     def takeover(self, disk, **more):
         url = self.root.as_uri()
         settings = TakeoverSettings(cause="recover", peer_address="here", url=url, **more)
-        return Takeover(asyncio.run(look(disk, (0, 1))), settings)
+        return Takeover(asyncio.run(inspect_disk(disk, (0, 1))), settings)
 
     def recover(self, disk, **more):
         takeover = self.takeover(disk, **more)
@@ -98,7 +98,7 @@ def lost(archive, group, root, tmp_path):
 def pushes(disk):
     """The letters on a recovered disk; refs and packs must agree."""
     refuse_unfinished(disk)
-    survivor, layout = asyncio.run(look(disk, (0, 1))), GroupLayout(disk, 1)
+    survivor, layout = asyncio.run(inspect_disk(disk, (0, 1))), GroupLayout(disk, 1)
     assert (survivor.timeline, survivor.others) == (2, ())
     assert all(one.applied_index == one.last_index for one in survivor.groups)
     with contextlib.closing(StateStore.open(layout)) as store:
@@ -126,7 +126,9 @@ def test_a_preview_in_a_scratch_folder_says_the_same(lost, tmp_path_factory):
     lost.push("ab")
     disk, scratch = lost.survivor(), tmp_path_factory.mktemp("scratch")
     lost.push("c")
-    assert asyncio.run(look(disk, (0, 1), scratch)) == asyncio.run(look(disk, (0, 1)))
+    assert asyncio.run(inspect_disk(disk, (0, 1), scratch)) == asyncio.run(
+        inspect_disk(disk, (0, 1))
+    )
     assert lost.takeover(disk).preview({}, scratch) == lost.takeover(disk).preview({})
     assert [path.name for path in scratch.iterdir()] == ["disk"], "both have used one copy"
 
@@ -143,7 +145,7 @@ def test_a_shared_entry_in_the_tail_stays_and_each_member_is_named(lost):
     lost.push("a")
     packs = [lost.group.pack(b"bc", inline=True)]
     lost.group.apply_entry(lost.group.log.shared(*members, packs=packs))
-    pending = asyncio.run(look(disk := lost.survivor(), (0, 1))).groups[1].pending
+    pending = asyncio.run(inspect_disk(disk := lost.survivor(), (0, 1))).groups[1].pending
     assert [(one.index, *one.refs) for one in pending] == [(2, "refs/heads/b"), (2, "refs/heads/c")]
     lost.recover(disk)
     assert pushes(disk) == "abc"
