@@ -70,7 +70,7 @@ class DiskWatch:
         if (low, full) != self._last_reported:
             self._last_reported = (low, full)
             self._host.space_changed()
-            self._tell(low, full)
+            self._log_change(low, full)
         if low or self._probe.stalled_s():
             for group in self._groups:
                 await self._hand_over(group)
@@ -90,7 +90,7 @@ class DiskWatch:
                 extra=fields(error=str(error)),
             )
 
-    def _tell(self, low: bool, full: bool) -> None:
+    def _log_change(self, low: bool, full: bool) -> None:
         free_inodes = self._space.free_inodes()
         details = fields(
             free_bytes=self._space.free_bytes(),

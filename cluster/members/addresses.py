@@ -44,7 +44,7 @@ class _Finder(Protocol):
 class _Links(Protocol):
     def unreached(self) -> Collection[str]: ...
 
-    def tell(self, replica_id: str, address: str) -> None: ...
+    def set_address(self, replica_id: str, address: str) -> None: ...
 
 
 async def find_moved(links: _Links, calls: _Finder, places: Sequence[PeerAddress]) -> None:
@@ -60,7 +60,7 @@ async def find_moved(links: _Links, calls: _Finder, places: Sequence[PeerAddress
                 )
                 continue
             if found.replica_id in links.unreached():
-                links.tell(found.replica_id, place.address)
+                links.set_address(found.replica_id, place.address)
 
 
 async def call_founders(

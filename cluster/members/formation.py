@@ -203,7 +203,7 @@ class Formation:
                 )
             by_name[answer.node] = answer
         if self._is_later(answers):
-            self._tell(
+            self._log_once(
                 "waiting for members; "
                 "cluster.join does not name this node, so it will not found a cluster",
                 address=self._plan.peer_address,
@@ -211,7 +211,7 @@ class Formation:
             )
             return {}
         if silent or not (self._plan.peers or self._plan.expect):
-            self._tell(
+            self._log_once(
                 "waiting for members; if these are gone, name one that runs in cluster.peers or "
                 "cluster.join",
                 silent=",".join(peer.address for peer in silent),
@@ -219,7 +219,7 @@ class Formation:
             return {}
         different = [n for n, a in by_name.items() if a.founding_digest != self._plan.digest]
         if different or (self._plan.expect and len(by_name) != self._plan.expect):
-            self._tell(
+            self._log_once(
                 "waiting for members with matching settings: cluster.join and "
                 "cluster.bootstrap_expect must be the same on all founding nodes, and include "
                 "them all",
@@ -245,7 +245,7 @@ class Formation:
         if is_first:
             self._found(founding.cluster_id, founders)
         else:
-            self._tell("waiting for the founder", founder=min(founders))
+            self._log_once("waiting for the founder", founder=min(founders))
             await asyncio.sleep(_ASK_INTERVAL_S)
 
     async def _consult(
@@ -269,13 +269,13 @@ class Formation:
             except Unavailable as error:
                 self.phase = NodePhase.WAITS_FOR_RECORD
                 message = "no cluster is founded until its record can be read and written"
-                self._tell(message, level=logging.WARNING, error=str(error))
+                self._log_once(message, level=logging.WARNING, error=str(error))
                 return None
             if found.cluster_id and found.replica_ids == wanted.replica_ids:
                 return found
             former = found.cluster_id
         self.phase = NodePhase.WAITS_FOR_CLUSTER
-        self._tell(
+        self._log_once(
             "the founders' disks are empty, but a cluster is on record, so no other cluster is "
             f"founded; {FIND_THE_CLUSTER}",
             level=logging.ERROR,
@@ -295,7 +295,7 @@ class Formation:
                 exit_code=FatalError.EXIT_CONFIG,
             )
 
-    def _tell(self, message: str, *, level: int = logging.INFO, **details: str) -> None:
+    def _log_once(self, message: str, *, level: int = logging.INFO, **details: str) -> None:
         """Logs a message, unless it repeats the last one."""
         if (message, details) != self._last_logged:
             self._last_logged = (message, details)
@@ -425,7 +425,7 @@ class Formation:
                 "this node is no member of the cluster, and waits; on a member: quorepo node add "
                 f"{node} --peer-address {self._plan.peer_address}"
             )
-        self._tell(
+        self._log_once(
             message,
             level=logging.WARNING,
             cluster=",".join(sorted({member.cluster_id for member in members})),
@@ -469,7 +469,7 @@ class Formation:
                 log.info("cluster rejoined", extra=fields(replica=self.identity.replica_id))
                 return
             reasons.append(f"{peer}: {answer.reason}")
-        self._tell("the cluster has not added this node yet", reason=" | ".join(reasons))
+        self._log_once("the cluster has not added this node yet", reason=" | ".join(reasons))
         await asyncio.sleep(_ASK_INTERVAL_S)
 
     async def _with_those_they_know(

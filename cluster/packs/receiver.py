@@ -316,11 +316,11 @@ class PackReceiver:
         work_for(Work(header.request_id))  # this task ends with the call
         # If the entry overtook this call, the gate fetches from the leader, perhaps over the link.
         self._interrupt_fetch(header, header.pack_bytes // 2)
-        fetch, told = asyncio.create_task(self.fetch([source], header)), None
+        fetch, reported = asyncio.create_task(self.fetch([source], header)), None
         try:
             while not fetch.done():
-                if told != self.fetched_at(header.group):
-                    told = self.fetched_at(header.group)
+                if reported != self.fetched_at(header.group):
+                    reported = self.fetched_at(header.group)
                     await write(peer_pb2.PullPackResponse())
                 await asyncio.wait([fetch], timeout=_PULL_REPORT_S)
             await fetch

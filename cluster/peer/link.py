@@ -177,7 +177,7 @@ class PeerLink:
         """Whether the peer may be alive: it is connected, or no attempt to reach it has failed."""
         return self._outgoing or self._is_undecided
 
-    def tell(self, address: str) -> None:
+    def set_address(self, address: str) -> None:
         """Records the peer's address, and cuts the reconnect backoff short."""
         self._announced = PeerAddress(self.replica.node, address)
         self._hurry.set()
@@ -209,7 +209,7 @@ class PeerLink:
         """Notes that the peer's stream to us is open, and skips the backoff. `announced_address` is
         where the peer says that it listens."""
         self._incoming = True
-        self.tell(announced_address or self.replica.peer_address)
+        self.set_address(announced_address or self.replica.peer_address)
         self._update("")
 
     def incoming_lost(self, cause: str) -> None:

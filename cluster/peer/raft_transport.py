@@ -267,10 +267,10 @@ class PeerTransport:
         """Returns the names of the members whose links to this node keep breaking."""
         return sorted({m.node for r, m in self._members.items() if self._stability[r].is_unstable})
 
-    def tell(self, replica_id: str, address: str) -> None:
+    def set_address(self, replica_id: str, address: str) -> None:
         """Gives the replica's link an address at which the replica was found."""
         if (link := self._links.get(replica_id)) is not None:
-            link.tell(address)
+            link.set_address(address)
 
     # ---- streams from peers
 

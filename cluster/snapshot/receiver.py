@@ -372,7 +372,7 @@ class SnapshotReceiver:
     async def _kept(self, source: PeerAddress, manifest: peer_pb2.SnapshotManifest) -> Any:
         """Tells the source from time to time that its copy, and its log, are still needed."""
 
-        async def tell() -> None:
+        async def notify_sender() -> None:
             request = peer_pb2.ReadSnapshotRequest(
                 group=manifest.group,
                 database_digest=manifest.database_digest,
@@ -384,12 +384,12 @@ class SnapshotReceiver:
                     async for _ in self._clients.stub(source).ReadSnapshot(request, timeout=10.0):
                         pass
 
-        teller = asyncio.create_task(tell())
+        notifier = asyncio.create_task(notify_sender())
         try:
             yield
         finally:
-            teller.cancel()
-            await asyncio.gather(teller, return_exceptions=True)
+            notifier.cancel()
+            await asyncio.gather(notifier, return_exceptions=True)
 
     # ---- the switch
 

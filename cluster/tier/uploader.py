@@ -31,17 +31,17 @@ class Uploader:
         self.stuck: list[bytes] = []  # files that two attempts have left in the backlog
         self._postponed: dict[bytes, float] = {}  # when each failed file is tried again
         self._failure: StoreFails | None = None  # of the last attempt
-        self._untold: log_pb2.Stored | None = None  # a full or lost leader could not commit it
+        self._uncommitted: log_pb2.Stored | None = None  # a full or lost leader could not commit it
 
     @property
     def is_idle(self) -> bool:
         """Whether a step on an empty backlog would change nothing."""
-        return not (self._untold or self._postponed or self.stuck)
+        return not (self._uncommitted or self._postponed or self.stuck)
 
     def step(self, cluster_id: str, backlog_bytes_max: int) -> bool:
         """Stores one batch, and returns whether there was one. Raises StoreFails, CoreAway."""
         node, group = self._node, self._layout.group
-        self._tell()
+        self._propose_stored()
         batch = node.read(group, lambda state: self._batch(state, backlog_bytes_max))
         if batch is None:
             if self._failure and self._postponed:
@@ -59,17 +59,19 @@ class Uploader:
         self.stuck = sorted(again.union(self.stuck).difference(stored.names))
         self._postpone(left)
         if stored.names or stored.unneeded:
-            self._untold = stored
-            self._tell()
+            self._uncommitted = stored
+            self._propose_stored()
         return True
 
-    def _tell(self) -> None:
+    def _propose_stored(self) -> None:
         """Proposes the pending `Stored` command. After an expiry's Release it is refused, and the
         files stay in the backlog."""
-        if self._untold is not None:
+        if self._uncommitted is not None:
             failpoint("tier.store.before_command")
-            result = self._node.propose(self._layout.group, log_pb2.Command(stored=self._untold))
-            self._untold = None
+            result = self._node.propose(
+                self._layout.group, log_pb2.Command(stored=self._uncommitted)
+            )
+            self._uncommitted = None
             if result.tier.files:
                 self.stored_ms = time.time_ns() // 1_000_000
 

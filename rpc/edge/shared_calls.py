@@ -13,7 +13,7 @@ from quorepo.storage.tasks import shielded
 
 _T = TypeVar("_T")
 
-Tell = Callable[[str], None]
+Notify = Callable[[str], None]
 
 
 class _Running(Generic[_T]):
@@ -21,9 +21,9 @@ class _Running(Generic[_T]):
 
     def __init__(self) -> None:
         self.task: asyncio.Task[_T] | None = None
-        self.listeners: list[Tell] = []
+        self.listeners: list[Notify] = []
 
-    def tell(self, text: str) -> None:
+    def notify(self, text: str) -> None:
         for listener in self.listeners:
             listener(text)
 
@@ -46,7 +46,9 @@ class SharedCalls(Generic[_T]):
     def __contains__(self, key: Hashable) -> bool:
         return key in self._running
 
-    async def run(self, key: Hashable, call: Callable[[Tell], Awaitable[_T]], listener: Tell) -> _T:
+    async def run(
+        self, key: Hashable, call: Callable[[Notify], Awaitable[_T]], listener: Notify
+    ) -> _T:
         """Returns the result of the running call for `key`; starts `call` if none runs.
 
         `call` gets a function that sends progress to all waiters. The call is cancelled only when
@@ -70,10 +72,10 @@ class SharedCalls(Generic[_T]):
                 await asyncio.wait({running.task})
 
     async def _call(
-        self, key: Hashable, call: Callable[[Tell], Awaitable[_T]], running: _Running[_T]
+        self, key: Hashable, call: Callable[[Notify], Awaitable[_T]], running: _Running[_T]
     ) -> _T:
         try:
-            return await call(running.tell)
+            return await call(running.notify)
         finally:
             self._forget(key, running)
 

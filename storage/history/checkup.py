@@ -88,7 +88,7 @@ class _Checkup:
             self._check_reference(oid, kind, referrer)
         for name, oid in refs.items():
             if oid not in self._history.objects:
-                self._tell("badRef", f"it points to {oid.hex()}, which does not exist", b"", name)
+                self._report("badRef", f"it points to {oid.hex()}, which does not exist", b"", name)
 
     def _check_pack(self, pack: PackFile) -> None:
         try:
@@ -96,11 +96,11 @@ class _Checkup:
             for start in range(0, pack.pack_bytes, _READ_BYTES):
                 digest.update(pack.slice(start, min(start + _READ_BYTES, pack.pack_bytes)))
             if digest.digest() != pack.digest:
-                self._tell("damagedPack", f"pack {pack.path.name!r} does not match its digest")
+                self._report("damagedPack", f"pack {pack.path.name!r} does not match its digest")
             for offset in pack.iter_offsets():
                 self._check_object(pack, offset)
         except DamagedPack as error:
-            self._tell("damagedPack", error.message)
+            self._report("damagedPack", error.message)
 
     def _check_object(self, pack: PackFile, offset: int) -> None:
         self.objects += 1
@@ -109,10 +109,10 @@ class _Checkup:
         try:
             kind, content = objects.get_at(pack, offset)
         except DamagedPack as error:
-            self._tell_damage("damagedPack", error.message, oid, oid)
+            self._report_damage("damagedPack", error.message, oid, oid)
             return
         if objects.object_format.object_id(TYPE_NAMES[kind], content) != oid:
-            self._tell_damage("hashMismatch", "its content has another id", oid, oid)
+            self._report_damage("hashMismatch", "its content has another id", oid, oid)
             return
         self._current = oid
         checks = {COMMIT: self._fsck.commit, TREE: self._fsck.tree, TAG: self._fsck.tag}
@@ -123,7 +123,7 @@ class _Checkup:
                 self.has_lfs_pointers = True
         except CorruptPack as error:
             if self._may_name(oid):
-                self._tell(error.metadata.get("message_id", "badObject"), error.message, oid)
+                self._report(error.metadata.get("message_id", "badObject"), error.message, oid)
 
     def _refer(self, oid: bytes, kind: int) -> None:
         self._referred.setdefault(oid, (kind, self._current))
@@ -132,13 +132,13 @@ class _Checkup:
         located = self._history.objects.locate(oid)
         if located is None:
             text = f"object {referrer.hex()} refers to it, and it does not exist"
-            self._tell_damage("missingObject", text, oid, referrer)
+            self._report_damage("missingObject", text, oid, referrer)
             return
         found = self._history.objects.type_at(*located)
         if found != kind:
             have, want = (TYPE_NAMES[number].decode() for number in (found, kind))
             text = f"object {referrer.hex()} refers to it as a {want}, it is a {have}"
-            self._tell_damage("wrongType", text, oid, referrer)
+            self._report_damage("wrongType", text, oid, referrer)
 
     def _may_name(self, oid: bytes) -> bool:
         try:
@@ -146,14 +146,14 @@ class _Checkup:
         except (CorruptPack, DamagedPack, NotFound):  # damage, told elsewhere, blocks the walk
             return False
 
-    def _tell_damage(self, message_id: str, text: str, oid: bytes, stored: bytes) -> None:
+    def _report_damage(self, message_id: str, text: str, oid: bytes, stored: bytes) -> None:
         """Reports damage found in object `stored`; omits the details if a fork may not name it."""
         if self._may_name(stored):
-            self._tell(message_id, text, oid)
+            self._report(message_id, text, oid)
         else:
-            self._tell(message_id, "in an object that no ref of this fork is known to reach")
+            self._report(message_id, "in an object that no ref of this fork is known to reach")
 
-    def _tell(self, message_id: str, text: str, oid: bytes = b"", ref_name: bytes = b"") -> None:
+    def _report(self, message_id: str, text: str, oid: bytes = b"", ref_name: bytes = b"") -> None:
         if len(self.problems) >= self._problems_max:
             raise _EnoughError
         self.problems.append(Problem(message_id, text, oid, ref_name))

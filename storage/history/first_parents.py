@@ -77,8 +77,8 @@ class FirstParents:
         assert commit is not None
         inside = table.parents(rank)  # lacks the parents that are in other packs
         parent = NOTHING
-        is_told = not table.may_change(rank, frozenset())  # a large commit has no hashes
-        if inside and is_told and self.oid(inside[0]) == commit.parents[0]:
+        has_hashes = not table.may_change(rank, frozenset())  # a large commit has no hashes
+        if inside and has_hashes and self.oid(inside[0]) == commit.parents[0]:
             parent = inside[0]
         self._links.dates[rank] = commit.date  # first, since another thread may be reading
         self._links.parents[rank] = parent

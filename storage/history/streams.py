@@ -96,7 +96,7 @@ class PartWriter:
     def finish(self) -> None:
         """Flushes the rest, and reports the final size."""
         self._flush_bytes()
-        self._tell()
+        self._flush_and_report()
 
     def _flush_bytes(self) -> None:
         if self._pending:
@@ -108,9 +108,9 @@ class PartWriter:
         self._file.write(PART_HEADER.pack(kind, len(body)))
         self._file.write(body)
         if self._written - self._reported >= CHUNK_BYTES:
-            self._tell()
+            self._flush_and_report()
 
-    def _tell(self) -> None:
+    def _flush_and_report(self) -> None:
         self._file.flush()
         self._reported = self._written
         self._flushed(self._written)

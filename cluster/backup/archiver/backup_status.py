@@ -57,8 +57,8 @@ def backup_status(
             behind_ms = max(behind_ms, known.behind_ms)
         else:
             group.behind_unknown = True
-            untold_ms = known.unknown_ms if known.HasField("unknown_ms") else known.behind_ms
-            unknown_ms = max(unknown_ms, untold_ms if is_led else 0)
+            group_unknown_ms = known.unknown_ms if known.HasField("unknown_ms") else known.behind_ms
+            unknown_ms = max(unknown_ms, group_unknown_ms if is_led else 0)
         if known.progress.base_ms:
             group.base_time.FromMilliseconds(known.progress.base_ms)
         answer.timeline = max(answer.timeline, known.progress.timeline)

@@ -15,7 +15,7 @@ from quorepo.rpc.cli.common.confirm import confirm
 from quorepo.rpc.cli.common.failures import EXIT_FOUND, Failure
 from quorepo.rpc.cli.common.options import Settings
 from quorepo.rpc.cli.common.output import emit_done, note
-from quorepo.rpc.cli.common.tier_copies import tell_tier_copies
+from quorepo.rpc.cli.common.tier_copies import print_tier_copies
 from quorepo.storage.names import normalize_path
 
 _WAIT_S = 3600.0
@@ -133,7 +133,7 @@ def _purge_in_cluster(settings: Settings, repository_id: str) -> None:
         client.repositories.purge(repository_id)
     with _under_way(repository_id), api_client(settings) as client:
         client.backup.now(base=True, timeout_s=_WAIT_S)
-        tell_tier_copies(client)
+        print_tier_copies(client)
 
 
 def _under_way(repository_id: str) -> contextlib.AbstractContextManager[None]:

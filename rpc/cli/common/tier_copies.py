@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from quorepo import Client
 
 
-def tell_tier_copies(client: Client) -> None:
+def print_tier_copies(client: Client) -> None:
     """Tells the user that the tier still keeps the files, if the cluster has a tier."""
     from quorepo.errors import ApiError
 

@@ -20,7 +20,7 @@ from quorepo.rpc.cli.common.options import (
     request_id_option,
 )
 from quorepo.rpc.cli.common.output import emit, emit_done, moment, note, print_table, say, warn
-from quorepo.rpc.cli.common.tier_copies import tell_tier_copies
+from quorepo.rpc.cli.common.tier_copies import print_tier_copies
 
 if TYPE_CHECKING:
     from quorepo import Client
@@ -221,8 +221,8 @@ def purge(path: str, repository_id: str, dry_run: bool, yes: bool, settings: Set
             repository_id, path = path, ""
         plan = client.repositories.purge(repository_id, path=path, dry_run=True)
         name = f"{plan.path} ({plan.repository_id})"
-        _tell_copies(plan)
-        tell_tier_copies(client)
+        _print_copies(plan)
+        print_tier_copies(client)
         if not dry_run:
             again = f"quorepo repo purge --id {plan.repository_id} --yes"
             confirm(f"Permanently purge the deleted repository {name}?", yes=yes, again=again)
@@ -231,7 +231,7 @@ def purge(path: str, repository_id: str, dry_run: bool, yes: bool, settings: Set
     emit_done(document, settings.output, f"{name} {'would be' if dry_run else 'is'} purged")
 
 
-def tell_forks(plan: Purge | Erasure, what: str) -> None:
+def print_forks(plan: Purge | Erasure, what: str) -> None:
     """Prints the repositories that share objects. `what` is the consequence for each of them."""
     for fork in plan.forks:
         deleted = f" (deleted, {fork.repository_id})" if fork.deleted else ""
@@ -240,8 +240,8 @@ def tell_forks(plan: Purge | Erasure, what: str) -> None:
         note(f"{more} more repositories share its objects; nodes from 0.9.0 on name them all")
 
 
-def _tell_copies(plan: Purge) -> None:
-    tell_forks(plan, "keeps them")
+def _print_copies(plan: Purge) -> None:
+    print_forks(plan, "keeps them")
     if plan.has_backup:
         click.echo(
             f"the backup keeps a copy until: quorepo backup purge {plan.repository_id}",

@@ -18,7 +18,7 @@ from quorepo.rpc.cli.common.options import (
 )
 from quorepo.rpc.cli.common.output import emit_done, emit_one, note
 from quorepo.rpc.cli.common.unit_options import Retention
-from quorepo.rpc.cli.repo.deleted import tell_forks
+from quorepo.rpc.cli.repo.deleted import print_forks
 
 if TYPE_CHECKING:
     from quorepo.types import Erasure, PackChange
@@ -152,7 +152,7 @@ def _erase(
             request_id=request_id,
         )
         sentence = f"{path}: nothing was changed"
-        _tell_losses(erasure := erase(dry_run=True), unnamed)
+        _print_losses(erasure := erase(dry_run=True), unnamed)
         if not dry_run:
             confirm(f"Permanently prune {path}?", yes=yes, again="repeat the command with --yes")
             erasure = erase()
@@ -166,7 +166,7 @@ def _erase(
     emit_done(document, settings.output, sentence)
 
 
-def _tell_losses(plan: Erasure, unnamed: bool) -> None:
+def _print_losses(plan: Erasure, unnamed: bool) -> None:
     files = "all LFS files that no commit names" if unnamed else "their LFS files"
     note(
         f"lost for good: {plan.unreachable_objects} unreachable objects, {files}, "
@@ -176,7 +176,7 @@ def _tell_losses(plan: Erasure, unnamed: bool) -> None:
         note(f"force pushes and deletions of {name} can no longer be undone")
     if more := plan.ref_count - len(plan.refs):
         note(f"the same holds for {more} more refs")
-    tell_forks(plan, "may keep copies, unless it was erased too")
+    print_forks(plan, "may keep copies, unless it was erased too")
     if plan.has_tier:
         note("the tier keeps its files until: quorepo tier expire")
     if plan.has_backup:

@@ -426,15 +426,15 @@ class Repositories:
             dry_run=dry_run,
         )
         answer: pb.PruneRepositoryResponse = await self._calls.unary(request, timeout_s=timeout_s)
-        told = answer.erasure
+        erasure = answer.erasure
         return Erasure(
-            told.unreachable_objects,
-            tuple(name.decode("utf-8", "surrogateescape") for name in told.refs),
-            told.ref_count,
-            await self._forks(request, told),
-            told.fork_count,
-            told.has_backup,
-            told.has_tier,
+            erasure.unreachable_objects,
+            tuple(name.decode("utf-8", "surrogateescape") for name in erasure.refs),
+            erasure.ref_count,
+            await self._forks(request, erasure),
+            erasure.fork_count,
+            erasure.has_backup,
+            erasure.has_tier,
             codecs.pack_change(answer.revision, answer.change),
         )
 

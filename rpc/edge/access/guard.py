@@ -284,7 +284,7 @@ class Guard:
                 "for all repositories below it",
             )
 
-    def tell_new_path(self, identity: Identity, error: object) -> None:
+    def add_new_path(self, identity: Identity, error: object) -> None:
         """Adds to the error for a renamed repository's old path where the repository is now, if
         the caller may read it there. Also names other reasons why a path has no repository."""
         if isinstance(error, RepositoryNotFound) and (new := self._new_path(identity, error.path)):

@@ -50,12 +50,12 @@ class RefusedLogins:
         window_s: float = WINDOW_S,
         on_each: Callable[[str, str, str, str, str], None] = lambda *_: None,
     ) -> None:
-        """`on_each` gets the arguments of every `tell`."""
+        """`on_each` gets the arguments of every `report`."""
         self._on_each = on_each
         self._window_s = window_s
         self._counts: dict[str, int] = {}  # of the addresses with a window that is open
 
-    def tell(
+    def report(
         self, via: str, client: str, path: str = "", why: str = "wrong credential", user: str = ""
     ) -> None:
         """Counts a refused login, and logs it at a limited rate. `why` must not quote what the
@@ -74,14 +74,14 @@ class RefusedLogins:
                 extra=fields(via=via, client=client, path=path[:_PATH_CHARACTERS_MAX], why=why),
             )
 
-    def tell_error(
+    def report_error(
         self, via: str, client: str, path: str, error: Exception, has_credential: bool = True
     ) -> None:
-        """Calls `tell` with the reason for an error, and the user of an expired credential."""
+        """Calls `report` with the reason for an error, and the user of an expired credential."""
         why = "wrong credential" if has_credential else "no credential"
         if isinstance(error, RefusedToken):
             why = error.why
-        self.tell(
+        self.report(
             via, client, path, why, error.user if isinstance(error, ExpiredCredential) else ""
         )
 

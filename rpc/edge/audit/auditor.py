@@ -57,7 +57,7 @@ class AuditedRequest(RequestContext):
         # its history does not show that. Monitoring, and the audit's own pages, are not counted.
         self.is_read = change is None
         if change is not None:
-            change.on_end, change.before_line = self.note_change, self._tell_timing
+            change.on_end, change.before_line = self.note_change, self._report_timing
 
     def __exit__(self, kind: type[BaseException] | None, *exception: object) -> None:
         if not self.is_change:
@@ -77,7 +77,7 @@ class AuditedRequest(RequestContext):
                 self._refused(next(iter(self.used), ""), reason.reason, detail)
             elif self.used or kind is None:
                 self.note_read()
-            self._tell_timing(None, error or self.failure)
+            self._report_timing(None, error or self.failure)
         RequestContext.__exit__(self, kind, *exception)
 
     def note_read(self) -> None:
@@ -87,7 +87,7 @@ class AuditedRequest(RequestContext):
             for path, repository_id in (self.used or _NO_REPOSITORY).items():
                 self._read(path, repository_id)
 
-    def _tell_timing(self, change: Change | None, error: object = None) -> None:
+    def _report_timing(self, change: Change | None, error: object = None) -> None:
         """Reports the finished request for traces and the log of slow requests.
 
         A change ends with its record, which may outlast the request; a read ends with `error`.
@@ -102,7 +102,7 @@ class AuditedRequest(RequestContext):
         path, *rest = what
         path = path.strip("/").removesuffix(".git")  # a change may have it as the client spelled it
         ended = Ended(self.action, self.identity.user, self.via, self.client, _text(path), *rest)
-        self._auditor.timings.tell(ended, self.phases, change)
+        self._auditor.timings.report(ended, self.phases, change)
 
     def _as_of(self) -> str:
         return "" if self.moment is None else f"as of {self.moment}"

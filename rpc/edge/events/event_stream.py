@@ -144,7 +144,7 @@ class EventStream:
                 if (change.log_index, end) <= (mark.log_index, mark.position):
                     continue  # the watch resumed inside this shared entry
             if self._only in ("", change.repository_id):
-                async for response in self._tell(change):
+                async for response in self._responses_for(change):
                     yield response
             self._advance(group, change.log_index, end)
         self._advance(GROUP_STORAGE, max(mark.log_index, reached))
@@ -220,7 +220,7 @@ class EventStream:
         self._advance(event.group, event.index, position)
         return event_pb2.WatchResponse(cursor=self.cursor.packed(), event=event)
 
-    async def _tell(
+    async def _responses_for(
         self, change: TransactionRow | PathChange
     ) -> AsyncIterator[event_pb2.WatchResponse]:
         now = await self._look_up(partial(current_location, change))

@@ -16,7 +16,7 @@ from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.loads import Loads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.slots import RequestSlots
-from quorepo.rpc.edge.shared_calls import Tell
+from quorepo.rpc.edge.shared_calls import Notify
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.git.builder.fetch_jobs import BuildPack, BuiltPack, Negotiate
 from quorepo.storage.git.protocol.fetch_request import Negotiation
@@ -53,7 +53,7 @@ class Claim(Protocol):
     async def check_capacity(self) -> None:
         """Raises Unavailable if a build could neither run nor wait."""
 
-    async def build(self, packs: PackSource, prepare: Prepare, tell: Tell) -> Answer:
+    async def build(self, packs: PackSource, prepare: Prepare, notify: Notify) -> Answer:
         """Builds the answer, or waits for the equal build that is running."""
 
     async def narrow(self) -> None:
@@ -93,11 +93,11 @@ class EdgeBuilds:
     limits: StorageLimits
 
     async def run(
-        self, job: Job[_T], repository: PackSetDescription, tell: Tell | None = None
+        self, job: Job[_T], repository: PackSetDescription, notify: Notify | None = None
     ) -> _T:
         # Only requests that need a worker take a slot: a hundred clients may wait for one build.
         async with self.slots.take():
-            return await self.workers.run(job, repository, self.limits.worker_timeout_s, tell)
+            return await self.workers.run(job, repository, self.limits.worker_timeout_s, notify)
 
     async def negotiate(
         self, key: bytes, job: Negotiate, repository: PackSetDescription
@@ -135,13 +135,13 @@ class EdgeClaim:
     async def check_capacity(self) -> None:
         self._builds.slots.check_capacity()
 
-    async def build(self, packs: PackSource, prepare: Prepare, tell: Tell) -> Answer:
+    async def build(self, packs: PackSource, prepare: Prepare, notify: Notify) -> Answer:
         builds, disk, loads = self._builds, self._builds.disk, self._builds.loads
 
-        async def build(out: Path, tell_all: Tell) -> BuiltPack:
+        async def build(out: Path, notify_all: Notify) -> BuiltPack:
             job = await prepare(out)
             with builds.metrics.build_seconds.time():
-                work = builds.run(job, packs.repository, tell_all)
+                work = builds.run(job, packs.repository, notify_all)
                 return await self._cache.within_reserve(disk, out, work)
 
         async def evict_others() -> None:
@@ -152,7 +152,7 @@ class EdgeClaim:
 
         reclaim_space = evict_others if loads.is_on else None
         self.answer = await self._cache.build(
-            self._key, packs.object_format, build, tell, reclaim_space, self._seen
+            self._key, packs.object_format, build, notify, reclaim_space, self._seen
         )
         return self.answer
 

@@ -53,9 +53,9 @@ from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.phases import Phase, spent_s
 from quorepo.rpc.edge.request.reply import Liveness, Reply
-from quorepo.rpc.edge.request.request_context import current_request, error_to_tell, note_failure
+from quorepo.rpc.edge.request.request_context import current_request, error_to_report, note_failure
 from quorepo.rpc.edge.request.uploads import Incoming
-from quorepo.rpc.edge.shared_calls import Tell
+from quorepo.rpc.edge.shared_calls import Notify
 from quorepo.storage.errors import (
     DamagedPack,
     InvalidArgument,
@@ -145,19 +145,19 @@ class Fetches:
         preamble: bytes = b"",
         *,
         may_be_old: bool = False,
-        tell: Tell | None = None,
+        notify: Notify | None = None,
     ) -> Advertisement:
         """Begins a fetch: returns the refs, or in protocol 2 the capabilities without `preamble`.
 
         `may_be_old`: the client is served without a majority, too (`StaleReads`).
-        `tell` writes to the client's terminal, if the protocol has a channel for that.
+        `notify` writes to the client's terminal, if the protocol has a channel for that.
 
         Raises:
             NotFound, Unavailable
         """
         self.metrics.advertisements.labels(UPLOAD_PACK).inc()
         if (cache := await self.reads.sources.cache(path)) is None:
-            await self.reads.sources.refresh(path, "repository" if version == 2 else "refs", tell)
+            await self.reads.sources.refresh(path, "repository" if version == 2 else "refs", notify)
         view = (cache.stand_in if cache else None) or await self._unconfirmed(path, version)
         view = view or await self._opener(may_be_old)(path)
         if version == 2:
@@ -165,7 +165,9 @@ class Fetches:
             capabilities = advertise_capabilities_v2(view.object_format, bundle_uri=bundle_uri)
             return Advertisement(capabilities, view)
         if cache:
-            encode = partial(advertise_upload_pack_v0, await _forge_refs(cache, (), tell), version)
+            encode = partial(
+                advertise_upload_pack_v0, await _forge_refs(cache, (), notify), version
+            )
             return Advertisement(preamble + await self.reads.states.in_thread(encode), view)
         body = await encoded_refs(
             self.reads.states,
@@ -230,7 +232,7 @@ class Fetches:
         may_be_old: bool = False,
         warning: str = "",
         notice: str = "",
-        tell: Tell | None = None,
+        notify: Notify | None = None,
     ) -> RepositoryView:
         """Serves the body of one upload-pack request; what goes wrong is part of the answer.
 
@@ -271,19 +273,19 @@ class Fetches:
             request = known.request if known else await self._parse(view, version, body)
             wants_refs = isinstance(request, FetchRequest) and request.want_refs
             if not cache:  # a cache's refs are the forge's
-                await self._refresh(path, request, tell)
-                if not tell and (behind := self.reads.sources.warning(path)):
+                await self._refresh(path, request, notify)
+                if not notify and (behind := self.reads.sources.warning(path)):
                     warning, asked, known = warning + behind, None, None
                 # The client takes `want-ref`'s answer for the refs' values too.
                 if isinstance(request, LsRefsRequest) or wants_refs or owes:
                     view, known, asked = await open_current(path), None, None
-                    if may_be_old and not tell:
+                    if may_be_old and not notify:
                         warning = warning or self.stale_reads.warning()
-            result = await self._dispatch(request, view, cache, has_url, tell)
+            result = await self._dispatch(request, view, cache, has_url, notify)
         except (QuorepoError, asyncio.CancelledError) as caught:
             if cache and isinstance(caught, Unauthenticated):
                 raise  # git sends another credential only after a 401
-            await self._refuse(error_to_tell(caught), incoming, reply)
+            await self._refuse(error_to_report(caught), incoming, reply)
             return view
         if isinstance(result, FetchRequest):
             if cache:
@@ -300,13 +302,13 @@ class Fetches:
         view: RepositoryView,
         cache: Cache | None,
         has_url: bool,
-        tell: Tell | None,
+        notify: Notify | None,
     ) -> bytes | FetchRequest:
         """Returns a command's answer, or for a fetch the request with its ref names resolved."""
         in_thread = self.reads.states.in_thread
         if isinstance(request, LsRefsRequest):
             self.metrics.advertisements.labels("ls-refs").inc()
-            theirs = await _forge_refs(cache, request.prefixes, tell) if cache else None
+            theirs = await _forge_refs(cache, request.prefixes, notify) if cache else None
             with Phase("refs"):
                 answer = await in_thread(lambda: ls_refs(request, theirs or view.git_view()))
             return answer if cache else self.reads.sources.corrected(view.address, answer)
@@ -322,7 +324,7 @@ class Fetches:
             uri = await self.bundles.uri(view) if has_url and not cache else None
             return bundle_uri_answer(uri)
         if cache and request.want_refs:
-            refs = await _forge_refs(cache, request.want_refs, tell)
+            refs = await _forge_refs(cache, request.want_refs, notify)
             return resolve_wanted_refs(request, refs.resolve)
         return resolve_wanted_refs(request, view.resolve)
 
@@ -345,12 +347,12 @@ class Fetches:
 
         return BackgroundJob("purged answers", step, self.storage_config.sweep_interval_s)
 
-    async def _refresh(self, path: str, request: V2Request, tell: Tell | None) -> None:
+    async def _refresh(self, path: str, request: V2Request, notify: Notify | None) -> None:
         if isinstance(request, LsRefsRequest):
-            await self.reads.sources.refresh(path, "listing", tell, request.prefixes)
+            await self.reads.sources.refresh(path, "listing", notify, request.prefixes)
         else:
             names = request.want_refs if isinstance(request, FetchRequest) else ()
-            await self.reads.sources.refresh(path, "refs" if names else "stored", tell, names)
+            await self.reads.sources.refresh(path, "refs" if names else "stored", notify, names)
 
     async def _parse(self, view: RepositoryView, version: int, body: bytes) -> V2Request:
         limits = self.limits
@@ -383,10 +385,10 @@ class _CredentialWanted(Unauthenticated):
     """
 
 
-async def _forge_refs(cache: Cache, prefixes: Sequence[bytes], tell: Tell | None) -> RefsView:
+async def _forge_refs(cache: Cache, prefixes: Sequence[bytes], notify: Notify | None) -> RefsView:
     refs = await cache.refs(prefixes)
-    if tell and cache.warning:
-        tell(cache.warning)
+    if notify and cache.warning:
+        notify(cache.warning)
     return refs
 
 
@@ -437,15 +439,15 @@ class _Fetch:
         except (ConnectionError, _CredentialWanted):
             raise
         except (QuorepoError, asyncio.CancelledError) as caught:
-            error = error_to_tell(caught)
+            error = error_to_report(caught)
             result = "failed" if error is caught else "cancelled"
             note_failure(error)
             self._fetches.metrics.errors.labels(error.reason).inc()
-            await self._tell(str(error))
+            await self._notify(str(error))
         except Exception as fault:  # the client gets an answer  # noqa: BLE001
             result = "failed"
             note_failure(fault)
-            await self._tell(
+            await self._notify(
                 self._fetches.failures.report(log, "fetch failed", self._view.path, fault)
             )
         finally:
@@ -735,7 +737,7 @@ class _Fetch:
                 lambda text: alive.say(progress_frames(request, text)),
             )
 
-    async def _tell(self, message: str) -> None:
+    async def _notify(self, message: str) -> None:
         if not self._answering:
             await self._reply.write(request_error(self._request, message))
         elif frames := error_frames(self._request, message):

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any, TypeVar, cast
 
 from quorepo.rpc.edge.request.reply import FilePart
-from quorepo.rpc.edge.shared_calls import SharedCalls, Tell
+from quorepo.rpc.edge.shared_calls import Notify, SharedCalls
 from quorepo.storage.caches import sized_cache
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import DamagedPack, StorageFull, Unavailable
@@ -36,7 +36,7 @@ from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.tasks import log_failure, shielded
 
 # Makes the answer in the new file, if one is needed, and returns the job's result.
-Build = Callable[[Path, Tell], Awaitable[BuiltPack]]
+Build = Callable[[Path, Notify], Awaitable[BuiltPack]]
 ReclaimSpace = Callable[[], Awaitable[None]]
 
 _READ_BYTES = 1 << 20
@@ -182,7 +182,7 @@ class FetchCache:
         key: bytes,
         object_format: ObjectFormat,
         build: Build,
-        listener: Tell,
+        listener: Notify,
         reclaim_space: ReclaimSpace | None = None,
         view: bytes = b"",
     ) -> Answer:
@@ -194,8 +194,8 @@ class FetchCache:
         if (answer := self.get(key)) is not None:
             return answer
 
-        async def call(tell: Tell) -> Answer:
-            return await self._build(key, object_format, build, tell, reclaim_space, view)
+        async def call(notify: Notify) -> Answer:
+            return await self._build(key, object_format, build, notify, reclaim_space, view)
 
         return await self._builds.run(key, call, listener)
 
@@ -225,7 +225,7 @@ class FetchCache:
         if known is not None:
             return known
 
-        async def call(_tell: Tell) -> Negotiation:
+        async def call(_notify: Notify) -> Negotiation:
             self._negotiations[key] = result = await negotiate()
             return result
 
@@ -253,14 +253,14 @@ class FetchCache:
         key: bytes,
         object_format: ObjectFormat,
         build: Build,
-        tell: Tell,
+        notify: Notify,
         reclaim_space: ReclaimSpace | None,
         view: bytes,
     ) -> Answer:
         file = self._files.new()
         try:
             try:
-                result = await build(file, tell)
+                result = await build(file, notify)
             except StorageFull:
                 if not (self._drop_unused() or reclaim_space):
                     raise
@@ -268,7 +268,7 @@ class FetchCache:
                 if reclaim_space is not None:
                     await reclaim_space()
                 await asyncio.sleep(_POLL_INTERVAL_S)  # until the room that was made is seen
-                result = await build(file, tell)
+                result = await build(file, notify)
             own = any(path == file for path, _, _ in result.parts)
             answer = Answer(
                 result.pack_bytes,

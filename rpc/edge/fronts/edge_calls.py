@@ -67,7 +67,7 @@ class EdgeCalls:
                 repository,
                 query_on=asked.query_on,
                 timeout_s=asked.timeout_s,
-                progress=call.tell if asked.tells_progress else None,
+                progress=call.send_line if asked.reports_progress else None,
             )
             return encode(result)
         if key := asked.negotiation_key:
@@ -94,7 +94,7 @@ class EdgeCalls:
         claim = self._claims[asked.claim]
         if claim.needs_job and not asked.job:
             return None
-        return _offered(await claim.build(asked.packs, prepare, call.tell))
+        return _offered(await claim.build(asked.packs, prepare, call.send_line))
 
     async def _use_claim(self, asked: messages.UseClaim, _call: Call) -> object:
         claim = self._claims[asked.claim]
@@ -120,7 +120,7 @@ class EdgeCalls:
         streams = self._channels[asked.channel] = RelayedStreams(self.link, asked.channel)
         try:
             identity = await self.logins.by_key(asked.session.key)
-            return await self.ssh_commands.serve(identity, asked.session, streams, call.tell)
+            return await self.ssh_commands.serve(identity, asked.session, streams, call.send_line)
         finally:
             self._channels.pop(asked.channel).writable.set()
 
@@ -132,7 +132,7 @@ class EdgeCalls:
         for tally, entry, share_of, time_ms in records.audit:
             self.trail.tallies[tally].count(entry, share_of, time_ms)
         for refusal in records.refused_logins:
-            self.refused_logins.tell(*refusal)
+            self.refused_logins.report(*refusal)
         self.logins.used.update(records.used_credentials)
         for repository in records.loaded:
             self.reads.loads.on_loaded(repository)

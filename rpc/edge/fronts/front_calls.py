@@ -25,7 +25,7 @@ class ForwardedRefusals(RefusedLogins):
     def __init__(self) -> None:
         self.kept: list[list[str]] = []
 
-    def tell(
+    def report(
         self, via: str, client: str, path: str = "", why: str = "wrong credential", user: str = ""
     ) -> None:
         texts = (via, client, path, why, user)

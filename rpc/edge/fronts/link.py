@@ -30,7 +30,7 @@ from quorepo.rpc.edge.request.request_context import (
     other_account,
     user_served,
 )
-from quorepo.rpc.edge.shared_calls import Tell
+from quorepo.rpc.edge.shared_calls import Notify
 from quorepo.storage.errors import FatalError, QuorepoError, Unavailable
 
 log = logging.getLogger(__name__)
@@ -52,7 +52,7 @@ class Call(Phases):
         super().__init__()
         self._link, self._number = link, number
 
-    def tell(self, text: str) -> None:
+    def send_line(self, text: str) -> None:
         """Sends a line for the caller's client."""
         self._link.send("tell", self._number, text.encode(errors="backslashreplace"))
 
@@ -75,18 +75,18 @@ Handlers = Mapping[type[Message[Any]], Callable[[Any, Call], Awaitable[object]]]
 class _Waiter:
     """A call that this process has made, with the request that it works for."""
 
-    def __init__(self, kind: type, tell: Tell | None) -> None:
+    def __init__(self, kind: type, notify: Notify | None) -> None:
         self.kind = kind
         self.result: asyncio.Future[Raw] = asyncio.Future()
-        self._tell, self._account, self._requests = tell, cpu_account(), current_phases.get()
+        self._notify, self._account, self._requests = notify, cpu_account(), current_phases.get()
         self.phases: list[str] = []
 
     def note(self, kind: _Kind, value: Any) -> None:
         if kind == "error":
             self.result.set_exception(_decoded_error(value))
-        elif kind == "tell" and self._tell:
+        elif kind == "tell" and self._notify:
             with contextlib.suppress(ConnectionError):  # the request's next write notices it
-                self._tell(value.decode())
+                self._notify(value.decode())
         elif kind == "cpu" and self._account:
             self._account(value)
         elif kind in ("enter", "leave"):
@@ -104,11 +104,11 @@ class Link:
         self._waiters: dict[int, _Waiter] = {}
         self._served: dict[int, asyncio.Task[None]] = {}
 
-    async def call(self, message: Message[_T], tell: Tell | None = None) -> _T:
+    async def call(self, message: Message[_T], notify: Notify | None = None) -> _T:
         """Returns a call's result. Raises its error, or Unavailable if the other process ends."""
         number = next(self._numbers)
         try:
-            return await self._call(number, message, tell)
+            return await self._call(number, message, notify)
         except asyncio.CancelledError:
             self.send("cancel", number)
             raise
@@ -195,12 +195,12 @@ class Link:
                 else:
                     waiter.note(kind, msgpack.decode(body))
 
-    async def _call(self, number: int, message: Message[_T], tell: Tell | None) -> _T:
+    async def _call(self, number: int, message: Message[_T], notify: Notify | None) -> _T:
         if self._writer.is_closing():
             raise LinkClosed
         kind: Any = type(message)
         self.send("call", number, (kind.__name__, user_served(), message))
-        waiter = self._waiters[number] = _Waiter(kind, tell)
+        waiter = self._waiters[number] = _Waiter(kind, notify)
         try:
             result: _T = _result_decoder(kind)(await waiter.result)
             return result

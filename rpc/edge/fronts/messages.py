@@ -38,7 +38,7 @@ class RunJob(Message[bytes]):
     negotiation_key: bytes = b""  # equal negotiations run once
     query_on: str = ""  # a path: the job waits with the questions, and not with the fetches
     timeout_s: float | None = None  # of a question
-    tells_progress: bool = False
+    reports_progress: bool = False
 
 
 class RemoveFiles(Message[None]):

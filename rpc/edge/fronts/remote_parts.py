@@ -27,7 +27,7 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.sources import Need
 from quorepo.rpc.edge.request.read_slots import ReadKind, ReadSlots
 from quorepo.rpc.edge.request.rights import Identity
-from quorepo.rpc.edge.shared_calls import Tell
+from quorepo.rpc.edge.shared_calls import Notify
 from quorepo.storage.errors import QuorepoError, Unavailable
 from quorepo.storage.git.builder.fetch_jobs import Negotiate
 from quorepo.storage.git.protocol.fetch_request import Negotiation
@@ -54,10 +54,14 @@ class RemoteBuilds:
     link: Link
 
     async def run(
-        self, job: Job[_T], repository: PackSetDescription, progress: Tell | None = None, **how: Any
+        self,
+        job: Job[_T],
+        repository: PackSetDescription,
+        progress: Notify | None = None,
+        **how: Any,
     ) -> _T:
         asked = messages.RunJob(Order.of(job, repository), encode(job), **how)
-        asked.tells_progress = progress is not None
+        asked.reports_progress = progress is not None
         try:
             return job.decode_result(await self.link.call(asked, progress))
         except asyncio.CancelledError:
@@ -105,9 +109,9 @@ class _Claim:
     async def drop(self) -> None:
         await self._link.call(messages.UseClaim(self._number, "drop"))
 
-    async def build(self, packs: PackSource, prepare: Prepare, tell: Tell) -> Answer:
+    async def build(self, packs: PackSource, prepare: Prepare, notify: Notify) -> Answer:
         asked = messages.BuildClaimed(self._number, packs)
-        while (cached := await self._link.call(asked, tell)) is None:
+        while (cached := await self._link.call(asked, notify)) is None:
             asked.job = encode(await prepare(Path()))  # it lists all tips, so only one sends it
         return self._answer(cached)
 
@@ -213,7 +217,11 @@ class NoSources:
             raise NeedsEdge
 
     async def refresh(
-        self, path: str, need: Need, tell: Tell | None = None, refs: Collection[bytes] | None = None
+        self,
+        path: str,
+        need: Need,
+        notify: Notify | None = None,
+        refs: Collection[bytes] | None = None,
     ) -> bool:
         await self.cache(path)
         return False

@@ -33,7 +33,7 @@ from quorepo.rpc.edge.http.http_server import note_running
 from quorepo.rpc.edge.lfs.tokens import SCHEME, TransferTokens
 from quorepo.rpc.edge.reads.advertisement import UPLOAD_PACK
 from quorepo.rpc.edge.request.rights import Identity
-from quorepo.rpc.edge.shared_calls import Tell
+from quorepo.rpc.edge.shared_calls import Notify
 from quorepo.rpc.edge.ssh.commands import FAILED, Session, SshCommands
 from quorepo.rpc.edge.ssh.ssh_client import Streams, pieces
 from quorepo.rpc.edge.web.site import Site
@@ -152,22 +152,22 @@ class SshRouting:
         self._relayed: dict[int, Streams] = {}
 
     async def serve(
-        self, identity: Identity, session: Session, streams: Streams, tell: Tell
+        self, identity: Identity, session: Session, streams: Streams, notify: Notify
     ) -> int:
         """Serves or relays one command, and returns its exit status."""
         if identity.proof is not None and self._is_local(identity, session.command):
             with self.handover.running():
-                return await self.commands.serve(identity, session, streams, tell)
+                return await self.commands.serve(identity, session, streams, notify)
         self._relayed[number := next(self._numbers)] = streams
         task = asyncio.current_task()
         assert task is not None
         passing = asyncio.create_task(self._pass_input(streams, number, task))
         try:
-            return await self.link.call(messages.RunCommand(number, session), tell)
+            return await self.link.call(messages.RunCommand(number, session), notify)
         except LinkClosed:  # the outcome is unknown
             return FAILED
         except QuorepoError as error:
-            tell(f"quorepo: {error}\n")
+            notify(f"quorepo: {error}\n")
             return FAILED
         finally:
             passing.cancel()

@@ -101,7 +101,7 @@ class GrpcServer:
             ConfigError: the address is taken.
         """
         await self._bind()
-        await self._tell(ready=False)
+        await self._set_readiness(ready=False)
         await self._health.set(LIVENESS, _SERVING)
         await self._server.start()
         await self._watching.enter_async_context(self._jobs.running([self._readiness_job()]))
@@ -117,7 +117,7 @@ class GrpcServer:
         Pushes and fetches get longer, unless `grace_s` is 0.
         """
         await self._watching.aclose()
-        await self._tell(ready=False)
+        await self._set_readiness(ready=False)
         if grace_s:
             await self._transfers.finish(_TRANSFER_GRACE_S)
         servers = {self._server, *self._closing.values()}
@@ -184,12 +184,12 @@ class GrpcServer:
         async def step() -> None:
             nonlocal known
             if known and self._readiness.was_away():
-                await self._tell(ready=False)  # until it is known what happened meanwhile
+                await self._set_readiness(ready=False)  # until it is known what happened meanwhile
                 known = False
             ready = await self._readiness.check()
             if ready != known:
                 log.info("readiness", extra=fields(ready=ready))
-                await self._tell(ready=ready)
+                await self._set_readiness(ready=ready)
                 known = ready
             await self._shed_clients()
 
@@ -198,7 +198,7 @@ class GrpcServer:
 
         return BackgroundJob("readiness", step, interval_s, starts_at_once=True)
 
-    async def _tell(self, *, ready: bool) -> None:
+    async def _set_readiness(self, *, ready: bool) -> None:
         for service in ("", READINESS):
             await self._health.set(service, _SERVING if ready else _NOT_SERVING)
 

@@ -95,7 +95,7 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
         path = normalize_path(header.path)
         await self._guard.authorize("create", path)
         origin = self._origins.of(header)
-        with self._new.telling_the_end("bundle", path) as log_fields:
+        with self._new.recording_outcome("bundle", path) as log_fields:
             made = await self._new.made_before(path, origin)
             if made is None:
                 self._new.check_space()

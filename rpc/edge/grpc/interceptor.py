@@ -375,7 +375,7 @@ class Methods(grpc.GenericRpcHandler):
                 await self._states.confirm_directory(time_left_s(context, READ_INDEX_TIMEOUT_S))
                 identity = self._logins.again(identity)
         except Unauthenticated as error:
-            self._refused_logins.tell_error(via, self._client(context), "", error, bool(text))
+            self._refused_logins.report_error(via, self._client(context), "", error, bool(text))
             raise
         if change is not None:
             change.identity = identity
@@ -492,10 +492,10 @@ def _release_frames(error: BaseException | None) -> None:
 def end_after_answer(change: Change | None) -> None:
     """Ends a record, if there is one: the line is written once the answer is on its way."""
     if change is not None:
-        asyncio.get_running_loop().call_soon(_tell, change)
+        asyncio.get_running_loop().call_soon(_finish_record, change)
 
 
-def _tell(change: Change) -> None:
+def _finish_record(change: Change) -> None:
     if change.request is not None:
         describe(change, change.request)
     change.end()

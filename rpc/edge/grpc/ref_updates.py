@@ -216,7 +216,7 @@ class RefUpdates:
     def _item(self, outcome: Outcome) -> ref_pb2.BatchUpdateRefsItem:
         item = ref_pb2.BatchUpdateRefsItem(request_id=outcome.request_id)
         if isinstance(outcome.answer, QuorepoError):
-            self._guard.tell_new_path(caller(), outcome.answer)
+            self._guard.add_new_path(caller(), outcome.answer)
             status = to_status(outcome.answer.for_user(caller().user), self._config)
             item.error.code, item.error.message = status.code, status.message
             item.error.details.extend(status.details)

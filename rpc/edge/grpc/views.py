@@ -65,7 +65,7 @@ class Views:
             past = await self._open(context, path, is_local=level == "local")
             return self._visible_refs.shown_to(caller(), past)
         if level in ("local", "at_least"):
-            self._tell_age(context)
+            self._report_age(context)
         if level == "at_least":
             view = await self._reads.find(path, consistency="local")
             if view is not None and _reached(view, consistency.at_least):
@@ -128,7 +128,7 @@ class Views:
         if level != "local":
             await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
         else:
-            self._tell_age(context)
+            self._report_age(context)
 
     async def confirm_page(
         self, context: Context, consistency: common_pb2.Consistency, key: bytes
@@ -160,7 +160,7 @@ class Views:
                 view.group, lambda state: refuse_lost(state, view, wanted, RevisionNotReached)
             )
 
-    def _tell_age(self, context: Context) -> None:
+    def _report_age(self, context: Context) -> None:
         """Puts the age of a learner's state into the trailers of a read that no leader confirms."""
         if (behind_ms := self._stale_reads.behind_ms) is not None:
             context.set_trailing_metadata((("quorepo-state-age-ms", str(behind_ms)),))

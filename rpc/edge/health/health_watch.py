@@ -82,7 +82,7 @@ class HealthWatch:
         self._mind_the_clock(status)
         pushing = {service.node for service in assessment.services if service.pushes}
         self._readiness.are_others_better = bool(pushing) and self._node.name not in pushing
-        self._tell(assessment)
+        self._log_change(assessment)
         self._last = HealthCheck(status, assessment, time.time())
         return self._last
 
@@ -108,7 +108,7 @@ class HealthWatch:
             f"the clock of this node is {clock_text(offset_s)}" if is_refused(offset_s) else ""
         )
 
-    def _tell(self, assessment: Assessment) -> None:
+    def _log_change(self, assessment: Assessment) -> None:
         """Logs a change once it has lasted for two checks, so that an election causes no line."""
         serious = [p for p in assessment.problems if p.severity != "info"]
         summary = (assessment.verdict, [(p.kind, p.severity) for p in serious])

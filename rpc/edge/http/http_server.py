@@ -250,7 +250,9 @@ def metrics_application(
                 guard.require(identity, "read", EVERYTHING)
             except QuorepoError as error:
                 if isinstance(error, Unauthenticated):
-                    refused_logins.tell_error("metrics", request.remote or "", request.path, error)
+                    refused_logins.report_error(
+                        "metrics", request.remote or "", request.path, error
+                    )
                 return error_response(error)
         metrics.ready.set((await readiness.service()).pushes)
         try:

@@ -114,7 +114,7 @@ class LfsEndpoint:
                     yield path, identity
             except Unauthenticated as error:
                 if header:  # git-lfs begins by asking without a credential
-                    self.refused_logins.tell_error("http", client, asked, error)
+                    self.refused_logins.report_error("http", client, asked, error)
                 raise
 
     async def _caller(self, header: str, asked: str, operation: Operation, client: str) -> Identity:

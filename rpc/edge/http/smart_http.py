@@ -308,7 +308,7 @@ class SmartHttp:
         received = metrics.bytes_received.labels(service).inc
         incoming = Incoming(body, idle_s, received, body.at_hand)
         if (ctx := current_request()) is not None:
-            ctx.may_tell_cancel = True
+            ctx.may_report_cancel = True
         with metrics.in_flight.labels(service).track_inprogress():
             await serve(incoming, reply)
         return await reply.finish()
@@ -347,7 +347,7 @@ class SmartHttp:
         except QuorepoError as error:
             # Every git begins by asking without a credential.
             if isinstance(error, Unauthenticated) and (header or request.method != "GET"):
-                self._refused_logins.tell_error("http", client, asked, error, bool(header))
+                self._refused_logins.report_error("http", client, asked, error, bool(header))
             if reply and reply.has_only_keepalives:
                 # Without the preamble, an old git takes the error for an empty repository.
                 await reply.refuse(error, _preamble(service) if request.method == "GET" else b"")

@@ -262,7 +262,7 @@ class Imports:
     async def _run(self, operation: Operation, source: Source, origin: Origin) -> None:
         """Runs the import, and records in `operation` how it ended. Never raises."""
         try:
-            with self._new.telling_the_end("url", operation.path) as log_fields:
+            with self._new.recording_outcome("url", operation.path) as log_fields:
                 log_fields["host"] = source.host
                 made = await self._import(operation, source, origin)
                 log_fields["bytes"], log_fields["objects"] = operation.bytes_done, operation.objects
@@ -321,7 +321,7 @@ class Imports:
             )
             on_progress(fetched.received, fetched.objects)
             if not fetched.refs:
-                self._tell(operation)(NewRepositories.COMMITTING)
+                self._progress_reporter(operation)(NewRepositories.COMMITTING)
                 empty = Content(fetched.object_format, [], fetched.head)
                 return await self._new.make_empty(operation.path, empty, origin)
             refs = self._new.visible(fetched.refs)
@@ -330,12 +330,17 @@ class Imports:
                 content = dataclasses.replace(content, head=fetched.head)
             operation.phase = "verifying"
             return await self._new.make(
-                operation.path, content, upload.path, origin, self._tell(operation), files
+                operation.path,
+                content,
+                upload.path,
+                origin,
+                self._progress_reporter(operation),
+                files,
             )
 
     @staticmethod
-    def _tell(operation: Operation) -> Callable[[str], None]:
-        def tell(text: str) -> None:
+    def _progress_reporter(operation: Operation) -> Callable[[str], None]:
+        def notify(text: str) -> None:
             if text == NewRepositories.COPYING:
                 operation.phase = "copying"
             elif text == NewRepositories.COMMITTING:
@@ -343,7 +348,7 @@ class Imports:
             elif text == NewRepositories.ADDING_FILES:
                 operation.phase, operation.proposed = "fetching LFS files", False
 
-        return tell
+        return notify
 
     def _done(self, operation: Operation, made: Made) -> None:
         operation.revision, operation.path = made.revision, made.path

@@ -171,10 +171,10 @@ class SourceClient:
         if not is_relative and _waits_for_done(remote):
             return self.common(remote, tip, shallow)
         if remote.is_v2:
-            can_tell = is_relative and b"shallow" in remote.capabilities.get(b"fetch", b"")
+            can_deepen = is_relative and b"shallow" in remote.capabilities.get(b"fetch", b"")
         else:
-            can_tell = (b"deepen-relative" if is_relative else b"shallow") in remote.capabilities
-        if not can_tell:
+            can_deepen = (b"deepen-relative" if is_relative else b"shallow") in remote.capabilities
+        if not can_deepen:
             return set(shallow)
         options, depth = ([b"deepen-relative"], 1) if is_relative else ([], INFINITE_DEPTH)
         wants = [*_named(b"want", [tip]), *_named(b"shallow", shallow), b"deepen %d" % depth]

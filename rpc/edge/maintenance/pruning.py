@@ -295,7 +295,7 @@ class Pruning:
         answer = Pruned(self._walked.pop(key, job.dead_bytes_min))
         if not options.dead_part or answer.dead_bytes >= job.dead_bytes_min:
             answer = await self._pack_switch.build(job, repository, new_bytes, progress)
-            self._tell(repository_id, answer, all_bytes)
+            self._report(repository_id, answer, all_bytes)
         self._walked[key] = answer.dead_bytes
         is_old = not roots.recent and (len(old), len(old_files)) == (len(roots.packs), len(files))
         if is_old and answer.dead_bytes < job.dead_bytes_min:
@@ -311,7 +311,7 @@ class Pruning:
         sizes = await self._pack_switch.sizes(repository_id, rows)
         return frozenset(pack.digest for pack in sizes if pack.is_inherited and pack.is_shared)
 
-    def _tell(self, repository_id: str, answer: Pruned, all_bytes: int) -> None:
+    def _report(self, repository_id: str, answer: Pruned, all_bytes: int) -> None:
         self._metrics.maintenance_dead_bytes.inc(answer.dead_bytes)
         log.info(
             "looked for dead objects",

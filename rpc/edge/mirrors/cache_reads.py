@@ -178,10 +178,10 @@ class CacheRead:
                 self._note_failure(error)
             if options.refuse_stale or session.refusal or not error.is_outage:
                 count("refused").inc()
-                told = error_for_reader(session.mirror, error)
-                if isinstance(told, Unauthenticated) and session.mirror.record.authorization:
-                    told = PermissionDenied(str(told))  # git hides the text of a 401 by now
-                raise told from error
+                reported = error_for_reader(session.mirror, error)
+                if isinstance(reported, Unauthenticated) and session.mirror.record.authorization:
+                    reported = PermissionDenied(str(reported))  # git hides the text of a 401 by now
+                raise reported from error
             session.warning = f"warning: this mirror may be behind {mirror.url}: {error.message}\n"
         if session.warning:  # over HTTP, only the fetch after a listing can show it
             count("stale").inc()
@@ -422,10 +422,10 @@ class CacheRead:
 
     def _is_latest(self, listing: Listing, name: bytes) -> bool:
         """Returns whether `listing` is the newest of the listings that cover the ref."""
-        telling = (
+        covering = (
             o for o in self._listings if o is listing or o.view.head == name or o.covers(name)
         )
-        return next(telling) is listing
+        return next(covering) is listing
 
     async def _store(self, wants: Wants) -> None:
         """Downloads the wants and sets their refs, or waits for another reader who does."""

@@ -49,7 +49,7 @@ log = logging.getLogger(__name__)
 
 _CREATOR = "node:mirrored folder"  # no user or node can have this name
 _SPELLINGS_MAX = 3
-_TELL_ADMIN = "fetch from the source itself, and tell an admin of this folder"
+_CONTACT_ADMIN = "fetch from the source itself, and tell an admin of this folder"
 _ABSENT_S, _REMEMBERED_MAX = 10.0, 10_000
 _MISSES_MAX, _MISSES_S = 20, 60.0  # of one reader in one folder
 _PROBES_MAX, _PROBE_S = 3, 60.0  # each has a process; the bound is for the folders of one owner
@@ -130,7 +130,7 @@ class FolderRepositories:
         """
         if object_format or await self._is_free(path):
             create = functools.partial(self._create, path, object_format)
-            await self._creations.run(path, lambda _tell: create(), lambda _text: None)
+            await self._creations.run(path, lambda _notify: create(), lambda _text: None)
 
     async def _is_free(self, path: str) -> bool:
         view = await self.reads.find(path, consistency="local")
@@ -224,7 +224,7 @@ class FolderRepositories:
             raise Unavailable(f"{planned.url} did not answer within {_PROBE_S:g} s") from None
         except SourceFailed as error:
             if not error.is_refusal:
-                step = "try again later" if error.next_step == TRY_LATER else _TELL_ADMIN
+                step = "try again later" if error.next_step == TRY_LATER else _CONTACT_ADMIN
                 raise Unavailable(error.message, next_step=step) from error
             advice = self._absent[folder, path] = f"check {planned.url}: {error.message}"
             raise RepositoryNotFound(path, next_step=advice) from error

@@ -341,7 +341,7 @@ class Session:
         return links
 
     async def _confirm_files(self, files: tuple[LfsFile, ...]) -> set[LfsFile]:
-        async def ask(_tell: object) -> set[LfsFile]:
+        async def ask(_notify: object) -> set[LfsFile]:
             began = monotonic()
             oids = await self._ask(lambda client: client.lfs_files(files), is_verdict=False)
             self._note_confirmed(served := {file for file in files if file.oid in oids}, began)

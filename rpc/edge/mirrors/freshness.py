@@ -34,7 +34,7 @@ from quorepo.rpc.edge.reads.sources import Need
 from quorepo.rpc.edge.request.origin import Clock, Origin
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.request_context import current_request
-from quorepo.rpc.edge.shared_calls import Tell
+from quorepo.rpc.edge.shared_calls import Notify
 from quorepo.rpc.edge.shared_rounds import Rounds
 from quorepo.storage.errors import QuorepoError, Rejected, Unavailable
 from quorepo.storage.git.protocol.fetch_request import FetchRequest
@@ -78,16 +78,20 @@ class Freshness:
         self._checks: LRUCache[bytes, _Checks] = LRUCache(_REMEMBERED_MAX)  # by version
 
     async def refresh(
-        self, path: str, need: Need, tell: Tell | None = None, refs: Collection[bytes] | None = None
+        self,
+        path: str,
+        need: Need,
+        notify: Notify | None = None,
+        refs: Collection[bytes] | None = None,
     ) -> bool:
         """See `Sources`."""
         if cache := await self.cache(path):
             if need == "refs":
                 await cache.update(BRANCHES_AND_TAGS)
-            if tell and cache.warning:
-                tell(cache.warning)
+            if notify and cache.warning:
+                notify(cache.warning)
             return False
-        has_waited = await self._update(path, "refs" if need == "listing" else need, tell)
+        has_waited = await self._update(path, "refs" if need == "listing" else need, notify)
         if need in ("refs", "listing") and (mirror := self._with_skipped_refs(path)):
             self._refuse_skipped(mirror, refs, is_corrected=need == "listing")
         return has_waited
@@ -132,7 +136,7 @@ class Freshness:
             problem = skipped_refs.describe(state, named)
             raise Unavailable(_behind(mirror, problem), next_step="meanwhile, use that URL")
 
-    async def _update(self, path: str, need: Need, tell: Tell | None) -> bool:
+    async def _update(self, path: str, need: Need, notify: Notify | None) -> bool:
         arrived, mirror = time.monotonic(), None
         if self._is_followed(path):
             if not await self.folders.is_created(path):
@@ -141,8 +145,8 @@ class Freshness:
         if mirror is None or (options := mirror.record.folder) is None or need == "repository":
             if need == "refs" and (warning := self.warning(path)):
                 await self._refuse_if_never_filled(path)
-                if tell:
-                    tell(warning)
+                if notify:
+                    notify(warning)
             return False
         if (checks := self._checks.get(mirror.version)) is None:
             checks = _Checks(Rounds(functools.partial(self._round, mirror)))
@@ -156,7 +160,7 @@ class Freshness:
             wait_s = options.wait_s
         else:
             return False
-        problem = await self._wait(mirror, checks, wait_s, tell)
+        problem = await self._wait(mirror, checks, wait_s, notify)
         state = (self.folders.mirror_at(path) or mirror).state
         checks.problem, checks.answered = problem, state.answered
         if not problem:
@@ -164,8 +168,8 @@ class Freshness:
         elif not state.success_ms or (is_old and options.refuse_stale):
             self.metrics.mirror_reads.labels("refused").inc()
             raise Unavailable(_behind(mirror, problem), next_step="meanwhile, use that URL")
-        if tell and (warning := self.warning(path)):
-            tell(warning)
+        if notify and (warning := self.warning(path)):
+            notify(warning)
         self.metrics.mirror_reads.labels("stale" if problem or state.left_alone else "fresh").inc()
         return True
 
@@ -220,11 +224,13 @@ class Freshness:
         ctx = current_request()
         return ctx is not None and not isinstance(ctx.identity.revalidator, PreviewReader)
 
-    async def _wait(self, mirror: Mirror, checks: _Checks, wait_s: float, tell: Tell | None) -> str:
+    async def _wait(
+        self, mirror: Mirror, checks: _Checks, wait_s: float, notify: Notify | None
+    ) -> str:
         """Returns why the mirror may be behind its source; empty if it is not."""
         if self.directory.is_cut_off:
             return "no majority of this cluster answers"
-        progress = asyncio.create_task(_show_progress(mirror, tell)) if tell else None
+        progress = asyncio.create_task(_show_progress(mirror, notify)) if notify else None
         try:
             with Phase("wait"):
                 return await checks.rounds.ask(None, wait_s)
@@ -273,8 +279,8 @@ def _behind(mirror: Mirror, problem: str) -> str:
     return f"this mirror may be behind {mirror.url}: {problem}"
 
 
-async def _show_progress(mirror: Mirror, tell: Tell) -> None:
+async def _show_progress(mirror: Mirror, notify: Notify) -> None:
     started = time.monotonic()
     while True:
         await asyncio.sleep(_PROGRESS_S)
-        tell(f"Fetching from {mirror.url}: {time.monotonic() - started:.0f} s\r")
+        notify(f"Fetching from {mirror.url}: {time.monotonic() - started:.0f} s\r")

@@ -213,7 +213,7 @@ class Directory:
             await self._read_log_time()
         if self.is_cut_off:
             await self._ask()
-            self._tell_staleness()
+            self._log_staleness()
         elif (
             time.monotonic() > self._noted_at + _NOTE_INTERVAL_S and await self._is_in_use_by_now()
         ):
@@ -235,7 +235,7 @@ class Directory:
                 self._watched_number = number
         return self._was_in_use
 
-    def _tell_staleness(self) -> None:
+    def _log_staleness(self) -> None:
         if self.is_stale and not self._was_stale:
             log.error(
                 "no majority for longer than auth.stale_max_s: only users of auth.tokens_file are "

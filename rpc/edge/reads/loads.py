@@ -22,7 +22,7 @@ from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.request_context import current_request, user_served
-from quorepo.rpc.edge.shared_calls import SharedCalls, Tell
+from quorepo.rpc.edge.shared_calls import Notify, SharedCalls
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import AbsentPack, DamagedPack, Unavailable
 from quorepo.storage.packs.pack_set import PackSetDescription
@@ -120,19 +120,19 @@ class Loads:
         """Returns whether all packs are on this disk. Does not count as a use of their lease."""
         return not self.is_on or _exist(_pack_files(repository, repository.packs))
 
-    async def need(self, repository: PackSetDescription, tell: Tell = _ignore_progress) -> None:
-        """Returns when the packs are here and leased; call it only after authorization. `tell`
+    async def need(self, repository: PackSetDescription, notify: Notify = _ignore_progress) -> None:
+        """Returns when the packs are here and leased; call it only after authorization. `notify`
         gets lines of progress for git. Raises Unavailable."""
         if repository.source is not None:
-            await self.need(repository.source, tell)
+            await self.need(repository.source, notify)
         if self.is_leased(repository):
             return
         key = repository.group, repository.repository_id
         request = core_pb2.LoadRequest(group=key[0], repository_id=key[1], digests=repository.packs)
 
-        async def load(tell_all: Tell) -> None:
+        async def load(notify_all: Notify) -> None:
             was_here = self.is_here(repository)
-            until = await self._load(request, _pack_files(repository, repository.packs), tell_all)
+            until = await self._load(request, _pack_files(repository, repository.packs), notify_all)
             lease = self._leases.setdefault(key, _Lease())
             if lease.until <= time.monotonic():
                 lease.here, lease.checked = set(), ()
@@ -143,7 +143,7 @@ class Loads:
 
         with self._in_use([key]), Phase("load"):  # the core goes on when the last waiter leaves
             async with _in_time(is_cold=not self.is_here(repository)):
-                await self._loading.run((key, repository.packs), load, tell)
+                await self._loading.run((key, repository.packs), load, notify)
 
     @contextlib.asynccontextmanager
     async def held(self, repository: PackSetDescription) -> AsyncIterator[None]:
@@ -277,14 +277,16 @@ class Loads:
         return asked + lease_ms / 1000 / 2
 
     async def _load(
-        self, request: core_pb2.LoadRequest, files: Iterable[Path], tell: Tell
+        self, request: core_pb2.LoadRequest, files: Iterable[Path], notify: Notify
     ) -> float:
         """Waits for the core's load. Returns until when the files may be opened."""
         is_warm = _exist(files)
         async with contextlib.nullcontext() if is_warm else self.cold_slot():
-            return await self._ask_core(request, tell, is_warm=is_warm)
+            return await self._ask_core(request, notify, is_warm=is_warm)
 
-    async def _ask_core(self, request: core_pb2.LoadRequest, tell: Tell, *, is_warm: bool) -> float:
+    async def _ask_core(
+        self, request: core_pb2.LoadRequest, notify: Notify, *, is_warm: bool
+    ) -> float:
         while True:
             asked = time.monotonic()
             try:
@@ -299,7 +301,7 @@ class Loads:
             if response.lease_ms:
                 return self._granted(asked, response.lease_ms)
             is_warm = False
-            tell(_progress(response))
+            notify(_progress(response))
 
 
 def _failure(response: core_pb2.LoadResponse) -> Unavailable:

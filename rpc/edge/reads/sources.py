@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, Collection
 from typing import Literal, Protocol
 
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.shared_calls import Tell
+from quorepo.rpc.edge.shared_calls import Notify
 from quorepo.storage.errors import QuorepoError, Rejected
 from quorepo.storage.git.protocol.advertise import RefsView
 from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
@@ -58,11 +58,15 @@ class Sources(Protocol):
         """Whether a repository holds only what the readers of a cache have asked for."""
 
     async def refresh(
-        self, path: str, need: Need, tell: Tell | None = None, refs: Collection[bytes] | None = None
+        self,
+        path: str,
+        need: Need,
+        notify: Notify | None = None,
+        refs: Collection[bytes] | None = None,
     ) -> bool:
         """Creates or updates the mirror at a path. Returns whether it waited for a run.
 
-        `tell` gets progress and warnings. `refs` has the full names that the reader asks for;
+        `notify` gets progress and warnings. `refs` has the full names that the reader asks for;
         without it, the reader may use any ref. Raises RepositoryNotFound, Unavailable, and what the
         creation of a repository raises.
         """

@@ -110,7 +110,7 @@ def cpu_account() -> Callable[[float], None] | None:
     return other_account.get() if ctx is None else ctx.use_cpu
 
 
-def error_to_tell(caught: QuorepoError | asyncio.CancelledError) -> QuorepoError:
+def error_to_report(caught: QuorepoError | asyncio.CancelledError) -> QuorepoError:
     """Returns the error to send in git's protocol, since git shows no other message over HTTP.
 
     An admin's cancel becomes its error, and the request gets a little time to send that. Raises any
@@ -183,7 +183,7 @@ class Authorizer(Protocol):
     def require(self, identity: Identity, action: Action, resource: Resource) -> None:
         """Raises unless the caller has the right."""
 
-    def tell_new_path(self, identity: Identity, error: object) -> None:
+    def add_new_path(self, identity: Identity, error: object) -> None:
         """Adds a renamed repository's new path to an error."""
 
     def paths_of(self, repository_id: str) -> list[str]:
@@ -203,7 +203,7 @@ class RequestContext:
         *("_close", "_guard", "_last_words", "_reset", "_task", "deadline", "has_waited"),
         *("allowed", "ended_by", "identity", "lacked", "messages", "request_digest", "used"),
         *("action", "client", "has_proposed", "number", "repository", "usage", "via"),
-        *("may_tell_cancel", "moment", "pasts", "counters", "keep_alive", "fills_cache", "needs"),
+        *("may_report_cancel", "moment", "pasts", "counters", "keep_alive", "fills_cache", "needs"),
         *("_reset_phases", "failure", "phases", "conversation", "relies_on_advertisement"),
         "warnings",
     )
@@ -224,7 +224,7 @@ class RequestContext:
         self.keep_alive: Callable[[], Awaitable[None]] | None = None  # sends one keepalive
         self.relies_on_advertisement = False  # a push that got no read index of its own
         self.fills_cache = False  # a read must write; a drain allows that, and a stop waits for it
-        self.may_tell_cancel = False  # in the answer, because a cancel cuts none of its frames
+        self.may_report_cancel = False  # in the answer, because a cancel cuts none of its frames
         # For the list of running requests, which leaves out a context without an action.
         self.number = next(_numbers)
         self.action = self.via = self.client = self.repository = ""
@@ -256,7 +256,7 @@ class RequestContext:
 
     def __exit__(self, kind: type[BaseException] | None, *exception: object) -> None:
         if exception:  # every protocol's errors pass here
-            self._guard.tell_new_path(self.identity, exception[0])
+            self._guard.add_new_path(self.identity, exception[0])
         self._guard.contexts.discard(self)
         self.deadline = math.inf  # an import goes on after its call
         _current.reset(self._reset)
@@ -382,9 +382,9 @@ class RequestContext:
         task, reason = self._task, self.ended_by
         if task is None or task is not asyncio.current_task() or task.cancelling() != 1:
             return None
-        if not (self.may_tell_cancel and isinstance(reason, CancelledByAdmin)):
+        if not (self.may_report_cancel and isinstance(reason, CancelledByAdmin)):
             return None
-        self.may_tell_cancel = False
+        self.may_report_cancel = False
 
         def interrupt() -> None:
             task.uncancel()  # `__exit__` takes back one cancel

@@ -43,7 +43,7 @@ class Timings:
         """Returns whether a request that ends now may need a trace or a slow-request line."""
         return self._traces is not None or phases.age_s() >= self._slow_s
 
-    def tell(self, request: Ended, phases: Phases, change: Change | None) -> None:
+    def report(self, request: Ended, phases: Phases, change: Change | None) -> None:
         """Traces a finished request, and logs its phases if it was slow.
 
         Call it before the line of its `change` is written.

@@ -18,7 +18,7 @@ from quorepo.rpc.edge.reads.advertisement import RECEIVE_PACK
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.record import Change
 from quorepo.rpc.edge.request.rights import Identity
-from quorepo.rpc.edge.shared_calls import Tell
+from quorepo.rpc.edge.shared_calls import Notify
 from quorepo.rpc.edge.ssh.lfs_session import LfsCommand, LfsCommands, TransferDeclined
 from quorepo.rpc.edge.ssh.ssh_client import Streams
 from quorepo.rpc.edge.ssh.ssh_session import GitCommand, GitCommands
@@ -41,7 +41,7 @@ class Session(NamedTuple):
     agent: str
 
 
-Serve = Callable[[Identity, Session, Streams, Tell], Awaitable[int]]
+Serve = Callable[[Identity, Session, Streams, Notify], Awaitable[int]]
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -60,9 +60,9 @@ class SshCommands:
         self.lfs_uploads: set[LfsCommand] = set()  # between two files they have no context
 
     async def serve(
-        self, identity: Identity, session: Session, streams: Streams, tell: Tell
+        self, identity: Identity, session: Session, streams: Streams, notify: Notify
     ) -> int:
-        """Serves one command, and returns its exit status. `tell` writes to standard error."""
+        """Serves one command, and returns its exit status. `notify` writes to standard error."""
         _key, asked, version, peer, agent = session
         started = time.monotonic()
         command: GitCommand | LfsCommand | None = None
@@ -72,20 +72,20 @@ class SshCommands:
                 result = await self._run_lfs(command, streams)
             else:
                 identity = await _at_path(identity, asked)
-                command = self.git_commands.parse(identity, asked, version, agent, tell)
+                command = self.git_commands.parse(identity, asked, version, agent, notify)
                 if command.service == RECEIVE_PACK:
                     change = Change("push", "ssh", peer, agent)
                     change.identity, change.path = identity, command.path
                 result = await self._in_request(identity, peer, command, change, streams)
         except TransferDeclined as declined:
             result = "declined"
-            tell(f"quorepo: {declined}\n")
+            notify(f"quorepo: {declined}\n")
         except QuorepoError as error:
             if command is None and isinstance(error, Unauthenticated):  # a guest, at this path
-                self.refused_logins.tell("ssh", peer)
+                self.refused_logins.report("ssh", peer)
             result = error.reason
             self.metrics.errors.labels(result).inc()
-            tell(f"quorepo: {error}\n")
+            notify(f"quorepo: {error}\n")
         except ConnectionError:
             raise
         except FatalError as error:
@@ -96,7 +96,7 @@ class SshCommands:
             failure = self.failures.report(
                 log, "ssh command failed", command.path if command else "", error
             )
-            tell(f"quorepo: {failure}\n")
+            notify(f"quorepo: {failure}\n")
         finally:
             # A push has a line of its own.
             log.log(

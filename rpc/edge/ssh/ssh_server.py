@@ -252,7 +252,7 @@ class _Connection(asyncssh.SSHServer):
         assert self._connection is not None
         self._server.logging_in.discard(self)
         self._count("busy")
-        self._server.refused_logins.tell("ssh", self._peer, why="busy: ssh.logins_max")
+        self._server.refused_logins.report("ssh", self._peer, why="busy: ssh.logins_max")
         self._connection.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -266,7 +266,7 @@ class _Connection(asyncssh.SSHServer):
             self._server.logging_in.discard(self)
             self._count("refused")
             why = self._why_refused or str(exc or "no key of a user")
-            self._server.refused_logins.tell("ssh", self._peer, why=why, user=self._expired_user)
+            self._server.refused_logins.report("ssh", self._peer, why=why, user=self._expired_user)
         for task in self._tasks:
             task.cancel()  # a client that went away ends the work for it
 

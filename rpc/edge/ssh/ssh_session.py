@@ -56,10 +56,10 @@ class GitCommands:
         command: str,
         version: str,
         agent: str,
-        tell: Callable[[str], None],
+        notify: Callable[[str], None],
     ) -> GitCommand:
         """The command that a client asks for. Raises InvalidArgument."""
-        return GitCommand(self, identity, command, version, agent, tell)
+        return GitCommand(self, identity, command, version, agent, notify)
 
 
 class GitCommand:
@@ -72,17 +72,17 @@ class GitCommand:
         command: str,
         version: str,
         agent: str,
-        tell: Callable[[str], None],
+        notify: Callable[[str], None],
     ) -> None:
         """Parses a git command. `version` is the variable GIT_PROTOCOL, `agent` is the program that
-        connected, and `tell` shows a line at the client's terminal.
+        connected, and `notify` shows a line at the client's terminal.
 
         Raises:
             InvalidArgument: the command is not a supported git command.
         """
         self._commands = commands
         self._identity = identity
-        self._tell = tell
+        self._notify = notify
         self._agent = agent
         self._version = protocol_version(version)
         self.service, self.path = parse_command(command, (*TRANSFERS, ARCHIVE))
@@ -121,7 +121,7 @@ class GitCommand:
                 else:
                     await self._push(normalize_path(self.path), client, reply)
         except QuorepoError as error:
-            self._commands.guard.tell_new_path(self._identity, error)
+            self._commands.guard.add_new_path(self._identity, error)
             note_failure(error)
             if (change := current_change()) is not None:
                 change.failed(error)
@@ -131,7 +131,7 @@ class GitCommand:
         return "ok"
 
     def _remark(self, text: str) -> None:
-        self._tell(f"remote: {text}")
+        self._notify(f"remote: {text}")
 
     def _warn(self) -> bool:
         """Tells the client if it may get old refs, also in `git ls-remote` and an empty fetch."""
@@ -143,7 +143,7 @@ class GitCommand:
         version = self._version
         await self._commands.guard.authorize("read", path)
         advertised = await self._commands.fetches.advertise(
-            path, version, may_be_old=True, tell=self._remark
+            path, version, may_be_old=True, notify=self._remark
         )
         await reply.write(advertised.body)
         if isinstance(ctx := current_request(), AuditedRequest):
@@ -154,7 +154,7 @@ class GitCommand:
             nonlocal warned
             request = whole(body, self._commands.limits.request_idle_s)
             await self._commands.fetches.upload_pack(
-                path, version, request, to, may_be_old=True, tell=self._remark
+                path, version, request, to, may_be_old=True, notify=self._remark
             )
             warned = warned or self._warn()
 
@@ -180,12 +180,12 @@ class GitCommand:
             return
         # git says goodbye, unless it did not understand
         if commands == b"" and advertised.view is None:
-            self._tell(
+            self._notify(
                 "quorepo: nothing was pushed or created; git 2.40 and older can't create a SHA-256 "
                 f"repository over SSH: quorepo repo create {path} --object-format sha256\n"
             )
         elif commands == b"" and advertised.view and is_blank_sha1(advertised.view):
-            self._tell(
+            self._notify(
                 "quorepo: nothing was pushed; this empty repository has SHA-1, and a SHA-256 "
                 "history needs one from: quorepo repo create PATH --object-format sha256\n"
             )

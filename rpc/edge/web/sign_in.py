@@ -53,7 +53,7 @@ class SignIn:
             if code := page.param_bytes("demo"):
                 return await self._signed_in(page, await self._demo_link.holder(code))
         except Unauthenticated as error:
-            self._refused_logins.tell_error("http", page.request.remote or "", "", error)
+            self._refused_logins.report_error("http", page.request.remote or "", "", error)
             problem = f"the sign-in was refused: {error.message}"
             return await _form(page, 403, problem)  # a 401 would open the browser's dialog
         except Rejected as error:

@@ -211,7 +211,7 @@ class Site:
                 log_in = self._logins.for_fetch if path else self._logins.by_header
                 page.identity = await log_in(header, path)
             except Unauthenticated as error:
-                self._refused_logins.tell_error("http", client, path, error)
+                self._refused_logins.report_error("http", client, path, error)
                 raise
         else:
             page.identity = await self._cookies.holder(request.cookies)

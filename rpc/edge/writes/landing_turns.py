@@ -48,14 +48,14 @@ class Turns:
         """Returns when no other node is before this node. Raises Rejected."""
         while (line := await self._line()) and line[0].node != self.node:
             if all(turn.node != self.node for turn in line):
-                await self._tell(self.claim())
+                await self._update_queue(self.claim())
             elif not await self._ends_in_time(line[0]):
-                await self._tell(log_pb2.Landing(overtaken=line[0].node))
+                await self._update_queue(log_pb2.Landing(overtaken=line[0].node))
 
     async def leave(self) -> None:
         """Leaves the queue, once no push waits any more. Raises Rejected."""
         if any(turn.node == self.node for turn in await self._line()):
-            await self._tell(log_pb2.Landing(node=self.node))
+            await self._update_queue(log_pb2.Landing(node=self.node))
 
     async def _ends_in_time(self, first: Turn) -> bool:
         now = asyncio.get_running_loop().time
@@ -74,7 +74,7 @@ class Turns:
     def _read(self, connection: Connection) -> list[Turn]:
         return turns_of(connection, self.reservation.repository_id, self.branch)
 
-    async def _tell(self, landing: log_pb2.Landing) -> None:
+    async def _update_queue(self, landing: log_pb2.Landing) -> None:
         """Updates the branch's queue of nodes through a transaction that moves no ref."""
         command = self.origins.new(self.node).command()
         command.level = WORK_LEVEL

@@ -219,7 +219,7 @@ class NewRepositories:
         content: Content,
         pack: Path,
         origin: Origin,
-        tell: Callable[[str], None],
+        notify: Callable[[str], None],
         files: MoreFiles | None = None,
         *,
         warns_of_pointers: bool = False,
@@ -229,7 +229,7 @@ class NewRepositories:
         on the work goes on.
 
         Args:
-            path: normalized. `tell` gets the progress, for people.
+            path: normalized. `notify` gets the progress, for people.
             warns_of_pointers: for a source that cannot carry LFS files.
 
         Raises:
@@ -240,7 +240,7 @@ class NewRepositories:
         await self.check_refs(content)
         target = Target(path, None, content.object_format, content.transfer)
         changes = _changes(content)
-        verification = self._verifier.begin(changes, tell)
+        verification = self._verifier.begin(changes, notify)
         async with self._push_slots.take():
             with _naming_shallow_sources():
                 verified = await verification.verify_upload(target, pack)
@@ -257,7 +257,7 @@ class NewRepositories:
             verified = dataclasses.replace(verified, target=target)
         try:
             for addition in beside_the_log(verified.packs):
-                tell(self.COPYING)
+                notify(self.COPYING)
                 await self._transactions.replicate(reservation, addition)
         except BaseException:
             if is_staged:
@@ -265,12 +265,12 @@ class NewRepositories:
                     self._staged.drop(reservation, origin), f"drop {reservation.path}"
                 )
             raise
-        tell(self.COMMITTING)
+        notify(self.COMMITTING)
         series = Series(reservation, final_path=path)
         work = self._commit(
-            path, series, verified, parts, content, origin, verification, files, tell
+            path, series, verified, parts, content, origin, verification, files, notify
         )
-        # No client's leaving cancels a caller that has `files`, and an import heeds `tell`.
+        # No client's leaving cancels a caller that has `files`, and an import heeds `notify`.
         return await (work if files else self._tasks.finish(work, f"new repository {path}"))
 
     async def make_empty(
@@ -310,7 +310,7 @@ class NewRepositories:
         origin: Origin,
         verification: Verification,
         files: MoreFiles | None,
-        tell: Callable[[str], None],
+        notify: Callable[[str], None],
     ) -> Made:
         head = content.head or default_branch([name for name, _oid in content.refs])
         is_staged = series.reservation.path != path
@@ -324,7 +324,7 @@ class NewRepositories:
                     answer, verified, parts, series, origin, verification, head
                 )
                 if files is not None:
-                    origin = await self._add_files(files, series.reservation, origin, tell)
+                    origin = await self._add_files(files, series.reservation, origin, notify)
                 await self._staged.publish(
                     series.reservation, path, result.revision.counter, origin
                 )
@@ -364,7 +364,7 @@ class NewRepositories:
         files: MoreFiles,
         reservation: Reservation,
         origin: Origin,
-        tell: Callable[[str], None],
+        notify: Callable[[str], None],
     ) -> Origin:
         """Adds the files to a staged repository, and deletes that repository on failure.
 
@@ -376,7 +376,7 @@ class NewRepositories:
             passed_ms = int(1000 * (time.monotonic() - began))
             return dataclasses.replace(origin, first_seen_ms=origin.first_seen_ms + passed_ms)
 
-        tell(self.ADDING_FILES)
+        notify(self.ADDING_FILES)
         try:
             await files.add_to(await self._reads.open(reservation.path))
         except BaseException as error:
@@ -388,7 +388,7 @@ class NewRepositories:
             if isinstance(error, OutcomeUnknown):  # of a file
                 raise Unavailable(f"{error.message}; nothing was made") from error
             raise
-        tell(self.COMMITTING)
+        notify(self.COMMITTING)
         return later()
 
     async def _finish_retry(self, made: Made, origin: Origin) -> Made:
@@ -410,7 +410,7 @@ class NewRepositories:
             ) from error
 
     @contextlib.contextmanager
-    def telling_the_end(self, source: str, path: str) -> Iterator[dict[str, object]]:
+    def recording_outcome(self, source: str, path: str) -> Iterator[dict[str, object]]:
         """Records the outcome of the block's creation in the metrics and the request's record.
 
         Yields a dictionary for further details of the record.

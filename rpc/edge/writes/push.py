@@ -51,7 +51,7 @@ from quorepo.rpc.edge.request.origin import Clock, Origin, Origins
 from quorepo.rpc.edge.request.phases import Phase, spent_s
 from quorepo.rpc.edge.request.record import Change, RefChange, current_change
 from quorepo.rpc.edge.request.reply import Liveness, Reply
-from quorepo.rpc.edge.request.request_context import current_request, error_to_tell
+from quorepo.rpc.edge.request.request_context import current_request, error_to_report
 from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.rpc.edge.request.slots import PushSlots
 from quorepo.rpc.edge.request.tasks import Tasks
@@ -345,7 +345,7 @@ class _Push:
             try:
                 target = await self._parse(target)
             except (InvalidArgument, LimitExceeded, asyncio.CancelledError) as caught:
-                refusal = error_to_tell(caught)
+                refusal = error_to_report(caught)
                 self._pushes.metrics.errors.labels(refusal.reason).inc()
                 await self._finish(push_error(str(refusal), self._capabilities))
                 result = "rejected"
@@ -354,7 +354,7 @@ class _Push:
             self._record.asked(self._changes)
             await self._handle(target, denied or problem)
             self._explain()
-            self._tell_record()
+            self._record_changes()
             result = self._outcome.result_label(self._error)
             await self._finish(self._outcome.report(self._asked, self._capabilities))
         except QuorepoError as error:
@@ -394,7 +394,7 @@ class _Push:
             # Told later, because "nothing was changed" is false for a repeat of an applied push.
             self._no_slot = error
         except (QuorepoError, asyncio.CancelledError) as caught:
-            return error_to_tell(caught)
+            return error_to_report(caught)
         return None
 
     async def _find(self) -> tuple[RepositoryView | None, QuorepoError | None]:
@@ -414,7 +414,7 @@ class _Push:
             with Phase("confirm"):  # timings and traces show it for every push
                 view = await self._pushes.reads.find(self._path, consistency=consistency)
         except (Unavailable, asyncio.CancelledError) as caught:
-            problem = error_to_tell(caught)
+            problem = error_to_report(caught)
             view = await self._pushes.reads.find(self._path, consistency="local")
         if view is None and problem is None:
             self._pushes.check_creates(self._path)
@@ -524,7 +524,7 @@ class _Push:
             else:
                 self._refuse_pack(f"{error}{self._way_out(error)}")
         except (QuorepoError, asyncio.CancelledError) as caught:
-            self._error = error_to_tell(caught)
+            self._error = error_to_report(caught)
             self._pushes.metrics.errors.labels(self._error.reason).inc()
             self._outcome.settle(Ng(str(self._error)))
         except ConnectionError:
@@ -682,7 +682,7 @@ class _Push:
             if self._may_be_repeated and self._landings.revision:
                 await self._pushes.retries.leave_receipt(self._origin, self._path)
         finally:
-            self._tell_record()
+            self._record_changes()
 
     async def _set_refs(
         self,
@@ -705,7 +705,7 @@ class _Push:
             if series.is_begun and verified.target.view is None:
                 await self._become_admin(Resource(self._path, series.reservation.repository_id))
         finally:
-            self._tell_record()  # of all parts, whether or not the client waits for it
+            self._record_changes()  # of all parts, whether or not the client waits for it
 
     async def _check_retry(self, target: Target) -> None:
         """Refuses another caller's request id, and completes the creator's grant on a retry."""
@@ -799,7 +799,7 @@ class _Push:
             self._reply.close_after()
         await self._reply.write(answer)
 
-    def _tell_record(self) -> None:
+    def _record_changes(self) -> None:
         """Records the requested changes and their outcome."""
         statuses = self._outcome.statuses
         refused = {i: status.reason for i, status in statuses.items() if isinstance(status, Ng)}

@@ -93,17 +93,17 @@ class _Meter:
 
     def enumerating(self, count: int) -> None:
         if self._due():
-            self._tell(f"Enumerating objects: {count}\r")
+            self._report_progress(f"Enumerating objects: {count}\r")
 
     def enumerated(self, count: int) -> None:
-        self._tell(f"Enumerating objects: {count}, done.\n")
+        self._report_progress(f"Enumerating objects: {count}, done.\n")
 
     def writing(self, done: int, total: int) -> None:
         if total and self._due():
-            self._tell(f"Writing objects: {done * 100 // total}% ({done}/{total})\r")
+            self._report_progress(f"Writing objects: {done * 100 // total}% ({done}/{total})\r")
 
     def total(self, result: PackResult) -> None:
-        self._tell(f"Total {result.objects}, reused {result.reused}\n")
+        self._report_progress(f"Total {result.objects}, reused {result.reused}\n")
 
     def _due(self) -> bool:
         now = self._clock()
@@ -112,6 +112,6 @@ class _Meter:
         self._next_s = now + _PROGRESS_INTERVAL_S
         return True
 
-    def _tell(self, line: str) -> None:
+    def _report_progress(self, line: str) -> None:
         if self._progress is not None and self._clock() >= self._quiet_until_s:
             self._progress(line)

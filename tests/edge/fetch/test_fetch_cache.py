@@ -19,7 +19,7 @@ from quorepo.rpc.edge.fetch.fetch_cache import Answer, FetchCache, FetchFiles
 from quorepo.rpc.edge.fetch.fetch_keys import answer_key, negotiation_key
 from quorepo.rpc.edge.fetch.pack_stream import send_pack, small_reply
 from quorepo.rpc.edge.fetch.small_replies import SmallReplies
-from quorepo.rpc.edge.shared_calls import SharedCalls, Tell
+from quorepo.rpc.edge.shared_calls import Notify, SharedCalls
 from quorepo.storage.errors import DamagedPack, StorageFull, Unavailable
 from quorepo.storage.git.builder.fetch_jobs import BuiltPack
 from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
@@ -45,10 +45,10 @@ def test_a_call_is_made_once_for_all_who_wait_for_it() -> None:
     made: list[int] = []
     heard: list[str] = []
 
-    async def call(tell: Tell) -> int:
+    async def call(notify: Notify) -> int:
         made.append(1)
         await go.wait()
-        tell("halfway")
+        notify("halfway")
         return 7
 
     async def scenario() -> None:
@@ -70,14 +70,14 @@ def test_a_call_that_nobody_waits_for_is_cancelled_and_made_anew_later() -> None
     calls: SharedCalls[int] = SharedCalls()
     ended: list[int] = []
 
-    async def endless(_tell: Tell) -> int:
+    async def endless(_notify: Notify) -> int:
         try:
             await asyncio.Event().wait()
         finally:
             ended.append(1)
         return 0
 
-    async def quick(_tell: Tell) -> int:
+    async def quick(_notify: Notify) -> int:
         return 8
 
     async def scenario() -> None:
@@ -97,7 +97,7 @@ def test_a_call_that_nobody_waits_for_is_cancelled_and_made_anew_later() -> None
 def test_a_failure_is_told_to_all_and_not_kept() -> None:
     calls: SharedCalls[int] = SharedCalls()
 
-    async def broken(_tell: Tell) -> int:
+    async def broken(_notify: Notify) -> int:
         await asyncio.sleep(0)
         raise Unavailable("the worker process died")
 
@@ -124,8 +124,8 @@ def test_an_edge_that_starts_before_its_core_keeps_the_data_directory_private(
     assert (tmp_path / "data").stat().st_mode & 0o777 == 0o700
 
 
-def builder(size: int, built: list[int]) -> Callable[[Path, Tell], Any]:
-    async def build(out: Path, _tell: Tell) -> BuiltPack:
+def builder(size: int, built: list[int]) -> Callable[[Path, Notify], Any]:
+    async def build(out: Path, _notify: Notify) -> BuiltPack:
         built.append(size)
         out.write_bytes(bytes(size))
         return result_of(out, size)
@@ -195,11 +195,11 @@ def test_a_full_disk_is_emptied_of_kept_answers_first(tmp_path: Path) -> None:
     cache = FetchCache(files_in(tmp_path), 1000)
     attempts: list[int] = []
 
-    async def full(out: Path, tell: Tell) -> BuiltPack:
+    async def full(out: Path, notify: Notify) -> BuiltPack:
         attempts.append(cache.bytes_held)
         if cache.bytes_held:
             raise StorageFull("no room for the answer")
-        return await builder(50, [])(out, tell)
+        return await builder(50, [])(out, notify)
 
     async def scenario() -> None:
         await cache.build(b"a", SHA1, builder(100, []), silence)
@@ -213,7 +213,7 @@ def test_a_full_disk_is_emptied_of_kept_answers_first(tmp_path: Path) -> None:
 def test_a_failed_build_leaves_no_file(tmp_path: Path) -> None:
     cache = FetchCache(files_in(tmp_path), 1000)
 
-    async def broken(out: Path, _tell: Tell) -> BuiltPack:
+    async def broken(out: Path, _notify: Notify) -> BuiltPack:
         out.write_bytes(b"half")
         raise Unavailable("the worker process died")
 

@@ -13,7 +13,7 @@ from support.raw_http import FETCH_TYPE, packet, request
 
 from quorepo.rpc.edge.fetch.fetch import _Fetch
 from quorepo.rpc.edge.fetch.small_replies import SmallReplies, SmallReply
-from quorepo.rpc.edge.shared_calls import Tell
+from quorepo.rpc.edge.shared_calls import Notify
 from quorepo.storage.errors import DamagedPack
 from quorepo.storage.git.builder.small_fetch import small_pack
 from quorepo.storage.git.protocol.fetch_request import FetchRequest
@@ -82,11 +82,11 @@ def test_an_answer_whose_beginning_was_sent_before_is_not_kept(
         begun = asyncio.Event()
         run_job, take_preamble = server.edge.workers.run, _Fetch._take_preamble
 
-        async def telling(job: Job[Any], repository: Any, timeout_s: float, tell: Tell) -> Any:
+        async def telling(job: Job[Any], repository: Any, timeout_s: float, notify: Notify) -> Any:
             if job.name == "build_pack":
-                tell("Counting objects\n")
+                notify("Counting objects\n")
                 await begun.wait()
-            return await run_job(job, repository, timeout_s, tell)
+            return await run_job(job, repository, timeout_s, notify)
 
         def taken(fetch: _Fetch) -> bytes:
             begun.set()

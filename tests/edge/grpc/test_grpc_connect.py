@@ -229,7 +229,7 @@ def test_a_stranger_is_refused_before_its_body_is_read(api: Api) -> None:
     told: list[Any] = []
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(
-            api.under_test.edge.refused_logins, "tell", lambda *a, **_: told.append(a[:2])
+            api.under_test.edge.refused_logins, "report", lambda *a, **_: told.append(a[:2])
         )
         for credential in ("Bearer no", AUTHORIZATION, ""):
             headers = {"Authorization": credential, "Content-Length": str(MIB)}

@@ -189,7 +189,7 @@ def test_git_is_told_of_a_cancel_while_it_waits_for_the_leader(
     confirm = reads.states.confirmations.ask
 
     async def no_leader_for_a_post(*arguments, **named):
-        if (ctx := request_context.current_request()) and ctx.may_tell_cancel:
+        if (ctx := request_context.current_request()) and ctx.may_report_cancel:
             reached.set()
             await asyncio.Event().wait()
         return await confirm(*arguments, **named)

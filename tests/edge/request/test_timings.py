@@ -226,7 +226,7 @@ def read(action):
 )
 def test_a_download_that_is_merely_long_has_no_line(caplog, action, seconds, is_slow):
     caplog.set_level(logging.INFO)
-    Timings(60, None).tell(read(action), spent(**seconds), None)
+    Timings(60, None).report(read(action), spent(**seconds), None)
     assert caplog.messages == ["slow request"] * is_slow
 
 
@@ -234,9 +234,9 @@ def test_slow_reads_do_not_flood_the_log(caplog):
     caplog.set_level(logging.INFO)
     timings = Timings(1, None)
     for _ in range(100):
-        timings.tell(read("fetch"), spent(queue=5), None)
+        timings.report(read("fetch"), spent(queue=5), None)
     timings._minute_ends = 0
-    timings.tell(read("fetch"), spent(queue=5), None)
+    timings.report(read("fetch"), spent(queue=5), None)
     assert len(caplog.records) == 61
     assert caplog.records[-1].fields["left_out"] == 40
     assert str(caplog.records[-1].fields["phases"]).startswith("queue:5.0000 other:0.")

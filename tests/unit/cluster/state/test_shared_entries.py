@@ -126,7 +126,7 @@ def test_old_answers_are_forgotten_faster_than_shared_entries_add_new_ones(machi
 def test_the_log_of_a_node_names_each_member_with_its_own_refusal(machine, caplog):
     entry = machine.log.shared(push("a", 1), push("b", 2, must_create=True), requests=[1, 2])
     with caplog.at_level("DEBUG", apply.log.name):
-        apply._tell([entry], [machine.apply_entry(entry).result])
+        apply._log_results([entry], [machine.apply_entry(entry).result])
     told = [(line.fields["request"], bool(line.fields["refused"])) for line in caplog.records]
     assert told == [(request_text(request_id(1)), False), (request_text(request_id(2)), True)]
 

@@ -194,9 +194,9 @@ async def test_a_flood_of_refused_logins_has_few_lines(caplog: pytest.LogCapture
     caplog.set_level(logging.INFO, "quorepo.rpc.edge.access.refused_logins")
     logins = RefusedLogins(window_s=0.01)
     for number in range(100):
-        logins.tell("http", "10.0.0.1")
-        logins.tell("ssh", f"2001:db8::{number:x}")  # one customer's
-    logins.tell("http", "10.0.0.2")
+        logins.report("http", "10.0.0.1")
+        logins.report("ssh", f"2001:db8::{number:x}")  # one customer's
+    logins.report("http", "10.0.0.2")
     told = [record.__dict__["fields"]["client"] for record in caplog.records]
     assert len(told) == 2 * LINES_MAX + 1
     while len(caplog.records) < len(told) + 2:
@@ -212,5 +212,5 @@ async def test_a_flood_from_everywhere_has_few_lines(caplog: pytest.LogCaptureFi
     caplog.set_level(logging.INFO, "quorepo.rpc.edge.access.refused_logins")
     logins = RefusedLogins(window_s=60)
     for number in range(5 * ADDRESSES_MAX):
-        logins.tell("http", f"10.0.{number // 256}.{number % 256}")
+        logins.report("http", f"10.0.{number // 256}.{number % 256}")
     assert len(caplog.records) == ADDRESSES_MAX + LINES_MAX
