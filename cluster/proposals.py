@@ -250,8 +250,8 @@ class ProposalDriver:
         began = time.monotonic()
         attempt = asyncio.wrap_future(self._host.propose(group, payload, ends - began))
         while not (await asyncio.wait([attempt], timeout=_POLL_INTERVAL_S))[0]:
-            goes_on = self._is_catching_up(group)
-            if time.monotonic() > (ends if goes_on else began + _ATTEMPT_TIMEOUT_S):
+            is_progressing = self._is_catching_up(group)
+            if time.monotonic() > (ends if is_progressing else began + _ATTEMPT_TIMEOUT_S):
                 return Proposal(Outcome.UNKNOWN, reason="timeout")
             extend_call()
         return attempt.result()

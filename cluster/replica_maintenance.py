@@ -14,7 +14,7 @@ from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.disk.compaction import ArchivePin, Compactor
 from quorepo.cluster.disk.disk_probe import DiskProbe
 from quorepo.cluster.disk.disk_watch import DiskWatch
-from quorepo.cluster.disk.divergence import Doubts, fingerprints
+from quorepo.cluster.disk.divergence import ComparisonRequests, fingerprints
 from quorepo.cluster.disk.opening import NodeDisk
 from quorepo.cluster.disk.stored_sizes import StoredSizes
 from quorepo.cluster.packs.file_threads import FileThreads
@@ -76,7 +76,7 @@ class ReplicaMaintenance:
         self.sweeper: Sweeper | None = None
         self.archive_pin: ArchivePin | None = None  # set both before `work`
         self.archive_bytes_max = math.inf
-        self.compare_now = Doubts()  # a pass was asked for: the states are compared too
+        self.compare_now = ComparisonRequests()  # a pass was asked for: the states are compared too
         self._comparing: asyncio.TimerHandle | None = None
         self._loop = asyncio.get_running_loop()
         apply.on_difference = self._note_difference

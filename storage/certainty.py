@@ -19,11 +19,11 @@ class Certainty(Generic[_Cause]):
     """
 
     def __init__(self) -> None:
-        self._doubt: _Cause | None = None
+        self._unknown_cause: _Cause | None = None
 
     def note_unknown(self, cause: _Cause) -> None:
         """Records an attempt that may have been applied, or may be applied later."""
-        self._doubt = cause
+        self._unknown_cause = cause
 
     def is_certain(self, *, knows_request: bool = False) -> bool:
         """Whether a failure may be reported as the outcome of the whole request.
@@ -32,10 +32,10 @@ class Certainty(Generic[_Cause]):
             knows_request: the failure was found after the request id was looked up, so it also
                 speaks for the earlier attempts.
         """
-        return self._doubt is None or knows_request
+        return self._unknown_cause is None or knows_request
 
     @property
-    def doubt(self) -> _Cause:
+    def unknown_cause(self) -> _Cause:
         """The error of the last attempt with an unknown outcome. Needs `is_certain` to be false."""
-        assert self._doubt is not None, "no attempt had an unknown outcome"
-        return self._doubt
+        assert self._unknown_cause is not None, "no attempt had an unknown outcome"
+        return self._unknown_cause

@@ -92,8 +92,8 @@ def run_process(name: str, main: Callable[[], int | None]) -> int:
     except OSError as error:
         if FatalError.exit_code_of(error) == FatalError.EXIT_IO_ERROR:
             report_io_error(error)
-            cure = _ALLOW_WRITES if error.errno == errno.EROFS else "check the disk"
-            print_error(f"{name}: {error}; {cure}")
+            fix = _ALLOW_WRITES if error.errno == errno.EROFS else "check the disk"
+            print_error(f"{name}: {error}; {fix}")
             return FatalError.EXIT_IO_ERROR
         if isinstance(error, PermissionError) and error.filename:
             print_error(f"{name}: {error}; give the node's user access to it")

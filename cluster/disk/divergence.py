@@ -135,7 +135,7 @@ def diverged(
     return found
 
 
-class Doubts(asyncio.Event):
+class ComparisonRequests(asyncio.Event):
     """An event that requests an immediate comparison of this node's state with its peers' states.
 
     The comparison covers the repositories passed to `name` since the last comparison. By default it
@@ -162,7 +162,7 @@ class Doubts(asyncio.Event):
 
 async def watch_divergence(
     compare: Callable[[Collection[RepositoryKey]], Awaitable[Sequence[core_pb2.CorePackFault]]],
-    now: Doubts,
+    now: ComparisonRequests,
     schedule: Schedule,
     on_found: Callable[[str], None],
 ) -> None:

@@ -19,7 +19,7 @@ from quorepo.storage.logs import fields
 log = logging.getLogger(__name__)
 
 # Next steps, for the log and for `quorepo status`.
-MEND_THE_RECORD = (
+FIX_THE_RECORD = (
     "the log of this node says why; the node keeps retrying. The ConfigMap of "
     "cluster.kubernetes_record must exist, and the pod's service account needs get and update on it"
 )

@@ -235,7 +235,7 @@ class Formation:
         is_first = self.identity.node == min(founders)
         founding = Founding(str(uuid.uuid4()), frozenset(f.replica_id for f in founders.values()))
         if self._plan.record is None:
-            self._refuse_to_begin_anew(founders.values())
+            self._refuse_to_found_again(founders.values())
         elif allowed := await self._consult(self._plan.record, founding, founders, fill=is_first):
             founding = allowed
         else:
@@ -301,7 +301,7 @@ class Formation:
             self._last_logged = (message, details)
             log.log(level, message, extra=fields(**details))
 
-    def _refuse_to_begin_anew(self, answers: Iterable[peer_pb2.IdentifyResponse]) -> None:
+    def _refuse_to_found_again(self, answers: Iterable[peer_pb2.IdentifyResponse]) -> None:
         """Refuses to found a cluster when no node represents the former cluster: that is a loss,
         not a first start."""
         for answer in answers:

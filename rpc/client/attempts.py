@@ -34,7 +34,7 @@ _NEXT_NODE_DELAY_S = 0.02
 _DELAY_S_FIRST = 0.1
 _DELAY_S_MAX = 2.0
 # Answers to a repeat that also tell what became of the attempt before it.
-_SETTLES_A_DOUBT = (
+_SETTLES_OUTCOME = (
     AlreadyExists,
     AppliedBefore,
     HeadMismatch,
@@ -133,13 +133,13 @@ class Attempts:
 
     def check_settled(self, last: ApiError) -> None:
         """Raises OutcomeUnknown if the call's last error says nothing of an attempt in doubt."""
-        if self._leaves_a_doubt(last):
+        if self._leaves_outcome_unknown(last):
             raise self._unknown(last) from last
 
     def gave_up(self, last: ApiError) -> ApiError:
         """The error of a call whose time is over."""
         if not self._certainty.is_certain():
-            return self._unknown(self._certainty.doubt)
+            return self._unknown(self._certainty.unknown_cause)
         if self._of_load is not None:  # it says more than a timeout, or a node that is down
             return self._of_load
         if isinstance(last, Unavailable) or last.reason != "TRANSPORT":
@@ -159,7 +159,7 @@ class Attempts:
         OutcomeUnknown if an earlier attempt may have been applied."""
         if self._certainty.is_certain():
             return failure
-        unknown = self._unknown(self._certainty.doubt)
+        unknown = self._unknown(self._certainty.unknown_cause)
         unknown.__cause__ = failure
         return unknown
 
@@ -169,12 +169,12 @@ class Attempts:
         Args:
             refusal: this request's last refusal; None if the call ended as OutcomeUnknown.
         """
-        if refusal is not None and not self._leaves_a_doubt(refusal):
+        if refusal is not None and not self._leaves_outcome_unknown(refusal):
             return refusal
-        return self._unknown(refusal or self._certainty.doubt, request_id)
+        return self._unknown(refusal or self._certainty.unknown_cause, request_id)
 
-    def _leaves_a_doubt(self, refusal: ApiError) -> bool:
-        return not self._certainty.is_certain(knows_request=isinstance(refusal, _SETTLES_A_DOUBT))
+    def _leaves_outcome_unknown(self, refusal: ApiError) -> bool:
+        return not self._certainty.is_certain(knows_request=isinstance(refusal, _SETTLES_OUTCOME))
 
     def _unknown(self, cause: ApiError, request_id: str = "") -> OutcomeUnknown:
         return outcome_unknown(cause, request_id or self.request_id, repeatable=self._repeatable)

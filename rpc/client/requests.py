@@ -117,7 +117,7 @@ def id_of(header: Any) -> str:
     return str(uuid.UUID(bytes=given)) if len(given) == _UUID_BYTES else given.hex()
 
 
-def keep_doubts(request: Any, answer: Any, attempts: Attempts) -> None:
+def keep_unknown_outcomes(request: Any, answer: Any, attempts: Attempts) -> None:
     """Changes the refusal of a batch's item to OUTCOME_UNKNOWN if an earlier attempt may have
     applied the item."""
     for item in answer.items if hasattr(request, "requests") else ():

@@ -167,7 +167,7 @@ def blame(
     assert entry is not None
     work = _Work(history, bytes_max, last_line)
     if begun is not None:
-        work.go_on(begun)
+        work.resume(begun)
     elif first_line <= last_line:
         wanted = WantedLines(first_line - 1, range(first_line - 1, last_line))
         work.suspect(work.introduced(_Origin(commit, path, *entry)), [wanted])
@@ -225,7 +225,7 @@ class _Work:
         ]
         return BlameState(self.found(1), wanted)
 
-    def go_on(self, state: BlameState) -> None:
+    def resume(self, state: BlameState) -> None:
         """Resumes an interrupted blame."""
         for part in state.found:
             source = part.commit, part.original_path, part.is_boundary

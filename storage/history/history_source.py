@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 from quorepo.storage.errors import InvalidArgument, NotFound
 from quorepo.storage.git.objects.tree_entries import named_entry, named_entry_pattern
 from quorepo.storage.git.objects.tree_modes import KIND_OF
-from quorepo.storage.git.tables.commit_graph import Commit, is_at_hand, parse_commit
+from quorepo.storage.git.tables.commit_graph import Commit, has_commit_graphs, parse_commit
 from quorepo.storage.git.tables.commit_reader import CommitCache, CommitReader
 from quorepo.storage.history.ancestors import Ancestors
 from quorepo.storage.packs.pack_set import PackSet
@@ -95,7 +95,7 @@ class History:
 
     def need_graph(self) -> None:
         """Raises TooMuchWork when the commit graph would have to be made first."""
-        if self._left is not None and not is_at_hand(self.objects):
+        if self._left is not None and not has_commit_graphs(self.objects):
             raise TooMuchWork
 
     def spend(self, steps: int = 1) -> None:

@@ -28,12 +28,12 @@ _READ_BYTES = 1024 * 1024
 
 
 def write_needed(
-    file: BinaryIO, objects: NewObjects, tip: bytes, had: PackSet, disk: DiskReserve,
+    file: BinaryIO, objects: NewObjects, tip: bytes, usable: PackSet, disk: DiskReserve,
     limits: StorageLimits,
 ) -> int:  # fmt: skip
     """Writes one pack of the new objects and the source's. Returns how many objects it has.
 
-    `objects` reads both repositories. `had` are the objects that the target may use.
+    `objects` reads both repositories. `usable` are the objects that the target may use.
     Raises LimitExceeded, StorageFull.
     """
 
@@ -42,7 +42,7 @@ def write_needed(
             raise exceeded(limits, "push_bytes_max", f"the objects to copy have over {size} bytes")
         disk.check_new()
 
-    selection, new = _needed(objects, tip, had, limits), io.BytesIO()
+    selection, new = _needed(objects, tip, usable, limits), io.BytesIO()
     count = len(selection) + objects.write_pack(new)
     try:
         write_pack(file, selection, PackForm(), check_size)
@@ -56,10 +56,10 @@ def write_needed(
     return count
 
 
-def _needed(objects: NewObjects, tip: bytes, had: PackSet, limits: StorageLimits) -> Selection:
-    """Selects the stored objects that `tip` reaches and the target (`had`) lacks. The walk stops at
-    the target's objects, because the target has all that they reach."""
-    stored, width = objects.packs, had.object_format.hash_bytes
+def _needed(objects: NewObjects, tip: bytes, usable: PackSet, limits: StorageLimits) -> Selection:
+    """Selects the stored objects that `tip` reaches and the target (`usable`) lacks. The walk stops
+    at the target's objects, because the target has all that they reach."""
+    stored, width = objects.packs, usable.object_format.hash_bytes
     entries = tree_entry_pattern(width).findall
     needed: list[bytes] = []
     seen: set[bytes] = set()
@@ -70,7 +70,7 @@ def _needed(objects: NewObjects, tip: bytes, had: PackSet, limits: StorageLimits
         if oid in seen:
             continue
         seen.add(oid)
-        if oid in had:
+        if oid in usable:
             continue
         if oid in stored:
             needed.append(oid)

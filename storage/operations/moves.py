@@ -285,11 +285,11 @@ class _Search:
             if sum(other[0] > score for other in around[ends[1]]) < _CANDIDATES_PER_FILE:
                 self.moves[old.path] = Move((new,), is_certain=True)
                 gone.update(ends)
-        doubtful: dict[bytes, list[Side]] = defaultdict(list)
+        ambiguous: dict[bytes, list[Side]] = defaultdict(list)
         for pair in pairs:
             if is_open(pair):
-                doubtful[pair[1].path].append(pair[2])
-        self.moves.update((path, Move(tuple(n), is_certain=False)) for path, n in doubtful.items())
+                ambiguous[pair[1].path].append(pair[2])
+        self.moves.update((path, Move(tuple(n), is_certain=False)) for path, n in ambiguous.items())
 
     def _is_rival(self, pair: _Pair, best: _Pair) -> bool:
         """Returns whether git's rename detection might prefer `pair` to `best`."""

@@ -186,8 +186,8 @@ class Operate(Job[Made | Conflicts]):
                 if context.repository.source is None:
                     count = objects.write_pack(file)
                 else:
-                    had, disk = self._usable(own), DiskReserve(self.upload, self.reserve_bytes)
-                    count = write_needed(file, objects, made.oid, had, disk, own.limits)
+                    usable, disk = self._usable(own), DiskReserve(self.upload, self.reserve_bytes)
+                    count = write_needed(file, objects, made.oid, usable, disk, own.limits)
             if count:
                 ingest = Ingest(self.upload, [(self.ref, made.oid)], self.fsck, fork=self.fork)
                 made.pack = ingest.run(own).pack

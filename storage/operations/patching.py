@@ -144,9 +144,9 @@ class _Patcher:
     def _settle_prefixes(self, files: list[FilePatch]) -> None:
         """Decides whether `src/file` means `file`, which git assumes even if both exist."""
         prefixes = {file.prefix for file in files if not file.prefix_may_be_folder}
-        doubtful = [file for file in files if file.prefix_may_be_folder]
+        ambiguous = [file for file in files if file.prefix_may_be_folder]
         # The tree tells nothing about a new file, so that follows the other files.
-        for file in sorted(doubtful, key=lambda file: file.may_be_new):
+        for file in sorted(ambiguous, key=lambda file: file.may_be_new):
             whole = file.prefix + file.path
             is_whole, is_short = bool(self._entry(whole)), bool(self._entry(file.path))
             if file.may_be_new or (is_whole and is_short):

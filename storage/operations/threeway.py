@@ -81,7 +81,7 @@ class ThreeWay:
         self.warnings += [
             f"{named(olds)} may have moved to {named(news)}; a resolution can give content for "
             "the new path"
-            for olds, news in merge.doubtful_moves()
+            for olds, news in merge.ambiguous_moves()
         ]
         conflicts = [merge.conflicts[path] for path in sorted(merge.conflicts)]
         return (conflicts if texts is None else merge.with_texts(conflicts, texts)) or tree
@@ -150,7 +150,7 @@ class _Merge:
             self._refuse(path, Kind.FILE_FOLDER, None)
         return self._written()[0] if in_the_way and self._is_base else tree
 
-    def doubtful_moves(self) -> list[tuple[list[bytes], list[bytes]]]:
+    def ambiguous_moves(self) -> list[tuple[list[bytes], list[bytes]]]:
         """The old paths that conflict, in groups with their possible new paths, after `run`."""
         found: dict[int, tuple[list[bytes], list[bytes]]] = {}
         for path, move in self._moves:
@@ -163,7 +163,7 @@ class _Merge:
 
     def completed(self, resolved: Resolved) -> bytes:
         """The tree with the resolutions in place of the conflicts, after `run`."""
-        new_paths = {path for _, news in self.doubtful_moves() for path in news}
+        new_paths = {path for _, news in self.ambiguous_moves() for path in news}
         resolved.check_paths(self.conflicts, new_paths)
         for resolution in resolved.resolutions:
             self._results[resolution.path] = self._chosen(resolution, resolved.allow_markers)

@@ -288,7 +288,7 @@ def _signatures(existing: PackSet) -> Iterator[tuple[str, Target]]:
         with contextlib.suppress(ValueError):  # the way in which it refuses
             found = signature_formats.read_certificate(_armored(b"PGP PUBLIC KEY BLOCK", data))
         if found is not None:
-            signature_formats.standing_of(found.content)
+            signature_formats.validity_of(found.content)
             signature_formats.merged(found.content, found.content)
             check(signed, found.content)
 

@@ -161,7 +161,7 @@ class Cluster:
             node.busy_until = min(node.busy_until, self.events.now)
             if not node.wiped:
                 self.restart(node)
-                node.go_on()
+                node.resume()
                 node.wake()
         if self.tier:
             self.tier.heal()

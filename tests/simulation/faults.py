@@ -128,7 +128,7 @@ class Faults:
         if node is None:
             return False
         node.apply_stalled = True
-        self._after(0.2, 2.0, functools.partial(node.go_on))
+        self._after(0.2, 2.0, functools.partial(node.resume))
         return True
 
     def step_clock(self) -> bool:

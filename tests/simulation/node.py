@@ -297,7 +297,7 @@ class Node(Ledger):
     def backlog(self, group: int) -> int:
         return len(self._queues[group])
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         self.apply_stalled = False
         if self.host is not None:
             for group in self.world.groups:

@@ -64,16 +64,16 @@ def exists(api: Api, path: str) -> bool:
 
 def hanging(source: Backend) -> tuple[threading.Event, threading.Event]:
     """The source says nothing more once it is asked for objects: (asked, let it go on)."""
-    asked, go_on = threading.Event(), threading.Event()
+    asked, proceed = threading.Event(), threading.Event()
 
     def wait(handler: BaseHTTPRequestHandler) -> bool:
         if handler.command == "POST":
             asked.set()
-            go_on.wait(120)
+            proceed.wait(120)
         return False
 
     source.instead = wait
-    return asked, go_on
+    return asked, proceed
 
 
 def answer(handler: BaseHTTPRequestHandler, status: int, body: bytes = b"", **headers: str) -> None:

@@ -69,7 +69,7 @@ class Rebuilt:
     # The archive cannot know what was acknowledged after this time. None: it went past the moment.
     known_until_ms: int | None = None
     passed_over: list[str] = dataclasses.field(default_factory=list)  # damage that cost nothing
-    doubt: str = ""  # why changes from before the moment may be dated after it
+    time_warning: str = ""  # why changes from before the moment may be dated after it
 
     @property
     def position(self) -> Position:
@@ -267,7 +267,7 @@ def _apply_log(rebuilt: Rebuilt, moment: Moment, hint: int) -> bool:
             if len(due) < len(entries):
                 left_out = entries[len(due)]
                 if corrected_ms(moment.rewinds, left_out.index, left_out.time_ms) > _latest_ms():
-                    rebuilt.doubt = (
+                    rebuilt.time_warning = (
                         f"changes after {time_text(rebuilt.position.log_time_ms)} are left out, "
                         f"because group {log.group} dates them in the future; a restore without "
                         "--at has them"

@@ -31,7 +31,7 @@ _FOUND = "lost-and-found/"
 _IMPORTING = re.compile(r"\.importing/[0-9a-f-]{32,36}-[0-9a-f]{8}(-left)*")
 
 
-class Mended(NamedTuple):
+class Repaired(NamedTuple):
     """A half-finished repository operation that a restore completed or undid."""
 
     path: str
@@ -45,19 +45,19 @@ class _Import(NamedTuple):
     is_fork: bool
 
 
-def mend_cut_operations(draft: Draft, later: Connection | None = None) -> list[Mended]:
+def repair_cut_operations(draft: Draft, later: Connection | None = None) -> list[Repaired]:
     """Repairs the operations that are half done at the restored moment. `later` is a newer state of
     the directory, which may know the path of a new repository."""
-    return list(_Mender(draft, later).run())
+    return list(_Repairer(draft, later).run())
 
 
-class _Mender:
+class _Repairer:
     def __init__(self, draft: Draft, later: Connection | None) -> None:
         self._draft = draft
         self._directory = draft.directory
         self._later = later
 
-    def run(self) -> Iterator[Mended]:
+    def run(self) -> Iterator[Repaired]:
         yield from self._free_paths()
         for group, state in self._draft.storage.items():
             # Watchers would hold a rename back for entries that the new timeline lacks.
@@ -69,8 +69,8 @@ class _Mender:
             query = "SELECT repository_id FROM repositories WHERE deleted_ms IS NULL"
             for (key,) in state.execute(query).fetchall():
                 path = min(paths_of(self._directory, key), default="")
-                if mended := self._mend(group, key, path, imports.get(key)):
-                    yield mended
+                if repaired := self._repair(group, key, path, imports.get(key)):
+                    yield repaired
             for key, kind in late_arrivals(state, self._draft.directory_end_ms).items():
                 if key not in imports or kind == "undelete":
                     yield from self._complete_restrictions(state, key, kind)
@@ -79,7 +79,7 @@ class _Mender:
                 if (repository := load(state, key)) and repository.counter < tombstone:
                     self._directory.execute("DELETE FROM buried WHERE repository_id = ?", (key,))
 
-    def _free_paths(self) -> Iterator[Mended]:
+    def _free_paths(self) -> Iterator[Repaired]:
         query = "SELECT path, repository_id, group_id FROM paths"
         for path, key, group in self._directory.execute(query).fetchall():
             repository = load(self._draft.states[group], key)
@@ -88,16 +88,16 @@ class _Mender:
             if repository is None:  # or a repeat of the request would create it without a path
                 self._draft.apply(group, log_pb2.BuryRepository(repository_id=key))
             self._draft.apply(DIRECTORY_GROUP, log_pb2.ReleasePath(path=path, repository_id=key))
-            yield Mended(path, key, "stays deleted" if repository else "creation undone")
+            yield Repaired(path, key, "stays deleted" if repository else "creation undone")
 
-    def _mend(self, group: int, key: str, path: str, imported: _Import | None) -> Mended | None:
+    def _repair(self, group: int, key: str, path: str, imported: _Import | None) -> Repaired | None:
         is_hidden = bool(_IMPORTING.fullmatch(path))
         if (not imported.is_filled) if imported else is_hidden:
             self._draft.apply(group, log_pb2.DeleteRepository(repository_id=key))
             if path:
                 release = log_pb2.ReleasePath(path=path, repository_id=key)
                 self._draft.apply(DIRECTORY_GROUP, release)
-            return Mended(imported.path if imported else path, key, "import undone")
+            return Repaired(imported.path if imported else path, key, "import undone")
         if path and not is_hidden:
             return None
         later = paths_of(self._later, key) if self._later else []
@@ -110,9 +110,9 @@ class _Mender:
         former = [self._former_paths[key]] if key in self._former_paths else []
         if self._is_undeleted_since(group, key):
             before = place_in(self._directory, key, former[0] if former else "/")
-            mended = self._name(group, key, later + former, "undeletion completed")
-            self._restrict(key, before, mended.path)
-            return mended
+            repaired = self._name(group, key, later + former, "undeletion completed")
+            self._restrict(key, before, repaired.path)
+            return repaired
         if former:
             self._directory.execute(
                 "INSERT OR IGNORE INTO grants SELECT * FROM ended_grants WHERE scope = ?", (key,)
@@ -131,13 +131,13 @@ class _Mender:
                 kept[gain.subject] = gain.old
         self._grant(key, kept)
 
-    def _complete_restrictions(self, state: Connection, key: str, kind: str) -> Iterator[Mended]:
+    def _complete_restrictions(self, state: Connection, key: str, kind: str) -> Iterator[Repaired]:
         for path in paths_of(self._directory, key):
             missing = missing_restrictions(self._draft, state, key, path, kind)
             if roles := {gain.subject: gain.old for gain in missing}:
                 self._grant(key, roles)
                 listed = ", ".join(f"{role} for {subject}" for subject, role in roles.items())
-                yield Mended(path, key, f"restrictions completed ({listed})")
+                yield Repaired(path, key, f"restrictions completed ({listed})")
 
     def _grant(self, key: str, roles: dict[str, str]) -> None:
         for subject, role in roles.items():
@@ -165,7 +165,7 @@ class _Mender:
             paths[answer.repository_id] = answer.path
         return paths
 
-    def _name(self, group: int, key: str, wanted: list[str], what: str, old: str = "") -> Mended:
+    def _name(self, group: int, key: str, wanted: list[str], what: str, old: str = "") -> Repaired:
         spare = (f"{_FOUND}{key}{'-' * count}" for count in itertools.count())
         path = next(filter(self._is_free, itertools.chain(wanted, spare)))
         self._draft.apply(
@@ -175,14 +175,14 @@ class _Mender:
             else log_pb2.ReservePath(path=path, repository_id=key, group=group),
         )
         if path in wanted:
-            return Mended(path, key, what)
+            return Repaired(path, key, what)
         # The grants above its real path may have hidden it from these subjects.
         query = "SELECT subject FROM grants WHERE scope = ? OR scope = '/' AND role != 'admin'"
         for (subject,) in self._directory.execute(query, (_FOUND,)).fetchall():
             denial = access_pb2.SetGrant(subject=subject, scope=key, role="none")
             self._draft.apply(DIRECTORY_GROUP, access_pb2.ChangeAccess(set_grant=denial))
         why = f"{wanted[0]} is taken" if wanted else "its path is unknown"
-        return Mended(path, key, f"{what}, but {why}")
+        return Repaired(path, key, f"{what}, but {why}")
 
     def _rename(self, group: int, key: str, old: str, new: str) -> log_pb2.RenamePath:
         state = self._draft.states[group]

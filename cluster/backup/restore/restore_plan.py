@@ -29,7 +29,7 @@ from quorepo.cluster.backup.archive.replay import (
 from quorepo.cluster.backup.archive.timelines import groups_of, owner_of, timeline_numbers
 from quorepo.cluster.backup.archive.unpacking import plan_packs
 from quorepo.cluster.backup.archive.vault import Archive
-from quorepo.cluster.backup.restore.cut_operations import Mended, mend_cut_operations
+from quorepo.cluster.backup.restore.cut_operations import Repaired, repair_cut_operations
 from quorepo.cluster.backup.restore.draft import Draft
 from quorepo.cluster.backup.restore.revocations import Narrowing, carry_revocations
 from quorepo.cluster.backup.restore.unread_changes import unread_changes
@@ -77,7 +77,7 @@ class Plan:
         }
         self.missing += [one.missing for one in self.groups.values() if one.missing]
         self.notes += [text for one in self.groups.values() for text in one.passed_over]
-        self.notes += [one.doubt for one in self.groups.values() if one.doubt]
+        self.notes += [one.time_warning for one in self.groups.values() if one.time_warning]
         later = list(self._later_directories())
         newest = later[-1] if later else self.groups[DIRECTORY_GROUP]
         self.revocations_known_until_ms = newest.known_until_ms or newest.position.log_time_ms
@@ -88,7 +88,9 @@ class Plan:
             draft.apply(DIRECTORY_GROUP, log_pb2.RaiseLevel(level=cluster_level(one.state)))
         self.voters = draft.forget_members()
         self.purged = draft.purge(wanted.archive.purged())
-        self.mended: list[Mended] = mend_cut_operations(draft, later[0].state if later else None)
+        self.repaired: list[Repaired] = repair_cut_operations(
+            draft, later[0].state if later else None
+        )
         ends = [(one.state, self._later_storage(one.log.timeline)) for one in later]
         carried = carry_revocations(draft, ends, wanted.narrowing)
         self.revoked, self.restricted, self.lost_rules = carried

@@ -255,7 +255,7 @@ class _Run:
             "lost_rules": plan.lost_rules,
             "unread_revocations": plan.unread,
             "purged": plan.purged,
-            "mended": [one._asdict() for one in plan.mended],
+            "mended": [one._asdict() for one in plan.repaired],
             "notes": [*plan.notes, *self._tier_notes(plan)],
             "needed_bytes": self._unfetched_bytes(plan)
             + repositories * _BLOCKS_PER_REPOSITORY * _BLOCK_BYTES,
@@ -314,8 +314,8 @@ def absent_packs(plan: Plan, folder: Path) -> dict[bytes, str]:
     for group in plan.draft.storage:
         log = plan.groups[group].log
         listing = ArchiveListing(log)
-        doubtful = [source for source in plan.sources[group] if not listing.has(source)]
-        for source, fault in fetch_packs(log, doubtful, folder):
+        suspect = [source for source in plan.sources[group] if not listing.has(source)]
+        for source, fault in fetch_packs(log, suspect, folder):
             for path in fetched_paths(folder, source.pack.digest):
                 path.unlink(missing_ok=True)
             if fault:

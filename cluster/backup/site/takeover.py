@@ -23,7 +23,7 @@ from quorepo.cluster.backup.archive.needed_files import holdings
 from quorepo.cluster.backup.archive.succession import longest_lease_s, supersede
 from quorepo.cluster.backup.archive.timelines import owner_of
 from quorepo.cluster.backup.archive.vault import Archive
-from quorepo.cluster.backup.restore.cut_operations import mend_cut_operations
+from quorepo.cluster.backup.restore.cut_operations import repair_cut_operations
 from quorepo.cluster.backup.restore.draft import Draft
 from quorepo.cluster.backup.restore.installing import install_packs, install_state
 from quorepo.cluster.backup.restore.smallest_packs import merge_smallest_packs
@@ -80,7 +80,7 @@ class Takeover:
         self._scratch = self._data_dir / "recovery"
         self._me = voter(survivor.node, survivor.replica_id, settings.peer_address)
         begun = Recovering.read(self._data_dir)
-        self._is_repeat = begun is not None
+        self._is_retry = begun is not None
         self._record = begun or Recovering(str(uuid.uuid4()), survivor.cluster_id)
         self._record.survivor = survivor
         self._archive: Archive | None = None
@@ -142,7 +142,7 @@ class Takeover:
         try:
             supersede(self._archive, timeline, say, self._settings.lease_s)
         except (ArchiveUnavailable, ArchiveUnusable):
-            if not self._is_repeat:
+            if not self._is_retry:
                 Recovering.remove(self._data_dir)  # nothing is claimed, so the node may start
             raise
 
@@ -192,7 +192,7 @@ class Takeover:
         draft = Draft(states, actor, now_ms, max(vote.term for vote in votes))
         draft.begin_timeline(record.timeline, cause, record.former)
         purged = draft.purge(archive.purged()) if archive else []
-        mended = mend_cut_operations(draft)
+        repaired = repair_cut_operations(draft)
         # These would keep the only voter drained or a learner, and hold up the next `node add`.
         draft.directory.execute("DELETE FROM node_marks")
         draft.directory.execute(
@@ -213,7 +213,7 @@ class Takeover:
             ),
             "damaged": [],
             "purged": purged,
-            "mended": [one._asdict() for one in mended],
+            "mended": [one._asdict() for one in repaired],
         }
 
     def _alone(self, log: LongestLog, actor: str) -> log_pb2.Configuration:

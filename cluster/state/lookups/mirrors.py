@@ -126,7 +126,9 @@ def revised_after(storage: Connection, index: int) -> tuple[int, list[tuple[str,
     return applied, rows if is_whole else None
 
 
-def gone_for_good(connection: Connection, repository_ids: list[str], now_ms: int) -> list[str]:
+def permanently_deleted(
+    connection: Connection, repository_ids: list[str], now_ms: int
+) -> list[str]:
     """Returns those of the repositories that nobody can undelete at log time `now_ms`."""
     query = (
         "SELECT repository_id FROM json_each(?) CROSS JOIN repositories ON repository_id = value"

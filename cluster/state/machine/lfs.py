@@ -38,13 +38,13 @@ def add_files(context: Context, command: log_pb2.AddLfsFiles) -> Applied:
     if lfs_totals(connection, repository_id).bytes + sum(sizes.values()) > _REPOSITORY_BYTES_MAX:
         return _invalid(f"a repository's LFS files have at most {_REPOSITORY_BYTES_MAX} bytes")
     migrate(connection, LFS_FORMAT)
-    had = lfs_files_among(connection, repository_id, sizes)
+    existing = lfs_files_among(connection, repository_id, sizes)
     connection.executemany(
         "INSERT INTO lfs_files VALUES (?, ?, ?, ?)"
         " ON CONFLICT DO UPDATE SET arrived_ms = excluded.arrived_ms",
         [(repository_id, oid, size, context.time_ms) for oid, size in sizes.items()],
     )
-    new = [size for oid, size in sizes.items() if oid not in had]
+    new = [size for oid, size in sizes.items() if oid not in existing]
     _count(context, repository_id, len(new), sum(new))
     return Applied(log_pb2.Result(done=log_pb2.Done()), lfs_oids=tuple(sizes))
 

@@ -129,8 +129,8 @@ def set_end(context: Context, command: log_pb2.SetEnd) -> Applied:
         return repositories.not_found(key)
     if repository.deleted_ms is not None:
         return repositories.deleted(key)
-    had_end = bool(expiries_of(context.connection, [key]))
+    had_expiry = bool(expiries_of(context.connection, [key]))
     end_ms = expiries.write(context, key, command.end)
-    if end_ms or had_end:
+    if end_ms or had_expiry:
         repository = repositories.advance(context, repository, "settings", [b"end", b"%d" % end_ms])
     return Applied(repositories.repository_result(repository, end_ms))

@@ -204,9 +204,9 @@ def wait_for_end(settings: Settings, client: Client, change: Any) -> Any:
                 if change.kind == "remove" and _left(client, change.node):
                     break
                 if asked is None and time.monotonic() > heard_at + settings.timeout_s:
-                    raise _goes_on(change, f"no node answers at {settings.endpoint} any more")
+                    raise _still_running(change, f"no node answers at {settings.endpoint} any more")
     except KeyboardInterrupt:
-        raise _goes_on(change, "interrupted") from None
+        raise _still_running(change, "interrupted") from None
     return change
 
 
@@ -225,7 +225,7 @@ def _wait(settings: Settings, client: Client, change: Any) -> Any:
     return change
 
 
-def _goes_on(change: Any, why: str) -> Failure:
+def _still_running(change: Any, why: str) -> Failure:
     cancel = "" if change.kind == "remove" else "; to undo it: quorepo node cancel"
     return Failure(
         f"{why}; the change of {change.node} was recorded and continues without this command",
@@ -245,7 +245,7 @@ def _ask(client: Client, change: Any) -> Any:
     except (errors.Unavailable, errors.NotFound):
         return None
     except errors.ApiError as error:  # the caller's token has ended, for example
-        raise _goes_on(change, split_message(error)[0]) from error
+        raise _still_running(change, split_message(error)[0]) from error
 
 
 def _left(client: Client, node: str) -> bool:

@@ -99,8 +99,8 @@ class ObjectPush:
         options = f"\0report-status object-format={objects.object_format.value}"
         options += " atomic" if atomic else ""
         request = FetchRequest(version=2, wants=wants, done=True, ofs_delta=True)
-        had = Negotiation(common=self._common)
-        selection = select_objects(CommitReader(objects), request, had)
+        negotiation = Negotiation(common=self._common)
+        selection = select_objects(CommitReader(objects), request, negotiation)
         with self._body.open("wb") as file:
             for change in changes:
                 ids = f"{change.old_oid or zero} {change.new_oid or zero} "

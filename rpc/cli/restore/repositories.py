@@ -37,7 +37,7 @@ from quorepo.storage.names import last_argument
 
 _SHOWN_MAX = 50  # refs of one repository; -o json has all
 _CLOCK_SKEW_S, _CATCH_UP_S = 5.0, 30.0
-_REPEAT = "repeat the command; it resumes where it stopped"
+_RETRY_ADVICE = "repeat the command; it resumes where it stopped"
 
 
 @dataclasses.dataclass(slots=True)
@@ -152,9 +152,9 @@ def _failure(error: QuorepoError | errors.ApiError) -> Failure:
     step = error.next_step or "fix the cause and rerun the command"
     cause = split_message(error)[0]
     if error.conclusion == "unknown":
-        return Failure(cause, next_step=_REPEAT, exit_code=EXIT_UNKNOWN)
+        return Failure(cause, next_step=_RETRY_ADVICE, exit_code=EXIT_UNKNOWN)
     if may_pass(error) or isinstance(error, errors.Unavailable):
-        return Failure(cause, next_step=_REPEAT, exit_code=EXIT_UNAVAILABLE)
+        return Failure(cause, next_step=_RETRY_ADVICE, exit_code=EXIT_UNAVAILABLE)
     if isinstance(error, errors.ReferenceMismatch) or "stale info" in cause:
         step = "a ref moved meanwhile; repeat the command for a new plan"
     elif re.search(r"refs_per_transaction_max|command_bytes_max", cause):

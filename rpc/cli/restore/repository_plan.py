@@ -133,8 +133,8 @@ def plan_restore(client: Client, former: ArchivedRepository, new_path: str | Non
         )
     elif not plan.has_settings:
         plan.notes.append("the description and the read-only flag stay as they are now")
-    if former.group.doubt:
-        plan.notes.append(former.group.doubt)
+    if former.group.time_warning:
+        plan.notes.append(former.group.time_warning)
     if (until_ms := former.group.known_until_ms) is not None:
         original = live_repository(client, former.path) if new_path else live
         if original is None or original.checksum != former.row.checksum.hex():

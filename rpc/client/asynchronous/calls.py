@@ -83,7 +83,7 @@ class Calls:
         attempts.has_callers_revision = requires_revision
         with explaining_refusal(request):
             answer = await self._transport.unary(method, request, attempts)
-        requests.keep_doubts(request, answer, attempts)
+        requests.keep_unknown_outcomes(request, answer, attempts)
         self._session.learn(method, request, answer)
         return answer
 

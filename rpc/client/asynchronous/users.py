@@ -30,7 +30,7 @@ class Users:
 
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
-        self._tokens_in_doubt: dict[tuple[str, str], str] = {}  # by request id and user
+        self._unconfirmed_tokens: dict[tuple[str, str], str] = {}  # by request id and user
 
     async def add(
         self,
@@ -207,14 +207,14 @@ class Users:
     ) -> NewCredential:
         """Makes a token and sends its digest. A node's token could be lost with its answer."""
         key = (request.request_id, request.user)
-        token = token or self._tokens_in_doubt.get(key) or new_token()
+        token = token or self._unconfirmed_tokens.get(key) or new_token()
         request.token.sha256 = token_digest(token)
         try:
             answer: pb.NewCredential = await self._calls.unary(request)
         except OutcomeUnknown:
-            self._tokens_in_doubt[key] = token
+            self._unconfirmed_tokens[key] = token
             raise
-        self._tokens_in_doubt.pop(key, None)
+        self._unconfirmed_tokens.pop(key, None)
         return dataclasses.replace(taken(NewCredential, answer), token=token)
 
     async def _change(self, request: Message) -> AccessChange:

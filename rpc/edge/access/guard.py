@@ -130,7 +130,7 @@ class Guard:
             self.require(identity, action, resource)
             if must_exist and not (resource.repository_id or folder_of(directory, path)):
                 raise (
-                    self._absent(path) if identity.user else self._for_stranger(identity, resource)
+                    self._absent(path) if identity.user else self._for_anonymous(identity, resource)
                 )
         if action != "read":
             ctx.needs.append((action, resource))
@@ -384,7 +384,7 @@ class Guard:
                 return resource.path
         return ""
 
-    def _for_stranger(self, identity: Identity, resource: Resource) -> QuorepoError:
+    def _for_anonymous(self, identity: Identity, resource: Resource) -> QuorepoError:
         """Asks for a credential, except at the free old path of a public repository."""
         if not resource.repository_id and self._new_path(identity, resource.path):
             return RepositoryNotFound(resource.path)
@@ -405,7 +405,7 @@ class Guard:
         if (ctx := current_request()) is not None:
             ctx.lacked[resource.path] = action
         if not identity.user:
-            return self._for_stranger(identity, resource)
+            return self._for_anonymous(identity, resource)
         self._metrics.access_refusals.labels(action).inc()
         if action == "create":
             resource = Resource(resource.path)

@@ -34,13 +34,13 @@ def readable_since_ms(directory: Directory, identity: Identity, resource: Resour
     0: any time counts."""
     if may(directory, identity, "write", resource) or not directory.is_in_use:
         return 0
-    is_stranger = not _reads_by_own_right(directory, identity, resource)
-    if not (is_stranger or bans_on(directory, resource, "close_past")):
+    lacks_own_right = not _reads_by_own_right(directory, identity, resource)
+    if not (lacks_own_right or bans_on(directory, resource, "close_past")):
         return 0
     if is_past_open(directory, resource):
         return 0
     since_ms = (directory.now_ms() // _GRACE_STEP_MS - 1) * _GRACE_STEP_MS
-    if not is_stranger:
+    if not lacks_own_right:
         return since_ms
     # The grace is for running fetches, and a stranger began none while the repository was private.
     return max([since_ms, *directory.rows(access.publications, resource.scopes, since_ms)])

@@ -228,7 +228,7 @@ class CoreClient:
                 elif certainty.is_certain():
                     raise _not_applied(response)
             if deadline.left_s() <= _RETRY_PAUSE_S:
-                raise _no_core() if certainty.is_certain() else _unknown(certainty.doubt)
+                raise _no_core() if certainty.is_certain() else _unknown(certainty.unknown_cause)
             await asyncio.sleep(_RETRY_PAUSE_S)
 
     async def read_index(
@@ -544,9 +544,9 @@ class _Deadline:
         return max(1, int(self.left_s() * 1000))
 
 
-def _unknown(doubt: str) -> OutcomeUnknown:
+def _unknown(unknown_cause: str) -> OutcomeUnknown:
     return OutcomeUnknown(
-        f"the outcome is not known: {doubt}", next_step="check the refs, or retry"
+        f"the outcome is not known: {unknown_cause}", next_step="check the refs, or retry"
     )
 
 

@@ -35,7 +35,7 @@ from quorepo.rpc.edge.fetch.fetch_cache import Answer, FetchCache
 from quorepo.rpc.edge.fetch.fetch_keys import (
     answer_key,
     has_digest,
-    is_at_hand,
+    is_cheap,
     negotiation_key,
     source_digest,
     view_digest,
@@ -588,7 +588,7 @@ class _Fetch:
         """Builds a small fetch's pack on the event loop; returns None if it needs a worker."""
         request, view = self._request, self._view
         is_plain = not (request.filter or request.deepens or request.client_shallow)
-        if not (is_plain and negotiation.common and is_at_hand(view, request)):
+        if not (is_plain and negotiation.common and is_cheap(view, request)):
             return None
         if not self._fetches.reads.are_open(view, with_graph=True):
             return None
@@ -712,7 +712,7 @@ class _Fetch:
 
     async def _off_loop(self, function: Callable[[], _T]) -> _T:
         """Calls `function` on the event loop if its work is small, and otherwise in a thread."""
-        if is_at_hand(self._view, self._request):
+        if is_cheap(self._view, self._request):
             with contextlib.suppress(TooMuchWork):
                 return at_once(function, ReadBudget())
         return await self._fetches.reads.states.in_thread(function)

@@ -18,8 +18,8 @@ from quorepo.storage.packs.pack_set import healed_ns
 from quorepo.storage.workers.jobs import encode
 
 # Above that, what concerns every ref or line of a request takes long enough for a thread.
-_REFS_AT_HAND_MAX = 1000
-_LINES_AT_HAND_MAX = 1000
+_CHEAP_REFS_MAX = 1000
+_CHEAP_LINES_MAX = 1000
 _NAME_LINES = 100  # a name to look up costs as much as so many ids
 _DIGEST, _TAGS = "digest", "tags"
 
@@ -45,11 +45,11 @@ def has_digest(view: RepositoryView) -> bool:
     return view.has_encoded(_DIGEST)
 
 
-def is_at_hand(view: RepositoryView, request: FetchRequest) -> bool:
+def is_cheap(view: RepositoryView, request: FetchRequest) -> bool:
     """Returns whether the request's keys and job arguments are too cheap to need a thread."""
     lines = len(request.wants) + len(request.haves) + len(request.client_shallow)
     lines += _NAME_LINES * (len(request.deepen_not) + len(request.wanted_refs))
-    return has_digest(view) and len(view.refs) <= _REFS_AT_HAND_MAX and lines <= _LINES_AT_HAND_MAX
+    return has_digest(view) and len(view.refs) <= _CHEAP_REFS_MAX and lines <= _CHEAP_LINES_MAX
 
 
 def negotiation_key(view: bytes, request: FetchRequest, former: Iterable[bytes]) -> bytes:

@@ -58,7 +58,7 @@ class BackupService(backup_pb2_grpc.BackupServiceServicer):
         backup_request = archiver_pb2.BackupWish(
             id=secrets.token_bytes(8), archive=True, base=request.base
         )
-        status = await self._repeat(backup_request, _is_archived, time_left_s(context, math.inf))
+        status = await self._poll(backup_request, _is_archived, time_left_s(context, math.inf))
         if not _is_archived(status, backup_request.id):
             found = backup_status(status, config.backup, for_admin=True)
             causes = "".join(f"; {one.detail or one.what}" for one in found.problems[:1])
@@ -76,10 +76,10 @@ class BackupService(backup_pb2_grpc.BackupServiceServicer):
         wait_s = time_left_s(context, 2 * _SCAN_WAIT_S) / 2
         if known is None or wait_s >= _SCAN_WAIT_S:
             backup_request = archiver_pb2.BackupWish(id=secrets.token_bytes(8))
-            known = await self._repeat(backup_request, _is_scanned, wait_s)
+            known = await self._poll(backup_request, _is_scanned, wait_s)
         return backup_status(known, self._backup, for_admin=True)
 
-    async def _repeat(
+    async def _poll(
         self,
         backup_request: archiver_pb2.BackupWish,
         is_done: Callable[[core_pb2.CoreStatus, bytes], bool],

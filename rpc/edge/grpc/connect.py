@@ -114,10 +114,10 @@ class _Call:
         except grpc.aio.AbortError:
             pass  # `abort` has kept the status
         except TimeoutError:
-            doubt = "; the change may still take effect: retry with the same request id"
+            advice = "; the change may still take effect: retry with the same request id"
             self._status = status_pb2.Status(
                 code=grpc.StatusCode.DEADLINE_EXCEEDED.value[0],
-                message=f"Connect-Timeout-Ms has passed{doubt if self._method.changes else ''}",
+                message=f"Connect-Timeout-Ms has passed{advice if self._method.changes else ''}",
             )
         finally:
             self._has_ended = True

@@ -28,10 +28,10 @@ CONTENT_TYPES = {
 }
 _MESSAGE_BYTES_MAX = 4 * 1024 * 1024  # as gRPC's
 _BODY_BYTES_MAX = 6 * 1024 * 1024  # the same message in base64
-_STRANGERS_BYTES_MAX = 256 * 1024
+_ANONYMOUS_BYTES_MAX = 256 * 1024
 _ON_LOOP_BYTES_MAX = 4096  # about a millisecond of JSON
 _READ_TIMEOUT_S = 60.0
-_STRANGERS_TIMEOUT_S = 10.0
+_ANONYMOUS_TIMEOUT_S = 10.0
 _PREFIX = struct.Struct(">BI")
 _BASE64 = re.compile(r"[A-Za-z0-9+/_-]*={0,2}")
 _USE_TEXT = "to send names as plain text, add the header `Quorepo-Bytes: text`"
@@ -88,12 +88,12 @@ class Codec(HttpBody):
 
     async def first(self) -> Any:
         """Peeks at the first message. Returns None if the body is empty."""
-        self._bytes_max = _STRANGERS_BYTES_MAX
+        self._bytes_max = _ANONYMOUS_BYTES_MAX
         try:
-            async with asyncio.timeout(_STRANGERS_TIMEOUT_S):
+            async with asyncio.timeout(_ANONYMOUS_TIMEOUT_S):
                 self._held = await anext(self, None)
         except TimeoutError:
-            raise Unavailable(f"no request arrived within {_STRANGERS_TIMEOUT_S:g} s") from None
+            raise Unavailable(f"no request arrived within {_ANONYMOUS_TIMEOUT_S:g} s") from None
         self._bytes_max = _BODY_BYTES_MAX
         return self._held
 
@@ -175,7 +175,7 @@ class Codec(HttpBody):
 
     def _too_large(self) -> LimitExceeded:
         why = "a message may have 4 MiB, and a body or an envelope 6 MiB"
-        if self._bytes_max == _STRANGERS_BYTES_MAX:
+        if self._bytes_max == _ANONYMOUS_BYTES_MAX:
             why = "with a token that only a callback may know, the first message may have 256 KiB"
         next_step = "push large content with git, or send it in the chunks of a stream"
         return LimitExceeded(why, limit="message size", next_step=next_step)

@@ -243,13 +243,13 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
             record = msgspec.structs.replace(record, accepted_loss=mirror.state.loss)
         self._check_seal(record)
         is_same_owner = owner_name(record.owner) == owner_name(mirror.record.owner)
-        goes_on = (
+        keeps_running = (
             (request.HasField("authorization") or request.HasField("folder"))
             and not (request.accept_missing_lfs or self.permits.waits(mirror))
             and _terms_of_runs(record) == _terms_of_runs(mirror.record)
             and (is_same_owner or record.forge_decides)
         )
-        record = msgspec.structs.replace(record, continues=mirror.lineage if goes_on else "")
+        record = msgspec.structs.replace(record, continues=mirror.lineage if keeps_running else "")
         change = _change(resource, mirror.name, record, mirror.digest)
         answer = (await self.access_calls.commit(request, context, change))[0]
         if request.HasField("folder"):

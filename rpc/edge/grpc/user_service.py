@@ -59,7 +59,7 @@ from quorepo.storage.git.signatures.signature_formats import (
     merged,
     read_certificate,
     revoked_keys,
-    standing_of,
+    validity_of,
 )
 from quorepo.v1 import access_pb2, user_pb2, user_pb2_grpc
 
@@ -122,7 +122,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         for row in self._directory.rows(access.user, request.user):
             user = self._user(row)
             for found in await self._directory.many_rows(access.credentials_of, row.name):
-                credential = await self._with_standing(found)
+                credential = await self._with_validity(found)
                 (user.keys if found.kind == "key" else user.tokens).append(credential)
             owned = await self._integrations.of_user(row.name)
             user.integrations.extend(map(self._integrations.message, owned[:_PAGE_SIZE_MAX]))
@@ -136,7 +136,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
             )
         raise NotFound(f"user {request.user!r} does not exist", next_step="see quorepo user list")
 
-    async def _with_standing(self, row: CredentialRow) -> user_pb2.Credential:
+    async def _with_validity(self, row: CredentialRow) -> user_pb2.Credential:
         """Converts a credential to its message, with an OpenPGP key's problem or earlier expiry."""
         message = _credential(row)
         if not row.is_openpgp:
@@ -145,7 +145,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         for stored, _ in rows:
             # A node that lacks Sequoia or cannot read the key must still list it for removal.
             with contextlib.suppress(Rejected, RuntimeError):
-                end_s, message.problem = await self._states.in_thread(partial(standing_of, stored))
+                end_s, message.problem = await self._states.in_thread(partial(validity_of, stored))
                 if end_s * 1000 < (row.expires_ms or math.inf):
                     message.expire_time.FromSeconds(int(end_s))
         return message
@@ -505,7 +505,7 @@ def _openpgp_key(request: user_pb2.AddKeyRequest) -> entries.AddCredential:
 
 def _key_warnings(certificate: bytes) -> list[str]:
     warnings = [f"key {one} is revoked" for one in revoked_keys(certificate)]
-    if problem := standing_of(certificate)[1]:
+    if problem := validity_of(certificate)[1]:
         warnings.append(f"this key is not valid for new commits: {problem}")
     return warnings
 

@@ -109,7 +109,7 @@ class ClusterStatus:
             fill_in(nodes, status, await self._draining())
             add_level_waits(nodes, rows, status.cluster_level)
             self._add_ages(nodes[1:], status)
-            await self._find_strangers(nodes, status)
+            await self._find_foreign_nodes(nodes, status)
             await self._mark_other_site([node for node in nodes if node.member == "removed"])
         self._node_reports.add_reports(nodes, status)
         backup = backup_status(status, self._backup)
@@ -156,7 +156,7 @@ class ClusterStatus:
             if node.member == "learner" and node.replica_id in self._fresh_at:
                 node.behind_s = round(now - self._fresh_at[node.replica_id], 3)
 
-    async def _find_strangers(
+    async def _find_foreign_nodes(
         self, nodes: list[cluster_pb2.NodeStatus], status: core_pb2.CoreStatus
     ) -> None:
         """Asks the nodes whose edge answers, but not their core, which cluster they belong to.

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 
 from quorepo.cluster.members.lag import is_lagging
 from quorepo.rpc.edge.health.problem import Problem, is_member
-from quorepo.rpc.edge.health.procedures import add_new_node, go_on_alone
+from quorepo.rpc.edge.health.procedures import add_new_node, continue_alone
 from quorepo.rpc.edge.health.services import service_of
 from quorepo.rpc.edge.health.slowness import copy_text, dead_links, misplaced_leader
 from quorepo.rpc.edge.health.tier_status import refusing_pushes
@@ -183,7 +183,7 @@ def _to_a_majority(votes: _Votes, status: cluster_pb2.GetStatusResponse) -> str:
         steps.append(f"start {min(missing, len(votes.silent))} of {', '.join(votes.silent)}")
     return (
         f"{', or '.join(steps)}; waiting loses no acknowledged push. Only if their disks are "
-        f"permanently lost: {go_on_alone(status)}"
+        f"permanently lost: {continue_alone(status)}"
     )
 
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 
 from quorepo.cluster.backup.site.fence_record import superseded_text
-from quorepo.cluster.members.cluster_record import FIND_THE_CLUSTER, MEND_THE_RECORD
+from quorepo.cluster.members.cluster_record import FIND_THE_CLUSTER, FIX_THE_RECORD
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.rpc.common.loopback import stays_here
 from quorepo.rpc.edge.health.problem import Problem, is_member
@@ -51,7 +51,7 @@ def membership_problems(status: cluster_pb2.GetStatusResponse) -> Iterator[Probl
 
 def _into_a_group(name: str, peer_address: str, phase: str) -> str:
     if phase == NodePhase.WAITS_FOR_RECORD:
-        return MEND_THE_RECORD
+        return FIX_THE_RECORD
     if phase == NodePhase.WAITS_FOR_CLUSTER:
         return FIND_THE_CLUSTER
     if phase == NodePhase.WAITS_FOR_REPLACE:

@@ -12,7 +12,7 @@ from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.v1.cluster_pb2 import GetStatusResponse, NodeStatus
 
 
-def go_on_alone(status: GetStatusResponse) -> str:
+def continue_alone(status: GetStatusResponse) -> str:
     """Returns the steps by which the survivor with the longest log begins a new cluster.
 
     They are for a cluster that has lost its majority.

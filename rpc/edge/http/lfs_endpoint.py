@@ -127,7 +127,7 @@ class LfsEndpoint:
     def incoming(self, request: web.Request, on_bytes: Callable[[int], None]) -> Incoming:
         """A request's body, which must arrive at the pace of a push."""
         body = Body(request)
-        incoming = Incoming(body, self.limits.request_idle_s, on_bytes, body.at_hand)
+        incoming = Incoming(body, self.limits.request_idle_s, on_bytes, body.buffered)
         incoming.expect(self.limits.request_bytes_per_s_min)
         return incoming
 

@@ -306,7 +306,7 @@ class SmartHttp:
         idle_s = self._limits.request_idle_s
         body = Body(request)
         received = metrics.bytes_received.labels(service).inc
-        incoming = Incoming(body, idle_s, received, body.at_hand)
+        incoming = Incoming(body, idle_s, received, body.buffered)
         if (ctx := current_request()) is not None:
             ctx.may_report_cancel = True
         with metrics.in_flight.labels(service).track_inprogress():

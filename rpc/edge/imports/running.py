@@ -213,10 +213,10 @@ class Imports:
         own = node == self._node.name
         if own:
             why = " any more: the node was restarted, or the operation ended long ago"
-        repeat = "repeat ImportRepository with the same request_id (harmless)"
+        retry_advice = "repeat ImportRepository with the same request_id (harmless)"
         raise NotFound(
             f"operation {name!r} is not known here{why}; it has made nothing so far",
-            next_step=repeat if own else f"ask node {node}, or {repeat}",
+            next_step=retry_advice if own else f"ask node {node}, or {retry_advice}",
         )
 
     def all(self, identity: Identity) -> list[Operation]:

@@ -27,7 +27,7 @@ AS_GIT_LFS = {"User-Agent": f"git-lfs/quorepo-{__version__}"}
 _PROGRESS_INTERVAL_S = 0.5
 _CHARACTERS_SHOWN, _EXPLANATION_BYTES_MAX = 300, 16 * 1024
 _EXPLAINED = (402, 403, 413, 422, 429, 501, 507, 509)  # statuses with several causes
-_REPEATS = 4
+_RETRIES = 4
 _SECRET_CHARACTERS_MIN = 8  # a shorter text, such as `git`, is a user's name
 _PAUSE_S = 60.0  # after a 429 that names no time; also the longest pause within an import
 _MIRROR_PAUSE_S_MAX = 2.0  # what a busy quorepo asks for
@@ -120,7 +120,7 @@ def patient(request: dict[str, Any], statuses: Collection[int]) -> urllib3.Retry
     """Returns a retry policy that repeats a request a few times after one of these statuses."""
     rule = _Hasty if request.get("is_mirror") else _Patient
     return rule(
-        total=None, connect=0, read=0, other=0, redirect=request["redirects_max"], status=_REPEATS,
+        total=None, connect=0, read=0, other=0, redirect=request["redirects_max"], status=_RETRIES,
         status_forcelist=statuses, allowed_methods=None, backoff_factor=1, raise_on_status=False,
     )  # fmt: skip
 

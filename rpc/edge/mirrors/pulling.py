@@ -244,7 +244,7 @@ class _Pull:
                 f"repository {view.object_format.value}"
             )
         self._may_be_replaced = await parts.reads.states.in_thread(
-            lambda: self._is_doubtful(theirs)
+            lambda: self._is_suspicious(theirs)
         )
         return theirs
 
@@ -337,11 +337,11 @@ class _Pull:
             else:
                 theirs[name] = oid
         self._may_be_replaced |= await parts.reads.states.in_thread(
-            lambda: self._is_doubtful(theirs)
+            lambda: self._is_suspicious(theirs)
         )
         return bool(source.objects)
 
-    def _is_doubtful(self, theirs: Mapping[bytes, bytes]) -> bool:
+    def _is_suspicious(self, theirs: Mapping[bytes, bytes]) -> bool:
         """Returns whether the run would delete refs although both sides have no tip in common."""
         if self._mirror.overwrite or not set(theirs.values()).isdisjoint(self._visible.values()):
             return False

@@ -21,7 +21,7 @@ from urllib.parse import urlsplit
 
 from msgspec.structs import replace
 
-from quorepo.cluster.state.lookups.mirrors import counters, gone_for_good
+from quorepo.cluster.state.lookups.mirrors import counters, permanently_deleted
 from quorepo.cluster.state.lookups.undo import log_time_ms
 from quorepo.cluster.state.machine.schema.policy_kinds import MIRROR
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
@@ -249,7 +249,7 @@ class MirrorRunner:
         now_ms = await self.reads.states.in_group(GROUP_STORAGE, log_time_ms)
         if await is_deletion_paused(self.core):
             now_ms = 0  # a rewind may bring a repository back, unless it was purged or evicted
-        lookup = functools.partial(gone_for_good, repository_ids=ids, now_ms=now_ms)
+        lookup = functools.partial(permanently_deleted, repository_ids=ids, now_ms=now_ms)
         gone = await self.reads.states.in_group(GROUP_STORAGE, lookup)
         for scope, name in [(one, name) for one in gone for name in resting[one]][:_SWEPT_MAX]:
             with contextlib.suppress(NotFound):  # a former leader was first

@@ -87,9 +87,9 @@ def steps_to(view: RepositoryView, name: bytes, theirs: Mapping[bytes, bytes]) -
     history, steps = History(view.packs), [view.refs[name]]
     if name.startswith(b"refs/tags/") or view.packs.object_type(steps[0]) != COMMIT:
         return steps
-    had = _commits(history, theirs)
-    usable = set(commits_between(history.reader, steps, had.values()).new)
-    if name in had and steps[0] in (later := _descendants(history, steps, had[name])):
+    held = _commits(history, theirs)
+    usable = set(commits_between(history.reader, steps, held.values()).new)
+    if name in held and steps[0] in (later := _descendants(history, steps, held[name])):
         usable &= later
     while parent := next((p for p in history.commit(steps[-1]).parents if p in usable), None):
         steps.append(parent)

@@ -20,7 +20,7 @@ from quorepo.cluster.state.reader import StateReader
 from quorepo.rpc.edge.memory_caches import MemoryCaches
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.caches import trim
-from quorepo.storage.git.tables.commit_graph import is_at_hand
+from quorepo.storage.git.tables.commit_graph import has_commit_graphs
 from quorepo.storage.git.tables.commit_reader import CommitReader
 from quorepo.storage.git.tables.fork_reach import Reach, RefValues
 from quorepo.storage.packs.packfile import BLOB, TREE
@@ -152,7 +152,7 @@ def _verdict(
     if (
         len(fork.reach.found) - len(fork.values) < _WALKED_MAX
         and reader.objects.object_type(oid) not in (TREE, BLOB)
-        and is_at_hand(reader.objects)
+        and has_commit_graphs(reader.objects)
     ):
         with contextlib.suppress(TooMuchWork):
             return fork.reach.has(reader, oid, spend)

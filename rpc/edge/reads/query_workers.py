@@ -68,7 +68,7 @@ class QueryWorkers:
         self._semaphore = FairSemaphore(
             max(1, count - 1), queue_max, what, _OWN_PROCESSES, _PATIENCE_S, on_refusal
         )
-        self._strangers = FairSemaphore(
+        self._anonymous = FairSemaphore(
             anonymous_slots(count), queue_max, what, 1, _PATIENCE_S, on_refusal
         )
 
@@ -79,7 +79,7 @@ class QueryWorkers:
             workers, user = self._workers, user_served()
             with Phase("queue"):
                 if user == ANYONE:
-                    await stack.enter_async_context(self._strangers.slot(user))
+                    await stack.enter_async_context(self._anonymous.slot(user))
                 if await stack.enter_async_context(self._semaphore.slot(user, repository)):
                     around = workers.around
                     workers = WorkerPool(1, self._limits, 1, account=cpu_account, around=around)

@@ -235,11 +235,11 @@ class Reads:
         return view
 
     async def _find_here(self, path: str) -> RepositoryView | None:
-        view, under_way = self.at_hand(path), self._finding.get(path)
+        view, under_way = self.cached(path), self._finding.get(path)
         if view is None and under_way is not None:
             # The shared read may have begun too early for this caller, but it is usually current.
             await asyncio.wait((under_way,))
-            view = self.at_hand(path)
+            view = self.cached(path)
         if view is not None:
             return view
         finding = self._finding.get(path)  # one that began after this call
@@ -294,7 +294,7 @@ class Reads:
         if not finding.cancelled():
             finding.exception()  # all who waited for it may have left
 
-    def at_hand(self, path: str) -> RepositoryView | None:
+    def cached(self, path: str) -> RepositoryView | None:
         """Returns a current view from the cache without blocking; None if that is not possible.
 
         After a small change it updates the view here: a thread would take three times as long.

@@ -36,7 +36,7 @@ class Body(AsyncIterator[bytes]):
         self._may_have_output = False
         self._overhead_bytes = self._streams = 0
 
-    def at_hand(self) -> bytes | None:
+    def buffered(self) -> bytes | None:
         """Returns the rest of an uncompressed body if all of it has arrived; else None."""
         if self._encoding or not self._content.is_eof():
             return None

@@ -41,13 +41,13 @@ class Incoming:
         chunks: AsyncIterator[bytes],
         idle_timeout_s: float,
         on_bytes: Callable[[int], None] = lambda count: None,
-        at_hand: Callable[[], bytes | None] = lambda: None,
+        buffered: Callable[[], bytes | None] = lambda: None,
     ) -> None:
         """`idle_timeout_s` is `limits.request_idle_s`. `on_bytes` is told how many bytes arrived
-        (for metrics). `at_hand` returns the next chunk without waiting: b"" at the end, and None if
-        it has not arrived."""
+        (for metrics). `buffered` returns the next chunk without waiting: b"" at the end, and None
+        if it has not arrived."""
         self._chunks = chunks
-        self._at_hand = at_hand
+        self._buffered = buffered
         self._on_bytes = on_bytes
         self._idle_timeout_s = idle_timeout_s
         self._pushed_back = b""
@@ -76,7 +76,7 @@ class Incoming:
         if self._pushed_back:
             piece, self._pushed_back = self._pushed_back, b""
             return piece
-        arrived = self._at_hand()
+        arrived = self._buffered()
         piece = await self._next() if arrived is None else arrived
         self._is_ended = not piece
         if piece:

@@ -53,10 +53,10 @@ def add_headers(response: web.StreamResponse, *, is_private: bool, is_file: bool
 
 async def error_answer(page: Page, error: QuorepoError) -> web.Response:
     """Returns an error page to a browser. Other clients get the same text and challenge as git."""
-    is_stranger = isinstance(error, Unauthenticated)
-    if not is_browser(page.request) or (is_stranger and "Authorization" in page.request.headers):
+    is_anonymous = isinstance(error, Unauthenticated)
+    if not is_browser(page.request) or (is_anonymous and "Authorization" in page.request.headers):
         return error_response(error)
-    if is_stranger:
+    if is_anonymous:
         return page.redirect(page.urls.site("sign-in", next=page.target))
     code = error.http_status
     is_late = isinstance(error, LimitExceeded) and error.limit.endswith("_timeout_s")

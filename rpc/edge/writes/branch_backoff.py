@@ -80,7 +80,7 @@ class BranchBackoff:
         if winner is None or loop.time() - winner.won_s > _LATELY_S:
             return
         path, ref = branch
-        view = self._reads.at_hand(path)
+        view = self._reads.cached(path)
         if view is None or view.refs.get(ref) != winner.tip:
             return  # another one won the last race
         lost = self._reads.lost_races(view, ref, _LOSSES_AGE_MS, _REQUESTS_SCANNED)

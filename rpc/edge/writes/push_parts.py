@@ -96,7 +96,7 @@ class PushParts:
             names = names or {change.name: i for i, change in enumerate(self._changes)}
             self._take(kept, names, target.object_format)
             self._decided += 1
-            last, more = kept.refs[-1].name, self._goes_on(kept)
+            last, more = kept.refs[-1].name, self._has_more_parts(kept)
         if not names:
             return target
         # Refs that never reached the log were refused, and stay refused.
@@ -112,7 +112,7 @@ class PushParts:
             return target
         return await self.replay_answers(Target(self._path, view, view.object_format), origin)
 
-    def _goes_on(self, kept: log_pb2.TransactionResult) -> bool:
+    def _has_more_parts(self, kept: log_pb2.TransactionResult) -> bool:
         """Returns whether more parts of the push follow the part with this stored result.
 
         A part that changed nothing does not record that, so the size of the push decides.

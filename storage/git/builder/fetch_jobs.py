@@ -50,8 +50,8 @@ class Negotiate(Job[Negotiation]):
     def run(self, context: JobContext) -> Negotiation:
         reader, request, tips = _reader(context.repository), self.request, self.tips
         visible = None
-        goes_on = request.deepens and request.client_shallow
-        if goes_on or not set(tips).issuperset(request.wants):
+        deepens_shallow = request.deepens and request.client_shallow
+        if deepens_shallow or not set(tips).issuperset(request.wants):
             visible = _visible_objects(context.repository, reader, tips)
         try:
             result = negotiation_module.negotiate(reader, request, tips, self.deepen_not, visible)

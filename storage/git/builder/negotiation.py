@@ -12,7 +12,7 @@ from itertools import islice
 from quorepo.storage.git.builder.reachability import VisibleObjects, check_wants
 from quorepo.storage.git.builder.shallow import client_shallow, plan_shallow, reached_above
 from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
-from quorepo.storage.git.tables.commit_graph import is_at_hand
+from quorepo.storage.git.tables.commit_graph import has_commit_graphs
 from quorepo.storage.git.tables.commit_reader import CommitReader, existing
 from quorepo.storage.git.tables.walk import ancestors, wants_reach_common
 from quorepo.storage.packs.pack_set import PackSet
@@ -45,9 +45,14 @@ def negotiate(
     # Before protocol 2 the client gets its boundary before it names any have, and every later
     # round must compute the same boundary.
     uses_haves = request.deepen_relative and request.version == 2
-    had = reader.roots(common).commits if uses_haves else []
+    client_commits = reader.roots(common).commits if uses_haves else []
     plan = plan_shallow(
-        reader, request, wants, lambda: visible or VisibleObjects(reader, tips), excluded, had
+        reader,
+        request,
+        wants,
+        lambda: visible or VisibleObjects(reader, tips),
+        excluded,
+        client_commits,
     )
     ready = False
     if common and request.wants and not request.done and not request.wait_for_done:
@@ -90,7 +95,7 @@ def negotiate_at_once(
 
 def _are_just_behind(objects: PackSet, commits: set[bytes], tips: Sequence[bytes]) -> bool:
     """Whether a short walk from `tips` meets all these commits. False proves nothing."""
-    if len(tips) > _TIPS_MAX or not is_at_hand(objects):
+    if len(tips) > _TIPS_MAX or not has_commit_graphs(objects):
         return False
     reader = CommitReader(objects)
     walk = islice(ancestors(reader, reader.roots(tips).commits), _STEPS_BEHIND_MAX)

@@ -66,7 +66,7 @@ class PackPart:
         self.unchanged = 0
         self.changes = changes
         self.before: dict[int, int] = {}
-        self.had = bytearray()
+        self.common = bytearray()
 
     @property
     def is_whole(self) -> bool:
@@ -122,10 +122,10 @@ class PackPart:
 
     def client_has(self, number: int) -> bool:
         """Whether the table shows that the client has an object that no part sends."""
-        if self.changes is None or not self.had:
+        if self.changes is None or not self.common:
             return False
         first = self.changes.first(number)
-        if first != NOTHING and self.had[first]:
+        if first != NOTHING and self.common[first]:
             return True
         return number in self.before or number in self.replaced
 

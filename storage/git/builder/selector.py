@@ -104,13 +104,13 @@ class _Selector:
                 if place := selection.place_of(oid):
                     place[0].age = max(place[0].age, reader.get(oid).generation)
             selection.sort()
-        named = set(wants.commits).union(wants.tags).difference(commits.had, haves.tags)
+        named = set(wants.commits).union(wants.tags).difference(commits.common, haves.tags)
         selection.add(named.union(wants.trees, wants.blobs, self._filtered(trees.chosen)))
         selection.earlier = trees.earlier | trees.renamed
         # An earlier version lies in a parent's tree, so the client has it unless it is sent.
         if not self._is_clone:
-            had = commits.had if uses_tables else commits.boundary + haves.commits
-            selection.known = trees.known.union(had, haves.tags, selection.earlier.values())
+            common = commits.common if uses_tables else commits.boundary + haves.commits
+            selection.known = trees.known.union(common, haves.tags, selection.earlier.values())
         if not (self._is_clone and grafts):  # there, the oldest commit's files are the best bases
             prefer_deltas(selection, parts)
         if 1 < len(wants.blobs) <= _PAIRED_FILES_MAX:
@@ -137,8 +137,8 @@ class _Selector:
         return [part], CommitRange(newest_first)
 
     def _walk(self) -> tuple[list[PackPart], CommitRange]:
-        wants, had = self._wants.commits, [*self._haves.commits, *self._unshallow]
-        return [], commits_between(self._reader, wants, had, self._grafts, self._count)
+        wants, common = self._wants.commits, [*self._haves.commits, *self._unshallow]
+        return [], commits_between(self._reader, wants, common, self._grafts, self._count)
 
     def _read_trees(
         self, commits: CommitRange, new: Sequence[bytes], *, compares: bool

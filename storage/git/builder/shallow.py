@@ -49,10 +49,10 @@ def plan_shallow(
     wants: Roots,
     visible: Callable[[], Container[bytes]],
     excluded: Sequence[bytes] = (),
-    had: Sequence[bytes] = (),
+    client_commits: Sequence[bytes] = (),
 ) -> ShallowPlan:
     """Where the client's history shall end. `excluded` are the commits that `deepen-not` names.
-    `--deepen` sets no end in the history that the client has below the commits `had`.
+    `--deepen` sets no end in the history that the client has below the commits `client_commits`.
 
     `visible()` are the objects that this client may see. Where its history ends it is given the
     parents, whatever it wants besides: so no hidden commit may pass as such an end.
@@ -73,7 +73,7 @@ def plan_shallow(
             inside, edge = _by_depth(reader, present, request.depth + 1)
             # Below one end may lie what the client has by another branch, or by the other side of
             # a merge. To end its history there would take commits away from it.
-            whole = reached_above(reader, [*wants.commits, *had], ends, edge)
+            whole = reached_above(reader, [*wants.commits, *client_commits], ends, edge)
             edge = [oid for oid in edge if oid not in whole]
         else:
             inside, edge = _by_depth(reader, wants.commits, request.depth)

@@ -18,7 +18,7 @@ from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.git.tables.commit_graph import (
     Commit,
     commit_graphs,
-    is_at_hand,
+    has_commit_graphs,
     is_nearly_read,
 )
 from quorepo.storage.git.tables.commit_reader import CommitCache, CommitReader
@@ -37,7 +37,7 @@ def open_graph(objects: PackSet, sizes: Sequence[int] | None = None) -> bool:
     if objects in _commits:
         return True
     if sizes is None:
-        if not (may_open(objects) and is_at_hand(objects)):
+        if not (may_open(objects) and has_commit_graphs(objects)):
             return False
         open_packs(objects)
     elif not open_newest(objects, sizes) or not is_nearly_read(objects):

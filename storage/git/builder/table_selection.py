@@ -18,7 +18,7 @@ from quorepo.storage.git.tables.walk import CommitRange
 # With fewer commits, comparing their trees takes less than opening a large table.
 _COMMITS_MIN = 4
 _MANY_COMMITS = 16
-_HAD_PER_NEW_MAX = 20  # commits of the client that are searched for the new commits' objects
+_COMMON_PER_NEW_MAX = 20  # commits of the client that are searched for the new commits' objects
 
 
 def parts_of_range(
@@ -38,7 +38,7 @@ def parts_of_range(
         if complete := list(filter(changes.is_complete, ranks)):
             part = PackPart(pack, changes)
             part.age = reader.get(ranks[max(complete)]).generation
-            part.had = _had(changes, commits.had, is_shallow=bool(grafts))
+            part.common = _common_marks(changes, commits.common, is_shallow=bool(grafts))
             part.before = changes.changed(complete)
             part.mark(_lacked(part, changes, complete))
             parts.append(part)
@@ -46,7 +46,7 @@ def parts_of_range(
     return sorted(parts, key=lambda part: part.age), left.union(grafts)
 
 
-def _had(changes: PackChanges, commits: Set[bytes], *, is_shallow: bool) -> bytearray:
+def _common_marks(changes: PackChanges, commits: Set[bytes], *, is_shallow: bool) -> bytearray:
     """Marks, by rank, the commits of a client that has these. A shallow one may lack ancestors."""
     ranks = list(changes.ranked(commits))
     if not is_shallow:
@@ -59,11 +59,11 @@ def _had(changes: PackChanges, commits: Set[bytes], *, is_shallow: bool) -> byte
 
 def _lacked(part: PackPart, changes: PackChanges, ranks: Collection[int]) -> Collection[int]:
     """Returns what the commits `ranks` changed, without what the client got with other commits."""
-    numbers = changes.not_brought_by(part.before, part.had)
+    numbers = changes.not_brought_by(part.before, part.common)
     # After a squash, the first commit to bring a file is that of its pull request.
-    if not 0 < part.had.count(1, min(ranks)) <= _HAD_PER_NEW_MAX * len(ranks):
+    if not 0 < part.common.count(1, min(ranks)) <= _COMMON_PER_NEW_MAX * len(ranks):
         return numbers
-    return set(numbers).difference(changes.entries_of(part.had, min(ranks)))
+    return set(numbers).difference(changes.entries_of(part.common, min(ranks)))
 
 
 def with_large_new_files(part: PackPart, commits: CommitRange, is_shallow: bool) -> Iterator[bytes]:

@@ -76,26 +76,27 @@ class TreeSelection:
             self._count(len(self.chosen))
 
     def take_changes(
-        self, commits: Sequence[bytes], grafts: Container[bytes], had: Sequence[bytes]
+        self, commits: Sequence[bytes], grafts: Container[bytes], client_trees: Sequence[bytes]
     ) -> None:
         """Chooses what these commits changed, which come newest first. One whose parents are not
-        sent is compared with the client's root trees `had`, or else with the commit before it."""
+        sent is compared with the client's root trees `client_trees`, or else with the commit before
+        it."""
         reader = self._reader
         last: list[bytes] = []
         for oid in reversed(commits):
             bases = [reader.get(parent).tree for parent in reader.parents(oid, grafts)]
-            self._take(tree := reader.get(oid).tree, bases or list(had or last))
+            self._take(tree := reader.get(oid).tree, bases or list(client_trees or last))
             last = [tree]
             self._count(len(self.chosen))
 
-    def drop_moved(self, had: Sequence[bytes], kept: set[bytes]) -> None:
-        """Drops what the client's root trees `had` hold at any path, except `kept`. It reads them
-        only if many chosen bytes have no previous version."""
+    def drop_moved(self, client_trees: Sequence[bytes], kept: set[bytes]) -> None:
+        """Drops what the client's root trees `client_trees` hold at any path, except `kept`. It
+        reads them only if many chosen bytes have no previous version."""
         located = map(self._reader.objects.located, self.chosen.difference(self.earlier, kept))
         sums = accumulate(pack.end_of(offset) - offset for pack, offset in located)
         if any(total > _UNEXPLAINED_BYTES_MAX for total in sums):
             seen: set[bytes] = set()
-            self._descend(had[:_SEARCHED_TREES_MAX], seen, kept)
+            self._descend(client_trees[:_SEARCHED_TREES_MAX], seen, kept)
             self.known |= seen
             self.chosen -= seen
 

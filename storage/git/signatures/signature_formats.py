@@ -207,7 +207,7 @@ def _type_of(packet: Any) -> Any:
         return None
 
 
-def standing_of(certificate: bytes) -> tuple[float, str]:
+def validity_of(certificate: bytes) -> tuple[float, str]:
     """Returns the Unix time at which expiry or revocation ends an OpenPGP key's signing, and the
     cause and the cure if it cannot sign now."""
     pgp, revoked = _sequoia(), revoked_keys(certificate)

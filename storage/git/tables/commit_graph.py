@@ -208,7 +208,7 @@ def scan_in_memory(stored: PackSet, objects: PackSet) -> None:
     _graphs.update({pack: CommitGraph(commits) for pack, commits in found.items()})
 
 
-def is_at_hand(objects: PackSet) -> bool:
+def has_commit_graphs(objects: PackSet) -> bool:
     """Returns whether `commit_graphs` takes milliseconds, because all large packs have a graph."""
     return all(
         pack in _graphs or pack.object_count < GRAPH_OBJECTS_MIN or has_derived(pack, COMMITS_KIND)

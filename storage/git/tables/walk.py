@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from quorepo.storage.git.tables.commit_reader import CommitReader
 
 _WANTED = 1
-_HAD = 2
+_CLIENT_HAS = 2
 
 Tick = Callable[[int], None]
 
@@ -24,12 +24,12 @@ class CommitRange:
     """The result of walking from a fetch's wants to its haves.
 
     `new` lists the commits to send, newest first. `boundary` lists their parents that the client
-    already has, trees included. `had` holds every visited commit that the client has.
+    already has, trees included. `common` holds every visited commit that the client has.
     """
 
     new: list[bytes] = field(default_factory=list)
     boundary: list[bytes] = field(default_factory=list)
-    had: set[bytes] = field(default_factory=set)
+    common: set[bytes] = field(default_factory=set)
 
 
 def commits_between(
@@ -41,7 +41,7 @@ def commits_between(
 ) -> CommitRange:
     """The commits that `wants` reach and `haves` do not. `tick` gets the number found so far."""
     get = reader.get
-    marks = dict.fromkeys(wants, _WANTED) | dict.fromkeys(haves, _HAD)
+    marks = dict.fromkeys(wants, _WANTED) | dict.fromkeys(haves, _CLIENT_HAS)
     queue = [(-get(oid).generation, oid) for oid in marks]
     heapq.heapify(queue)
     wanted_queued = list(marks.values()).count(_WANTED)
@@ -63,12 +63,12 @@ def commits_between(
                 marks[parent] = flag
                 heapq.heappush(queue, (-get(parent).generation, parent))
                 wanted_queued += flag == _WANTED
-            elif before == _WANTED and flag == _HAD:
+            elif before == _WANTED and flag == _CLIENT_HAS:
                 # All its descendants come first, so it still is in the queue.
-                marks[parent] = _HAD
+                marks[parent] = _CLIENT_HAS
                 wanted_queued -= 1
-    had = {oid for oid, flag in marks.items() if flag == _HAD}
-    return CommitRange(found, list(dict.fromkeys(filter(had.__contains__, reached))), had)
+    common = {oid for oid, flag in marks.items() if flag == _CLIENT_HAS}
+    return CommitRange(found, list(dict.fromkeys(filter(common.__contains__, reached))), common)
 
 
 def ancestors(

@@ -86,11 +86,11 @@ def test_a_push_and_a_clone_are_served_while_long_jobs_hold_all_workers(
 
 
 async def test_another_user_has_a_thread_while_a_flood_blocks_its_own():
-    threads, began, go_on = FairThreads(2, "test"), threading.Semaphore(0), threading.Event()
+    threads, began, proceed = FairThreads(2, "test"), threading.Semaphore(0), threading.Event()
 
     def block():
         began.release()
-        go_on.wait()
+        proceed.wait()
 
     with counted_as("flood"):
         calls = [asyncio.create_task(threads.run(block)) for _ in range(6)]
@@ -102,7 +102,7 @@ async def test_another_user_has_a_thread_while_a_flood_blocks_its_own():
         await asyncio.wait(calls[:3])
         assert await asyncio.wait_for(threads.run(lambda: "other"), 60) == "other"
     finally:
-        go_on.set()
+        proceed.set()
     await asyncio.gather(*calls[3:])
     threads.close(wait=True)
 

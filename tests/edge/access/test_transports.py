@@ -139,19 +139,19 @@ def test_a_shared_build_outlives_the_token_of_its_first_caller(api, team, work, 
     oid = work.commit("first")
     work.git("push", api.under_test.url(team), "main")
     users, edge = [add_user(api, "read", team) for _ in range(2)], api.under_test.edge
-    builds, go_on, callers = edge.fetch_cache._builds, asyncio.Event(), []
+    builds, proceed, callers = edge.fetch_cache._builds, asyncio.Event(), []
     run = builds.run
 
     async def slowly(key, build, listener):
         async def held(tell):
-            await go_on.wait()
+            await proceed.wait()
             return await build(tell)
 
         callers.append(key)
         try:
             return await run(key, held, listener)
         finally:
-            go_on.set()  # the first caller has left
+            proceed.set()  # the first caller has left
 
     monkeypatch.setattr(builds, "run", slowly)
     with connected(api) as first, connected(api) as second:

@@ -253,14 +253,14 @@ def test_a_failure_refuses_unless_the_callback_fails_open(edge, hook, admin, pus
 
 def test_a_full_queue_does_not_fail_open(edge, hook, push, monkeypatch):
     monkeypatch.setitem(edge.config.callbacks.__dict__, "concurrent_max", 1)
-    go_on = threading.Event()
-    hook.answer = lambda asked: go_on.wait(60) and YES
+    proceed = threading.Event()
+    hook.answer = lambda asked: proceed.wait(60) and YES
     with ThreadPoolExecutor(1) as pool:
         first = pool.submit(push, "main")
         eventually(lambda: hook.asked)
         hook.set(0.1, fail_open=True)
         second = push("main:next", check=False)
-        go_on.set()
+        proceed.set()
         first.result()
     assert second.returncode
     assert "callbacks.concurrent_max" in second.stderr

@@ -131,13 +131,13 @@ def test_slow_work_on_one_node_is_done_while_another_goes_on_and_on(
     monkeypatch.setattr(Operations, "make", slow)
     quick: list[str] = []
 
-    def go_on() -> None:
+    def proceed() -> None:
         while not ended.is_set():
             commit(api, pushed, f"quick-{len(quick)}")
             quick.append(f"quick-{len(quick)}")
 
     with second_node(api, tmp_path / "other") as other, ThreadPoolExecutor(1) as busy:
-        going_on = busy.submit(go_on)
+        going_on = busy.submit(proceed)
         try:
             eventually(lambda: len(quick) > 2, what="the other goes on")
             commit(other, pushed, "slow")

@@ -118,18 +118,18 @@ def refusals(client, path):
 @contextlib.contextmanager
 def held(api, monkeypatch, part, name):
     """Calls of the part's method wait until the block ends. Gives the event of the first call."""
-    method, called, go_on = getattr(part, name), threading.Event(), asyncio.Event()
+    method, called, proceed = getattr(part, name), threading.Event(), asyncio.Event()
 
     async def wait(*arguments, **named):
         called.set()
-        await go_on.wait()
+        await proceed.wait()
         return await method(*arguments, **named)
 
     monkeypatch.setattr(part, name, wait)
     try:
         yield called
     finally:
-        api.under_test.loop.call_soon_threadsafe(go_on.set)
+        api.under_test.loop.call_soon_threadsafe(proceed.set)
 
 
 @doors
@@ -139,9 +139,9 @@ def test_a_push_that_waits_for_a_callback_is_listed_and_cancelled(
     caplog.set_level(logging.INFO, "quorepo.rpc.record")
     create(api, path)
     work.commit("first", {"large": LARGE})
-    go_on = threading.Event()
+    proceed = threading.Event()
     with serving_hook() as hook:
-        hook.answer = lambda asked: go_on.wait(60) and YES
+        hook.answer = lambda asked: proceed.wait(60) and YES
         client.callbacks.set(path, hook.url, secret=SECRET, timeout_s=60)
         push = start_git(via, "push", "URL", "main")
         try:
@@ -151,7 +151,7 @@ def test_a_push_that_waits_for_a_callback_is_listed_and_cancelled(
             assert quorepo("top", "--cancel", seen.id).exit_code == 0
             assert TOLD in push.result().stderr
         finally:
-            go_on.set()
+            proceed.set()
         api.under_test.settle()  # the callback's yes comes too late
     user = "writer" if via == "ssh" else "admin"
     assert (seen.user, seen.action, seen.via, seen.phase) == (user, "push", via, "callback")
@@ -204,12 +204,12 @@ def test_git_is_told_of_a_cancel_while_it_waits_for_the_leader(
 
 
 def test_a_push_is_told_of_a_cancel_between_its_commands(api, client, path, monkeypatch):
-    feed, fed, go_on = ReceivePackParser.feed, threading.Event(), threading.Event()
+    feed, fed, proceed = ReceivePackParser.feed, threading.Event(), threading.Event()
     monkeypatch.setattr(ReceivePackParser, "feed", lambda *given: fed.set() or feed(*given))
 
     def body():
         yield commands(f"{'0' * 40} {blob_id(LARGE)} refs/tags/large").removesuffix(b"0000")
-        go_on.wait(60)
+        proceed.wait(60)
 
     with ThreadPoolExecutor() as threads:
         kind = {"Content-Type": "application/x-git-receive-pack-request"}
@@ -219,7 +219,7 @@ def test_a_push_is_told_of_a_cancel_between_its_commands(api, client, path, monk
             assert fed.wait(60)
             assert client.observation.cancel(running(client, path).id).cancelled
         finally:
-            go_on.set()
+            proceed.set()
     assert (answer.result().status, TOLD.encode() in answer.result().body) == (200, True)
 
 
@@ -258,12 +258,12 @@ def test_a_cancelled_clone_gets_the_message(
 
 def test_a_cancelled_push_ends_although_its_client_is_silent(api, client, path, monkeypatch):
     monkeypatch.setattr(request_context, "_LAST_WORDS_S", 0.05)
-    go_on = threading.Event()
+    proceed = threading.Event()
 
     def body():
         yield commands(f"{'0' * 40} {blob_id(LARGE)} refs/tags/large")
         yield pack(blob_entry(LARGE))[:100_000]
-        go_on.wait(60)
+        proceed.wait(60)
 
     with ThreadPoolExecutor() as threads:
         kind = {"Content-Type": "application/x-git-receive-pack-request"}
@@ -273,7 +273,7 @@ def test_a_cancelled_push_ends_although_its_client_is_silent(api, client, path, 
             assert client.observation.cancel(seen.id).cancelled
             eventually(lambda: not is_listed(client, seen), timeout_s=20)  # before the idle limit
         finally:
-            go_on.set()
+            proceed.set()
     assert api.under_test.uploads() == []
 
 
@@ -321,7 +321,7 @@ def test_an_import_is_listed_after_its_call_and_cancelled(api, client, work, pat
     bare_clone(work.path, tmp_path / "app.git")
     configure(api, allow_http=True, allow_private=True)
     with backend(tmp_path) as source:
-        asked, go_on = hanging(source)
+        asked, proceed = hanging(source)
         try:
             operation = begin(api, path, source.url("app.git"))
             assert asked.wait(60)
@@ -330,7 +330,7 @@ def test_an_import_is_listed_after_its_call_and_cancelled(api, client, work, pat
             assert client.observation.cancel(seen.id).cancelled
             assert TOLD in end_of(api, operation).error_message
         finally:
-            go_on.set()
+            proceed.set()
     assert not exists(api, path)
     assert not is_listed(client, seen)
 

@@ -26,7 +26,7 @@ def test_limits_are_named(api: Api, path: str, source: Backend) -> None:
     operation = failed(api, path, url)
     assert operation.error_reason == "LIMIT_EXCEEDED"
     assert "imports.redirects_max" in operation.error_message
-    _asked, go_on = hanging(source)
+    _asked, proceed = hanging(source)
     try:
         configure(api, idle_timeout_s=0.5)
         operation = failed(api, path, url)
@@ -35,7 +35,7 @@ def test_limits_are_named(api: Api, path: str, source: Backend) -> None:
         configure(api, idle_timeout_s=60, timeout_s=2)
         assert "imports.timeout_s" in failed(api, path, url).error_message
     finally:
-        go_on.set()
+        proceed.set()
 
 
 def endless(source: Backend) -> None:
@@ -48,7 +48,7 @@ def endless(source: Backend) -> None:
 
 def test_more_imports_at_a_time_than_the_limit(api: Api, path: str, source: Backend) -> None:
     configure(api, concurrent_max=1)
-    asked, go_on = hanging(source)
+    asked, proceed = hanging(source)
     try:
         operation = begin(api, path, source.url("app.git"))
         assert asked.wait(60)
@@ -59,7 +59,7 @@ def test_more_imports_at_a_time_than_the_limit(api: Api, path: str, source: Back
         assert refused.code == "UNAVAILABLE"
         assert "imports.concurrent_max" in refused.text
     finally:
-        go_on.set()
+        proceed.set()
     assert end_of(api, operation).state == STATES.STATE_DONE
 
 

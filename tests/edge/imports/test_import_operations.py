@@ -21,7 +21,7 @@ STATES = PB.LongRunningOperation.State
 
 
 def test_a_cancelled_import_leaves_nothing_behind(api: Api, path: str, source: Backend) -> None:
-    asked, go_on = hanging(source)
+    asked, proceed = hanging(source)
     try:
         operation = begin(api, path, source.url("app.git"))
         assert asked.wait(60)
@@ -34,7 +34,7 @@ def test_a_cancelled_import_leaves_nothing_behind(api: Api, path: str, source: B
         assert not exists(api, path)
         assert api.under_test.uploads() == []
     finally:
-        go_on.set()
+        proceed.set()
 
 
 @contextlib.contextmanager
@@ -53,7 +53,7 @@ def test_any_node_asks_the_one_that_runs_the_import(
     api: Api, path: str, source: Backend, tmp_path: Path
 ) -> None:
     """Progress, the wait for its end, and its cancellation; as the caller, not as the node."""
-    asked, go_on = hanging(source)
+    asked, proceed = hanging(source)
     address = api.under_test.edge.config.listen.grpc
     try:
         begun = begin(api, path, source.url("app.git"))
@@ -75,7 +75,7 @@ def test_any_node_asks_the_one_that_runs_the_import(
             refused = n2.refused(n2.imports.GetOperation, ask, token="nobody's")
             assert refused.code == "UNAUTHENTICATED"
     finally:
-        go_on.set()
+        proceed.set()
     assert not exists(api, path)
 
 

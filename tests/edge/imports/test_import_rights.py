@@ -33,7 +33,7 @@ def sees(api, operation, user):
 def test_a_running_import_belongs_to_its_caller_and_ends_with_the_grant(api, source):
     team = unique("team")
     user, colleague, lead = (add_user(api, r, f"{team}/") for r in ("write", "write", "admin"))
-    call, (_asked, go_on) = importing(api, source, team), hanging(source)
+    call, (_asked, proceed) = importing(api, source, team), hanging(source)
     try:
         operation = api.call(*call, user.token).operation
         assert [sees(api, operation, who) for who in (user, colleague, lead)] == [True, False, True]
@@ -42,7 +42,7 @@ def test_a_running_import_belongs_to_its_caller_and_ends_with_the_grant(api, sou
         assert "another caller's request" in api.refused(*call, colleague.token).text
         revoke(api, user.user, f"{team}/")
     finally:
-        go_on.set()
+        proceed.set()
     assert end_of(api, operation).error_reason == "PERMISSION_DENIED"
     assert not exists(api, f"{team}/app")
 

@@ -205,8 +205,8 @@ def test_the_server_in_lfsconfig_is_never_asked(client, served, work, path, tmp_
 
 
 def test_nobody_sees_the_repository_before_its_files(api, client, served, path):
-    asked, go_on = threading.Event(), threading.Event()
-    served.before_download = lambda _handler: (asked.set(), go_on.wait(120), True)
+    asked, proceed = threading.Event(), threading.Event()
+    served.before_download = lambda _handler: (asked.set(), proceed.wait(120), True)
     name = client.imports.start(path, served.url).name
     try:
         assert asked.wait(120)
@@ -214,7 +214,7 @@ def test_nobody_sees_the_repository_before_its_files(api, client, served, path):
         assert not exists(api, path)
         assert client.imports.cancel(name).state == "cancelled"
     finally:
-        go_on.set()
+        proceed.set()
     assert leaves_nothing(client, path)
 
 

@@ -151,13 +151,15 @@ def test_patterns_of_refs_also_limit_ids(old, cache, work):
 def test_jobs_share_a_download_which_holds_up_no_other_repository(old, cache, tmp_path):
     cache()
     bare_clone(old.bare, old.served.root / "other.git")
-    go_on = threading.Event()
-    old.hook = lambda h: "other" not in h.path and b"want " in h.body and not go_on.wait(PATIENCE_S)
+    proceed = threading.Event()
+    old.hook = lambda h: (
+        "other" not in h.path and b"want " in h.body and not proceed.wait(PATIENCE_S)
+    )
     with ThreadPoolExecutor(5) as pool:
         jobs = [pool.submit(git, "clone", old.here, str(tmp_path / f"job{n}")) for n in range(5)]
         eventually(lambda: downloads(old))
         git("clone", old.here.replace("sha1", "other"), str(tmp_path / "small"))
-        go_on.set()
+        proceed.set()
         assert all(job.result() for job in jobs)
     assert downloads(old) == 2
 
@@ -197,15 +199,15 @@ def test_an_explicit_fsck_setting_holds_until_it_is_taken_back(api, old, cache, 
 
 def test_a_new_credential_restarts_no_download(old, cache, team, tmp_path):
     cache()
-    go_on = threading.Event()
-    old.hook = lambda handler: b"want " in handler.body and not go_on.wait(PATIENCE_S)
+    proceed = threading.Event()
+    old.hook = lambda handler: b"want " in handler.body and not proceed.wait(PATIENCE_S)
     with ThreadPoolExecutor(2) as pool:
         first = pool.submit(git, "clone", old.here, str(tmp_path / "first"))
         eventually(lambda: downloads(old))
         old.client.mirrors.resume(f"{team}/", authorization="Bearer new")
         second = pool.submit(git, "clone", old.here, str(tmp_path / "second"))
         eventually(lambda: sum(header == "Bearer new" for _, header in old.served.seen) > 1)
-        go_on.set()
+        proceed.set()
     assert (first.exception(), second.exception(), downloads(old)) == (None, None, 1)
 
 
@@ -224,9 +226,9 @@ def session_of(api, old):
 
 def test_readers_share_a_listing_that_began_after_they_arrived(api, old, cache):
     cache()
-    session, held, go_on = session_of(api, old), threading.Event(), threading.Event()
+    session, held, proceed = session_of(api, old), threading.Event(), threading.Event()
     old.asked.clear()
-    old.hook = lambda handler: not held.is_set() and (held.set() or not go_on.wait(PATIENCE_S))
+    old.hook = lambda handler: not held.is_set() and (held.set() or not proceed.wait(PATIENCE_S))
 
     async def read(*prefixes):
         return await asyncio.gather(*(session.listing([each], math.inf) for each in prefixes))
@@ -235,7 +237,7 @@ def test_readers_share_a_listing_that_began_after_they_arrived(api, old, cache):
         early = pool.submit(api.under_test.do, read(b"refs/"))
         assert held.wait(PATIENCE_S)
         one, other = api.under_test.do(read(b"refs/heads/topic", b"refs/tags/"))
-        go_on.set()
+        proceed.set()
     assert one is other is not early.result()[0]
     assert (len(one.view.refs), len(old.asked)) == (3, 2)
 
@@ -350,15 +352,15 @@ def test_in_an_outage_no_other_branch_passes_for_the_default(api, old, cache, wo
 
 def test_a_hung_request_holds_up_no_later_reader(old, cache, monkeypatch):
     cache()
-    go_on = threading.Event()
-    old.hook = lambda handler: len(old.asked) == 1 and not go_on.wait(PATIENCE_S)
+    proceed = threading.Event()
+    old.hook = lambda handler: len(old.asked) == 1 and not proceed.wait(PATIENCE_S)
     with ThreadPoolExecutor() as pool:
         hung = pool.submit(refs_of, old.here)
         eventually(lambda: old.asked)
         monkeypatch.setattr(forge_sessions, "monotonic", lambda: time.monotonic() + 1)
         assert refs_of(old.here)[MAIN] == old.first
         assert not hung.done()
-        go_on.set()
+        proceed.set()
 
 
 def test_one_fault_is_repeated_and_a_pause_holds_for_all_repositories(old, cache, work):

@@ -137,16 +137,16 @@ def test_within_the_age_only_what_is_missing_asks_the_source(api, old, follow, w
 def test_readers_who_arrive_during_a_run_share_the_next_one(api, old, follow, monkeypatch):
     follow(max_age_s=0)
     refs_of(old.here)
-    edge, runs, go_on = api.under_test.edge, [], asyncio.Event()
+    edge, runs, proceed = api.under_test.edge, [], asyncio.Event()
     run = edge.pulls.run
 
     async def held(*arguments):
         runs.append(await run(*arguments))
-        await go_on.wait()
+        await proceed.wait()
         return runs[-1]
 
     async def release():
-        go_on.set()
+        proceed.set()
 
     async def waiting():
         version = edge.folders.mirror_at(old.path).version
@@ -232,9 +232,9 @@ def test_without_the_source_readers_get_a_warning_or_a_refusal(old, follow, team
     follow(wait_s=0.2)
     refs_of(old.here)
     advance(old)
-    _asked, go_on = hanging(old.served)
+    _asked, proceed = hanging(old.served)
     assert "took longer than 0.2 s" in git("clone", old.here, str(tmp_path / "a")).stderr
-    go_on.set()
+    proceed.set()
     fail(old)
     assert old.status().is_failing
     assert f"may be behind {old.url}" in git("clone", old.here, str(tmp_path / "b")).stderr
@@ -249,13 +249,13 @@ def test_without_the_source_readers_get_a_warning_or_a_refusal(old, follow, team
 @pytest.mark.parametrize("fails", [False, True])
 def test_http_sends_keepalives_during_the_first_run(old, follow, tmp_path, monkeypatch, fails):
     monkeypatch.setattr(fetch, "Liveness", functools.partial(fetch.Liveness, interval_s=0.05))
-    go_on, trace = threading.Event(), tmp_path / "trace"
+    proceed, trace = threading.Event(), tmp_path / "trace"
     trace.touch()
 
     def hold_the_run(handler):
         if old.path not in paths(old.client, old.path):
             return False
-        go_on.wait(PATIENCE_S)
+        proceed.wait(PATIENCE_S)
         if fails:
             answer(handler, 503)
         return fails
@@ -266,7 +266,7 @@ def test_http_sends_keepalives_during_the_first_run(old, follow, tmp_path, monke
         traced = {"GIT_TRACE_CURL": str(trace)}
         reader = pool.submit(git, "ls-remote", old.here, environment=traced, check=False)
         eventually(lambda: trace.read_text().count("quorepo-keepalive") > 2)
-        go_on.set()
+        proceed.set()
     done = reader.result()
     assert bool(done.returncode) == fails
     assert "(503)" in done.stderr if fails else old.first in done.stdout
@@ -439,18 +439,18 @@ def test_a_refused_expiry_is_no_failure(api, old, follow, team, endpoint, monkey
 
 def hold_downloads(monkeypatch, held_count=1):
     """The first downloads end only after the event. Returns all downloads, and the event."""
-    downloads, go_on, fetch_chosen = [], threading.Event(), pulling.fetch_chosen
+    downloads, proceed, fetch_chosen = [], threading.Event(), pulling.fetch_chosen
 
     async def held(*arguments):
         found = await fetch_chosen(*arguments)
         if len(arguments) > 3:  # else it is a listing
             downloads.append(arguments[3])
             if len(downloads) <= held_count:
-                await asyncio.to_thread(go_on.wait, 2 * PATIENCE_S)
+                await asyncio.to_thread(proceed.wait, 2 * PATIENCE_S)
         return found
 
     monkeypatch.setattr(pulling, "fetch_chosen", held)
-    return downloads, go_on
+    return downloads, proceed
 
 
 def test_first_downloads_leave_room_for_updates(api, old, follow, team, monkeypatch):
@@ -458,17 +458,17 @@ def test_first_downloads_leave_room_for_updates(api, old, follow, team, monkeypa
     follow()
     refs_of(old.here)
     bare_clone(old.bare, old.served.root / "large.git")
-    downloads, go_on = hold_downloads(monkeypatch)
+    downloads, proceed = hold_downloads(monkeypatch)
     with ThreadPoolExecutor() as pool:
         pool.submit(listing, api, f"{team}/large")
         eventually(lambda: downloads)
         assert advance(old) == refs_of(old.here)[MAIN]
-        go_on.set()
+        proceed.set()
 
 
 @pytest.mark.parametrize("is_folder", [True, False])
 def test_a_new_credential_restarts_no_download(old, follow, team, monkeypatch, is_folder):
-    downloads, go_on = hold_downloads(monkeypatch)
+    downloads, proceed = hold_downloads(monkeypatch)
     if is_folder:
         follow()
     else:
@@ -479,7 +479,7 @@ def test_a_new_credential_restarts_no_download(old, follow, team, monkeypatch, i
         for header in ("Bearer second", "Bearer third"):
             old.served.authorization = header
             old.client.mirrors.resume(f"{team}/" if is_folder else old.path, authorization=header)
-        go_on.set()
+        proceed.set()
     assert (old.synced(), refs_of(old.here)[MAIN], len(downloads)) == ({}, old.first, 1)
 
 

@@ -363,15 +363,15 @@ def test_a_verdict_ends_after_a_minute(forge, monkeypatch, status, told):
 def test_a_shared_download_neither_fails_nor_admits_another_client(forge, monkeypatch, revoked):
     assert forge.ask(JOB).status == forge.ask(OTHER).status == 200
     forge.valid.remove(basic(revoked))
-    go_on, share, sharers = threading.Event(), CacheFills.share, []
+    proceed, share, sharers = threading.Event(), CacheFills.share, []
     monkeypatch.setattr(CacheFills, "share", lambda *given: sharers.append(1) or share(*given))
-    forge.hook = lambda handler: b"want " in handler.body and not go_on.wait(PATIENCE_S)
+    forge.hook = lambda handler: b"want " in handler.body and not proceed.wait(PATIENCE_S)
     with ThreadPoolExecutor() as pool:
         jobs = {}
         for token in JOB, OTHER:
             jobs[token] = pool.submit(forge.fetch, token)
             eventually(lambda: len(sharers) == len(jobs))
-        go_on.set()
+        proceed.set()
     assert [token for token in jobs if b"PACK" not in jobs[token].result().body] == [revoked]
 
 

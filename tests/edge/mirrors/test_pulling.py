@@ -121,7 +121,7 @@ def test_it_fetches_only_what_is_new(old, monkeypatch, refs):
 
 
 def test_a_run_under_way_changes_nothing_after_the_removal(old, client):
-    asked, go_on = hanging(old.served)
+    asked, proceed = hanging(old.served)
     client.repositories.create(old.path)
     client.mirrors.add(old.path, old.url, "pull", overwrite=True)
     assert asked.wait(60)
@@ -129,7 +129,7 @@ def test_a_run_under_way_changes_nothing_after_the_removal(old, client):
     old.work.commit("after the removal")
     old.work.git("push", old.here, "main")
     pushed = refs_of(old.here)
-    go_on.set()
+    proceed.set()
     # The next mirror starts only when that run is over.
     assert list(old.follow(refs=["main"])) == [MAIN]
     assert refs_of(old.here) == pushed

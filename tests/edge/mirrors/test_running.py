@@ -151,12 +151,12 @@ def test_a_tenants_slow_mirrors_hold_up_no_other_tenants(
     api, old, client, endpoint, team, monkeypatch, bound, has_own_account
 ):
     monkeypatch.setattr(runner, bound, 2)
-    asked, go_on = threading.Event(), threading.Event()
+    asked, proceed = threading.Event(), threading.Event()
 
     def stall(handler):
         if is_slow := "slow" in handler.path:
             asked.set()
-            go_on.wait()
+            proceed.wait()
         return is_slow
 
     old.served.instead = stall
@@ -171,7 +171,7 @@ def test_a_tenants_slow_mirrors_hold_up_no_other_tenants(
         eventually(asked.is_set, what="a slow run")
         assert old.follow() == {}
     finally:
-        go_on.set()
+        proceed.set()
         configure(api, idle_timeout_s=idle_timeout_s)
 
 

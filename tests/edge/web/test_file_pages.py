@@ -210,8 +210,8 @@ def test_a_missing_file_leads_back_to_its_repository(get):
 
 
 def test_slow_strangers_shut_out_neither_users_nor_other_addresses(api, work, path, monkeypatch):
-    server, held, go_on = api.under_test, threading.Semaphore(0), Future()
-    go_on.set_running_or_notify_cancel()
+    server, held, proceed = api.under_test, threading.Semaphore(0), Future()
+    proceed.set_running_or_notify_cancel()
     work.commit("first", {"a": "a"})
     work.git("push", server.url(path), "main:refs/heads/日本")
     grant(api, "@anyone", "read", path)
@@ -220,7 +220,7 @@ def test_slow_strangers_shut_out_neither_users_nor_other_addresses(api, work, pa
     async def slowly(page, *more):
         if page.param("slow"):
             held.release()
-            await asyncio.wrap_future(go_on)
+            await asyncio.wrap_future(proceed)
         return await send(page, *more)
 
     def ask(address, target):
@@ -233,7 +233,7 @@ def test_slow_strangers_shut_out_neither_users_nor_other_addresses(api, work, pa
 
     monkeypatch.setattr(downloads, "_sent", slowly)
     with contextlib.ExitStack() as stack:
-        stack.callback(go_on.set_result, None)
+        stack.callback(proceed.set_result, None)
         for _ in range(5):
             ask("127.0.0.1", f"{url}?slow=1")
             assert held.acquire(timeout=PATIENCE_S)

@@ -22,7 +22,7 @@ from quorepo.rpc.edge.wiring import pages
 
 CURL = {"Accept": "*/*"}
 BEARER = {"Authorization": f"Bearer {TOKEN}"}
-go_on = threading.Event()
+proceed = threading.Event()
 
 
 async def echo(page):
@@ -37,7 +37,7 @@ async def stream(page):
 
 
 async def held(page):
-    await asyncio.to_thread(go_on.wait, PATIENCE_S)
+    await asyncio.to_thread(proceed.wait, PATIENCE_S)
     return web.Response()
 
 
@@ -247,7 +247,7 @@ def test_a_flood_of_strangers_is_refused_and_others_are_served(api, stranger, ad
             assert admin.get(f"/{public}.git/echo").status == 200
             git("ls-remote", f"http://{stranger.address}/{public}.git")
         finally:
-            go_on.set()
+            proceed.set()
     assert stranger.get(f"/{public}.git/echo").status == 200
 
 

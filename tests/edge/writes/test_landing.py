@@ -563,8 +563,8 @@ def test_a_landing_tells_its_phases(project):
 
 
 def test_a_landing_that_is_cancelled_in_the_line_never_lands(project, server, client, monkeypatch):
-    go_on = asyncio.Event()
-    monkeypatch.setattr(Turns, "wait", lambda _: go_on.wait())
+    proceed = asyncio.Event()
+    monkeypatch.setattr(Turns, "wait", lambda _: proceed.wait())
     project.fork("mine")
     with ThreadPoolExecutor() as threads:
         push = threads.submit(project.land)
@@ -575,7 +575,7 @@ def test_a_landing_that_is_cancelled_in_the_line_never_lands(project, server, cl
             assert client.observation.cancel(seen.id).cancelled
             assert "cancelled this request; nothing was changed" in push.result().stderr
         finally:
-            server.loop.call_soon_threadsafe(go_on.set)
+            server.loop.call_soon_threadsafe(proceed.set)
     eventually(lambda: not server.edge.landings._lines)
     assert refs_of(project.url)["HEAD"] == project.first
 

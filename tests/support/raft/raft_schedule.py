@@ -189,9 +189,9 @@ class Schedule:
         node = self._node()
         if node is not None:
             node.apply_stalled = True
-            self.cluster.after(self.rng.uniform(0.1, 1.0), lambda: self._go_on(node))
+            self.cluster.after(self.rng.uniform(0.1, 1.0), lambda: self._resume(node))
 
-    def _go_on(self, node: Node) -> None:
+    def _resume(self, node: Node) -> None:
         node.apply_stalled = False
         for group in self.cluster.groups:
             node.apply(group)
@@ -253,7 +253,7 @@ class Schedule:
         cluster.run(3.0)
         for node in cluster.nodes.values():
             cluster.restart(node)  # a crash in a sync may have come late
-            self._go_on(node)
+            self._resume(node)
         cluster.heal()
         for group in cluster.groups:
             self._wait_until_all_have(group, self._last_write(group))

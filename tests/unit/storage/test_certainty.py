@@ -16,7 +16,7 @@ def test_a_failure_is_certain_until_an_attempt_is_unknown(cause: str) -> None:
     assert certainty.is_certain()
     certainty.note_unknown(cause)
     assert not certainty.is_certain()
-    assert certainty.doubt == cause
+    assert certainty.unknown_cause == cause
 
 
 def test_an_answer_that_knows_the_request_settles_only_itself() -> None:

@@ -98,13 +98,13 @@ def paths_at(archive: Archive, moment: Moment, scratch: Path) -> tuple[dict[str,
 def _spans(log: ArchivedLog, view: TimelineView, marks: set[str], small: set[str]) -> list[Span]:
     known, listed, rewinds = starts(log), log.segment_indexes(), log.rewinds()
     view.bases += [(log.group, stamp) for stamp in known if stamp != EMPTY]
-    doubtful = _indexes(log, marks) + [i for i in _indexes(log, small) if _lacks_entries(log, i)]
+    suspect = _indexes(log, marks) + [i for i in _indexes(log, small) if _lacks_entries(log, i)]
     spans: list[Span] = []
     for start, end in itertools.zip_longest(known, known[1:]):
         first_ms = start_ms(log, start) or (end.time_ms if end else view.record.begun_ms)
         within = range(start.log_index + 1, end.log_index + 1 if end else _OPEN)
         count = bisect.bisect_left(listed, within.stop) - bisect.bisect_left(listed, within.start)
-        if end and count > _READ_SEGMENTS_MAX and not any(index in within for index in doubtful):
+        if end and count > _READ_SEGMENTS_MAX and not any(index in within for index in suspect):
             last_ms = end.time_ms
         else:
             last_ms = _reach_ms(log, listed, view, start, end, rewinds)

@@ -131,14 +131,14 @@ def may_release(connection: Connection, name: bytes, now_ms: int, horizon_ms: in
     """Whether no repository has the file, and none was deleted with it or has lost it after log
     time `horizon_ms`. A purged repository keeps nothing."""
     table, key, value = _table_and_key(name)
-    had = connection.execute(
+    existing = connection.execute(
         f"SELECT 1 FROM {table} CROSS JOIN repositories USING (repository_id)"  # noqa: S608
         f" WHERE {key} = ?1 AND (deleted_ms IS NULL OR purge_ms > ?2 OR deleted_ms > ?3)"
         f" UNION ALL SELECT 1 FROM removed_{table} WHERE {key} = ?1 AND removed_ms > ?3"
         " AND repository_id NOT IN (SELECT repository_id FROM purged) LIMIT 1",
         (value, now_ms, horizon_ms),
     )
-    return had.fetchone() is None
+    return existing.fetchone() is None
 
 
 def _table_and_key(name: bytes) -> tuple[str, str, bytes]:

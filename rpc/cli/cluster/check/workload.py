@@ -72,12 +72,15 @@ class Probe:
                 refs = protocol.parse_refs(advertisement)
                 tips = {one: one.observe(refs) for one in branches}
                 self.stale.record(floors, tips)
-                had = self._fetched
-                if new := [one for one in branches if tips[one] > had[one]]:
+                fetched_before = self._fetched
+                if new := [one for one in branches if tips[one] > fetched_before[one]]:
                     request = protocol.make_fetch(
-                        [one.oid(tips[one]) for one in new], {one.oid(had[one]) for one in new}
+                        [one.oid(tips[one]) for one in new],
+                        {one.oid(fetched_before[one]) for one in new},
                     )
-                    commits = {one.oid(n + 1) for one in new for n in range(had[one], tips[one])}
+                    commits = {
+                        one.oid(n + 1) for one in new for n in range(fetched_before[one], tips[one])
+                    }
                     await asyncio.to_thread(protocol.check_pack, await send(request), commits)
                     self._fetched |= Counter(tips)
         except RequestFailed as error:

@@ -76,12 +76,12 @@ def words_of(process: Path) -> list[bytes]:
 def test_a_node_is_killed_in_the_middle_of_an_import(
     demo: Demo, source: Backend, tmp_path: Path
 ) -> None:
-    asked, go_on = threading.Event(), threading.Event()
+    asked, proceed = threading.Event(), threading.Event()
 
     def hang(handler: BaseHTTPRequestHandler) -> bool:
         if handler.command == "POST" and not asked.is_set():
             asked.set()
-            go_on.wait(120)
+            proceed.wait(120)
         return False
 
     source.instead = hang
@@ -96,7 +96,7 @@ def test_a_node_is_killed_in_the_middle_of_an_import(
     assert (told.name, told.state, told.phase) == (begun.name, STATES.STATE_RUNNING, "receiving")
     demo.kill("n1")
     eventually(lambda: not words_of(process), timeout_s=60, what="its process has ended")
-    go_on.set()
+    proceed.set()
 
     # Nothing of it is there, and nobody claims otherwise.
     with pytest.raises(grpc.RpcError, match="made nothing so far"):

@@ -55,26 +55,26 @@ def add_cache(client, source, path, **options):
 
 def hold_downloads(source):
     """Returns the list of the requests for objects, and the event that they wait for."""
-    asked, go_on = [], threading.Event()
+    asked, proceed = [], threading.Event()
 
     def hold(handler):
         if b"want " in handler.body:
             asked.append(handler.body)
-            go_on.wait(PATIENCE_S)
+            proceed.wait(PATIENCE_S)
 
     source.instead = hold
-    return asked, go_on
+    return asked, proceed
 
 
 def test_another_node_takes_over_from_a_killed_one(source, tmp_path):
-    url, (asked, go_on) = source.url("app.git"), hanging(source)
+    url, (asked, proceed) = source.url("app.git"), hanging(source)
     with Demo(tmp_path / "demo", *OPEN) as demo, connect(demo) as client:
         client.repositories.create("app")
         client.mirrors.add("app", url, "pull")
         assert asked.wait(60)
         assert sum("info/refs" in path for path, _ in source.seen) == 1  # one node runs it
         demo.kill(killed := demo.leader(1))
-        go_on.set()
+        proceed.set()
         (mirror,) = client.mirrors.sync("app")
         assert mirror.status.node != killed
         assert refs_of(demo.url(mirror.status.node, "app")) == refs_of(url)
@@ -95,7 +95,7 @@ def test_and_with_more_seeds(demo, tmp_path, seed):
 
 
 def test_all_nodes_of_a_cache_share_its_first_download(demo, source, work, tmp_path):
-    downloads, go_on = hold_downloads(source)
+    downloads, proceed = hold_downloads(source)
     with connect(demo) as client, ThreadPoolExecutor(3) as pool:
         add_cache(client, source, "once/")
         for node in demo.nodes.values():  # a node knows the folder after this read
@@ -103,13 +103,13 @@ def test_all_nodes_of_a_cache_share_its_first_download(demo, source, work, tmp_p
                 assert list(one.mirrors.list("once/"))
         jobs = [pool.submit(clone, demo.url(n, "once/app"), tmp_path / n) for n in demo.nodes]
         eventually(lambda: downloads and len(source.seen) > 6, what="each node has its listing")
-        go_on.set()
+        proceed.set()
         assert {refs_in(job.result())["refs/heads/main"] for job in jobs} == {work.head()}
     assert len(downloads) == 1
 
 
 def test_a_stopping_node_finishes_a_clone_that_fills_its_cache(demo, source, work, tmp_path):
-    downloads, go_on = hold_downloads(source)
+    downloads, proceed = hold_downloads(source)
     with connect(demo) as client, ThreadPoolExecutor(1) as pool:
         add_cache(client, source, "stopped/")
         node = demo.nodes[name := demo.leader(1)]
@@ -117,7 +117,7 @@ def test_a_stopping_node_finishes_a_clone_that_fills_its_cache(demo, source, wor
         eventually(lambda: downloads)
         os.kill(node.pid, signal.SIGTERM)
         eventually(lambda: not listens(node.http.removeprefix("http://")), what="it is stopping")
-        go_on.set()
+        proceed.set()
         eventually(lambda: not node.alive(), what="it has ended")
         assert refs_in(job.result())["refs/heads/main"] == work.head()
     assert len(downloads) == 1
@@ -125,7 +125,7 @@ def test_a_stopping_node_finishes_a_clone_that_fills_its_cache(demo, source, wor
 
 @pytest.mark.slow  # the lease must run out
 def test_a_cache_outlives_the_node_that_downloads(demo, source, work, tmp_path):
-    downloads, go_on = hold_downloads(source)
+    downloads, proceed = hold_downloads(source)
     with connect(demo) as client, ThreadPoolExecutor(2) as pool:
         add_cache(client, source, "killed/")
         victim, other = demo.leader(1), demo.follower(1)
@@ -135,7 +135,7 @@ def test_a_cache_outlives_the_node_that_downloads(demo, source, work, tmp_path):
         job = pool.submit(clone, demo.url(other, "killed/app"), tmp_path / "job")
         eventually(lambda: len(source.seen) >= before + 2, what="the other node has its listing")
         demo.kill(victim)
-        go_on.set()
+        proceed.set()
         assert lost.exception()
         assert refs_in(job.result())["refs/heads/main"] == work.head()
     demo.make_whole()

@@ -15,7 +15,12 @@ from prometheus_client import CollectorRegistry
 from support.state.state_log import Log, RecordingFiles, transaction, update
 
 from quorepo.cluster.core_metrics import ClusterMetrics
-from quorepo.cluster.disk.divergence import Doubts, RepositoryKey, fingerprints, watch_divergence
+from quorepo.cluster.disk.divergence import (
+    ComparisonRequests,
+    RepositoryKey,
+    fingerprints,
+    watch_divergence,
+)
 from quorepo.cluster.members import member_calls
 from quorepo.cluster.members.member_calls import MemberCalls
 from quorepo.cluster.packs.durable_packs import DurablePacks
@@ -152,11 +157,11 @@ async def test_verify_answers_before_all_are_compared(
     monkeypatch.setattr(member_calls, "_STATUS_TIMEOUT_S", 0)
     cluster.nodes["n3"].edit(IDS[-1])
     calls, here = cluster.calls("n1"), cluster.nodes["n1"]
-    go_on = asyncio.Event()
+    proceed = asyncio.Event()
 
     async def slow(request: core_pb2.CoreVerifyRequest) -> core_pb2.CoreNodeVerification:
         if request.fingerprints:
-            await go_on.wait()
+            await proceed.wait()
         return await here.verify(request)
 
     calls.verify_here = slow
@@ -164,7 +169,7 @@ async def test_verify_answers_before_all_are_compared(
         answer = await calls.verify(core_pb2.CoreVerifyRequest(start=True))
         assert [node.node for node in answer.nodes if node.running] == ["n1"]
         assert not cluster.nodes["n3"].started  # which could end it before it was compared
-        go_on.set()
+        proceed.set()
         assert wrong(await verified(calls)) == {"n3": [IDS[-1]]}
 
 
@@ -236,7 +241,7 @@ async def test_a_node_tells_of_a_page_and_compares_what_differed_when_it_applied
 
 
 async def watched(
-    now: Doubts,
+    now: ComparisonRequests,
     schedule: Schedule,
     done: Callable[[list[Collection[RepositoryKey]]], bool],
     *faults: core_pb2.CorePackFault,
@@ -261,7 +266,7 @@ async def watched(
 
 
 async def test_a_difference_has_only_its_repository_compared_and_confirmed(tmp_path):
-    now = Doubts()
+    now = ComparisonRequests()
     now.name((GROUP, IDS[0]))
     now.name((GROUP, IDS[1]))
     now.set()
@@ -276,7 +281,7 @@ async def test_a_difference_has_only_its_repository_compared_and_confirmed(tmp_p
 
 
 async def test_everything_is_compared_when_that_was_asked_for_beside_a_difference(tmp_path):
-    now = Doubts()
+    now = ComparisonRequests()
     now.name()
     now.name((GROUP, IDS[0]))
     now.set()
@@ -284,7 +289,7 @@ async def test_everything_is_compared_when_that_was_asked_for_beside_a_differenc
 
 
 async def test_differences_do_not_put_off_the_comparison_of_everything(tmp_path):
-    now = Doubts()
+    now = ComparisonRequests()
 
     def again(compared: list[Collection[RepositoryKey]]) -> bool:
         now.name((GROUP, IDS[0]))

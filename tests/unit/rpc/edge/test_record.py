@@ -167,10 +167,10 @@ def test_a_stale_value_is_told_as_it_was() -> None:
 
 @pytest.mark.usefixtures("quiet")
 async def test_work_that_goes_on_without_its_client_has_the_last_word() -> None:
-    go_on = asyncio.Event()
+    proceed = asyncio.Event()
 
     async def work() -> None:
-        await go_on.wait()
+        await proceed.wait()
 
     change = Change("push", "http", "127.0.0.1")
     task = asyncio.create_task(work())
@@ -184,7 +184,7 @@ async def test_work_that_goes_on_without_its_client_has_the_last_word() -> None:
     with pytest.raises(asyncio.CancelledError):
         await serve()
     assert current_change() is None
-    go_on.set()
+    proceed.set()
     await task
     line = change.line()
     assert (line["outcome"], line["abandoned"]) == ("applied", True)

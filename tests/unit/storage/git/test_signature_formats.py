@@ -103,7 +103,7 @@ class History:
                 wrong.append((events, "laxer", form))
             if not is_good and form[2] and HARMLESS.issuperset(events):
                 wrong.append((events, "refused", form))
-        if any(verdicts) == bool(signature_formats.standing_of(certificate)[1]):
+        if any(verdicts) == bool(signature_formats.validity_of(certificate)[1]):
             wrong.append((events, "the key's listing disagrees"))
         return wrong
 
@@ -145,9 +145,9 @@ def test_a_binding_that_the_key_did_not_sign_extends_nothing(history):
 
 def test_a_deleted_user_id_does_not_keep_an_extended_key_expired(history):
     old, new = history.exports["expired as primary"], history.exports["replaced"]
-    assert "expired" in signature_formats.standing_of(old)[1]
+    assert "expired" in signature_formats.validity_of(old)[1]
     extended = signature_formats.merged(old, new)
-    assert signature_formats.standing_of(extended) == signature_formats.standing_of(new)
+    assert signature_formats.validity_of(extended) == signature_formats.validity_of(new)
     assert signature_formats.merged(extended, old) == extended
     for signature in history.signatures.values():
         armored = pysequoia.armor(signature, pysequoia.ArmorKind.Signature).encode()
@@ -157,7 +157,7 @@ def test_a_deleted_user_id_does_not_keep_an_extended_key_expired(history):
     binding = list(PacketPile.from_bytes(new))[2].body
     forged = new.replace(binding, binding[:-8] + bytes(8))
     stored = signature_formats.merged(old, history.exports["renamed early"])
-    assert "expired" in signature_formats.standing_of(signature_formats.merged(stored, forged))[1]
+    assert "expired" in signature_formats.validity_of(signature_formats.merged(stored, forged))[1]
 
 
 @pytest.mark.parametrize("suite", ["Cv25519", "Cv448", "P384"])
@@ -195,6 +195,6 @@ def test_a_key_with_a_signature_of_an_unknown_type_still_signs():
     unknown[1 - len(last.body)] = 0x53  # after the version
     armored = pysequoia.armor(certificate + bytes(unknown), pysequoia.ArmorKind.PublicKey)
     content = signature_formats.read_certificate(armored.encode()).content
-    assert signature_formats.standing_of(content) == signature_formats.standing_of(certificate)
+    assert signature_formats.validity_of(content) == signature_formats.validity_of(certificate)
     signature = signature_formats.sign(str(key).encode(), b"x")
     assert signature_formats.verifies(b"x", signature, [content])

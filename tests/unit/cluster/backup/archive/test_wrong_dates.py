@@ -48,7 +48,7 @@ def test_each_moment_is_right_or_refused(site, before):
 
 def test_without_the_command_a_restore_says_what_it_leaves_out(site, before):
     with site.storage.rebuilt(Moment(now_ms())) as rebuilt:
-        assert "dates them in the future" in rebuilt.doubt
+        assert "dates them in the future" in rebuilt.time_warning
 
 
 def test_a_base_from_the_future_expires_in_its_turn(site, before):
