@@ -107,14 +107,14 @@ async def reading(
 
 
 @dataclasses.dataclass(slots=True)
-class _Outcome:
+class _TransferOutcome:
     word: str = "ok"
 
 
 @contextlib.contextmanager
-def observe(metrics: ClusterMetrics, action: str) -> Iterator[_Outcome]:
+def observe(metrics: ClusterMetrics, action: str) -> Iterator[_TransferOutcome]:
     """Records the duration and the outcome of the transfer in the block."""
-    outcome = _Outcome()
+    outcome = _TransferOutcome()
     started = time.perf_counter()
     try:
         yield outcome

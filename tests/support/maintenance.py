@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from quorepo.rpc.edge.maintenance.pack_switch import Outcome
+from quorepo.rpc.edge.maintenance.pack_switch import MaintenanceOutcome
 from support.edge import EdgeUnderTest, edge_config, running_edge
 from support.git import WorkTree
 from support.grpc_api import Api
@@ -23,12 +23,12 @@ def push_many(api: Api, work: WorkTree, path: str, count: int) -> list[str]:
     return heads
 
 
-def run_maintenance(api: Api, path: str, kind: str, **arguments: Any) -> Outcome:
+def run_maintenance(api: Api, path: str, kind: str, **arguments: Any) -> MaintenanceOutcome:
     edge = api.under_test.edge
 
-    async def work() -> Outcome:
+    async def work() -> MaintenanceOutcome:
         method: Any = edge.maintenance.optimize if kind == "optimize" else edge.maintenance.prune
-        outcome: Outcome = await method(path, edge.origins.new("admin"), **arguments)
+        outcome: MaintenanceOutcome = await method(path, edge.origins.new("admin"), **arguments)
         return outcome
 
     return api.under_test.do(work())

@@ -60,7 +60,7 @@ _BRANCHES = b"refs/heads/"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Outcome:
+class UpdateOutcome:
     """The result of one request to update refs: its response or its error."""
 
     request_id: str  # the client's, or the one made for it; empty when it was no UUID
@@ -151,7 +151,7 @@ class RefUpdates:
                     outcome.request_id,
                     may_be_retry=bool(request.requests[number].request_id),
                 )
-                outcomes[number] = Outcome(outcome.request_id, error)
+                outcomes[number] = UpdateOutcome(outcome.request_id, error)
                 self._metrics.errors.labels(error.reason).inc()
                 parts[number].failed(error)
             end_after_answer(parts[number])
@@ -163,7 +163,7 @@ class RefUpdates:
         identity: Identity,
         timeout_s: float,
         records: Sequence[Change | None] = (),
-    ) -> list[Outcome]:
+    ) -> list[UpdateOutcome]:
         """Runs ref transactions and returns their outcomes in order; a refused one holds up no
         other. `records` has an audit record for each; if it is empty, the call's own is used."""
         accepted = [
@@ -213,7 +213,7 @@ class RefUpdates:
 
         return await reads.states.in_thread(check)
 
-    def _item(self, outcome: Outcome) -> ref_pb2.BatchUpdateRefsItem:
+    def _item(self, outcome: UpdateOutcome) -> ref_pb2.BatchUpdateRefsItem:
         item = ref_pb2.BatchUpdateRefsItem(request_id=outcome.request_id)
         if isinstance(outcome.answer, QuorepoError):
             self._guard.add_new_path(caller(), outcome.answer)
@@ -248,7 +248,7 @@ class RefUpdates:
 
     async def _accept(
         self, message: ref_pb2.UpdateRefsRequest, identity: Identity, record: Change | None
-    ) -> _Request | Outcome:
+    ) -> _Request | UpdateOutcome:
         request_id = ""
         try:
             made = parse_request_id(message.request_id or new_request_uuid().bytes)
@@ -260,7 +260,7 @@ class RefUpdates:
             )
             return _Request(message, made, normalize_path(message.repository), record)
         except QuorepoError as error:
-            return Outcome(request_id, error)
+            return UpdateOutcome(request_id, error)
 
     def _check_size(self, request: ref_pb2.UpdateRefsRequest) -> None:
         if not request.updates:
@@ -279,7 +279,7 @@ class RefUpdates:
 
     async def _commit(
         self, request: _Request, ready: _Ready | QuorepoError, identity: Identity, timeout_s: float
-    ) -> Outcome:
+    ) -> UpdateOutcome:
         request_id = str(request.request_id)
         if request.record is not None:
             work_for(request.record)  # each runs in a task of its own
@@ -288,8 +288,8 @@ class RefUpdates:
                 raise ready
             response = await self._transact(request, ready, identity, timeout_s)
         except QuorepoError as error:
-            return Outcome(request_id, error)
-        return Outcome(request_id, response)
+            return UpdateOutcome(request_id, error)
+        return UpdateOutcome(request_id, response)
 
     async def _transact(
         self, request: _Request, ready: _Ready, identity: Identity, timeout_s: float

@@ -11,7 +11,7 @@ from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import check_result
 from quorepo.rpc.edge.grpc.repository_purge import RepositoryPurges
 from quorepo.rpc.edge.maintenance.consolidation import Maintenance
-from quorepo.rpc.edge.maintenance.pack_switch import Outcome
+from quorepo.rpc.edge.maintenance.pack_switch import MaintenanceOutcome
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Clock, Origin, Step
@@ -38,7 +38,9 @@ class RepositoryErasures:
     clock: Clock
     limits: StorageLimits
 
-    async def run(self, request: PruneRepositoryRequest, origin: Origin) -> tuple[Outcome, Erasure]:
+    async def run(
+        self, request: PruneRepositoryRequest, origin: Origin
+    ) -> tuple[MaintenanceOutcome, Erasure]:
         """Prunes without a grace time, and ends the old packs' retention.
 
         Only for an admin of `/`. Must not be cancelled. Raises as `Pruning.prune`.
@@ -56,7 +58,9 @@ class RepositoryErasures:
             erasure.unreachable_objects = erasure.ref_count = 0
             del erasure.refs[:]
         if request.dry_run or is_done:
-            return Outcome(view.row.revision, len(view.pack_rows), len(view.pack_rows)), erasure
+            return MaintenanceOutcome(
+                view.row.revision, len(view.pack_rows), len(view.pack_rows)
+            ), erasure
         # A prune keeps what was reachable at the log's last entry, which may be the force push.
         as_of_ms = await self.retries.first_attempt_ms(origin, view)
         outcome = await self.maintenance.prune(

@@ -24,7 +24,7 @@ from quorepo.rpc.edge.grpc.repository_erasure import RepositoryErasures
 from quorepo.rpc.edge.grpc.views import Views
 from quorepo.rpc.edge.lfs.missing_files import missing_files
 from quorepo.rpc.edge.maintenance.consolidation import Maintenance
-from quorepo.rpc.edge.maintenance.pack_switch import Outcome
+from quorepo.rpc.edge.maintenance.pack_switch import MaintenanceOutcome
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
@@ -112,20 +112,23 @@ class MaintenanceCalls:
         )
 
     async def _once(
-        self, origin: Origin, path: str, work: Callable[[RepositoryView], Awaitable[Outcome]]
-    ) -> Outcome:
+        self,
+        origin: Origin,
+        path: str,
+        work: Callable[[RepositoryView], Awaitable[MaintenanceOutcome]],
+    ) -> MaintenanceOutcome:
         """Runs maintenance, unless an earlier attempt of the request has finished it."""
         view = await self._reads.open(path)
         kept = await self._reads.results.of(origin.at(Step.RECEIPT), view.repository_id)
         if kept is not None and not kept.HasField("rejection"):
-            return Outcome(view.row.revision, len(view.pack_rows), len(view.pack_rows))
+            return MaintenanceOutcome(view.row.revision, len(view.pack_rows), len(view.pack_rows))
         outcome = await work(view)
         await self._retries.leave_receipt(origin, path)
         return outcome
 
     async def _prune(
         self, origin: Origin, grace_s: float | None, unnamed: bool, view: RepositoryView
-    ) -> Outcome:
+    ) -> MaintenanceOutcome:
         """Prunes as of the request's first attempt, which may have ended without a receipt."""
         as_of_ms = await self._reads.states.in_group(view.group, log_time_ms)
         with contextlib.suppress(MembersTooOld):  # such a cluster stores no marks
@@ -193,12 +196,12 @@ class MaintenanceCalls:
         answer.missing_lfs_file_count = len(missing)
 
 
-def _revision(outcome: Outcome) -> common_pb2.Revision:
+def _revision(outcome: MaintenanceOutcome) -> common_pb2.Revision:
     incarnation, counter = outcome.revision
     return common_pb2.Revision(incarnation=incarnation, counter=counter)
 
 
-def _pack_change(outcome: Outcome) -> repository_pb2.PackChange:
+def _pack_change(outcome: MaintenanceOutcome) -> repository_pb2.PackChange:
     return repository_pb2.PackChange(
         packs_before=outcome.packs_before,
         packs_after=outcome.packs_after,

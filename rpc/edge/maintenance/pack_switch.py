@@ -49,7 +49,7 @@ _T = TypeVar("_T")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Outcome:
+class MaintenanceOutcome:
     """What a consolidation or prune did; all counts are 0 when there was nothing to do."""
 
     revision: tuple[int, int]  # (incarnation, counter) that the repository is at now
@@ -63,7 +63,7 @@ class Outcome:
     lfs_files_dropped: int = 0
     lfs_bytes_dropped: int = 0
 
-    def after(self, earlier: Outcome) -> Outcome:
+    def after(self, earlier: MaintenanceOutcome) -> MaintenanceOutcome:
         """Returns the combined outcome of an earlier run and this one."""
         return dataclasses.replace(
             self,
@@ -81,7 +81,7 @@ class Outcome:
 class Run:
     """Holds the outcome of one consolidation or prune, for the metrics."""
 
-    outcome: Outcome | None = None
+    outcome: MaintenanceOutcome | None = None
 
 
 def silent(_message: str) -> None:
@@ -270,13 +270,13 @@ class PackSwitch:
         digests: Sequence[bytes],
         result: IngestResult | None,
         dropped: int,
-    ) -> Outcome:
+    ) -> MaintenanceOutcome:
         """Logs, counts and returns the outcome of an applied replacement of the packs `digests`."""
         added = set() if result is None else {result.digest}
         going = set(digests) - added
         removed = [row for row in before if row.digest in going]
         revision = applied.repository.revision
-        outcome = Outcome(
+        outcome = MaintenanceOutcome(
             revision=(revision.incarnation, revision.counter),
             packs_before=len(before),
             packs_after=len(({row.digest for row in before} - going) | added),

@@ -40,7 +40,12 @@ from quorepo.rpc.edge.background import DeletionPaused, is_deletion_paused
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import NeededAgain, PacksChanged, check_result
 from quorepo.rpc.edge.maintenance.history_cuts import HistoryWasCut
-from quorepo.rpc.edge.maintenance.pack_switch import Outcome, PackSwitch, Progress, silent
+from quorepo.rpc.edge.maintenance.pack_switch import (
+    MaintenanceOutcome,
+    PackSwitch,
+    Progress,
+    silent,
+)
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
@@ -140,7 +145,7 @@ class Pruning:
         unnamed_lfs_files: bool = False,
         as_of_ms: int = sys.maxsize,
         progress: Progress = silent,
-    ) -> Outcome:
+    ) -> MaintenanceOutcome:
         """Removes the objects that have been unreachable for `grace_s` seconds of log time.
 
         None means storage.prune_grace_s, which a restore starts again. With `unnamed_lfs_files`,
@@ -206,7 +211,7 @@ class Pruning:
 
     async def _prune(
         self, path: str, origin: Origin, options: _Options, progress: Progress
-    ) -> Outcome:
+    ) -> MaintenanceOutcome:
         with self._pack_switch.counted("prune", path) as run:
             outcome, files_left = await self._prune_once(path, origin, options, progress)
             while files_left:  # their pointers are gone already
@@ -220,7 +225,7 @@ class Pruning:
 
     async def _prune_once(
         self, path: str, origin: Origin, options: _Options, progress: Progress
-    ) -> tuple[Outcome, Sequence[bytes]]:
+    ) -> tuple[MaintenanceOutcome, Sequence[bytes]]:
         """Builds, checks and proposes one prune command.
 
         Also returns the dead LFS files that did not fit into it.
@@ -231,7 +236,7 @@ class Pruning:
                 built = await self._build(view, options, progress)
                 if built is None:
                     count = len(view.pack_rows)
-                    return Outcome(view.row.revision, count, count), ()
+                    return MaintenanceOutcome(view.row.revision, count, count), ()
                 try:
                     await self._prove(view, built, origin, progress)
                     return await self._order(view, built, origin), built.files_left
@@ -343,7 +348,9 @@ class Pruning:
         command = self._command(view, built, origin, built.roots.counter)
         await self._pack_switch.prove(view, pack, command.prune.removed, command)
 
-    async def _order(self, view: RepositoryView, built: _Built, origin: Origin) -> Outcome:
+    async def _order(
+        self, view: RepositoryView, built: _Built, origin: Origin
+    ) -> MaintenanceOutcome:
         """Proposes the prune, and retries when a push comes first.
 
         Raises PacksChanged if it must be built again, and Unavailable after the last attempt.

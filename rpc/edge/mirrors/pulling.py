@@ -41,7 +41,7 @@ from quorepo.rpc.edge.mirrors.records import (
     UNCOUNTED,
     Behind,
     Mirror,
-    Outcome,
+    MirrorOutcome,
     OwnRefs,
 )
 from quorepo.rpc.edge.mirrors.refusals import Refusals, SearchBudget, bisect, explain
@@ -126,7 +126,7 @@ class PullRuns:
 
     async def run(
         self, mirror: Mirror, view: RepositoryView, identity: Identity, note: Note
-    ) -> Outcome:
+    ) -> MirrorOutcome:
         """Updates a mirror from its source. After a QuorepoError, refs that were set stay set.
 
         `note` stores what the next run must know even if this one never ends.
@@ -169,7 +169,7 @@ class _Pull:
         self._may_be_replaced = False  # the source, by a repository with another history
         self._writer = MirrorWriter(parts, mirror, identity)
 
-    async def run(self) -> Outcome:
+    async def run(self) -> MirrorOutcome:
         parts, mirror, view = self._parts, self._mirror, self._view
         await self._use(view)
         before = self._visible
@@ -203,7 +203,7 @@ class _Pull:
         unmatched = await parts.reads.states.in_thread(lambda: mirror.unmatched(theirs))
         warning = "; ".join(filter(None, (lacking, unmatched)))
         named = tuple(sorted(diverged)[:_KEPT_MAX])
-        return Outcome(
+        return MirrorOutcome(
             self._writer.changed, self._left, known, warning, loss, named, self._behind(head)
         )
 

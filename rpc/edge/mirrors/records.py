@@ -54,14 +54,14 @@ class State(msgspec.Struct, frozen=True):
     is_failing: bool = False
     left_alone: tuple[tuple[str, str], ...] = ()  # the first names, with reasons
     left_alone_count: int = 0
-    kept: tuple[bytes, ...] | None = None  # as in `Outcome`
+    kept: tuple[bytes, ...] | None = None  # as in `MirrorOutcome`
     answered: int = 0  # the log index of the last request for a run that was served
     node: str = ""
-    warning: str = ""  # these three as in `Outcome`
+    warning: str = ""  # these three as in `MirrorOutcome`
     loss: bytes = b""
     diverged: tuple[bytes, ...] = ()
     read_ms: int = 0  # in a mirrored folder: when a reader last asked for a run
-    behind: Behind | None = None  # as in `Outcome`; 0.7.0 leaves it out
+    behind: Behind | None = None  # as in `MirrorOutcome`; 0.7.0 leaves it out
     is_partial: bool = False  # a cache has stored only what its readers asked for
     head: bytes = b""  # of a cache that serves in outages: the forge's default branch
     leased_ms: int = 0  # of a cache: when a node last said that it makes the first download
@@ -78,7 +78,7 @@ class State(msgspec.Struct, frozen=True):
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Outcome:
+class MirrorOutcome:
     """The result of a mirror's completed run: changed refs, skipped refs and warnings."""
 
     changed: int = 0  # refs

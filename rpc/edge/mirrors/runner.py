@@ -43,7 +43,7 @@ from quorepo.rpc.edge.mirrors.records import (
     READ_PRECISION,
     TEXT_CHARACTERS_MAX,
     Mirror,
-    Outcome,
+    MirrorOutcome,
     OwnRefs,
     State,
     named_refs,
@@ -401,7 +401,7 @@ class MirrorRunner:
         """Runs the mirror once and stores the result. Never raises."""
         mirror = turn.mirror
         about = {"path": mirror.path, "direction": mirror.direction, "host": mirror.source.host}
-        result: Outcome | str
+        result: MirrorOutcome | str
         asked_s = 0.0
         if turn.is_asked and not mirror.record.inherits:  # by an admin, and not by a reader
             self.permits.pauses.end(mirror)
@@ -430,7 +430,7 @@ class MirrorRunner:
             turn.answered = mirror.asked  # else the request would start a run at every tick
         turn.due = time.monotonic() + asked_s + pause_s * _RANDOM.uniform(0.9, 1.1)
 
-    async def _run_as_owner(self, mirror: Mirror) -> Outcome:
+    async def _run_as_owner(self, mirror: Mirror) -> MirrorOutcome:
         async with self.permits.as_owner(mirror) as identity:
             mirror = self.permits.current(mirror)  # the turn's may be older
             if (view := await self.reads.find(mirror.path)) is None:
@@ -440,7 +440,7 @@ class MirrorRunner:
                 raise Unavailable("the repository was renamed meanwhile")
             if mirror.is_cache:
                 await self.caches.sync(mirror)
-                return Outcome(kept=self._now(mirror).state.kept, is_partial=True)
+                return MirrorOutcome(kept=self._now(mirror).state.kept, is_partial=True)
             if mirror.direction == PULL:
                 note = functools.partial(self._note_early, mirror)
                 outcome = await self.pulls.run(mirror, view, identity, note)
@@ -472,13 +472,13 @@ class MirrorRunner:
     async def _note_early(self, mirror: Mirror, **facts: object) -> None:
         await self.folders.note(mirror, lambda state: replace(state, **facts))
 
-    def _with_result(self, mirror: Mirror, result: Outcome | str, old: State) -> State:
+    def _with_result(self, mirror: Mirror, result: MirrorOutcome | str, old: State) -> State:
         """Adds a run's result if it differs or the stored one is old. Most runs log no entry."""
         now_ms = self.clock.now_ms()
         new = replace(_after(old, result), answered=mirror.asked)
         if mirror.record.inherits and (new.answered != old.answered or not old.read_ms):
             new = replace(new, read_ms=now_ms)
-        has_changed = isinstance(result, Outcome) and result.changed
+        has_changed = isinstance(result, MirrorOutcome) and result.changed
         age_ms = abs(now_ms - (old.error_ms if old.is_failing else old.success_ms))
         if new == old and age_ms < (_NOTE_CHANGE_MS if has_changed else _NOTE_IDLE_MS):
             return old
@@ -490,7 +490,7 @@ class MirrorRunner:
         await self.access_changes.propose(ChangeAccess(set_policy=policy), origin)
 
 
-def _after(state: State, result: Outcome | str) -> State:
+def _after(state: State, result: MirrorOutcome | str) -> State:
     if isinstance(result, str):
         error = result[:TEXT_CHARACTERS_MAX]
         return replace(state, last_error=error, is_failing=True)

@@ -23,7 +23,7 @@ from quorepo.rpc.edge.imports.fetching import (
     source_process,
 )
 from quorepo.rpc.edge.lfs.files import LfsFiles
-from quorepo.rpc.edge.mirrors.records import Outcome
+from quorepo.rpc.edge.mirrors.records import MirrorOutcome
 from quorepo.rpc.edge.mirrors.steps import PushSizes, refs_beyond, steps_to
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
@@ -70,7 +70,7 @@ class MirrorSender:
         matches: Callable[[bytes], bool],
         overwrite: bool,
         spares: SpareProcesses | None = None,
-    ) -> Outcome:
+    ) -> MirrorOutcome:
         """Pushes the chosen refs. Returns how many changed, and why each other was left alone.
 
         Raises SourceFailed, SourceNotAllowed, LimitExceeded, StorageFull, Unavailable. Some refs
@@ -87,7 +87,7 @@ class MirrorSender:
             transfer = _Transfer(self, fresh, ask, listing)
             await transfer.run(lambda n: matches(n) and not is_hidden(n, self.hidden), overwrite)
         diverged = tuple(sorted(transfer.diverged)[:1])  # the status needs only one
-        return Outcome(transfer.changed, transfer.left_alone, diverged=diverged)
+        return MirrorOutcome(transfer.changed, transfer.left_alone, diverged=diverged)
 
 
 class _Transfer:

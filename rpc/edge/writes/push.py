@@ -61,7 +61,7 @@ from quorepo.rpc.edge.writes.landing import Landings
 from quorepo.rpc.edge.writes.lfs_checks import FILES_LEFT_BEHIND, LfsChecker
 from quorepo.rpc.edge.writes.push_checks import ATOMIC_FAILURE, early_refusals
 from quorepo.rpc.edge.writes.push_landings import PushLandings
-from quorepo.rpc.edge.writes.push_outcome import Outcome, is_fault
+from quorepo.rpc.edge.writes.push_outcome import PushOutcome, is_fault
 from quorepo.rpc.edge.writes.push_parts import PushParts
 from quorepo.rpc.edge.writes.ref_parts import EntryLimit
 from quorepo.rpc.edge.writes.repository_paths import Repositories
@@ -318,7 +318,7 @@ class _Push:
         self._origin = pushes.origins.new(identity.user, request_id)
         self._may_be_repeated = request_id is not None
         self.revision: log_pb2.Revision | None = None
-        self._outcome = Outcome()
+        self._outcome = PushOutcome()
         self._changes: list[RefChange] = []
         self._asked: Sequence[RefChange] = ()  # under the names that the client gave
         self._capabilities = PushCapabilities()

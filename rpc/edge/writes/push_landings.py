@@ -17,7 +17,7 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.writes.landing import LandingRefused, Landings, Receipt, no_branch
-from quorepo.rpc.edge.writes.push_outcome import Outcome
+from quorepo.rpc.edge.writes.push_outcome import PushOutcome
 from quorepo.rpc.edge.writes.verification import Target, Verification, Verified
 from quorepo.storage.git.protocol.receive_pack import Ng, Ok
 
@@ -44,7 +44,7 @@ class PushLandings:
         config: PushSection,
         target: Target,
         changes: list[RefChange],
-        outcome: Outcome,
+        outcome: PushOutcome,
         push_options: Sequence[str],
     ) -> None:
         self._landings = landings

@@ -32,7 +32,7 @@ def is_fault(error: QuorepoError) -> bool:
 
 
 @dataclasses.dataclass(slots=True)
-class Outcome:
+class PushOutcome:
     """The status of each ref of a push, for git's report; a ref without one is still undecided."""
 
     count: int = 0  # of the refs

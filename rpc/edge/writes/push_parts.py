@@ -17,7 +17,7 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.request.origin import Origin, Step
 from quorepo.rpc.edge.request.record import RefChange
-from quorepo.rpc.edge.writes.push_outcome import Outcome
+from quorepo.rpc.edge.writes.push_outcome import PushOutcome
 from quorepo.rpc.edge.writes.ref_parts import EntryLimit, in_order
 from quorepo.rpc.edge.writes.transaction_gate import REFUSED_BEFORE
 from quorepo.rpc.edge.writes.transactions import Series, Transactions, refusal_reason
@@ -50,7 +50,7 @@ class PushParts:
         verifier: Verifier,
         path: str,
         changes: Sequence[RefChange],
-        outcome: Outcome,
+        outcome: PushOutcome,
         push_options: Sequence[str],
     ) -> None:
         self._reads = reads

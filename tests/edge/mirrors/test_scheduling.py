@@ -60,7 +60,7 @@ def test_only_a_changed_mirror_is_read(api, client, team, tick):
     client.repositories.undelete(key)
     assert tick() == ({new}, {new})
     [mirror] = mirrors._catalog.mirrors[key]
-    for result, troubled in ("it failed", [new]), (runner.Outcome(), []):
+    for result, troubled in ("it failed", [new]), (runner.MirrorOutcome(), []):
         change = functools.partial(mirrors._with_result, mirror, result)
         api.under_test.do(mirrors.folders.note(mirror, change))  # as another node would
         assert (*tick(), mirrors.troubled_paths) == ({new}, set(), troubled)

@@ -19,7 +19,7 @@ from support.lfs_pointers import pointer
 from quorepo.rpc.edge.http import lfs_endpoint
 from quorepo.rpc.edge.imports.fetching import Source, SourceFailed
 from quorepo.rpc.edge.mirrors import steps
-from quorepo.rpc.edge.mirrors.records import Outcome
+from quorepo.rpc.edge.mirrors.records import MirrorOutcome
 from quorepo.storage.errors import Unavailable
 
 SECRET = "Basic c2VjcmV0"
@@ -196,7 +196,9 @@ def test_a_mirror_to_itself_undoes_nothing(pair):
     pair.work.commit("second")
     pair.push("main")
     itself = Source(f"http://{node.address}/{pair.path}", f"Bearer {TOKEN}")
-    assert node.do(node.edge.mirror_sender.send(old, itself, lambda _: True, True)) == Outcome()
+    assert (
+        node.do(node.edge.mirror_sender.send(old, itself, lambda _: True, True)) == MirrorOutcome()
+    )
 
 
 @pytest.mark.slow
