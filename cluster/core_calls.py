@@ -6,7 +6,7 @@ both ends of the socket. It uses the requests, answers, servicer and errors of t
 must not know what they mean.
 
     frame    bytes that follow u32, number of the call u32, kind u8, body
-    kind     of a question: which of METHODS; of an answer: 0, or the gRPC status code of an error,
+    kind     of a request: which of METHODS; of an answer: 0, or the gRPC status code of an error,
              whose text is the body; or 255: the answer waits for a transfer, so wait longer
 
 Calls are never cancelled on the wire, because every request carries its own deadline. A broken

@@ -113,7 +113,7 @@ class LfsCopies:
         return upload
 
     async def _finish(self, name: str, header: peer_pb2.PackHeader, timeout_s: float) -> None:
-        """Waits until a majority has the whole file. Slower streams go on in the background."""
+        """Waits until a majority has the whole file. Slower streams continue in the background."""
         await self._receiver.adopt(header)
         key = header.group, header.digest
         if (upload := self._uploads.get(name)) is None:  # repeated, or this core has just started

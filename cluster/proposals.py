@@ -42,7 +42,7 @@ _REPLACEMENT_RETRY_S = 0.5
 _ATTEMPT_TIMEOUT_S = 5.0
 _FETCH_PAUSE_S = 10.0  # after this long without progress, a write stops waiting for a replica
 _POLL_INTERVAL_S = 1.0
-# A leader whose disk is full hands over to another, if there is one with room.
+# A leader whose disk is full hands over to another, if there is one with space.
 _DISK_FULL_RETRIED_S = 2.0
 # The most copies to one replica that continue after their request has ended. Each holds 1 to 2 MiB
 # and two files, for half a minute or more if the replica hangs.
@@ -133,7 +133,7 @@ class ProposalDriver:
     async def propose(
         self, group: int, command: log_pb2.Command, timeout_s: float, payload: bytes = b""
     ) -> Answer:
-        """Orders `command`; retries until it is applied, refused for good, or the time is over.
+        """Orders `command`; retries until it is applied, permanently refused, or the time is over.
 
         `payload` is the serialized command, if the caller has it already.
         """
@@ -269,7 +269,7 @@ class ProposalDriver:
     async def replicate_pack(self, group: int, need: PackNeed, timeout_s: float) -> Sequence[str]:
         """Copies a pack of this node to a majority of the group's voters, the leader among them.
 
-        Returns the names of the nodes that hold it; copies to slower replicas go on in the
+        Returns the names of the nodes that hold it; copies to slower replicas continue in the
         background, a few to each. Raises Unavailable if after `timeout_s` seconds no majority has
         it or is receiving it: nothing was changed.
         """
@@ -321,7 +321,7 @@ class ProposalDriver:
     ) -> Sequence[str]:
         """Copies a replacement pack to every reachable replica. Each replica checks the pack before
         it answers, so that `command` does not hold up its log later. Once a majority has checked
-        it, a copy over a slow link goes on in the background.
+        it, a copy over a slow link continues in the background.
 
         Returns the names of the nodes that hold it. Raises Rejected when a replica finds it wrong,
         and Unavailable as `replicate_pack` does. Either way nothing was changed.

@@ -1,6 +1,6 @@
 """Request ids that contain their creation time: UUIDs of version 7 (RFC 9562, section 5.7).
 
-A request is remembered for `REQUEST_WINDOW_MS` of log time. A repeat that arrives after it must
+A request is remembered for `REQUEST_WINDOW_MS` of log time. A retry that arrives after it must
 not be applied a second time, so apply refuses a command that was first seen before the window. Only
 the client knows when it made the request first: the time stands in the id itself, and every repeat
 carries it. An id of another version is taken too; its time is that of its arrival, so for it the

@@ -15,7 +15,7 @@ _Cause = TypeVar("_Cause")
 class Certainty(Generic[_Cause]):
     """Tracks whether any attempt of a retried request may have been applied.
 
-    Once an attempt's outcome is unknown, that doubt never goes away.
+    Once an attempt's outcome is unknown, that uncertainty never goes away.
     """
 
     def __init__(self) -> None:

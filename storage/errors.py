@@ -10,7 +10,7 @@
     │   ├── PermissionDenied
     │   ├── Unauthenticated
     │   ├── LimitExceeded        names the limit and its configuration key
-    │   ├── StorageFull          no room on the disk of the node that was asked
+    │   ├── StorageFull          no space on the disk of the node that was asked
     │   ├── CorruptPack          a pushed pack is damaged, hostile or incomplete
     │   ├── DamagedPack          a stored pack on this node is damaged or gone
     │   │   └── AbsentPack       gone; with a tier, evicted
@@ -157,7 +157,7 @@ class DeadlineExceeded(Rejected):
 
 
 class StorageFull(Rejected):
-    """Raised when the disk has no room (ENOSPC, EDQUOT); nothing was kept of the request."""
+    """Raised when the disk has no space (ENOSPC, EDQUOT); nothing was kept of the request."""
 
     grpc_code = "RESOURCE_EXHAUSTED"
     http_status = 507
@@ -241,7 +241,7 @@ class FatalError(BaseException):
     """
 
     EXIT_BUG: ClassVar[int] = 70
-    EXIT_NO_SPACE: ClassVar[int] = 73  # started again until the disk has room
+    EXIT_NO_SPACE: ClassVar[int] = 73  # started again until the disk has space
     EXIT_IO_ERROR: ClassVar[int] = 74
     EXIT_WRONG_DISK: ClassVar[int] = 76  # on record; the next start takes part in nothing
     EXIT_CONFIG: ClassVar[int] = 78

@@ -182,8 +182,8 @@ def exceeded_by_name(name: bytes, limits: StorageLimits, *, is_new: bool) -> Lim
     """Returns the error for a ref name that is too long or has too many levels, or None. Levels
     count only if the name `is_new`, so that an existing deep ref can still be deleted.
 
-    For the edge, not for apply, which must judge the same on all nodes. In apply,
-    each level of a created ref costs a look whether the ref above it exists.
+    For the edge, not for apply, which must decide the same on all nodes. In apply,
+    each level of a created ref costs a check whether the ref above it exists.
     """
     if len(name) > limits.ref_name_bytes_max:
         return LimitExceeded(

@@ -22,7 +22,7 @@ _UNRECLAIMABLE = {
 _MEMORY_LIMITS = (("", "memory.max"), ("", "memory.high"), ("memory", "memory.limit_in_bytes"))
 _MARGIN_BYTES_MIN = 48 * 1024 * 1024  # for the programs' code and the page cache
 
-# They hear the bytes of a large allocation beforehand, and may block until there is room.
+# They hear the bytes of a large allocation beforehand, and may block until there is enough memory.
 allocation_hooks: list[Callable[[int], None]] = []
 
 

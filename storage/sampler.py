@@ -105,7 +105,7 @@ class _Samples:
     def __init__(self, name: str, is_new: bool) -> None:
         self._name = name
         self._began_ns = 0 if is_new else time.process_time_ns()
-        self._seen_ns = _thread_clocks()  # at the last look
+        self._seen_ns = _thread_clocks()  # at the last sample
         self._given_ns = dict(self._seen_ns)  # up to here, a thread's time was given to stacks
         self._numbers: dict[tuple[str, str, int], int] = {}  # of the frames that were sent
         self._new: collections.Counter[tuple[str, _Stack]] = collections.Counter()
@@ -126,11 +126,11 @@ class _Samples:
         active = [t for t, ns in now_ns.items() if ns != self._seen_ns.get(t) and t is not own]
         seen_ns, self._seen_ns = self._seen_ns, now_ns
         # A thread that has just woken up, or is falling asleep, has the stack of its wait. So a
-        # thread counts only if it works both before and after the look at its stack.
+        # thread counts only if it works both before and after its stack is sampled.
         if running := _running(active):
             stacks = _stacks(running)
             for thread in _running(list(stacks)):
-                # Native code that keeps the GIL for long used all its time since the last look.
+                # Native code that keeps the GIL for long used all its time since the last sample.
                 last_ns = min(seen_ns.get(thread, 0), now_ns[thread] - _WEIGHT_NS_MAX)
                 self._give(thread, _UNSEEN, last_ns)
                 self._give(thread, stacks[thread], now_ns[thread])

@@ -3,7 +3,7 @@
 Connects `boots.py`, `peer/known_disks.py` and the Raft engine. Owns what happens when a peer
 refuses this disk: the refusal is recorded durably and the process ends, so that nothing is voted,
 acknowledged or served any more; the next start finds the record. Must not know how a disk is
-judged.
+checked.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
 """Watches this node's disk: reports its free space, hands over what the node leads when space is
-low or the disk hangs, and allocates the spare room again once there is enough.
+low or the disk hangs, and allocates the spare space again once there is enough.
 
 Work is refused where it begins: the engine (proposals, entries), the pack exchange, snapshots, the
 edge's uploads; all of them ask the same `DiskReserve`.
@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 
 _POLL_INTERVAL_S = 0.5
 _HAND_OVER_INTERVAL_S = 5.0  # between attempts: where to is known from the followers' answers
-# between attempts, so that a process that fills the disk does not get new room at each check
+# between attempts, so that a process that fills the disk does not get new space at each check
 _SPARE_INTERVAL_S = 5.0
 
 

@@ -4,9 +4,9 @@ Every replica applies the same log, so a repository at one revision has one roll
 table of refs everywhere. If a majority of the members agrees on a value that this node does not
 have, something other than the log changed this node's state. The node goes out of service like a
 wrong disk (`wrong_disk.py`), since its answers, and its results as a leader, would be wrong. Only
-replicas at that revision are judged, and only a majority can judge a replica. LFS files and locks
-change without a revision, and are compared by their own counters. Setting log time back changes
-their times but not those counters, so only replicas with the same last rewind compare them.
+replicas at that revision are compared, and only a majority can outvote a replica. LFS files and
+locks change without a revision, and are compared by their own counters. Setting log time back
+changes their times but not those counters, so only replicas with the same last rewind compare them.
 
 Owns the comparison; must not know its callers or how answers travel.
 """

@@ -5,7 +5,7 @@ addresses (`expect`). The first of them by name is the founder: once it has hear
 that they belong to no cluster yet, it writes the founding configuration (the replica ids that it
 heard) and the others adopt it. A node whose disk was emptied afterwards has a replica id that
 appears in no configuration; it asks the members to be taken in under the new id, as a learner, and
-the old id is removed for good, so a vote cast before the loss can never be cast twice. Without
+the old id is permanently removed, so a vote cast before the loss can never be cast twice. Without
 `rejoin_empty` it waits until an operator asks for it (`quorepo node replace`). A node that joins
 asks the same. A node that bootstraps is its own founder.
 

@@ -1,4 +1,4 @@
-"""Recovery after a majority is lost for good: one survivor starts a new cluster.
+"""Recovery after a majority is permanently lost: one survivor starts a new cluster.
 
 Reads the data directory of a stopped node: what a survivor knows, and what it cannot know.
 cluster/backup/site/takeover.py then changes the directory. It writes the file `recovering` first

@@ -99,7 +99,7 @@ class MemberCalls:
         asked_ms = _clock_ms()
         timeout_s = _STATUS_TIMEOUT_S + 2 * self.round_trip_s(other.node)
         answer = await self._clients.status(other, request, min(timeout_s, _STATUS_TIMEOUT_S_MAX))
-        if answer.HasField("condition"):  # said in the middle between question and answer
+        if answer.HasField("condition"):  # said in the middle between request and answer
             middle_ms = (asked_ms + _clock_ms()) // 2
             answer.condition.clock_offset_ms = answer.condition.clock_ms - middle_ms
         return answer

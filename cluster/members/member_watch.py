@@ -1,5 +1,5 @@
 """Asks each member for its status every few seconds, which measures round trips, this node's
-lag, and the progress of others. Must not judge the figures."""
+lag, and the progress of others. Must not assess the figures."""
 
 from __future__ import annotations
 

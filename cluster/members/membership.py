@@ -4,7 +4,7 @@ leads.
 The intention (a change of the members, a drained node) is a replicated record; every node looks at
 it, and each group's leader does that group's next step (membership_steps.py). So nothing depends on
 the node that was asked, and a leader that dies in the middle of a step is replaced by a leader that
-finds the old configuration or the new one and goes on from there.
+finds the old configuration or the new one and continues from there.
 """
 
 from __future__ import annotations
@@ -187,7 +187,7 @@ class Membership:
         try:  # a new leader may not have applied the last registrations yet
             await asyncio.wrap_future(self._host.read_index(DIRECTORY_GROUP, _READ_TIMEOUT_S))
         except Unavailable:
-            return  # the next look tries again
+            return  # the next check tries again
         await self._read()
         if self._levels.may_rise_to() != level:
             return

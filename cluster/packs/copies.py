@@ -1,6 +1,6 @@
 """Brings one pack or LFS file to a majority of a group, and over a narrow link only once.
 
-All copies begin together. If several are slow, they probably share a link. Then only one goes on,
+All copies begin together. If several are slow, they probably share a link. Then only one continues,
 and the other replicas pull the file from its receiver. Must not know how bytes travel.
 """
 

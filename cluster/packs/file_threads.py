@@ -29,7 +29,7 @@ class FileThreads:
     """Runs the event loop's file operations in threads, and turns OSError into quorepo's errors."""
 
     def __init__(self, threads: int, on_fatal: Callable[[FatalError], None]) -> None:
-        """`on_fatal` is called for a disk error after which this process must not go on."""
+        """`on_fatal` is called for a disk error after which this process must not continue."""
         self._executor = ThreadPoolExecutor(threads, thread_name_prefix="packs")
         self._on_fatal = on_fatal
 

@@ -205,7 +205,7 @@ class StagedPackGate:
             self._lost.add((group, need.digest))
             await asyncio.sleep(_RETRY_INTERVAL_S)
         except QuorepoError as error:
-            # The leader sends the entry again with its next heartbeat, and the fetch starts anew.
+            # The leader sends the entry again with its next heartbeat, and the fetch restarts.
             log.warning("could not fetch a pack", extra=fields(pack=need.digest, error=str(error)))
             if isinstance(error, StorageFull) and self.await_space is not None:
                 with contextlib.suppress(Unavailable):  # the next fetch reports it again
@@ -217,7 +217,7 @@ class StagedPackGate:
     def _start_check(self, group: int, replacement: Replacement) -> None:
         if any(d in self._running and not self._held.has(group, d) for d in replacement.removed):
             # The entry was only looked ahead at, and packs that it removes are on their way: it
-            # would be judged by a part of them, and again when its turn comes.
+            # would be checked against a part of them, and again when its turn comes.
             return
         name = replacement.SerializeToString(deterministic=True)
         if self._checks is not None and name not in self._running:

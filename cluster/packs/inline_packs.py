@@ -41,7 +41,7 @@ def sync_packs_now(layout: GroupLayout, store: StateStore) -> None:
 
     Raises FatalError.
     """
-    index = store.applied_index  # before: apply goes on meanwhile
+    index = store.applied_index  # before: apply continues meanwhile
     with _ending_on_failure(f"syncing packs of group {store.group}"):
         store.sync_files()
         if index > _synced_index(layout):

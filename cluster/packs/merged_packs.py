@@ -22,7 +22,7 @@ _WAIT_S_MAX = 18.0
 
 
 class MergedPacks:
-    """Frees merged packs while the disk is short of room. Runs in the core's event loop."""
+    """Frees merged packs while the disk is low on space. Runs in the core's event loop."""
 
     def __init__(
         self,
@@ -40,7 +40,7 @@ class MergedPacks:
         self._are_left = False
 
     async def run(self) -> None:
-        """Removes packs that merges have replaced whenever the disk is short of room, for ever."""
+        """Removes packs that merges have replaced whenever the disk is low on space, for ever."""
         space, due_at = self._space, 0.0
         while True:
             await asyncio.sleep(_POLL_INTERVAL_S)
@@ -51,11 +51,11 @@ class MergedPacks:
                 )
                 self._round_at, ended = began, time.monotonic()
                 due_at = began + (ended - began) / _TIME_SHARE_MAX
-                if removed:  # a file keeps its room until every process has closed it
+                if removed:  # a file keeps its space until every process has closed it
                     self._closed_at = ended + REMOVED_PACKS_S + 2
 
     async def reclaim_space(self, size_bytes: int) -> None:
-        """Waits until so many bytes fit above the reserve, or no more room is likely to come."""
+        """Waits until so many bytes fit above the reserve, or no more space is likely to come."""
         began = time.monotonic()
         self._waiters += 1
         self._space.drop_measurement()  # the writer has measured later than this process

@@ -53,7 +53,7 @@ from quorepo.storage.logs import fields
 log = logging.getLogger(__name__)
 
 _NAMED_MAX = 1000  # digests in a status
-# Where nothing is missing: a look at the files of 100,000 packs takes seconds that commits miss.
+# Where nothing is missing: a check of the files of 100,000 packs takes seconds that commits miss.
 _POLL_INTERVAL_S = 3600.0
 _COUNTED_MAX = 20_000  # a count reads the whole pack table, so only `scan` counts more packs
 
@@ -193,7 +193,7 @@ class PackRepair:
         for location in list(known.missing):
             scan = functools.partial(self._in_thread, self._missing_among, group, [location])
             try:
-                # The second look: the peers may have evicted a pack whose row has just come here.
+                # The second check: the peers may have evicted a pack whose row has just come here.
                 is_missing = (
                     await scan() and not await self._restore(group, location) and await scan()
                 )

@@ -108,7 +108,7 @@ class PackReceiver:
         self._check_space = check_space  # raises StorageFull when so many bytes may not come in
         # With a tier: returns when evictions have freed so many bytes, or cannot.
         self.reclaim_space: Callable[[int], Awaitable[None]] | None = None
-        self.lacks_space: set[int] = set()  # groups whose last pack had no room on this disk
+        self.lacks_space: set[int] = set()  # groups whose last pack had no space on this disk
         self._arrivals: dict[tuple[int, bytes], asyncio.Future[None]] = {}
         self._coming: set[IncomingPack] = set()
         self._streams: dict[IncomingPack, tuple[int, bytes]] = {}  # of growing files
@@ -265,7 +265,7 @@ class PackReceiver:
         """Brings a pack into this node's quarantine from the first of `peers` that gives it; the
         first of them should have it.
 
-        Concurrent fetches of one pack share one transfer, and an interrupted one goes on where it
+        Concurrent fetches of one pack share one transfer, and an interrupted one continues where it
         stopped, at the next peer too. `pace` slows the arrival down. Raises PackLost,
         Unavailable, StorageFull, FatalError.
         """
@@ -515,7 +515,7 @@ class PackReceiver:
         incoming = IncomingPack(
             writer, self._files.write, self._limits.batch_bytes, size, check_space
         )
-        if header.growing:  # a slow client must not keep room from the pushes
+        if header.growing:  # a slow client must not keep space from the pushes
             self._streams[incoming] = header.group, header.digest
         else:
             self._coming.add(incoming)
@@ -531,7 +531,7 @@ class PackReceiver:
 
     async def _await_space(self, check_space: Callable[[int], None], size: int) -> None:
         def needed_bytes() -> int:
-            # What was promised room before has to fit as well, or both would end half way.
+            # What was promised space before has to fit as well, or both would end half way.
             return size + sum(incoming.missing_bytes for incoming in self._coming)
 
         try:

@@ -173,7 +173,7 @@ class ReplacementChecks:
         A prune that adds no pack comes with one that it removes. A prune of LFS files alone comes
         with any pack.
 
-        Raises InvalidArgument: it is wrong, or can't be judged here. Unavailable: this node is
+        Raises InvalidArgument: it is wrong, or can't be checked here. Unavailable: this node is
         behind, and has no verdict yet.
         """
         command = check_command(header.replacement, header.group)
@@ -186,8 +186,8 @@ class ReplacementChecks:
         except Unavailable:
             raise
         except QuorepoError as error:
-            # Also what this node can't judge, because the check needs too much memory: once in the
-            # log, the entry would stop here for good.
+            # Also what this node can't verify, because the check needs too much memory: once in the
+            # log, the entry would stop here permanently.
             raise InvalidArgument(f"the replacement is refused: {error}") from error
 
     async def check(
@@ -308,7 +308,7 @@ class ReplacementChecks:
             return
         async with self._one_at_a_time, self._worker() as pool:
             await pool.run(job, repository, self._limits.worker_timeout_s)
-        # The pack now waits as long for the checks of other replicas, so its retention starts anew.
+        # The pack now waits as long for the checks of other replicas, so its retention restarts.
         for pack in body.added:
             staged, _ = repository.layout.quarantine_paths(pack.digest)
             with contextlib.suppress(FileNotFoundError):  # a repository has it already

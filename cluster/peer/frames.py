@@ -65,7 +65,7 @@ class FrameWriter(_End):
     Thread-safe.
     """
 
-    # Signals once whenever there is room again or the connection ends, so no caller has to ask for
+    # Signals once whenever there is space again or the connection ends, so no caller has to ask for
     # that.
     events = select.EPOLLIN | select.EPOLLOUT | select.EPOLLET
 
@@ -109,7 +109,7 @@ class FrameWriter(_End):
         self._full = False
         try:
             while self._left:
-                # All that is left, each time: OpenSSL goes on with what it was given before.
+                # All that is left, each time: OpenSSL continues with what it was given before.
                 with memoryview(self._left) as left:
                     sent = self._socket.send(left)
                 del self._left[:sent]

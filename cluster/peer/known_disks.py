@@ -14,15 +14,15 @@ Raft (`raft/promises.py`). A caller is the wrong disk when
 Each of these proves that a disk went back or was copied, whatever the network does: a record is
 durable before it is sent, promises are compared with what the disk held when the start began, and
 "still answers" is asked after the newcomer was heard. While another stream of the replica is alive
-and that question gets no answer, a caller has to wait. Callers of versions without boot records are
+and that query gets no answer, a caller has to wait. Callers of versions without boot records are
 let in.
 
 Promises are in memory at once and on disk every few seconds and with each new start: what was
 promised in the last seconds before this node's own exit is forgotten here. While the disk is full
-that period is longer, and a new start has to wait, unless spare room (`storage/disk/disk_space.py`)
-holds it.
+that period is longer, and a new start has to wait, unless spare space
+(`storage/disk/disk_space.py`) holds it.
 
-Owns the file `known-disks.json` and the judgement; must not know streams or the Raft thread.
+Owns the file `known-disks.json` and the check; must not know streams or the Raft thread.
 """
 
 from __future__ import annotations

@@ -248,7 +248,7 @@ class PeerLink:
             try:
                 if await self._connect_once():
                     backoff_s = self._limits.backoff_s_min
-            except Exception:  # a link that ended here would cut the peer off for good
+            except Exception:  # a link that ended here would cut the peer off permanently
                 log.exception("peer link failed", extra=fields(peer=self.replica.replica_id))
                 self._stream_down("error")
             await self._pause(backoff_s)
@@ -272,7 +272,7 @@ class PeerLink:
         # A peer's new address is known before the configuration changes. If nothing listens at one
         # address, the link tries the other.
         self._called = self._announced if self._try_announced else self._address
-        # A new channel each time: names are resolved anew, and no old backoff is inherited.
+        # A new channel each time: names are resolved again, and no old backoff is inherited.
         async with open_channel(self._called, self.credentials, keepalive) as channel:
             method: Any = channel.stream_stream(
                 RAFT_METHOD, response_deserializer=peer_pb2.RaftHello.FromString

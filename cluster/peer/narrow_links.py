@@ -13,7 +13,7 @@ _KEPT_S = 60.0
 
 @dataclasses.dataclass(slots=True)
 class _Window:
-    """The writes to one peer since its link was last judged."""
+    """The writes to one peer since its link was last measured."""
 
     ended: float
     size_bytes: int = 0

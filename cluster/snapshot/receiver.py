@@ -8,11 +8,11 @@ neither clients nor Raft notice. Must not know how files are staged (staging.py)
 
 A group switches in this order, so that no other work interferes:
 
-    engine    begin_install     takes no entries, hands nothing over; heartbeats go on
+    engine    begin_install     takes no entries, hands nothing over; heartbeats continue
     apply     pause             the batch in hand ends, what is queued is forgotten
     here      put_into_force    packs, then the next generation of the state
     apply     resume            with the new state
-    engine    finish_install    the log begins anew behind the snapshot; the leader is told
+    engine    finish_install    the log restarts behind the snapshot; the leader is told
 """
 
 from __future__ import annotations
@@ -228,7 +228,7 @@ class SnapshotReceiver:
             return await shielded(switch)
 
     async def _check_space(self, size_bytes: int) -> None:
-        """Raises StorageFull, or Unavailable if evictions do not make the room."""
+        """Raises StorageFull, or Unavailable if evictions do not free the space."""
         try:
             self._space.check_new(size_bytes)
         except StorageFull:
@@ -422,7 +422,7 @@ class SnapshotReceiver:
                     )
                 await self._in_thread(staged.discard)
         except Unavailable:
-            raise  # the host stopped: the start of the node goes on from here
+            raise  # the host stopped: the start of the node continues from here
         except (QuorepoError, OSError) as error:
             # Half of the switch may be done: recovery knows what to do, this process does not.
             message = f"installing a snapshot of group {group} failed: {error}"

@@ -3,8 +3,8 @@
 A state file is never overwritten. A new one (the first, or one made from a snapshot) is completed
 under a temporary name, synced, renamed to `state.<generation>.sqlite3`, and comes into force when
 CURRENT names it; both renames are durable before anything depends on them. So at any instant
-CURRENT names a complete file. Readers look at CURRENT before every transaction, and go on with the
-old file, unlinked or not, until then.
+CURRENT names a complete file. Readers look at CURRENT before every transaction, and continue with
+the old file, unlinked or not, until then.
 
 Knows nothing of what a state means.
 """

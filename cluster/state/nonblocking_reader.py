@@ -55,7 +55,7 @@ class NonblockingReader:
         self._named = (0, 0)  # the CURRENT that was read last: inode, time
 
     def close(self) -> None:
-        """Closes the file for good: a request that outlives its edge must not open it again."""
+        """Closes the file permanently: a request that outlives its edge must not open it again."""
         self._is_closed = True
         self._disconnect()
 

@@ -159,7 +159,7 @@ class StateReader:
     ) -> list[RefChangeRow]:
         """Returns the ref changes after revision counter `after_counter`, in order.
 
-        Also of deleted repositories. A page may end inside a transaction: go on from the last
+        Also of deleted repositories. A page may end inside a transaction: continue from the last
         complete counter.
         """
         with self._reading() as (_, connection):

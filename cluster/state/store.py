@@ -14,7 +14,7 @@ Owns the one writing connection and the order of the edges between SQLite and th
 A crash anywhere leaves the state after some earlier batch, and files that the replay of the journal
 finds done already. A crash between a deletion's commit and its retirement is repaired by the code
 that opens the store, with `deleted_among` and `removed_among`. Any failure ends the process as a
-FatalError; the store refuses to go on afterwards.
+FatalError; the store refuses to continue afterwards.
 
 apply.py decides what an entry means, and storage/disk/layout.py how files are moved.
 """
@@ -75,7 +75,7 @@ class FileActions(Protocol):
     """
 
     def evicted(self, stored: Fork) -> set[bytes]:
-        """Returns those of a repository's new packs that are in the tier and not at hand on this
+        """Returns those of a repository's new packs that are in the tier and not cached on this
         disk.
 
         They stay absent. The source's id is empty except in a fork.
@@ -358,7 +358,7 @@ class StateStore:
             raise FatalError(f"{what}: {type(error).__name__}: {error}") from error
         self._refusal = ""
 
-    # ---- reading and copying; on connections of their own, so that apply goes on
+    # ---- reading and copying; on connections of their own, so that apply continues
 
     @contextlib.contextmanager
     def _reading(self, doing: str) -> Iterator[sqlite3.Connection]:
@@ -449,7 +449,7 @@ class StateStore:
         return position
 
     def close(self) -> None:
-        """Closes the writing connection, waiting for the batch in hand. Readers may go on."""
+        """Closes the writing connection, waiting for the batch in hand. Readers may continue."""
         with self._lock:
             self._refusal = "the store is closed"
             self._connection.close()

@@ -24,7 +24,7 @@ from quorepo.storage.disk.cold_folders import use_mark
 from quorepo.storage.errors import FatalError, Unavailable
 
 LEASE_S = 30.0
-_SHORT_LEASE_S = 6.0  # while the disk is short of room: idle repositories must go soon
+_SHORT_LEASE_S = 6.0  # while the disk is low on space: idle repositories must go soon
 _STORE_THREADS, _CHECK_THREADS = 16, 8
 _FREE_SHARE = 5  # a fifth of the disk, without tier.free_bytes_min
 
@@ -65,7 +65,7 @@ class Stores(Protocol):
     """
 
     def claim(self, cluster_id: str) -> bytes:
-        """Creates a tier id in an empty store, and returns it. A repeat returns the same id."""
+        """Creates a tier id in an empty store, and returns it. A retry returns the same id."""
 
     def store(self, files: Sequence[Unstored], cluster_id: str) -> list[bytes]:
         """Uploads files to the tier and the archive (rules S2, S3), and returns the stored names.
@@ -168,7 +168,7 @@ class CachedDisk:
         self.group, self.layout = group, disk.layouts[group]
         self.held, self.space, self.metrics = disk.held, disk.space, metrics
         self.leases = Leases()
-        self.evicting = asyncio.Lock()  # held from the last look at the leases to the last unlink
+        self.evicting = asyncio.Lock()  # held from the last check of the leases to the last unlink
         self.between_batches = functools.partial(apply.between_batches, group)
         # A store that hangs blocks these threads, and no others.
         self.store_threads = FileThreads(_STORE_THREADS, on_fatal)
@@ -195,7 +195,7 @@ class CachedDisk:
         return await asyncio.to_thread(self.reader.read, function)
 
     def lacking_bytes(self) -> int:
-        """Returns how many bytes eviction should free; 0 or less if there is enough room."""
+        """Returns how many bytes eviction should free; 0 or less if there is enough space."""
         space, aim = self.space, self._free_bytes_min
         aim = space.total_bytes() // _FREE_SHARE if aim is None else aim
         lacking = space.reserve_bytes + aim - space.free_bytes()

@@ -39,7 +39,7 @@ _PROOF_S = 60.0  # for a file that was read, and had to stay
 _PROOFS_MAX = 100_000
 _LISTING_AGE_S_MAX = 600.0
 _LISTING_SHARE_MAX = 0.02  # of the time, while nothing can be evicted
-_AWAITED_SHARE_MAX = 0.5  # the same while a load waits for room
+_AWAITED_SHARE_MAX = 0.5  # the same while a load waits for space
 _SWEEP_INTERVAL_S = 60.0
 _REPLACED_KEPT_S = 3600.0  # for readers that began before the replacement
 _REPLACED_KEPT_S_MIN = 10.0  # when nothing else can go: a reader's retry is better than a full disk
@@ -62,7 +62,7 @@ class Evictor:
         self._disk, self._sweeper, self._lock, self._cluster_id = disk, sweeper, lock, cluster_id
         self.problem = ""  # why the last round failed, or freed nothing on a full disk
         self.awaited_bytes = 0  # that loads and writes wait for
-        self.promised_bytes = 0  # that earlier downloads had yet to write at a waiter's last look
+        self.promised_bytes = 0  # that earlier downloads had yet to write at a waiter's last check
         self.is_evicting = False  # a round has chosen its files; reading their copies takes time
         self._proven: TTLCache[bytes, None] = TTLCache(_PROOFS_MAX, _PROOF_S, time.monotonic)
         self._is_exhausted = False  # the last round found nothing that could go
@@ -71,7 +71,7 @@ class Evictor:
         self._listing_s = 0.0
 
     async def run(self) -> None:
-        """Evicts files whenever the disk is short of room, for ever."""
+        """Evicts files whenever the disk is low on space, for ever."""
         disk = self._disk
         # The edge may count on leases of the core before this one.
         patient_until = time.monotonic() + LEASE_S
@@ -97,7 +97,7 @@ class Evictor:
                 self.problem = _NOTHING_CAN_GO if self._is_exhausted and disk.space.low() else ""
 
     def is_cramped(self) -> bool:
-        """Whether the disk is short of room, and nothing could be evicted."""
+        """Whether the disk is low on space, and nothing could be evicted."""
         return self._is_exhausted and self._lacking_bytes() > 0
 
     def _lacking_bytes(self) -> int:
@@ -144,7 +144,7 @@ class Evictor:
                 evicted, _ = await self._evict(chosen)
             finally:
                 self.is_evicting = False
-            await asyncio.sleep(0.25)  # the free room is measured no more often
+            await asyncio.sleep(0.25)  # the free space is measured no more often
         self._is_exhausted = not (evicted or self._queue)
         if self._is_exhausted and now > self._last_resort_at:
             await self._sweeper.sweep(disk.group, _REPLACED_KEPT_S_MIN)
@@ -248,7 +248,7 @@ class Evictor:
         checks = [asyncio.create_task(disk.check_threads.read(is_there, one)) for one in files]
         try:
             seen = await asyncio.gather(*checks)
-        finally:  # after a failure, thousands of looks would each wait for the store's timeout
+        finally:  # after a failure, thousands of checks would each wait for the store's timeout
             for check in checks:
                 check.cancel()
         sound = {file.digest for file, is_seen in zip(files, seen, strict=True) if is_seen}

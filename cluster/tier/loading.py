@@ -171,7 +171,7 @@ class Loader:
         return True
 
     async def await_space(self, size: int) -> None:
-        """Returns when evictions have made room for so many bytes. Raises Unavailable."""
+        """Returns when evictions have freed so many bytes. Raises Unavailable."""
         async with self._space_for(size):
             return
 
@@ -266,7 +266,8 @@ class Loader:
 
     @contextlib.asynccontextmanager
     async def _space_for(self, size: int, wait_s: float = 0.0) -> AsyncIterator[None]:
-        """Waits for evictions rather than touch the reserve: for `wait_s`, or while they go on."""
+        """Waits for evictions rather than touch the reserve: for `wait_s`, or while they
+        continue."""
         space, deadline = self._disk.space, time.monotonic() + (wait_s or _SPACE_WAIT_S)
         space.drop_measurement()  # the writer may have measured later than this process
         while not self._fits(size):
@@ -289,7 +290,7 @@ class Loader:
         space = self._disk.space
         usable_bytes = space.free_bytes() - space.reserve_bytes
         promised = self._coming_bytes
-        # The written part of a download has left the free room already.
+        # The written part of a download has left the free space already.
         if usable_bytes < promised + size:
             promised = max(0, promised - _bytes_in(self._folders))
         self._evictor.promised_bytes = promised

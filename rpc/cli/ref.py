@@ -185,7 +185,7 @@ def delete(
     """
     listed = " ".join(names)
     with api_client(settings) as client:
-        if not yes and request_id is None:  # a repeat may find the refs gone
+        if not yes and request_id is None:  # a retry may find the refs gone
             for name in names:
                 client.refs.get(repository, name)
         confirm(

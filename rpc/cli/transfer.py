@@ -100,7 +100,7 @@ def _fetch(client: Client, repository: str, version: str) -> None:
     _write([transfers.upload_pack_refs(repository, git_protocol=version)])
     while request := git.section():
         if request != FLUSH:  # git ends with one
-            body = iter([request])  # sent once: repeats would go on for the whole timeout
+            body = iter([request])  # sent once: retries would continue for the whole timeout
             _write(transfers.upload_pack(repository, body, git_protocol=version, timeout_s=_YEAR_S))
 
 

@@ -92,7 +92,7 @@ class Credential:
     expire_time: datetime | None  # None: never
     last_use_day: str  # 2030-01-31, in UTC; empty: never used
     fingerprint: str  # of a key
-    problem: str = added("")  # why an OpenPGP key cannot sign now, with the cure
+    problem: str = added("")  # why an OpenPGP key cannot sign now, with the fix
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -33,7 +33,7 @@ _REQUEST_BYTES_MAX = 4 * 1024 * 1024  # of one message; a node refuses more with
 _NEXT_NODE_DELAY_S = 0.02
 _DELAY_S_FIRST = 0.1
 _DELAY_S_MAX = 2.0
-# Answers to a repeat that also tell what became of the attempt before it.
+# Answers to a retry that also tell what became of the attempt before it.
 _SETTLES_OUTCOME = (
     AlreadyExists,
     AppliedBefore,
@@ -71,7 +71,8 @@ class Attempts:
             nodes: the number of endpoints; the first round over them is quick.
             request_id: only a write has one.
             changes: the call is a write although it may have no id.
-            repeatable: False: a repeat would act again, so an attempt in doubt is the last.
+            repeatable: False: a retry would act again, so an attempt with an unknown outcome is the
+                last.
         """
         self._deadline = time.monotonic() + timeout_s
         self._attempt_timeout_s = attempt_timeout_s
@@ -132,7 +133,8 @@ class Attempts:
         return delay_s
 
     def check_settled(self, last: ApiError) -> None:
-        """Raises OutcomeUnknown if the call's last error says nothing of an attempt in doubt."""
+        """Raises OutcomeUnknown if the call's last error says nothing of an attempt with an unknown
+        outcome."""
         if self._leaves_outcome_unknown(last):
             raise self._unknown(last) from last
 
@@ -187,7 +189,7 @@ class Attempts:
             return self._old_nodes < self._nodes
         if error.metadata.get("load") == "failed":  # another node may have the files
             return self._failed_loads < self._nodes
-        if error.metadata.get("load") == "running":  # a last, short attempt would end in doubt
+        if error.metadata.get("load") == "running":  # a last, short attempt would end uncertain
             return self.time_left_s() > _DELAY_S_MAX
         if isinstance(error, Unavailable):
             return "tier" not in error.metadata  # an operator wants the cause now

@@ -152,7 +152,7 @@ class SourceNotAllowed(ApiError):
 
 
 class StorageFull(ApiError):
-    """Raised when the disk of the node has no room."""
+    """Raised when the disk of the node has no space."""
 
 
 class CursorOutOfRange(ApiError):

@@ -1,6 +1,6 @@
 """git's stateful protocol, as it runs through `ssh`: the command, and the end of each request.
 
-HTTP and gRPC carry one request at a time; here a client waits for its answer, and goes on.
+HTTP and gRPC carry one request at a time; here a client waits for its answer, and continues.
 Owns that difference, for the SSH server and for `quorepo transfer`. Must not know the transport.
 """
 

@@ -1,7 +1,7 @@
 """The text of a public key file, however it was saved, for the client and for the node.
 
-Owns the forms of a file, and must not judge the key in it. Errors never repeat the text, which may
-be a private key. Their messages go on after a subject: "this is a private key".
+Owns the forms of a file, and must not check the key in it. Errors never repeat the text, which may
+be a private key. Their messages continue after a subject: "this is a private key".
 """
 
 from __future__ import annotations

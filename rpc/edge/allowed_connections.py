@@ -146,7 +146,7 @@ class _Checked:
             made = socket.socket(family, kind, protocol)
             try:
                 made.settimeout(self.timeout)
-                made.connect(address)  # what was judged, without another question to DNS
+                made.connect(address)  # what was checked, without another query to DNS
             except OSError as error:
                 made.close()
                 failed = error

@@ -79,7 +79,7 @@ class ConfigWatch:
         """Checks the file once, and reloads it if it has changed."""
         stamps = file_stamps([self._path])
         if stamps == self._stamps:
-            if self._problem:  # counted at each look: the alert lasts as long as the mistake
+            if self._problem:  # counted at each check: the alert lasts as long as the mistake
                 self._metrics.config_reloads.labels("failed").inc()
             return
         self._reload()

@@ -1,6 +1,6 @@
-"""Callers that have the same question at the same time share one call.
+"""Callers that have the same query at the same time share one call.
 
-An answer is valid only for callers that arrived before the question was asked: a read index covers
+An answer is valid only for callers that arrived before the query was made: a read index covers
 what was acknowledged until then. So all callers that arrive during a round share the next round.
 Under load an answer costs a share of a call, and a lone caller pays nothing extra. Must not know
 what is asked.
@@ -50,7 +50,7 @@ class Rounds(Generic[_Item, _Answer]):
 
         Raises:
             TimeoutError: not within `timeout_s`.
-            Exception: what the question raised.
+            Exception: what the query raised.
         """
         loop = asyncio.get_running_loop()
         answered: asyncio.Future[_Answer] = loop.create_future()

@@ -33,7 +33,7 @@ _NEVER_RESTARTED = frozenset({FatalError.EXIT_IO_ERROR, FatalError.EXIT_CONFIG})
 # These ends do not show that a start cannot succeed. On a full disk the edge still serves.
 _NO_FAILED_START = frozenset({EXIT_OK, FatalError.EXIT_NO_SPACE, -signal.SIGKILL, -signal.SIGTERM})
 _REAP_AGAIN_S = 0.1
-# glibc gives threads up to eight heaps for each core, and each heap keeps the room of the largest
+# glibc gives threads up to eight heaps for each core, and each heap keeps the memory of the largest
 # buffers that it ever had. With a tier, a node grew by half a GiB in half an hour on two cores.
 _FEW_ARENAS = {"MALLOC_ARENA_MAX": "2"}
 _REAP_WAIT_S = 0.2  # for a killed process, which a hung network file system can hold for ever
@@ -48,7 +48,7 @@ class ChildSpec:
     argv: tuple[str, ...]
     descriptors: tuple[int, ...] = ()  # that it inherits
     expendable: bool = False  # the node neither ends with it nor waits for it
-    finish_s: float = 0.0  # how long it may go on with its work after SIGTERM, before it ends
+    finish_s: float = 0.0  # how long it may continue with its work after SIGTERM, before it ends
     reports_disk_errors: bool = False  # even if it is expendable
 
 

@@ -37,7 +37,7 @@ def _run() -> int:
     space = DiskReserve(scratch, storage.reserve_bytes, storage.reserve_inodes)
 
     def check_space(size_bytes: int) -> None:
-        space.check_new(size_bytes + storage.reserve_bytes // 2)  # pushes go on meanwhile
+        space.check_new(size_bytes + storage.reserve_bytes // 2)  # pushes continue meanwhile
 
     try:
         scratch.mkdir(mode=0o700)

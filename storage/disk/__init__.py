@@ -1,1 +1,1 @@
-"""The data directory: where files lie, how they become durable, and how much room is left."""
+"""The data directory: where files lie, how they become durable, and how much space is left."""

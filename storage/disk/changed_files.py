@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from pathlib import Path
 
-CHECK_INTERVAL_S = 5.0  # between two looks at files that are taken while a node runs
+CHECK_INTERVAL_S = 5.0  # between two checks of files that are taken while a node runs
 
 
 def file_stamps(paths: Iterable[Path]) -> tuple[object, ...]:

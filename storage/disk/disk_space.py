@@ -6,7 +6,7 @@ nothing. Both states end when free space rises a little above their threshold. I
 because a file system without a free inode takes no new file.
 
 Other programs can use up the reserve. So the file `spare-room` holds a few MiB of it, and empty
-files in `spare-inodes` hold some inodes. When a small, essential write finds no room,
+files in `spare-inodes` hold some inodes. When a small, essential write finds no space,
 `reclaim_space` frees one piece and the write is repeated. It frees only a piece, because the
 program that filled the disk may take the freed space too.
 
@@ -189,7 +189,7 @@ class DiskReserve:
         return bool(self._full)
 
     def drop_measurement(self) -> None:
-        """Drops the cached measurement of free space, after room was freed."""
+        """Drops the cached measurement of free space, after space was freed."""
         self._checked_at = float("-inf")
 
     def check_new(self, size_bytes: int = 0) -> None:
@@ -224,7 +224,7 @@ class DiskReserve:
             raise self._refusal(mark)
 
     def lacks_spare(self) -> bool:
-        """Whether spare room is missing here, and may be allocated without filling the disk."""
+        """Whether spare space is missing here, and may be allocated without filling the disk."""
         spare = _spares.get(self._path)
         if spare is None or self.full():
             return False

@@ -39,7 +39,7 @@ def repository_ids(layout: GroupLayout) -> Iterator[str]:
 
 def is_stored(parent: Path, repository_id: str, digest: bytes) -> bool:
     """Whether a repository in `parent` has the pack and its index. Works on text, because callers
-    ask for every pack of a node, and a Path costs more than the look at the disk."""
+    ask for every pack of a node, and a Path costs more than the disk access."""
     stem = f"{pack_folder(parent, repository_id)}/pack-{digest.hex()}"
     return os.path.exists(f"{stem}.pack") and os.path.exists(f"{stem}.idx")
 

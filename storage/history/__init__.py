@@ -1,4 +1,4 @@
-"""Read-only queries ("questions") on the history of one repository at one revision.
+"""Read-only queries on the history of one repository at one revision.
 
 This package owns the choice of what answers each of them:
 

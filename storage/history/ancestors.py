@@ -1,7 +1,7 @@
 """Finds the ancestors of some commits on demand.
 
-A forge asks for many commits whether one branch contains them. Each question resumes the walk where
-the last question stopped. Must not know callers or time limits.
+A forge asks for many commits whether one branch contains them. Each query resumes the walk where
+the last query stopped. Must not know callers or time limits.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ class Traced(Struct):
 
     tip: bytes
     found: list[tuple[bytes, bytes]]
-    pending: list[tuple[bytes, bytes]]  # the commit at which the search goes on
+    pending: list[tuple[bytes, bytes]]  # the commit at which the search continues
 
 
 class FolderCommits(Query[Traced]):

@@ -1,4 +1,4 @@
-"""Questions about history as worker jobs, and the caches that a worker keeps between them."""
+"""Queries about history as worker jobs, and the caches that a worker keeps between them."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Gives history queries the commits, trees and blobs of one repository at one revision.
 
-Owns the caches and the budget of a question. Object ids are content, so a cache may be shared by
-all revisions of one repository; that an object exists is checked where a question begins.
+Owns the caches and the budget of a query. Object ids are content, so a cache may be shared by
+all revisions of one repository; that an object exists is checked where a query begins.
 """
 
 from __future__ import annotations
@@ -116,7 +116,7 @@ class History:
     def any_leads_to(self, key: bytes, tips: Callable[[], list[bytes]], ancestor: bytes) -> bool:
         """Whether any of `tips` reaches `ancestor`.
 
-        The next question with this `key` resumes the walk, so the key must stand for exactly these
+        The next query with this `key` resumes the walk, so the key must stand for exactly these
         `tips`.
         """
         get, known = self.reader.get, self._caches.ancestors

@@ -1,7 +1,7 @@
-"""The questions about history whose answers fit into one message.
+"""The queries about history whose answers fit into one message.
 
-The edge answers a small question itself and sends a large question to a worker. Limits are fields
-of a question, named like their keys in [api]; an answer that was cut names that key.
+The edge answers a small query itself and sends a large query to a worker. Limits are fields
+of a query, named like their keys in [api]; an answer that was cut names that key.
 """
 
 from __future__ import annotations

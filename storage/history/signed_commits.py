@@ -1,7 +1,7 @@
 """Signs the server's commits, and finds the commits that a rule for signatures refuses.
 
 A signed commit can travel to any ref of any repository. So the server writes into the committer's
-name where the change came from, and each rule judges that for itself:
+name where the change came from, and each rule checks that for itself:
 
     quorepo                       a clean merge of its parents, or a copy of verified commits
     quorepo for CALLER...         these callers of the API supplied content

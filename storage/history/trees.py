@@ -1,6 +1,6 @@
 """Lists a tree in git's order, one level or recursively, and recognizes LFS pointers.
 
-Owns how a listing goes on after a path, so that a page reads only the folders it needs.
+Owns how a listing continues after a path, so that a page reads only the folders it needs.
 """
 
 from __future__ import annotations

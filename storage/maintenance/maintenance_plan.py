@@ -199,7 +199,7 @@ def most_unreachable(packs: Sequence[tuple[PackSize, int]], bytes_max: int) -> l
 
 
 def turn_of(repository_id: str, time_s: float, interval_s: float) -> int:
-    """Returns the number of the repository's upkeep interval at `time_s`.
+    """Returns the number of the repository's maintenance interval at `time_s`.
 
     Each repository's intervals have their own fixed offset, which spreads the work.
     """

@@ -9,7 +9,7 @@ form, even if two packs hold two objects as deltas of each other.
 With islands (islands.py), a stored delta whose base they forbid is replaced. That needs no search,
 so it also holds for the objects that a search had no time for.
 
-A chain that is too long goes on with a *shortcut*: a delta against its last shortcut, or else its
+A chain that is too long continues with a *shortcut*: a delta against its last shortcut, or else its
 whole object. A file then needs a whole copy about every 1,200 versions, instead of every 50.
 """
 

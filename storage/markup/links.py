@@ -48,7 +48,7 @@ class Links(Struct, frozen=True):
 
     def link(self, url: str, anchors: Container[str]) -> str | None:
         """The target of a link in a document with these anchors. None for `data:`; the sanitiser
-        judges the other schemes."""
+        checks the other schemes."""
         url = url.strip()
         if scheme := _ELSEWHERE.match(url):
             return None if scheme[0].lower() == "data:" else url

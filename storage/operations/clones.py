@@ -1,8 +1,9 @@
 """Checks a new tree's effect on clones: refuses it if checkouts would fail, and warns if they would
 be dirty.
 
-Looks only at what an operation changes, so a tree that is broken already can be mended. The limits
-are those of Linux; `storage/operations/portability.py` warns of what only Windows or macOS refuse.
+Looks only at what an operation changes, so a tree that is broken already can be repaired. The
+limits are those of Linux; `storage/operations/portability.py` warns of what only Windows or macOS
+refuse.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ from quorepo.storage.packs.packfile import COMMIT, TAG, TREE, TYPE_NAMES
 from quorepo.storage.packs.read_budget import charge, is_limited
 
 _FOLDER = 0o040000
-_BUDGET_AT_ONCE = 150  # on the event loop, as for questions
+_BUDGET_AT_ONCE = 150  # on the event loop, as for queries
 
 
 def encode_tree(entries: Mapping[bytes, tuple[int, bytes]]) -> bytes:

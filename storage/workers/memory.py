@@ -116,7 +116,7 @@ class MemorySlots:
         self._count = max(1, usable_memory_bytes() // 2 // worker_bytes_max)
         self._limits = MemoryLimits(worker_bytes_max)
         self._rlimit = resource.getrlimit(resource.RLIMIT_DATA)
-        self._job: str | None = None  # None also during a look, which the timer must not reenter
+        self._job: str | None = None  # None also during a check, which the timer must not reenter
         self._began_bytes = 0
         self._is_large = False
         allocation_hooks.append(self._check)

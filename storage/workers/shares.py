@@ -29,7 +29,7 @@ _is_admitted = contextvars.ContextVar("is_admitted", default=False)
 @contextlib.contextmanager
 def admitted() -> Iterator[None]:
     """Marks work that another limit has bounded already. No line refuses such work, and it takes
-    no room from others in a line."""
+    no capacity from others in a line."""
     token = _is_admitted.set(True)
     try:
         yield
@@ -223,7 +223,7 @@ class Slots:
     def ask(self, caller: str) -> Waiter[None]:
         """Requests a slot and returns the waiter, which the caller must later pass to `end`."""
         waiter = self.line.join(caller)
-        # This overtakes nobody unfairly: every waiter for whom there was room has its slot.
+        # This overtakes nobody unfairly: every waiter for whom there was capacity has its slot.
         if self.shares.has_capacity(caller):
             self._give(waiter)
         return waiter

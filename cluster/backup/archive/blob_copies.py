@@ -2,7 +2,7 @@
 
 A blob is a pack with its index behind it, an LFS file, or a file of a base. It is stored in pieces,
 `<kind>/<2 hex>/<digest>.<copy>.<piece>`, because a conditional write must fit into one request. So
-an interrupted upload also goes on where it stopped. Nothing is overwritten: if a copy is marked,
+an interrupted upload also continues where it stopped. Nothing is overwritten: if a copy is marked,
 the writer makes the next copy.
 """
 

@@ -1,7 +1,7 @@
 """Appends committed entries to an archived log: first their packs, then the segment.
 
 Any number of writers may run at once. They hold the same entries, and only one of them can create
-the next segment; the others read that segment and go on behind it.
+the next segment; the others read that segment and continue after it.
 """
 
 from __future__ import annotations
@@ -112,7 +112,7 @@ def _move_packs(data: bytes, segment: archive_pb2.Segment) -> bytes:
     pushed = [one.transaction.packs_added for one in commands_in(command)]
     lists = [(one, True) for one in (command.shared_entry.packs_added, *pushed)]
     lists += [(merge.added, False), (command.prune.added, False)]
-    # Apply judges each list by itself, and must refuse a faulty list again.
+    # Apply checks each list by itself, and must refuse a faulty list again.
     packs = [pack for one, inline in lists if not pack_problem(one, inline=inline) for pack in one]
     packs += [lfs_addition(file.oid, file.size) for file in command.add_lfs_files.files]
     if not packs:

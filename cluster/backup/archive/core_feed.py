@@ -41,7 +41,8 @@ def now_ms() -> int:
 def writes_base(data_dir: Path, group: int) -> bool:
     """Whether this node's archiver is writing a base. Blocks.
 
-    Its reports would not do: they come late, and end with its leadership although the base goes on.
+    Its reports would not do: they come late, and end with its leadership although the base
+    continues.
     """
     return (data_dir / BASES / str(group)).exists()
 

@@ -91,7 +91,7 @@ def fetch_packs(log: ArchivedLog, sources: Iterable[Source], folder: Path) -> It
 
 
 def disk_bytes(source: Source) -> int:
-    """The room that the fetched files take."""
+    """The space that the fetched files take."""
     return source.pack.pack_bytes + source.pack.index_bytes + 2 * _BLOCK_BYTES
 
 

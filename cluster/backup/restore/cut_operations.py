@@ -85,7 +85,7 @@ class _Repairer:
             repository = load(self._draft.states[group], key)
             if repository and repository.deleted_ms is None:
                 continue
-            if repository is None:  # or a repeat of the request would create it without a path
+            if repository is None:  # or a retry of the request would create it without a path
                 self._draft.apply(group, log_pb2.BuryRepository(repository_id=key))
             self._draft.apply(DIRECTORY_GROUP, log_pb2.ReleasePath(path=path, repository_id=key))
             yield Repaired(path, key, "stays deleted" if repository else "creation undone")

@@ -182,7 +182,7 @@ class TargetDisk:
 
 
 def _state_has_data(path: Path) -> bool:
-    # Immutable, so that SQLite creates no side files; with a write-ahead log they exist already.
+    # Immutable, so that SQLite creates no side files; with a write-ahead log they already exist.
     mode = "mode=ro" if path.with_name(f"{path.name}-wal").exists() else "immutable=1"
     if path.with_name(f"{path.name}-shm").exists():
         mode += "&readonly_shm=1"  # else even a reader rebuilds that file

@@ -102,7 +102,7 @@ def restore(order: Order, consent: Callable[[Report], None], advance: Advance) -
 
 
 def refuse_hopeless(order: Order, report: Report) -> None:
-    """Raises Rejected if the archive lacks something or is too new, or the disk lacks room."""
+    """Raises Rejected if the archive lacks something or is too new, or the disk lacks space."""
     if not report["whole"] and not order.allow_partial:
         lines = [*report["missing"], *(f"{p}: {why}" for p, why in report["damaged"].items())]
         last = report["last_whole_moment"]

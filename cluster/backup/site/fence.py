@@ -65,7 +65,7 @@ class Fence:
         self._fence_record = self._saved = fence_record
         self._learning = threading.Lock()
         self._started = clock()
-        self._confirmed = -math.inf  # when the last answered question began
+        self._confirmed = -math.inf  # when the last answered query began
         self._failure = ""
         self._has_asked_peers = False
 

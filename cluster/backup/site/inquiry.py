@@ -63,7 +63,7 @@ class Inquiry:
         archive, lease_ms = self._archive, math.ceil(self.lease_s * 1000)
         if not lease_ms:
             return self._ask_cheaply(archive, known)
-        # The answer counts for a lease only if the announcement existed before the question.
+        # The answer counts for a lease only if the announcement existed before the query.
         if archive.bucket.exists(lease_name(known.timeline, lease_ms)):
             return renewed_fence_record(archive, known)
         found = renewed_fence_record(archive, known)

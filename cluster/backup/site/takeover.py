@@ -2,7 +2,7 @@
 
 The order: record the attempt, claim the timeline, wait out the leases, prepare all groups' states
 and packs, record that, install the states. Until the second record, the old states and logs are
-untouched. After it, a repeat needs neither them nor the archive.
+untouched. After it, a retry needs neither them nor the archive.
 """
 
 from __future__ import annotations

@@ -38,7 +38,8 @@ def ref_values(
 
 
 def pushed_packs(connection: Connection, repository_id: str) -> set[bytes]:
-    """The digests of the packs that a writer of this repository sent and no upkeep replaced."""
+    """The digests of the packs that a writer of this repository sent and no maintenance
+    replaced."""
     rows = connection.execute(
         "SELECT digest FROM packs AS p JOIN transactions AS t USING (repository_id)"
         " WHERE repository_id = ? AND t.counter = p.added_counter AND kind = 'update'",

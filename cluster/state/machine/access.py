@@ -322,7 +322,7 @@ def _note_deliveries(context: Context, command: access_pb2.NoteDeliveries) -> Ap
 
 def _of_mirror(context: Context, command: access_pb2.SetPolicy, path: str) -> Applied | None:
     """Checks a command against the stored mirror, and updates the mirror's status rows. Returns
-    None if the caller is to go on as with any policy."""
+    None if the caller is to continue as with any policy."""
     key = (command.scope, command.name)
     stored = _record(context, MIRROR, *key)
     if command.kind == MIRROR and stored and command.record and not command.mirror_digest:

@@ -6,13 +6,13 @@ clock, no randomness, no environment, no iteration over sets, no state of the pr
 transaction that the caller opened, and touches no file: what has to happen on disk is returned, in
 order, as `Applied`.
 
-Only typed rejections are results. Any exception means that this replica can't go on: the caller
+Only typed rejections are results. Any exception means that this replica can't continue: the caller
 rolls back and ends the process, and the entry is applied again after the restart
 (cluster/DESIGN.md, invariant 3).
 
 Exactly-once. Every command carries a request id and the time a node first saw the request. The
 answer is kept under (request id, repository) until log time has passed `REQUEST_WINDOW_MS` beyond
-both the log time at which it was applied and its first-seen time; a repeat gets the kept answer. A
+both the log time at which it was applied and its first-seen time; a retry gets the kept answer. A
 request that is not known and was first seen before the window may have been applied and forgotten:
 it is answered REQUEST_EXPIRED, which means *unknown*, and so is one that claims to come from more
 than `FIRST_SEEN_AHEAD_MS_MAX` in the future, because its answer would have to be kept that long.

@@ -1,4 +1,4 @@
-"""Applies the commands that remove rows for good. Pure, see apply.py."""
+"""Applies the commands that remove rows permanently. Pure, see apply.py."""
 
 from __future__ import annotations
 

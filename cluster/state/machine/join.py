@@ -37,7 +37,7 @@ def add_join_token(context: Context, command: log_pb2.AddJoinToken) -> Applied:
 
 
 def use_join_token(context: Context, command: log_pb2.UseJoinToken) -> Applied:
-    """Redeems a join token, or rejects it. A repeat by the same replica gets the same answer."""
+    """Redeems a join token, or rejects it. A retry by the same replica gets the same answer."""
     row = context.connection.execute(
         "SELECT node, expires_ms, used_by, used_key FROM join_tokens WHERE token_digest = ?",
         (command.token_digest,),

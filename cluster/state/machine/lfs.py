@@ -23,7 +23,7 @@ _ROWS_AT_ONCE = 10_000
 
 
 def add_files(context: Context, command: log_pb2.AddLfsFiles) -> Applied:
-    """Gives files to a repository. A file that the repository has already arrives anew."""
+    """Gives files to a repository. A file that the repository has already arrives again."""
     connection, repository_id = context.connection, command.repository_id
     repository = repositories.load(connection, repository_id)
     if repository is None:
@@ -68,7 +68,7 @@ def drop_files(context: Context, repository_id: str, oids: Iterable[bytes]) -> t
 
 
 def drop_some(context: Context, repository_id: str, rows_max: int = _ROWS_AT_ONCE) -> int:
-    """Takes files from a repository that is gone for good; returns how many."""
+    """Takes files from a repository that is permanently gone; returns how many."""
     page = lfs_files_page(context.connection, repository_id, limit=rows_max)
     return drop_files(context, repository_id, [row.oid for row in page])[0]
 

@@ -59,7 +59,7 @@ def unlock(context: Context, command: log_pb2.UnlockLfsPath) -> Applied:
 
 
 def drop_locks(context: Context, repository_id: str) -> None:
-    """Removes the locks of a repository that is gone for good, and their history: both have the
+    """Removes the locks of a repository that is permanently gone, and their history: both have the
     names of its files."""
     if has_format(context.connection, LFS_FORMAT):
         key = (repository_id,)

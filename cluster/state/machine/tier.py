@@ -13,7 +13,7 @@ from quorepo.internal.v1 import log_pb2
 
 
 def enable(context: Context, command: log_pb2.EnableTier) -> Applied:
-    """Enables the tier, with all files in its backlog. A repeat with the same id does nothing."""
+    """Enables the tier, with all files in its backlog. A retry with the same id does nothing."""
     connection = context.connection
     if not command.tier_id:
         return Applied(rejection(log_pb2.REJECTION_REASON_INVALID, "the tier has no id"))

@@ -134,7 +134,7 @@ def _top_down(root: Path) -> Iterator[Path]:
     """Yields the paths below a folder, breadth first, so that the packs come last."""
     folders = collections.deque([root])
     while folders:
-        # The caller has judged a folder that cannot be listed.
+        # The caller has reported a folder that cannot be listed.
         with contextlib.suppress(OSError), os.scandir(folders.popleft()) as entries:
             for entry in entries:
                 if entry.name != "lost+found":
@@ -275,7 +275,7 @@ def check_free_space(machine: Machine) -> Iterator[Finding]:
     free, whole = status.f_bavail * status.f_frsize, status.f_blocks * status.f_frsize
     numbers = f"{_gib(free)} of {_gib(whole)} free, reserve {_gib(reserve)}"
     step = f"free up space or enlarge the disk of {folder}; then writes resume automatically"
-    # A disk that is a cache fills up to the room that the operator chose.
+    # A disk that is a cache fills up to the space that the operator chose.
     is_chosen = machine.config.tier.url and machine.config.tier.free_bytes_min is not None
     if free < reserve:
         yield Finding(4, "error", f"{numbers}: this node refuses pushes and leads no group", step)

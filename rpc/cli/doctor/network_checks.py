@@ -181,7 +181,7 @@ def _handshake(other: Other, context: ssl.SSLContext, timeout_s: float) -> None:
         socket.create_connection((host, port), timeout_s) as plain,
         context.wrap_socket(plain, server_hostname=node_dns_name(other.name)) as secure,
     ):
-        # In TLS 1.3 the other side judges our certificate after the handshake; its first message
+        # In TLS 1.3 the other side checks our certificate after the handshake; its first message
         # (HTTP/2 settings, or an alert) shows the result.
         secure.settimeout(_AT_ONCE_S)
         with contextlib.suppress(TimeoutError):

@@ -81,7 +81,7 @@ def shrink(
 
 def _refuse_older_image(settings: Settings) -> None:
     """Stops a rollback to an image whose pods would exit. A cluster that does not answer stops
-    nothing, because the rollout may be its cure."""
+    nothing, because the rollout may fix it."""
     from quorepo.cluster.state.levels import LEVEL
 
     try:
@@ -189,7 +189,7 @@ def _remove_all(settings: Settings, prefix: str, to: int, first: Sequence[str]) 
             if not left:
                 return list(seen)
             _step(settings, left[0], running)
-            if running is None or running.kind == "remove":  # the next look may fail
+            if running is None or running.kind == "remove":  # the next check may fail
                 left.remove(left[0] if running is None else running.node)
             failing_since = None
         except Failure as failure:

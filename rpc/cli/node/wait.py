@@ -1,4 +1,4 @@
-"""`quorepo node wait`: for scripts that start a node and go on once it serves."""
+"""`quorepo node wait`: for scripts that start a node and continue once it serves."""
 
 from __future__ import annotations
 

@@ -307,7 +307,7 @@ def delete(path: str, yes: bool, request_id: str | None, settings: Settings) -> 
       quorepo repo undelete team/app
     """
     with api_client(settings) as client:
-        if not yes and request_id is None:  # a repeat may find the repository gone
+        if not yes and request_id is None:  # a retry may find the repository gone
             client.repositories.get(path)
         confirm(
             f"Delete {path!r} with all its history?",

@@ -230,7 +230,7 @@ def _wait(client: Client, operation: LongRunningOperation) -> LongRunningOperati
                 operation = client.imports.get(operation.name)
             except errors.NotFound:  # the node that ran it is gone
                 raise _unknown(operation, "no node knows the import any more") from None
-            except errors.ApiError as error:  # it goes on without us
+            except errors.ApiError as error:  # it continues without us
                 raise _unknown(operation, f"the import can't be followed: {error}") from None
     return operation
 

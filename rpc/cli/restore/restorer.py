@@ -1,7 +1,7 @@
 """Carries out a restore plan. Each step starts from what the cluster has, so a rerun resumes.
 
 A new repository is restricted and filled under a temporary path, and then renamed. That path lies
-in the same folder, so the same grants, rules and callbacks judge its content.
+in the same folder, so the same grants, rules and callbacks check its content.
 """
 
 from __future__ import annotations

@@ -101,7 +101,7 @@ class Selection:
 
     def _below(self, archived: ArchivedState) -> list[ArchivedRepository]:
         found = archived.repositories(self.path, is_prefix=True)
-        # With a destination inside the folder, a repeat must not copy the first run's copies.
+        # With a destination inside the folder, a retry must not copy the first run's copies.
         copies = {self.destination(one) for one in found if self.new_path != self.path}
         is_inside = (self.new_path or "").startswith(self.path)
         found = [

@@ -39,7 +39,7 @@ class Callbacks:
         Args:
             secret: signs the requests. The cluster never shows it.
             timeout_s: how long a node waits for the callback's answer. None: 5 s.
-            fail_open: a change of refs goes on when the callback fails.
+            fail_open: a change of refs continues when the callback fails.
             authenticates: it also decides on unknown tokens and keys. Needs an admin of `/`.
             remember_s: how long such a decision counts. None: 5 s.
             renames: it also decides on every rename from, to or within the path.

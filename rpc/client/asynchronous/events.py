@@ -29,7 +29,7 @@ class Events:
         """Changes as they are committed, without an end; at least once each.
 
         Keep the cursor of the last event that was handled and begin with it the next time. A
-        stream that breaks goes on from the last cursor, on whatever node serves.
+        stream that breaks continues from the last cursor, on whatever node serves.
 
         Args:
             repository: a path; empty: all.

@@ -48,7 +48,7 @@ class Lfs:
         oid_sha256: str,
         timeout_s: float | None = None,
     ) -> None:
-        """Gives a repository the file whose content has this SHA-256, in hex. A repeat is harmless.
+        """Gives a repository the file whose content has this SHA-256, in hex. A retry is harmless.
 
         Raises:
             InvalidArgument: the content has another SHA-256; nothing was stored.

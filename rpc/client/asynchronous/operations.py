@@ -175,7 +175,7 @@ class Operations:
         """Makes a branch.
 
         Raises:
-            ReferenceMismatch: the branch exists already.
+            ReferenceMismatch: the branch already exists.
         """
         request = pb.CreateBranchRequest(
             request_id=codecs.request_uuid(request_id),
@@ -221,7 +221,7 @@ class Operations:
         """Creates a tag. With a `message` the tag is annotated, and needs a `tagger`.
 
         Raises:
-            ReferenceMismatch: the tag exists already.
+            ReferenceMismatch: the tag already exists.
         """
         request = pb.CreateTagRequest(
             request_id=codecs.request_uuid(request_id),

@@ -32,7 +32,7 @@ class Calls:
     `Client.call` and the typed methods use it. All calls raise `quorepo.errors.ApiError`.
 
     The caller's request is never changed: a request id that stayed in it would turn its next use
-    into a repeat.
+    into a retry.
     """
 
     def __init__(self, transport: Transport, session: Session) -> None:
@@ -153,7 +153,7 @@ class Calls:
     def follow(
         self, request: Message, *, timeout_s: float | None = None
     ) -> Generator[Any, None, None]:
-        """Yields the messages of an endless stream. After a break it goes on from the last
+        """Yields the messages of an endless stream. After a break it continues from the last
         `cursor`, on any node.
 
         Args:

@@ -106,7 +106,7 @@ class Cluster:
     def remove_node(
         self, name: str, *, dry_run: bool = False, force: str = "", request_id: str | None = None
     ) -> MembershipAnswer:
-        """Removes a member for good, dead or alive."""
+        """Removes a member permanently, dead or alive."""
         request = pb.RemoveNodeRequest(node=name)
         return self._change(request, dry_run, force, request_id)
 

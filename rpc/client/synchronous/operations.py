@@ -176,7 +176,7 @@ class Operations:
         """Makes a branch.
 
         Raises:
-            ReferenceMismatch: the branch exists already.
+            ReferenceMismatch: the branch already exists.
         """
         request = pb.CreateBranchRequest(
             request_id=codecs.request_uuid(request_id),
@@ -222,7 +222,7 @@ class Operations:
         """Creates a tag. With a `message` the tag is annotated, and needs a `tagger`.
 
         Raises:
-            ReferenceMismatch: the tag exists already.
+            ReferenceMismatch: the tag already exists.
         """
         request = pb.CreateTagRequest(
             request_id=codecs.request_uuid(request_id),

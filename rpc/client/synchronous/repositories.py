@@ -345,7 +345,7 @@ class Repositories:
         dry_run: bool = False,
         request_id: str | None = None,
     ) -> Purge:
-        """Removes a deleted repository for good, by its id or by the path that it had.
+        """Removes a deleted repository permanently, by its id or by the path that it had.
 
         Its forks and the backup keep their copies.
         """

@@ -148,7 +148,7 @@ class Transport:
 
         Args:
             whole: the request as one message, which is tried first. Older nodes refuse that
-                without a look at the request id, so only their answer to `messages` counts.
+                without checking the request id, so only their answer to `messages` counts.
 
         Raises:
             ApiError
@@ -194,7 +194,7 @@ class Transport:
 
         Args:
             request: the only message, or the first one of `messages`.
-            messages: what is sent, made anew for each attempt.
+            messages: what is sent, made again for each attempt.
             repeatable: False: `messages` can be made only once.
             timeout_s: of the whole stream.
 

@@ -179,23 +179,23 @@ class AccessChanges:
     ) -> None:
         """Grants a user of the directory `admin` on the repository that this request made.
 
-        The grant follows the creation, because a stranger may finish a reservation that its maker
+        The grant follows the creation, because another user may finish a reservation that its maker
         left. `is_excluded`: the request itself has closed the repository to the creator's groups.
 
         Raises:
-            OutcomeUnknown: the repository exists and the grant may not; a repeat makes it.
+            OutcomeUnknown: the repository exists and the grant may not; a retry makes it.
         """
         identity = None if origin.ctx is None else origin.ctx.identity
         if identity is None or not identity.becomes_admin:
             return
         grant = SetGrant(subject=identity.account, scope=resource.repository_id, role="admin")
-        # One id for the repository: a repeat of the creation must not bring a revoked grant back.
+        # One id for the repository: a retry of the creation must not bring a revoked grant back.
         once = hashlib.sha256(f"creator of {resource.repository_id}".encode()).digest()[:16]
         step = dataclasses.replace(origin.step("creator"), request_id=once)
         try:
             if self._guard.may(identity, "admin", resource):
                 return
-            # A repeat must not open a repository that was moved away, or closed to its creator,
+            # A retry must not open a repository that was moved away, or closed to its creator,
             # since.
             is_there = self._directory.resource(resource.path) == resource
             checked = resource

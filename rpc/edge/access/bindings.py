@@ -59,7 +59,7 @@ def conditions_text(binding: access_pb2.Binding) -> str:
 def bound_limit(directory: Directory, issuer: str, claims: Mapping[str, Any]) -> Limit:
     """Returns the combined rights of the bindings that match the claims. Raises Unauthenticated.
 
-    A refusal names claims and never their values, because any stranger has a valid token.
+    A refusal names claims and never their values, because anyone has a valid token.
     """
     bindings = directory.remembered(_prepared, directory, issuer)
     compared = [(bound.unmatched(claims), bound) for bound in bindings]

@@ -1,8 +1,8 @@
 """The session cookie of the web pages: a token's proof, encrypted with a key that all nodes have.
 
-The cookie carries no right. Each request judges the proof anew, so the sign-in ends with its token.
-Only pages read cookies. Browsers send a cookie to all ports of a host, so its name comes from the
-key: the nodes of one cluster share the cookie, and two clusters on one host do not.
+The cookie carries no right. Each request checks the proof again, so the sign-in ends with its
+token. Only pages read cookies. Browsers send a cookie to all ports of a host, so its name comes
+from the key: the nodes of one cluster share the cookie, and two clusters on one host do not.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class Cookies:
         return dict(zip(_names(secret), parts, strict=False))
 
     async def holder(self, cookies: Mapping[str, str]) -> Identity:
-        """The visitor that sent these cookies; a stranger if the sign-in has ended.
+        """The visitor that sent these cookies; anonymous if the sign-in has ended.
 
         Raises Unavailable while this node cannot tell.
         """

@@ -148,7 +148,7 @@ class _Guest:
     def now(self) -> Identity:
         """Returns or raises the callback's last verdict, and asks for the next one if it is due.
 
-        A running request so goes on while the next answer is awaited.
+        So a running request continues while the next answer is awaited.
         """
         callback = self._ask_if_due()
         if monotonic() > self._fresh_until + callback.timeout_s + _SLACK_S:
@@ -183,7 +183,7 @@ class _Guest:
         if not (found and found[0].authenticates):
             raise _unknown(self.credential)
         if self.is_over:
-            # Several requests share the question, so it runs in the context of none.
+            # Several requests share the query, so it runs in the context of none.
             self._asking = contextvars.Context().run(
                 self._guests.tasks.spawn, self._ask(found[0]), "login"
             )

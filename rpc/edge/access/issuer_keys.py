@@ -150,7 +150,7 @@ class IssuerKeys:
         except QuorepoError as error:
             level = logging.WARNING if isinstance(error, InvalidArgument) else logging.INFO
             log.log(level, "issuer's keys not refreshed", extra=fields(url=url, why=error.message))
-        except Exception:  # a login may wait for this refresh, and goes on with the stored keys
+        except Exception:  # a login may wait for this refresh, and continues with the stored keys
             log.exception("issuer's keys not refreshed", extra=fields(url=url))
         finally:
             attempts.running = None

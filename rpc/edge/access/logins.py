@@ -298,7 +298,7 @@ class Logins:
         """Authenticates a caller against the users file, and then against the directory.
 
         `is_ours`: the credential looks as if it were made for the directory.
-        The directory judges only the last proof. Its users can choose their tokens, and a token
+        The directory checks only the last proof. Its users can choose their tokens, and a token
         such as `git` would capture every caller that logs in under that name.
         """
         for proof in proofs:
@@ -374,7 +374,7 @@ class Logins:
         raise _unknown(proof.kind)
 
     def _issuer(self, iss: str) -> bytes:
-        """Returns an issuer's record; empty if unknown, so strangers can't tell which exist."""
+        """Returns an issuer's record; empty if unknown, so outsiders can't tell which exist."""
         if "://" in iss:
             return issuers_by_url(self._directory).get(iss, b"")
         record = next(iter(self._directory.rows(access.issuer, iss)), b"")
@@ -391,7 +391,7 @@ class Logins:
                 "the token was revoked", next_step="get a new token with a later 'iat' claim"
             )
         if issuer.audience not in ((claims.aud,) if isinstance(claims.aud, str) else claims.aud):
-            # Any stranger has a valid token of a public issuer.
+            # Anyone has a valid token of a public issuer.
             wanted = "the audience set for its issuer" if issuer.url else repr(issuer.audience)
             raise Unauthenticated(f"the token's claim 'aud' must be {wanted}")
         if issuer.client_id:

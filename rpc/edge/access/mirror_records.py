@@ -70,7 +70,8 @@ class MirrorRecord(msgspec.Struct, frozen=True):
 
     @property
     def lineage(self) -> str:
-        """The id of these settings. A new credential keeps it, so that a run under way goes on."""
+        """The id of these settings. A new credential keeps it, so that a run under way
+        continues."""
         return self.continues or self.request_id
 
     @property

@@ -41,7 +41,7 @@ _OF_ANYBODY = (
     *("environment", "environment_protected", "environment_action", "deployment_tier"),
     *("event_name", "workflow", "pipeline_source", "pipeline_id", "job_id", "job_source"),
     *("repository_visibility", "project_visibility", "runner_environment", "runner_id"),
-    # A stranger can run your public workflow, and your users can start a stranger's job.
+    # An outsider can run your public workflow, and your users can start an outsider's job.
     *("job_workflow_ref", "job_workflow_sha", "workflow_sha", "ci_config_ref_uri", "ci_config_sha"),
     *("actor", "actor_id", "user_id", "user_login", "user_email", "user_access_level"),
     "groups_direct",
@@ -91,7 +91,7 @@ def names_an_owner(condition: access_pb2.ClaimCondition, issuer_url: str) -> boo
 def names_a_gitlab_group(condition: access_pb2.ClaimCondition, issuer_url: str) -> bool:
     """Returns whether a condition names groups of a company's own GitLab.
 
-    That is safe only with ONLY_PEOPLE: a stranger's job has the groups of whoever started it.
+    That is safe only with ONLY_PEOPLE: an outsider's job has the groups of whoever started it.
     """
     is_whole = all(re.match(r"[^*?/]+(/|$)", glob) for glob in condition.globs)
     return condition.claim == "groups_direct" and is_whole and not is_known(issuer_url)

@@ -1,6 +1,6 @@
 """Collects the ref protections for one caller on one repository, from rules and from its token.
 
-Must not read refs or objects; `rpc/edge/writes/rule_checks.py` judges changes by these rules.
+Must not read refs or objects; `rpc/edge/writes/rule_checks.py` checks changes against these rules.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Filters repositories by the caller's rights in listings, in events and in lookups by id.
 
-`Guard.may` judges each repository. This module only finds the resources to ask about.
+`Guard.may` checks each repository. This module only finds the resources to ask about.
 """
 
 from __future__ import annotations

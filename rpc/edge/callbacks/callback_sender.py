@@ -134,7 +134,7 @@ class Sender:
         payload: Mapping[str, object],
         expected: type[_Answer],
     ) -> _Answer:
-        """Posts a question to a callback, and returns its parsed answer.
+        """Posts a request to a callback, and returns its parsed answer.
 
         Raises CallbackFailed, or plain Unavailable if the callback was not asked at all.
         """
@@ -170,7 +170,8 @@ class Sender:
     def _require_running(self, callback: Callback, kind: str, repository: str) -> None:
         """Raises CallbackStopped if the callback is stopped.
 
-        The error leaves out the reason, which names a user: a stranger's login gets it too.
+        The error leaves out the reason, which names a user: an unauthorized user's login gets it
+        too.
         """
         if why := self._why_stopped(callback, repository):
             path = callback.path(repository)

@@ -126,7 +126,7 @@ class Preview:
                 self.repository_id, 1, 0, self._object_format, b"", 0, b"", now_ms, None
             )
             before = RepositorySnapshot(row, [], [], 0, 0)
-        else:  # read anew: a consolidation may have replaced the packs of the view
+        else:  # read again: a consolidation may have replaced the packs of the view
             group = real.group
             before = reads.snapshot(group, real.repository_id)
         layout = GroupLayout(self._folder, group)
@@ -145,7 +145,7 @@ class Preview:
         view.is_preview = True
         if real is not None and real.path == self.path:  # at a new path, all commits are new
             head = before.repository.detached_head
-            # A landing is judged against the landings before it, which are not stored yet.
+            # A landing is checked against the landings before it, which are not stored yet.
             previewed = {name: real.refs[name] for name in self._refs if name in real.refs}
             view.refs_before = ({b"HEAD": head} if head else {}) | dict(before.refs) | previewed
         return view

@@ -102,7 +102,7 @@ class Callbacks:
             answer = await self._sender.ask(callback, kind, repository, payload, Answer)
         except CallbackFailed as error:
             if not callback.fail_open:
-                if isinstance(error, CallbackStopped):  # a no, because a repeat would not help
+                if isinstance(error, CallbackStopped):  # a no, because a retry would not help
                     return f"declined, because {error.message}: {error.next_step}"
                 raise
             answer = Answer(allow=True, message=f"warning: {error.message}; continuing without it")

@@ -57,7 +57,7 @@ class BundleUrls:
 
     async def signed_query(self, repository_id: str, digest: str) -> dict[str, str] | None:
         """The query for the current caller; None if the cluster has no key and cannot make one now,
-        or if another node could not judge the caller again, as with a guest of a private
+        or if another node could not authenticate the caller again, as with a guest of a private
         repository."""
         ctx = current_request()
         assert ctx is not None, "every protocol serves its requests inside a context"

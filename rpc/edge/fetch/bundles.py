@@ -5,7 +5,7 @@ and needs no other credential. Every node accepts it until `limits.bundle_url_s`
 the caller that got it may no longer read the repository. Must not know HTTP.
 
 What is signed says what was offered, not what may be seen now: when it is asked for, the same
-question is asked again, and a bundle that is not the answer any more is not sent.
+query is made again, and a bundle that is not the answer any more is not sent.
 """
 
 from __future__ import annotations

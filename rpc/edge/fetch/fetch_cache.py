@@ -44,7 +44,7 @@ _ANSWERS_MAX = 100_000
 _NEGOTIATIONS_MAX = 4096
 # The limit for all kept negotiations together; about 60 bytes each.
 _NEGOTIATED_IDS_MAX = 500_000
-_POLL_INTERVAL_S = 0.25  # how often it is asked whether a growing file still has room
+_POLL_INTERVAL_S = 0.25  # how often it is asked whether a growing file still has space
 # Not the loop's own threads: pushes need those, and a hash of gigabytes takes many seconds.
 _hashing = ThreadPoolExecutor(32, "hash")
 
@@ -204,7 +204,7 @@ class FetchCache:
     ) -> _T:
         """Runs `work`, which may write an answer's `file`, and watches the free disk space.
 
-        Raises StorageFull, and ends the work, when that file takes room which others need.
+        Raises StorageFull, and ends the work, when that file takes space which others need.
         """
         task = asyncio.create_task(work)
         try:
@@ -267,7 +267,7 @@ class FetchCache:
                 file.unlink(missing_ok=True)
                 if reclaim_space is not None:
                     await reclaim_space()
-                await asyncio.sleep(_POLL_INTERVAL_S)  # until the room that was made is seen
+                await asyncio.sleep(_POLL_INTERVAL_S)  # until the space that was freed is seen
                 result = await build(file, notify)
             own = any(path == file for path, _, _ in result.parts)
             answer = Answer(
@@ -293,7 +293,7 @@ class FetchCache:
     def _check_space(self, disk: DiskReserve, file: Path) -> None:
         """Raises StorageFull if an answer's file takes disk space that pushes need.
 
-        All answers together may always use a quarter of the reserve, so reads go on with a full
+        All answers together may always use a quarter of the reserve, so reads continue with a full
         disk. They may use more only while twice the reserve is free.
         """
         try:
@@ -317,7 +317,7 @@ class FetchCache:
                     return
 
     def _drop_unused(self) -> bool:
-        """Makes room on a full disk. Says whether there was something to drop."""
+        """Frees space on a full disk. Says whether there was something to drop."""
         before = self._bytes
         for key in self._answers.keys() - self._users.keys():
             self.drop(key)

@@ -1,4 +1,4 @@
-"""Serves the edge's questions in a front, and keeps the records that the edge collects."""
+"""Serves the edge's queries in a front, and keeps the records that the edge collects."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class ForwardedRefusals(RefusedLogins):
 
 @dataclasses.dataclass(eq=False, repr=False)
 class FrontCalls:
-    """A front's handlers of the questions that the edge asks all fronts."""
+    """A front's handlers of the queries that the edge sends to all fronts."""
 
     link: Link
     activity: ProcessActivity

@@ -36,8 +36,8 @@ class RunJob(Message[bytes]):
     order: Order
     job: bytes
     negotiation_key: bytes = b""  # equal negotiations run once
-    query_on: str = ""  # a path: the job waits with the questions, and not with the fetches
-    timeout_s: float | None = None  # of a question
+    query_on: str = ""  # a path: the job waits with the queries, and not with the fetches
+    timeout_s: float | None = None  # of a query
     reports_progress: bool = False
 
 

@@ -1,4 +1,4 @@
-"""The fronts as the edge sees them: it gives them connections and calls, and asks them questions.
+"""The fronts as the edge sees them: it gives them connections and calls, and queries them.
 
 Without a front that answers and can relay, the edge serves a connection itself.
 """

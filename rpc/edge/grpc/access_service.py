@@ -176,7 +176,7 @@ class AccessCalls:
     def in_place_of_stored(self, kind: str, scope: str, name: str = "") -> entries.SetPolicy:
         """Returns a policy change that expects the stored record, if the caller needs that check.
 
-        Apply then refuses it if an admin from above has replaced the record that was judged.
+        Apply then refuses it if an admin from above has replaced the record that was checked.
         """
         directory, policy = self._directory, entries.SetPolicy(kind=kind, scope=scope, name=name)
         if directory.level >= TENANT_LEVEL and not may(directory, caller(), "admin"):

@@ -116,7 +116,7 @@ class PageKey:
         """The key inside a token; empty for the first page.
 
         Raises:
-            InvalidArgument: not a token, or one of another question.
+            InvalidArgument: not a token, or one of another query.
         """
         if not token:
             return b""

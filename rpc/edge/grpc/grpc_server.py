@@ -86,7 +86,7 @@ class GrpcServer:
         self._watching = contextlib.AsyncExitStack()
         self._methods = methods
         # `Methods` shares api.calls_max between users. This bounds the calls that it has not
-        # judged yet, or is refusing.
+        # checked yet, or is refusing.
         self._calls_max = 2 * api.calls_max + api.watchers_max * 5 // 4 + _UNCHECKED_CALLS
         self._server = self._new_server()
         self._closing: dict[asyncio.Task[None], grpc.aio.Server] = {}  # until their calls end
@@ -108,7 +108,7 @@ class GrpcServer:
         log.info("grpc serving", extra=fields(address=self._address))
 
     def stop_listening(self) -> None:
-        """Sends clients elsewhere for their next call (GOAWAY). Running calls go on."""
+        """Sends clients elsewhere for their next call (GOAWAY). Running calls continue."""
         self._retire(self._server)
 
     async def stop(self, grace_s: float) -> None:

@@ -1,6 +1,6 @@
 """ImportService of quorepo.v1: repositories made from a bundle or from another server.
 
-An operation is known to the node that runs it; the others pass questions about it on to that node.
+An operation is known to the node that runs it; the others pass requests about it on to that node.
 """
 
 from __future__ import annotations
@@ -89,7 +89,8 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
     async def CreateRepositoryFromBundle(
         self, requests: AsyncIterator[PB.CreateRepositoryFromBundleRequest], context: Context
     ) -> PB.CreateRepositoryFromBundleResponse:
-        """Imports a bundle. Idempotent by request id; goes on without its client once proposed."""
+        """Imports a bundle. Idempotent by request id; continues without its client once
+        proposed."""
         request = ByteRequest(requests, "CreateRepositoryFromBundle")
         header = await request.header()
         path = normalize_path(header.path)

@@ -405,7 +405,7 @@ class Methods(grpc.GenericRpcHandler):
     async def _guests_path(self, request: Any) -> str:
         if not isinstance(request, HttpBody):
             return await named_repository(request)
-        # gRPC bounds the calls that are not judged yet. Over HTTP they share one user's slots.
+        # gRPC bounds the calls that are not checked yet. Over HTTP they share one user's slots.
         with _CallSlot(self._calls):
             first = await request.first()
         return await named_repository(getattr(first, "header", first))

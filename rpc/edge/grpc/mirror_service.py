@@ -211,7 +211,7 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
     async def ResumeMirror(
         self, request: pb.ResumeMirrorRequest, context: Context
     ) -> access_pb2.AccessChange:
-        """Stores the mirror anew, unless another request has changed or removed it meanwhile."""
+        """Stores the mirror again, unless another request has changed or removed it meanwhile."""
         resource, found = await self._chosen(request.path, request.url)
         mirror = _only(resource, found)
         record = msgspec.structs.replace(
@@ -295,7 +295,7 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
         while not self.stopping.is_set():
             found = self.permits.of_repository(mirror.repository_id)
             now = next((each for each in found if each.key == mirror.key), None)
-            if now is None or now.asked < asked:  # a mirror that was added anew was never asked
+            if now is None or now.asked < asked:  # a mirror that was added again was never asked
                 raise Rejected("the mirror or its repository was removed before the run ended")
             if now.state.answered >= asked or self.permits.waits(now):
                 return self._message(now)

@@ -21,7 +21,7 @@ from quorepo.v1.rule_pb2 import GetPathUsageResponse
 class PathUsage:
     """Adds up the storage that the repositories at or below a path use.
 
-    It reads every repository anew for each call, because the total depends on which repositories
+    It reads every repository again for each call, because the total depends on which repositories
     the caller may see.
     """
 

@@ -88,7 +88,7 @@ class RefRestores:
         await self._guard.authorize("write", request.repository)
         origin = self._origins.of(request)
         names = self._names(request)
-        # The view comes first, so that a repeat never plans against its own effect.
+        # The view comes first, so that a retry never plans against its own effect.
         view = await self._views.open(context, request.repository, Consistency())
         kept = await self._reads.results.of(origin, view.repository_id)
         if kept is not None:

@@ -136,7 +136,7 @@ class CreationCalls:
     async def ForkRepository(
         self, request: repository_pb2.ForkRepositoryRequest, context: Context
     ) -> repository_pb2.ForkRepositoryResponse:
-        """Forks a repository. A separate fork goes on when its client goes away."""
+        """Forks a repository. A separate fork continues when its client goes away."""
         new_path = _target_path(request, "new_path", "fork_target")
         await self._guard.authorize("read", request.path)
         await self._guard.authorize("create", new_path)

@@ -207,7 +207,7 @@ class DeletionCalls:
     async def PurgeRepository(
         self, request: repository_pb2.PurgeRepositoryRequest, context: Context
     ) -> repository_pb2.PurgeRepositoryResponse:
-        """Removes a deleted repository for good."""
+        """Removes a deleted repository permanently."""
         return await self._purges.run(request, context)
 
     def _administers(self, repository_id: str) -> bool:

@@ -27,7 +27,7 @@ _REFS_MAX = 1000
 
 @dataclasses.dataclass(eq=False, repr=False)
 class RepositoryErasures:
-    """Removes the unreachable objects of living repositories for good."""
+    """Removes the unreachable objects of living repositories permanently."""
 
     core: Core
     purges: RepositoryPurges

@@ -73,7 +73,7 @@ class MaintenanceCalls:
     async def OptimizeRepository(
         self, request: repository_pb2.OptimizeRepositoryRequest, context: Context
     ) -> repository_pb2.OptimizeRepositoryResponse:
-        """Merges packs; goes on when the client goes away, since the work is half done then."""
+        """Merges packs; continues when the client goes away, since the work is half done then."""
         await self._guard.authorize("admin", request.path)
         path, origin = normalize_path(request.path), self._origins.of(request)
         work = self._once(
@@ -89,7 +89,7 @@ class MaintenanceCalls:
     async def PruneRepository(
         self, request: repository_pb2.PruneRepositoryRequest, context: Context
     ) -> repository_pb2.PruneRepositoryResponse:
-        """Removes unreachable objects; goes on when the client goes away."""
+        """Removes unreachable objects; continues when the client goes away."""
         await self._guard.authorize("admin", request.path)
         grace_s = request.grace_s if request.HasField("grace_s") else None
         if grace_s is not None and not 0 <= grace_s <= _GRACE_S_MAX:

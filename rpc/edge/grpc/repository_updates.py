@@ -122,7 +122,7 @@ class UpdateCalls:
     async def RenameRepository(
         self, request: repository_pb2.RenameRepositoryRequest, context: Context
     ) -> repository_pb2.RenameRepositoryResponse:
-        """Renames with one log entry of the directory. A repeat gets its first answer."""
+        """Renames with one log entry of the directory. A retry gets its first answer."""
         identity, origin = caller(), self._origins.of(request)
         # Before the guard, because the first attempt takes the caller's grant away from the path.
         for own in () if identity.reads_all else await self._reads.results.own(origin, Step.RENAME):
@@ -169,7 +169,7 @@ class UpdateCalls:
         return answer
 
     async def _renamed(self, result: log_pb2.PathResult) -> repository_pb2.RenameRepositoryResponse:
-        renamed = result.repository_id  # on a repeat, the old path may hold another by now
+        renamed = result.repository_id  # on a retry, the old path may hold another by now
         row = await self._reads.states.in_thread(lambda: self._storage.repository(renamed))
         if row is None:
             raise NotFound(f"repository {renamed!r} does not exist any more", missing="repository")

@@ -91,7 +91,7 @@ class TransferService(transfer_pb2_grpc.TransferServiceServicer):
     async def ReceivePack(
         self, requests: AsyncIterator[PB.ReceivePackRequest], context: Context
     ) -> AsyncIterator[PB.ReceivePackResponse]:
-        """Serves one push; goes on without its client once the transaction is proposed."""
+        """Serves one push; continues without its client once the transaction is proposed."""
         request = ByteRequest(requests, "ReceivePack")
         header = await request.header()
         path = await self._admit(header, "write")

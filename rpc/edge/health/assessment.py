@@ -132,7 +132,7 @@ class Assessment:
 
 
 def assess(status: cluster_pb2.GetStatusResponse) -> Assessment:
-    """Judges the cluster's health: lists its problems by severity, and what each node serves."""
+    """Assesses the cluster's health: lists its problems by severity, and what each node serves."""
     offsets_s = clock_offsets_s(status.nodes)
     members = list(filter(is_member, status.nodes))
     found = [

@@ -1,9 +1,9 @@
-"""The cluster's status as one node can collect it. GetStatus returns it, and health is judged by
-it.
+"""The cluster's status as one node can collect it. GetStatus returns it, and health is assessed
+from it.
 
 The core asks the other cores how far they are; this module asks the other edges whether they serve
 clients, through the same health check that a load balancer uses. Each call has a short
-deadline: a node that does not answer is shown as not reachable. Must not judge the status.
+deadline: a node that does not answer is shown as not reachable. Must not assess the status.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ _IDENTIFY_TIMEOUT_S = 1.0
 
 
 class ClusterStatus:
-    """Collects the status of the whole cluster as this node sees it, anew for each call."""
+    """Collects the status of the whole cluster as this node sees it, rebuilt for each call."""
 
     def __init__(
         self,

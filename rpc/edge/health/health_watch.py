@@ -1,5 +1,5 @@
-"""Judges the cluster every few seconds, as this node sees it: for its metrics, its log, the cluster
-page, and for what it refuses because its own clock is off.
+"""Assesses the cluster every few seconds, as this node sees it: for its metrics, its log, the
+cluster page, and for what it refuses because its own clock is off.
 
 Must not know the rules, which are in `assessment.py`.
 """
@@ -63,7 +63,7 @@ class HealthWatch:
         self._last: HealthCheck | None = None
 
     def job(self) -> BackgroundJob:
-        """Returns the job that checks the cluster. After an error the last judgement stays."""
+        """Returns the job that checks the cluster. After an error the last assessment stays."""
         return BackgroundJob("health", self.check, _INTERVAL_S, starts_at_once=True)
 
     async def last_check(self) -> HealthCheck:
@@ -71,7 +71,7 @@ class HealthWatch:
         return self._last or await self.check()
 
     async def check(self) -> HealthCheck:
-        """Judges the cluster once, for all consumers."""
+        """Assesses the cluster once, for all consumers."""
         status = await self._cluster_status.take()
         assessment = assess(status)
         kinds = collections.Counter(problem.kind for problem in assessment.problems)

@@ -122,7 +122,7 @@ class ProcessMetrics(Collector):
             counted_pid, counted_s = self._counted.get(name, (pid, 0.0))
             if counted_pid != pid:  # a restarted process counts its workers from 0 again
                 counted_s = 0.0
-            # A worker that ends during the look is missed once, and a counter must not go back.
+            # A worker that ends during the check is missed once, and a counter must not go back.
             self._workers_cpu_s += max(0.0, now_s - counted_s)
             self._counted[name] = (pid, max(now_s, counted_s))
         return named, workers

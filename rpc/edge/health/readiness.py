@@ -35,7 +35,7 @@ _ANSWER_S = 3.0
 _KEPT_S = 0.5
 _ELECTION_S = 2.0  # a node that is unready for less keeps its clients
 _CUT_OFF_S = 10.0
-_AWAY_S = 5.0  # without a look: this process was paused
+_AWAY_S = 5.0  # without a check: this process was paused
 
 
 class Readiness:
@@ -77,8 +77,8 @@ class Readiness:
         self._asking = asyncio.Lock()
         self._answer: Service | None = None
         self._answered_at = float("-inf")
-        self.clock_offset_s = 0.0  # this node's clock against those of most members, as last judged
-        self.are_others_better = False  # as last judged, only other members take pushes
+        self.clock_offset_s = 0.0  # this node's clock against those of most members, as last seen
+        self.are_others_better = False  # as last seen, only other members take pushes
         self.is_leaving = False  # it will stop soon, and serves until the balancers know that
 
     @property

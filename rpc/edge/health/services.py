@@ -1,4 +1,4 @@
-"""What one node serves to git clients now, for health and /readyz. Must not judge the cluster."""
+"""What one node serves to git clients now, for health and /readyz. Must not assess the cluster."""
 
 from __future__ import annotations
 

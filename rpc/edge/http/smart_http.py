@@ -64,7 +64,7 @@ from quorepo.storage.names import normalize_path
 
 _ACTIONS: dict[str, Action] = {UPLOAD_PACK: "read", RECEIVE_PACK: "write"}
 
-PATH = "{path:(?s:.+)}"  # of any depth, and with any character: normalize_path() judges it
+PATH = "{path:(?s:.+)}"  # of any depth, and with any character: normalize_path() checks it
 # A larger answer is written first and ended afterwards: only `write` waits for a slow client.
 _LAST_BYTES_MAX = 512 * 1024
 _EMPTY_BLOCK = b"\0\0\0\xff\xff"  # of deflate (RFC 1951, 3.2.4)

@@ -61,7 +61,7 @@ class SourceFailed(Rejected):
     status = 0  # of the HTTP answer that refused; 0: there was none
     wait_s = 0.0  # the pause that the server asks for
     is_page = False  # a web page came instead of git's answer: for maintenance, or for a login
-    serves_no_lfs = False  # and a repeat would not change that
+    serves_no_lfs = False  # and a retry would not change that
 
     @property
     def is_refusal(self) -> bool:
@@ -325,7 +325,7 @@ async def _converse(
                 on_progress(frame["received"], frame["objects"])
     except (asyncio.IncompleteReadError, OSError, ValueError, KeyError) as error:
         with contextlib.suppress(ProcessLookupError):
-            process.kill()  # a process that sends no frames may go on
+            process.kill()  # a process that sends no frames may continue
         raise _EndedError from error
 
 

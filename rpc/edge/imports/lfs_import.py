@@ -48,7 +48,7 @@ _BATCH_BYTES = 1024**3  # that wait on the disk, unless one file is larger
 _STORED_AT_ONCE = 16  # they share their syncs and log entries
 _PIECE_BYTES = 1024 * 1024
 _PATHS_SHOWN = 3
-# Causes that a repeat would meet again.
+# Causes that a retry would meet again.
 _LASTING = (SourceFailed, SourceNotAllowed, LimitExceeded, StorageFull, MembersTooOld)
 _BY_HAND = "run `git lfs push --all NEW_URL` in a mirror clone that has the files"
 _WITHOUT = "remove that cause, or import without the missing files (--lfs try)"

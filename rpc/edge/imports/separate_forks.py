@@ -1,7 +1,7 @@
 """Makes a fork that shares no pack with its source, and holds only what its refs reach.
 
 A worker packs the refs' history as for a clone. From there on the fork is an import
-(`rpc/edge/writes/new_repositories.py`): verified, judged by the gate, and visible only when whole.
+(`rpc/edge/writes/new_repositories.py`): verified, checked by the gate, and visible only when whole.
 """
 
 from __future__ import annotations

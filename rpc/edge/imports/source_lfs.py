@@ -38,7 +38,7 @@ _ANSWER_BYTES_MAX = 8 * 1024 * 1024
 _PIECE_BYTES = 256 * 1024
 _BUSY = (429, 502, 503, 504)
 _GONE = (404, 410)
-# LFS is unknown, switched off or over its quota there, so a repeat would not help.
+# LFS is unknown, switched off or over its quota there, so a retry would not help.
 _NOT_SERVED = (*_GONE, 402, 403, 405, 406, 422, 501, 507, 509)
 
 _own = threading.local()

@@ -2,7 +2,7 @@
 
 They come with the request, or from another repository, the source.
 Each file is stored like an upload, before the transaction that brings its pointer. So a prune of
-the source cannot take a file between the two, and the gate judges the pointers as in a push.
+the source cannot take a file between the two, and the gate checks the pointers as in a push.
 Readers could download a stored file, so the rules are asked before the first file is copied.
 """
 

@@ -124,7 +124,7 @@ class LfsFiles:
     async def to_upload(
         self, path: str, files: Sequence[LfsFile]
     ) -> tuple[RepositoryView | None, list[Verdict]]:
-        """Judges a batch of uploads, and creates the repository if a file is wanted.
+        """Checks a batch of uploads, and creates the repository if a file is wanted.
 
         git-lfs would send a refused file eight times, so all limits are checked here first.
         Raises as `writable`.
@@ -299,7 +299,7 @@ class LfsFiles:
 
     def _space_error(self, file: LfsFile) -> StorageFull | None:
         disk = self.disk
-        # With a tier the upload asks for its room, so a mere question evicts nothing.
+        # With a tier the upload asks for its space, so a mere query evicts nothing.
         may_fit = self.reads.loads.is_on and file.size <= disk.total_bytes() - disk.reserve_bytes
         try:
             disk.check_new(0 if may_fit else file.size)

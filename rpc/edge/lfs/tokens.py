@@ -1,7 +1,7 @@
 """Transfer tokens: a caller's credential, sealed with the cluster's key for one repository and one
 operation.
 
-A token carries no right. Every node opens it and judges the credential inside, so the token ends
+A token carries no right. Every node opens it and checks the credential inside, so the token ends
 with that credential and never allows more. Its expiry counts only when a request begins, so a
 transfer of hours is not cut off. Only the LFS endpoints accept its scheme.
 """

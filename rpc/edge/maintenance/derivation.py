@@ -46,8 +46,8 @@ from quorepo.storage.workers.kept_worker import KeptWorker
 
 log = logging.getLogger(__name__)
 
-# How many checked packs are remembered. Other packs are checked again, which costs a look into a
-# folder.
+# How many checked packs are remembered. Other packs are checked again, which costs a
+# folder listing.
 _SEEN_MAX = 10_000
 _QUEUE_MAX = 1000
 _PAUSE_S = 60.0

@@ -1,4 +1,5 @@
-"""Finds the repositories that need upkeep, at a cost that follows the changes and not their number.
+"""Finds the repositories that need maintenance, at a cost that follows the changes and not their
+number.
 
 Every node follows the table of transactions, so a new leader knows at once which repositories have
 too many packs. A slow round over all repositories finds the rest: those that had too many packs

@@ -31,7 +31,7 @@ from quorepo.storage.logs import fields
 log = logging.getLogger(__name__)
 
 _INTERVAL_S = 1.0
-_HELD_S = 60.0  # until the ends that a rule holds back are judged again
+_HELD_S = 60.0  # until the ends that a rule holds back are checked again
 _AT_ONCE = 32  # deletions that arrive together share their syncs
 _START = (0, "")
 _NEVER_MS = 2**63 - 1

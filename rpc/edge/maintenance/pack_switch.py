@@ -42,7 +42,7 @@ from quorepo.storage.workers.kept_worker import KeptWorker
 
 log = logging.getLogger(__name__)
 
-_POLL_INTERVAL_S = 2.0  # between two looks whether checks are worth waiting for
+_POLL_INTERVAL_S = 2.0  # between two polls of whether checks are worth waiting for
 
 Progress = Callable[[str], None]
 _T = TypeVar("_T")
@@ -182,7 +182,7 @@ class PackSwitch:
     async def backlog_budget(self) -> int:
         """Returns the bytes that an automatic run may rewrite.
 
-        A new pack joins the tier's backlog, and pushes must keep half of the room below
+        A new pack joins the tier's backlog, and pushes must keep half of the space below
         tier.backlog_bytes_max.
         """
         tier = await asyncio.to_thread(self._reads.states.reader(GROUP_STORAGE).read, tier_of)
@@ -217,7 +217,7 @@ class PackSwitch:
     def command_at(self, origin: Origin, counter: int, removed: Iterable[bytes]) -> log_pb2.Command:
         """Returns an empty command with its own request id for these packs and this revision.
 
-        A repeat finds them replaced, and a rebuilt pack does not inherit the refusal of earlier
+        A retry finds them replaced, and a rebuilt pack does not inherit the refusal of earlier
         packs.
         """
         packs = b"".join(removed).hex()

@@ -114,7 +114,7 @@ class Repacks:
         self._checked[view.repository_id, digest] = view.row.counter
 
     async def _bound(self) -> Bound:
-        # The old packs stay on the disk for a while, and pushes must keep their room.
+        # The old packs stay on the disk for a while, and pushes must keep their space.
         usable_bytes = (self._disk.free_bytes() - 2 * self._disk.reserve_bytes) // 4
         backlog_budget = await self._pack_switch.backlog_budget()
         return Bound(min(self._settings.consolidation_bytes_max, usable_bytes, backlog_budget))

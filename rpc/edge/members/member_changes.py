@@ -2,7 +2,7 @@
 progress.
 
 Owns what has to be known before a change is recorded in the directory. The leaders carry it out
-(cluster/members/membership.py); a change that was recorded goes on without this node.
+(cluster/members/membership.py); a change that was recorded continues without this node.
 """
 
 from __future__ import annotations
@@ -127,7 +127,7 @@ class Members:
         return await self._read(GROUP_DIRECTORY, join_tokens)
 
     async def revoke(self, token_id: str, asked: MemberRequest) -> JoinTokenRow:
-        """Revokes an unused token. A repeat returns only the id, since nothing of the token is
+        """Revokes an unused token. A retry returns only the id, since nothing of the token is
         kept. Raises NotFound, Rejected.
         """
         found = [r for r in await self.join_tokens() if r.token_digest.hex().startswith(token_id)]

@@ -144,7 +144,7 @@ def forget_plan(
 
 
 def remove_plan(status: core_pb2.CoreStatus, node: str) -> cluster_pb2.MembershipPlan:
-    """Plans removing a node for good."""
+    """Plans removing a node permanently."""
 
     def go(members: Sequence[MemberOf]) -> list[MemberOf]:
         return [m for m in members if m.node != node]

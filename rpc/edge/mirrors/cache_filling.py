@@ -1,6 +1,6 @@
 """Stores what the readers of a cache ask for: objects, the refs that keep them, and LFS files.
 
-The work runs as the folder's owner, and goes on if its reader leaves. Must not know who may read.
+The work runs as the folder's owner, and continues if its reader leaves. Must not know who may read.
 """
 
 from __future__ import annotations

@@ -144,7 +144,7 @@ class CacheRead:
         self.stand_in: RepositoryView | None = None
 
     async def use_stand_in(self) -> None:
-        """Puts an empty view in the place of a repository for which there is no room."""
+        """Puts an empty view in the place of a repository for which there is no space."""
         with self._unless_down():
             kind = (await self._session.check(user_of(user_served()))).object_format
         reads, row = self._caches.reads, RepositoryRow("none", 1, 0, kind, b"", 0, b"", 0, None)
@@ -500,7 +500,7 @@ class CacheRead:
         return {}
 
     async def _stores(self, files: Collection[LfsFile]) -> bool:
-        """Finds room for LFS files. Returns False if the reader is to get them from the forge."""
+        """Finds space for LFS files. Returns False if the reader is to get them from the forge."""
         if self.stand_in:
             return False
         try:

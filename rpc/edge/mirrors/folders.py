@@ -180,7 +180,7 @@ class FolderRepositories:
             if planned.record.is_sealed and await self.reads.find(path) is None:
                 await self._add_mirror(planned, repository_id)
 
-        # Forges ignore case, so a stranger could store one public repository without end.
+        # Forges ignore case, so an outsider could store one public repository without end.
         if name != name.lower() and len(await self.reads.named_alike(path)) >= _SPELLINGS_MAX:
             raise Rejected(
                 f"the cache has {_SPELLINGS_MAX} other spellings of {path!r}",

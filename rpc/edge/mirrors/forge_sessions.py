@@ -113,7 +113,7 @@ class ForgeSessions:
         return self._sessions.get(_key(mirror)) or self.keep(Session(self, mirror))
 
     def keep(self, session: Session) -> Session:
-        """Remembers a session anew, with its present size."""
+        """Stores a session again, with its present size."""
         self._sessions[_key(session.mirror)] = session
         return session
 

@@ -1,4 +1,4 @@
-"""Streams the forge's answer to a fetch for which a cache has no room.
+"""Streams the forge's answer to a fetch for which a cache has no space.
 
 The client has seen our capabilities, and the forge may lack some of them or speak protocol 0. So
 the request is encoded again for the forge, and the answer for the client.

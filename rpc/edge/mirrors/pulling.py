@@ -290,7 +290,7 @@ class _Pull:
         reasons = {c: self._left[c.name] for c in suspects if c.name in self._left}
         if fault:
             reasons = dict.fromkeys(suspects, explain(self._view.path, fault, len(suspects)))
-        # Quotas and callbacks judge a whole pack too, so one ref may be the cause of all refusals.
+        # Quotas and callbacks check a whole pack too, so one ref may be the cause of all refusals.
         if reasons and len(reasons) == len(suspects):
             self._last_refusal = reasons[suspects[0]]
             is_head = wanted == {self._their_head}

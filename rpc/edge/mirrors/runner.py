@@ -181,7 +181,7 @@ class MirrorRunner:
     @property
     def troubled_paths(self) -> list[str]:
         """The path of each mirror that needs an admin; every node knows them."""
-        # Nobody can fix a rehearsal's mirrors, and scripts judge a rehearsal by its health.
+        # Nobody can fix a rehearsal's mirrors, and scripts assess a rehearsal by its health.
         is_rehearsal = self.permits.outbound_policy.is_rehearsal
         return [] if is_rehearsal else sorted(self._catalog.troubled.values())
 
@@ -216,7 +216,7 @@ class MirrorRunner:
 
     @contextlib.contextmanager
     def _surviving(self, what: str, path: str = "") -> Iterator[None]:
-        """Logs an unexpected error of one step or one mirror, and lets the others go on."""
+        """Logs an unexpected error of one step or one mirror, and lets the others continue."""
         try:
             yield
         except QuorepoError:
@@ -241,7 +241,8 @@ class MirrorRunner:
         return await leads(self.core, GROUP_STORAGE)
 
     async def _sweep(self) -> None:
-        """Removes the mirrors, and so the credentials, of repositories that are gone for good."""
+        """Removes the mirrors, and so the credentials, of repositories that are permanently
+        gone."""
         resting = self._catalog.resting
         if not resting or time.monotonic() < self._swept + _REVIEW_S:
             return
@@ -461,7 +462,7 @@ class MirrorRunner:
             and not await is_deletion_paused(self.core)
             and self._now(mirror).asked <= mirror.state.answered
         ):
-            # The time starts anew, in case somebody undeletes the repository.
+            # The time restarts, in case somebody undeletes the repository.
             await self._note_early(mirror, read_ms=0)
             await self.folders.delete(mirror, owner)
 

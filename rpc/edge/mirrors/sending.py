@@ -43,7 +43,7 @@ _REFS_PER_PUSH = 1000
 _FILES_PER_BATCH = 100  # as git-lfs asks
 # A hook may refuse a whole push because of one ref. Halving finds three such refs among 1,000.
 _SPLITS_MAX = 32
-_RETRIES_MAX = 8  # for merges that wait for each other; the next run goes on from there
+_RETRIES_MAX = 8  # for merges that wait for each other; the next run continues from there
 _REMEDY = (
     "raise the remote's limit; for a merge or a tag, "
     "you can also mirror a branch at the merged parent or at the tag"

@@ -1,1 +1,1 @@
-"""The read path for every protocol: a repository at one revision, and questions about it."""
+"""The read path for every protocol: a repository at one revision, and queries about it."""

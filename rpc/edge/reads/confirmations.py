@@ -57,7 +57,7 @@ class Confirmations:
 
     @property
     def silent_s(self) -> float:
-        """The seconds since the last question that a leader answered."""
+        """The seconds since the last request that a leader answered."""
         return time.monotonic() - (self.fresh_until - FRESH_S)
 
     @property
@@ -95,7 +95,7 @@ class Confirmations:
     async def catch_up(self, first: Position, repository_id: str | None, timeout_s: float) -> None:
         """Waits until this node has what `first` lacks of a repository; with None, of all.
 
-        With the usual `timeout_s`, a client's time starts anew while packs or entries arrive.
+        With the usual `timeout_s`, a client's time restarts while packs or entries arrive.
         Raises Unavailable.
         """
         clock, ctx = asyncio.get_running_loop().time, current_request()

@@ -88,7 +88,7 @@ class Directory:
         self._log_time_ms = 0
         self._timed_number: int | None = None  # of `_changes`, when log time was last read
         self._was_stale = False
-        self.is_cut_off = False  # no majority answered the last question
+        self.is_cut_off = False  # no majority answered the last request
         self.polls_for_use = True  # else only requests find out that `is_in_use`
 
     def close(self) -> None:

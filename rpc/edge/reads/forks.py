@@ -2,7 +2,7 @@
 
 A view with `since_ms` counts as a fork that was made at that time.
 
-Owns this process's short walks, and the answers of workers to questions that needed a long walk.
+Owns this process's short walks, and the answers of workers to queries that needed a long walk.
 `storage/git/tables/fork_reach.py` has the walk. Must not know gRPC.
 """
 
@@ -26,7 +26,7 @@ from quorepo.storage.git.tables.fork_reach import Reach, RefValues
 from quorepo.storage.packs.packfile import BLOB, TREE
 from quorepo.storage.packs.read_budget import TooMuchWork, charge, give_up, is_limited
 
-_STEPS_MAX = 1500  # commits that one question passes in this process: 10 to 20 ms
+_STEPS_MAX = 1500  # commits that one query passes in this process: 10 to 20 ms
 _WALKED_MAX = 20_000  # commits of one fork that this process keeps
 _ANSWERS_MAX = 100_000  # of workers, about one fork
 _FORKS_CACHED_MAX = 256

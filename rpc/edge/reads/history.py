@@ -1,9 +1,9 @@
-"""Runs questions about history: small questions in this process, the others in a worker.
+"""Runs queries about history: small queries in this process, the others in a worker.
 
 Owns that choice, the files through which large answers come from a worker, and what a revision of
-a request names. Must not know gRPC. What a question means is `quorepo.storage.history`'s matter.
+a request names. Must not know gRPC. What a query means is `quorepo.storage.history`'s matter.
 
-A question begins in a reader thread with a budget; most end there, in about a millisecond. One that
+A query begins in a reader thread with a budget; most end there, in about a millisecond. One that
 needs more is asked again in a worker process, so nothing holds up this process. A large answer is
 written to a file, so a slow client holds a file and not a worker; the client's leaving ends both.
 """
@@ -221,12 +221,12 @@ class HistoryReads:
         *,
         is_short: bool = False,
     ) -> _T:
-        """The answer to a question of `storage/history/queries.py`.
+        """The answer to a query of `storage/history/queries.py`.
 
-        `prepare` makes the question, `finish` the result of its answer; both read objects. They
+        `prepare` makes the query, `finish` the result of its answer; both read objects. They
         run here when the answer is small, in a reader thread when it is not, or first here and then
         once more there: what they leave behind must be the same then. `is_short` lets a
-        question that usually starts in a thread start here.
+        query that usually starts in a thread start here.
 
         Raises:
             LimitExceeded, DeadlineExceeded: it took longer than `timeout_s`, which is

@@ -141,7 +141,7 @@ class Loads:
             if not was_here:
                 self.on_loaded(repository)
 
-        with self._in_use([key]), Phase("load"):  # the core goes on when the last waiter leaves
+        with self._in_use([key]), Phase("load"):  # the core continues when the last waiter leaves
             async with _in_time(is_cold=not self.is_here(repository)):
                 await self._loading.run((key, repository.packs), load, notify)
 
@@ -191,7 +191,7 @@ class Loads:
             task.add_done_callback(lambda ended: self._lfs_readers.pop(ended, None))
 
     async def reclaim_space(self, size_bytes: int) -> None:
-        """Returns when the core has made that much room, or cannot. Raises Unavailable."""
+        """Returns when the core has freed that much space, or cannot. Raises Unavailable."""
         await self._core.load(core_pb2.LoadRequest(room_bytes=size_bytes or 1), _SPACE_TIMEOUT_S)
 
     def give_up(self, group: int, repository_id: str) -> None:

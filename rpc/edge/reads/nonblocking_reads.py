@@ -1,7 +1,7 @@
 """Finds the repository at a path on the event loop, without waiting.
 
 Most reads ask for a repository that did not change since the last one. Whether that is so is a
-question of microseconds (`cluster/state/changes.py`, and where something did change
+matter of microseconds (`cluster/state/changes.py`, and where something did change
 `cluster/state/nonblocking_reader.py`), where a transaction in a thread costs a fifth of a whole
 call. Must not know what is read of a repository.
 """

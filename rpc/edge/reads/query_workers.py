@@ -1,9 +1,9 @@
-"""Shares workers among clients' questions, so that a slow question never blocks all others.
+"""Shares workers among clients' queries, so that a slow query never blocks all others.
 
 Owns how many answer at a time. One worker of the node, if there are several, is left to pushes and
-fetches. A question that has waited a second for the other workers gets its own process, unless its
-caller already has such a process; a question about another repository may get a second. So one
-user's slow questions, such as regular expressions, cannot take all capacity. Callers without a
+fetches. A query that has waited a second for the other workers gets its own process, unless its
+caller already has such a process; a query about another repository may get a second. So one
+user's slow queries, such as regular expressions, cannot take all capacity. Callers without a
 credential get a small share of the workers. Must not know what is asked.
 """
 
@@ -41,7 +41,7 @@ class Queries(Protocol):
         timeout_s: float | None = None,
         progress: Callable[[str], None] | None = None,
     ) -> _T:
-        """Runs a job as a question about the repository at a path."""
+        """Runs a job as a query about the repository at a path."""
 
 
 def anonymous_slots(workers: int) -> int:
@@ -60,7 +60,7 @@ class QueryWorkers:
         limits: StorageLimits,
         on_refusal: Callable[[], None],
     ) -> None:
-        """`workers` is the node's pool, of size `count`; at most `queue_max` questions wait."""
+        """`workers` is the node's pool, of size `count`; at most `queue_max` queries wait."""
         self._workers = workers
         self._limits = limits
         self._own_pools: set[WorkerPool] = set()
@@ -74,7 +74,7 @@ class QueryWorkers:
 
     @contextlib.asynccontextmanager
     async def one(self, repository: str = "") -> AsyncIterator[WorkerPool]:
-        """Waits for a worker for one question. Raises Unavailable if too many wait already."""
+        """Waits for a worker for one query. Raises Unavailable if too many wait already."""
         async with contextlib.AsyncExitStack() as stack:
             workers, user = self._workers, user_served()
             with Phase("queue"):

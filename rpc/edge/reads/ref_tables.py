@@ -1,6 +1,6 @@
 """Builds a repository's ref table from the previous table, from a file, or from rows.
 
-Owns that choice, the files of tables and the peeled values of tags. A table costs a look at every
+Owns that choice, the files of tables and the peeled values of tags. Building a table reads every
 ref once; after that each revision costs what it changed, on a node that has just started too.
 Must not know who reads it or what they may see.
 """

@@ -29,7 +29,7 @@ class Cache(Protocol):
     """
 
     warning: str  # lines for the client, after a call
-    stand_in: RepositoryView | None  # an empty view, if there is no room for the repository
+    stand_in: RepositoryView | None  # an empty view, if there is no space for the repository
 
     async def refs(self, prefixes: Collection[bytes]) -> RefsView:
         """Returns at least the forge's refs with these prefixes; without any, all."""

@@ -10,7 +10,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
 # The nginx of deploy/nginx vouches for X-Real-IP by connecting from here. 127.0.0.1 would not do: a
-# tunnel or a balancer of TCP comes from there, and passes on whatever a stranger writes.
+# tunnel or a balancer of TCP comes from there, and passes on whatever a client writes.
 PROXY_ADDRESS = "127.74.20.1"
 FORWARDED_FOR = "x-forwarded-for"
 _HOPS_MAX = 16

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import time
 
-_PUSH_FOLLOWS_S = 1.0  # a push that took longer to prepare is judged by newer rules
+_PUSH_FOLLOWS_S = 1.0  # a push that took longer to prepare is checked against newer rules
 
 
 class Conversation:

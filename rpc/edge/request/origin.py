@@ -78,7 +78,7 @@ class Origin:
     ) -> Origin:
         """Returns the origin of a request that this node has just received.
 
-        A repeat is first seen when the request was made, which its id tells (see request_ids.py).
+        A retry is first seen when the request was made, which its id tells (see request_ids.py).
 
         Raises:
             InvalidArgument: a given request id is not 16 bytes long.

@@ -260,7 +260,7 @@ class Change(Work):
     # ---- its end
 
     def hold(self) -> None:
-        """Delays the log line until one more `end`, for work that goes on without the client."""
+        """Delays the log line until one more `end`, for work that continues without the client."""
         self._held += 1
 
     def follow(self, task: asyncio.Task[Any]) -> None:

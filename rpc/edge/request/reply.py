@@ -1,4 +1,4 @@
-"""Writes the response to a git request, with progress and keepalives while the work goes on.
+"""Writes the response to a git request, with progress and keepalives while the work continues.
 
 Owns the order of what is written by two tasks. Must not know HTTP, SSH or what the bytes mean.
 """

@@ -235,7 +235,8 @@ class RequestContext:
         self.deadline = math.inf  # by the loop's clock: a later answer would not reach the caller
         self.messages: tuple[str, ...] = ()  # for the pusher's terminal, such as a callback's
         self.warnings: tuple[str, ...] = ()
-        # What grants or a signed token allowed: by path and action, the repository that was judged.
+        # What grants or a signed token allowed: by path and action, the repository that was
+        # authorized.
         self.allowed: dict[str, dict[Action, str]] = {}
         self.request_digest = b""  # of a request that may change something, as far as it was read
         self.ended_by: QuorepoError | None = None
@@ -258,7 +259,7 @@ class RequestContext:
         if exception:  # every protocol's errors pass here
             self._guard.add_new_path(self.identity, exception[0])
         self._guard.contexts.discard(self)
-        self.deadline = math.inf  # an import goes on after its call
+        self.deadline = math.inf  # an import continues after its call
         _current.reset(self._reset)
         current_phases.reset(self._reset_phases)
         task = self._task
@@ -319,7 +320,7 @@ class RequestContext:
                 self.require(action, Resource(path, repository_id))
 
     def require_reads(self) -> None:
-        """Judges anew each right to read, on the repository's present path. Raises as `require`."""
+        """Rechecks each right to read, on the repository's present path. Raises as `require`."""
         for path, actions in self.allowed.items():
             if (repository_id := actions.get("read")) is not None:
                 now = self._guard.paths_of(repository_id) or [path]

@@ -86,7 +86,7 @@ class LfsCommand:
         """Serves the client until it ends, and returns "ok".
 
         Raises:
-            QuorepoError: the session cannot go on; git-lfs shows the standard error.
+            QuorepoError: the session cannot continue; git-lfs shows the standard error.
             ConnectionError, CancelledError: the client is gone.
         """
         if self.service == "git-lfs-transfer" and not self.parts.offers_transfer:

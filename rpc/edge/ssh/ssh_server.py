@@ -143,7 +143,7 @@ class SshServer:
         log.info("ssh serving", extra=log_fields)
 
     def stop_listening(self) -> None:
-        """Stops accepting connections. Running commands go on."""
+        """Stops accepting connections. Running commands continue."""
         self.is_listening = False
         if self._acceptor is not None:
             self._acceptor.close()

@@ -1,6 +1,6 @@
 """A status of the cluster as the cluster page draws it: the nodes, and the elections on a timeline.
 
-Must not judge: the words come from `health/assessment.py`.
+Must not assess health: the words come from `health/assessment.py`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from quorepo.v1 import cluster_pb2
 
 _SPAN_S_MIN = 60.0
 _SPAN_MARGIN = 1.1  # the oldest mark stays clear of the edge
-# A command in a next step ends at a mark, or at a word with which the sentence goes on.
+# A command in a next step ends at a mark, or at a word with which the sentence continues.
 _PROSE = "on|there|shows|says|names|waits|and|or"
 _COMMAND = re.compile(rf"\b((?:quorepo|systemctl)(?: (?!(?:{_PROSE}) )[^\s,;()]*[^\s,;:().])+)")
 

@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 
 _WAITING_MAX = 1000
 _PAUSE_S, _PAUSE_MAX_S = 0.5, 60.0
-_ASKED_PAUSE_MAX_S = 300.0  # a mended receiver cannot take back its Retry-After
+_ASKED_PAUSE_MAX_S = 300.0  # a repaired receiver cannot take back its Retry-After
 _SKIP_POLL_S = 1.0
 _LISTED = 20
 
@@ -88,7 +88,7 @@ class Outbox:
         if not dues:
             return
         key, ids = dues[0].event.repository_id, [due.id for due in dues]
-        # The saved cursor cannot stand inside an event. Only a repository's first event goes on
+        # The saved cursor cannot stand inside an event. Only a repository's first event continues
         # in its middle: after a repeated event all later ones must follow, or an old tip is last.
         last = self._finished_before.pop(key, "")
         for due in dues[ids.index(last) + 1 if last in ids else 0 :]:

@@ -28,7 +28,7 @@ from quorepo.v1.event_pb2 import Event, WatchRequest, WatchResponse
 
 _CHANGES_PER_PAGE = 1000
 _IDS = uuid.UUID("6c1f0f0e-52b7-4b0c-9a55-0d6f3f1c7a39")
-_READS_ALL = Identity("", "admin")  # each owner's rights are judged when a delivery is sent
+_READS_ALL = Identity("", "admin")  # each owner's rights are checked when a delivery is sent
 
 
 class Item(NamedTuple):

@@ -1,4 +1,4 @@
-"""Bounds the deliveries under way, so that slow receivers leave room for all others."""
+"""Bounds the deliveries under way, so that slow receivers leave capacity for all others."""
 
 from __future__ import annotations
 

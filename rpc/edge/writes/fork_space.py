@@ -46,13 +46,13 @@ class ForkSpace:
 
     @contextlib.asynccontextmanager
     async def taken(self, source: RepositoryView, new_path: str) -> AsyncIterator[None]:
-        """Holds room for one fork while the block runs. Raises StorageFull."""
+        """Holds space for one fork while the block runs. Raises StorageFull."""
         own, copied = await self._reads.states.in_group(source.group, lambda c: _cost(c, source))
         self._forks += 1
         self._bytes += own
         try:
             lack = await self._lack(copied)
-            # A fork to a taken path makes nothing, and may be a repeat that must get its answer.
+            # A fork to a taken path makes nothing, and may be a retry that must get its answer.
             if lack and await self._reads.find(new_path) is None:
                 why = (
                     "its packs are at the hard link limit and must be copied, and "

@@ -1,8 +1,8 @@
 """Checks the new commits of a change against the repository's LFS locks and files.
 
 Commits that any ref has already are accepted, as in git-lfs's own check. A forced update needs no
-new commit to undo a file, so it is also judged by what it discards. Must not know when it is asked
-(`rpc/edge/writes/transaction_gate.py`).
+new commit to undo a file, so it is also checked for what it discards. Must not know when it is
+asked (`rpc/edge/writes/transaction_gate.py`).
 """
 
 from __future__ import annotations

@@ -39,7 +39,7 @@ from quorepo.storage.failpoints import failpoint
 _SMALL_BYTES_MAX = 512 * 1024  # such a file waits in memory for its copies
 _CALL_BYTES_MAX = 4 * 1024 * 1024  # of small files; half of what a peer accepts in one message
 _BATCH_BYTES = 2 * 1024 * 1024  # for each hop to a thread; an upload holds two batches
-_BATCH_S_MAX = 5.0  # a slow upload must show the core that it goes on
+_BATCH_S_MAX = 5.0  # a slow upload must show the core that it continues
 _COPY_TIMEOUT_S = 15.0  # without progress; git-lfs hangs up if it cannot send for 30 s
 _ABANDON_TIMEOUT_S = 5.0
 _GATHER_S_MAX = 0.05

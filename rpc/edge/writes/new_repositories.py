@@ -226,7 +226,7 @@ class NewRepositories:
     ) -> Made:
         """Verifies the pack at `pack`, an upload of group `GROUP_STORAGE`, and makes the
         repository. Until the transaction is proposed, cancelling leaves nothing behind; from then
-        on the work goes on.
+        on the work continues.
 
         Args:
             path: normalized. `notify` gets the progress, for people.

@@ -8,7 +8,7 @@ Owns that order and what the client is told at each point. Must not know HTTP: b
 
 What a client is told is certain or says that it is not: `ng` means that the ref was not changed; a
 ref without a line may have been. Until the transaction is proposed everything may be cancelled and
-leaves nothing behind; from then on the work goes on without the client.
+leaves nothing behind; from then on the work continues without the client.
 """
 
 from __future__ import annotations
@@ -391,7 +391,7 @@ class _Push:
         try:
             await self._slot.enter_async_context(self._pushes.push_slots.take())
         except Unavailable as error:
-            # Told later, because "nothing was changed" is false for a repeat of an applied push.
+            # Told later, because "nothing was changed" is false for a retry of an applied push.
             self._no_slot = error
         except (QuorepoError, asyncio.CancelledError) as caught:
             return error_to_report(caught)

@@ -4,7 +4,7 @@ Owns the order of the parts, the request id of each, and what a repeated push is
 were decided before. Must not know the wire protocol, nor where the objects come from.
 
 The first part has the push's own request id, the others have ids derived from it. So a push that is
-sent again finds how far it came, and goes on there. Each part has its own outcome. If a part's
+sent again finds how far it came, and continues there. Each part has its own outcome. If a part's
 outcome is unknown, the later refs are not proposed, and the report says so.
 """
 

@@ -1,6 +1,6 @@
 """Refuses a write that would take a folder over its quota of bytes or repositories.
 
-An admitted write holds its room until it is counted or its request ends. So the writes through
+An admitted write holds its space until it is counted or its request ends. So the writes through
 one node cannot overshoot together; see docs/rules.md for those through several nodes.
 """
 
@@ -249,7 +249,7 @@ class Quotas:
         return _quotas(self._directory.rows(access.policies_on, RULE, Resource(path).scopes))
 
     def _release(self, tallies: FolderTallies, folder: str, ended: Collection[_Writer]) -> int:
-        """Frees the room of the writes that are counted or over. Returns the bytes still held."""
+        """Frees the space of the writes that are counted or over. Returns the bytes still held."""
         held, counted = self._held[folder], tallies.by_folder[folder].sizes
         held.files = {k: v for k, v in held.files.items() if k not in counted and v[0] not in ended}
         held.paths = {
@@ -269,7 +269,7 @@ class Quotas:
         key: str,
         files: Mapping[bytes, int],
     ) -> int:
-        """Reserves room for files in a folder's quota. Returns the bytes that are newly held."""
+        """Reserves space for files in a folder's quota. Returns the bytes that are newly held."""
         held, new = self._held[folder], _new_to(tallies.by_folder[folder], files)
         more_bytes = sum(size for digest, size in new.items() if digest not in held.files)
         held.files.update((digest, (writer, size)) for digest, size in new.items())

@@ -78,7 +78,7 @@ class RepositoryRules:
             return rule.matches(_HEAD) or bool(rule.scope and rule.matches(command.expected_branch))
 
         for rule in rules:
-            # A detached HEAD is what clones check out, and no transaction has judged its commit.
+            # A detached HEAD is what clones check out, and no transaction has checked its commit.
             checks_commits = rule.no_force or rule.max_file_bytes or rule.require_signatures
             may_point = not (command.detached_oid and checks_commits)
             if rule.may_push and may_point:
@@ -157,7 +157,7 @@ class RepositoryRules:
 
         Raises PermissionDenied, and what `RequestContext.require` and workers raise.
         """
-        if view.path == new_path:  # a repeat, or there is nothing to rename: apply tells which
+        if view.path == new_path:  # a retry, or there is nothing to rename: apply tells which
             return None
         source = Resource(view.path, view.repository_id)
         self._check_move(source, new_path)
@@ -177,7 +177,7 @@ class RepositoryRules:
     ) -> Callable[[log_pb2.ForkRepository], None]:
         """Checks a fork against the rules and callbacks, and returns a last check of its command.
 
-        That check also fills in the chosen refs and pins the revision that was judged. If the path
+        That check also fills in the chosen refs and pins the revision that was checked. If the path
         is taken, the request may be a retry, which apply must answer. A refusal is then left to the
         last check, which passes only the id at that path: apply makes no fork with an existing id.
         Raises as `check_rename` and `ForkRefs.choose`.
@@ -213,9 +213,9 @@ class RepositoryRules:
         is_fork: bool,
         only: ForkRefs | None = None,
     ) -> int | None:
-        """Judges all refs as if they were pushed, by the rules that are new to them and by
-        callbacks. Returns the revision counter that was judged; None if there is nothing to
-        judge."""
+        """Checks all refs as if they were pushed, by the rules that are new to them and by
+        callbacks. Returns the revision counter that was checked; None if there is nothing to
+        check."""
         ctx, source = _request_context(), Resource(view.path, view.repository_id)
 
         def new_rules() -> list[RefRule]:

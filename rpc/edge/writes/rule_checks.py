@@ -1,4 +1,4 @@
-"""Judges ref changes by rules, and words the refusals.
+"""Checks ref changes against rules, and words the refusals.
 
 Must not know when rules are asked (`rpc/edge/writes/transaction_gate.py`) or where they come from.
 """
@@ -71,7 +71,7 @@ class RuleChecker:
     metrics: EdgeMetrics
     git: GitSection
     limits: StorageLimits
-    # The ids of the repositories where a write found no room. Upkeep takes them out.
+    # The ids of the repositories where a write found no space. Maintenance takes them out.
     full: set[str] = dataclasses.field(default_factory=set)
 
     def begin(self, rules: Sequence[RefRule], changes: Sequence[RefChange]) -> RuleChecks:
@@ -129,7 +129,7 @@ class RuleChecker:
         return packs + max(0, lfs.bytes - lfs.forked_bytes)
 
     def note_full(self, view: RepositoryView | None) -> None:
-        """Asks upkeep to merge a repository's packs, to make room under a limit or quota."""
+        """Asks maintenance to merge a repository's packs, to free space under a limit or quota."""
         if view is not None:
             self.full.add(view.repository_id)
 

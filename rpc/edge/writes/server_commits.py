@@ -62,7 +62,7 @@ from quorepo.storage.workers.worker_pool import WorkerPool
 _TIME_LEFT_S_MIN = 0.01  # with less no attempt is worth its work
 _MADE_AT_ONCE_BYTES_MAX = 16 * 1024  # content of files; it is compressed, and read once more
 _MADE_AT_ONCE_ACTIONS_MAX = 100
-# Turns of the event loop until a question to the core is sent: this task's, its round's, and the
+# Turns of the event loop until a request to the core is sent: this task's, its round's, and the
 # write. A small commit is here whole, and is made without another turn.
 _TURNS_UNTIL_ASKED = 3
 

@@ -3,7 +3,7 @@
 It asks for the *terms*: the caller's credential and right, the rules, the callbacks, the quotas,
 and whether the repository uses LFS. If there is anything to examine, it pins old values, examines
 the changes, and asks for the terms again, until they are the terms that it examined by. So nothing
-slow lies between the last question and the proposal.
+slow lies between the last check and the proposal.
 """
 
 from __future__ import annotations
@@ -63,8 +63,8 @@ class Proposal:
     is_begun: bool  # an earlier part of the request has stored the packs
     final_path: str  # of an import, which may fill a temporary path; else empty
     walks: asyncio.Semaphore | None  # held while a worker examines the objects
-    # Of a landing: the packs of the landings before it in its entry. It is judged as if its ref had
-    # the expected value already, which apply compares.
+    # Of a landing: the packs of the landings before it in its entry. It is checked as if its ref
+    # had the expected value already, which apply compares.
     ahead: Sequence[log_pb2.PackAddition] | None = None
 
 
@@ -145,7 +145,7 @@ class Gate:
         for _round in range(_ROUNDS_MAX):
             if not (terms.may_refuse(changes) or _spell_ids(changes)):
                 return Verdict(changes, {}, terms)
-            # The view comes first, so that a request is never judged against its own effect.
+            # The view comes first, so that a request is never checked against its own effect.
             view = await self._view(proposal, terms)
             if await self._reads.results.of(proposal.origin, proposal.reservation.repository_id):
                 # Apply answers a retry without reading it.
@@ -197,7 +197,7 @@ class Gate:
             resource = Resource(paths[0] if paths else reservation.path, reservation.repository_id)
             if proposal.verified.target.view is None and not proposal.is_begun:
                 ctx.require("create", resource)
-            try:  # also for a free path: a stranger may have made the repository meanwhile
+            try:  # also for a free path: another user may have made the repository meanwhile
                 ctx.require("write", resource)
             except RepositoryNotFound:  # the caller must not learn a new path
                 raise RepositoryNotFound(reservation.path) from None

@@ -54,7 +54,7 @@ class PackPart:
         unchanged: so many entries at the start are selected with all their bases, if that is known.
         changes: the table that has selected entries, if any did.
         before: maps what the new commits changed to its previous version, or to NOTHING.
-        had: a byte for each of the table's commits, 1 if the client has it.
+        common: a byte for each of the table's commits, 1 if the client has it.
     """
 
     def __init__(self, pack: PackFile, changes: PackChanges | None = None) -> None:

@@ -47,7 +47,7 @@ def select_objects(
 
     `tags` are (tag object, peeled) for `include-tag`, and `count` hears of progress. A clone may
     get a little more than it wants, if the visible `tips` reach that. Without `uses_tables`, only
-    the trees of the client's newest commits count as had.
+    the trees of the client's newest commits count as common.
     """
     selection = _Selector(reader, request, negotiation, count).select(tips, uses_tables)
     if request.include_tag:

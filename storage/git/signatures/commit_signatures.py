@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 
-# A header goes on in the lines that begin with a space.
+# A header continues in the lines that begin with a space.
 _COMMIT_HEADERS = re.compile(rb"^gpgsig.*?(?:\n(?! )|\Z)", re.MULTILINE | re.DOTALL)
 _TAG_HEADERS = re.compile(rb"^gpgsig(?:-sha256)? .*?(?:\n(?! )|\Z)", re.MULTILINE | re.DOTALL)
 _HEADER_BY_HASH_BYTES = {20: b"gpgsig ", 32: b"gpgsig-sha256 "}

@@ -54,7 +54,7 @@ def ssh_key_id(key: bytes) -> str:
 
 
 def read_certificate(armored: bytes) -> Certificate:
-    """Parses one OpenPGP public key. Raises ValueError, whose text goes on after a subject."""
+    """Parses one OpenPGP public key. Raises ValueError, whose text continues after a subject."""
     pgp = _sequoia()
     try:
         # Sequoia gets exactly the bytes that were checked.
@@ -99,7 +99,7 @@ def _plain_packets(armored: bytes) -> bytes:
 
 
 def _why_unusable(armored: bytes) -> str:
-    """The cause and the cure for a key that Sequoia refuses; empty if they are unknown."""
+    """The cause and the fix for a key that Sequoia refuses; empty if they are unknown."""
     pgp = _sequoia().packet
     try:
         key, *packets = pgp.PacketPile.from_bytes(armored)
@@ -209,7 +209,7 @@ def _type_of(packet: Any) -> Any:
 
 def validity_of(certificate: bytes) -> tuple[float, str]:
     """Returns the Unix time at which expiry or revocation ends an OpenPGP key's signing, and the
-    cause and the cure if it cannot sign now."""
+    cause and the fix if it cannot sign now."""
     pgp, revoked = _sequoia(), revoked_keys(certificate)
     primary, ends = _expiries(certificate)
     if left := [end for key_id, end in ends.items() if key_id not in revoked]:
@@ -346,7 +346,7 @@ def _verifies_openpgp(payload: bytes, signature: bytes, certificate: bytes) -> b
     # A signature in text mode would also fit a commit with other line ends.
     if parsed.signature_type != pgp.packet.SignatureType.Binary:
         return False
-    # Sequoia judges a key at the time in the signature, which the signer can choose.
+    # Sequoia checks a key at the time in the signature, which the signer can choose.
     if why_ended(key_id, [certificate]) or not may_sign_now(
         pgp, certificate, key_id, int(time.time())
     ):

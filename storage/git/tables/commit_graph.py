@@ -2,7 +2,7 @@
 
 Owns the content of the derived file `objects/info/quorepo-<digest of the pack>.commits`
 (`derived.py`). It is never asked whether an object exists: it belongs to one pack, by digest, and
-carries a checksum; what is not exactly as expected is made anew from the pack. Packs of few objects
+carries a checksum; what is not exactly as expected is rebuilt from the pack. Packs of few objects
 get no file, they are scanned when first needed.
 
 The generation is git's "corrected commit date" (gitformat-commit-graph(5)): the committer date, or

@@ -61,7 +61,7 @@ class Reach:
         self, reader: CommitReader, oid: bytes, spend: Callable[[], None] = lambda: None
     ) -> bool:
         """Whether the stored object `oid` is reached. Only a tree or a blob makes the walk read
-        trees. `spend` is called before each step; if it raises, the next question goes on there.
+        trees. `spend` is called before each step; if it raises, the next query continues there.
         """
         if oid in self.found:
             return True

@@ -104,7 +104,7 @@ def wants_reach_common(
 
     git's `ok_to_give_up`: a parent of a common commit is common too, and nothing older than the
     oldest common commit is looked at. False when that takes more than `visits_max` visits: the
-    client then goes on until it says `done` by itself.
+    client then continues until it says `done` by itself.
     """
     if not common:
         return False

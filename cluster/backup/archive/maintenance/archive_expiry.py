@@ -3,7 +3,7 @@ checks again and deletes them.
 
 Bases go before the objects that they name, so every moment that `starts` offers stays whole, also
 after a kill. A segment or copy that is needed again keeps its mark, because another run may be
-deleting it; the next base writes its packs anew.
+deleting it; the next base writes its packs again.
 """
 
 from __future__ import annotations

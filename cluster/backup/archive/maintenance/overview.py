@@ -1,4 +1,4 @@
-"""Lists what an archive can restore, judged by its logs.
+"""Lists what an archive can restore, according to its logs.
 
 Only a verification reads packs and states.
 """

@@ -56,7 +56,7 @@ class ReadOnce(Archive):
         """Returns every (repository id, pack) that ever existed, and the faults of bad bases.
 
         The first call replays every log, because a fork may have lived between two bases. A later
-        call goes on at the newest base.
+        call continues at the newest base.
         """
         for log in all_logs(self):
             due = [one for one in starts(log) if one >= self._resume_at.get(log.folder, EMPTY)]

@@ -144,7 +144,7 @@ def pack_holders(
 def disposable_repositories(
     connection: sqlite3.Connection, among: Sequence[str], horizon_ms: int, first_index: int
 ) -> set[str]:
-    """The repositories `among` these that an entry before `first_index` deleted for good, at or
+    """The repositories `among` these that an entry before `first_index` permanently deleted, at or
     before log time `horizon_ms`. A deletion that was cut from the history counts as such an entry.
     """
     rows = connection.execute(

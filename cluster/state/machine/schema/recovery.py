@@ -80,7 +80,7 @@ def current_timeline(connection: sqlite3.Connection) -> int:
 
 
 def purged_repositories(connection: sqlite3.Connection) -> list[str]:
-    """The ids of the repositories that were removed for good."""
+    """The ids of the repositories that were permanently removed."""
     if not has_format(connection, RECOVERY_FORMAT):
         return []
     rows = connection.execute("SELECT repository_id FROM purged ORDER BY repository_id")
