@@ -16,7 +16,7 @@ of its constructor, so it can call only parts that stand above it in this table.
     reads        linearizable reads that wait               elections, replication
     commands     proposals, handing entries to apply        log_time, replication, membership,
                                                             reads
-    snapshots    log compaction,  installing a snapshot     elections, membership, appending,
+    snapshots    compaction, installing a snapshot          elections, membership, appending,
                                                             reads, commands
 
 `commands` is in cluster/raft/proposing.py, and `membership` in cluster/raft/reconfiguration.py.

@@ -163,7 +163,7 @@ def history(folder, arguments, count=200):
 
 
 def old(folder, _, days=100, pushes_a_day=100):
-    """The upkeep of an archive with a base for each day, and a segment for each push."""
+    """The maintenance of an archive with a base for each day, and a segment for each push."""
     root = folder / "archive"
     archive = Archive.open(root.as_uri(), create=True)
     with contextlib.closing(ArchivedCluster(archive, root, folder / "disk")) as site:

@@ -66,12 +66,12 @@ def signed_in(chromium, cluster):
 
 @pytest.fixture
 def visit(request, chromium, cluster, elsewhere):
-    """Opens a URL as the admin, or as a stranger. The test fails if a page had a fault."""
+    """Opens a URL as the admin, or as an outsider. The test fails if a page had a fault."""
     faults = []
     with contextlib.ExitStack() as stack:
 
-        def visit(url, *, node="n1", stranger=False, scripts=True):
-            if stranger:
+        def visit(url, *, node="n1", outsider=False, scripts=True):
+            if outsider:
                 visitor = stack.enter_context(
                     contextlib.closing(Visitor(chromium, scripts=scripts))
                 )
@@ -173,8 +173,8 @@ def test_an_empty_repository_has_its_pages(visit):
     visitor.inspect()
 
 
-def test_a_stranger_sees_nothing_and_is_told_of_a_wrong_token(visit):
-    visitor = visit("/", stranger=True)
+def test_an_outsider_sees_nothing_and_is_told_of_a_wrong_token(visit):
+    visitor = visit("/", outsider=True)
     assert HOSTILE not in visitor.text()
     visitor.inspect()
     visitor.follow("Sign in")
@@ -184,7 +184,7 @@ def test_a_stranger_sees_nothing_and_is_told_of_a_wrong_token(visit):
 
 
 def test_the_keyboard_alone_signs_in_and_opens_a_file_without_scripts(visit, cluster):
-    tab = visit(f"/{HOSTILE}.git", stranger=True, scripts=False).tab
+    tab = visit(f"/{HOSTILE}.git", outsider=True, scripts=False).tab
 
     def enter(selector, text=""):
         for _ in range(100):
@@ -233,7 +233,7 @@ def test_the_cluster_page_shows_the_backup_and_a_push_that_runs_on_another_node(
 def test_the_cluster_page_shows_by_itself_that_the_leader_died(visit, cluster):
     leader = cluster.leader(1)
     survivor = cluster.follower(1)
-    visitor = visit("/-/cluster", node=survivor, stranger=True, scripts=False)
+    visitor = visit("/-/cluster", node=survivor, outsider=True, scripts=False)
     visitor.sign_in(cluster.token)
     won = visitor.tab.get_by_role("listitem").filter(has_text="won group 1")
     won.filter(has_text=leader).first.wait_for()
@@ -247,7 +247,7 @@ def test_without_a_majority_the_cluster_page_has_the_words_of_cluster_health(vis
     survivor, *others = [name for name, node in cluster.nodes.items() if node.alive()]
     for name in others:
         cluster.kill(name)
-    visitor = visit(PAUSED, node=survivor, stranger=True)
+    visitor = visit(PAUSED, node=survivor, outsider=True)
     visitor.sign_in(cluster.token)
     wait_for(visitor, "no majority (3 voters, 1 reachable", "are not shown")
     eventually(

@@ -293,7 +293,7 @@ def test_an_install_that_would_leave_members_without_a_pod_is_refused(release):
     release.helm("install", values={"replicas": 4})
 
 
-def test_the_hook_judges_the_configuration_and_needs_nothing_that_the_upgrade_brings(
+def test_the_hook_checks_the_configuration_and_needs_nothing_that_the_upgrade_brings(
     offline, tmp_path
 ):
     extra = [

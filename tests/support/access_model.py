@@ -9,7 +9,7 @@ from support.pages import Browser
 
 ROLES = ["none", "read", "write", "admin"]
 NONE, READ, WRITE, ADMIN = range(4)
-ROOT, STRANGER, ANYONE = "admin", "", "@anyone"
+ROOT, ANONYMOUS, ANYONE = "admin", "", "@anyone"
 STEPS = ["group", "create", *["push", "fork", "rename", "undelete"] * 2]
 STEPS += ["grant"] * 3 + ["restrict", "delete"] * 4
 
@@ -20,7 +20,7 @@ def folders_of(path):
 
 class Model:
     def __init__(self, users):
-        self.names = {user: {user, ANYONE} for user in (*users, STRANGER)}  # whose grants count
+        self.names = {user: {user, ANYONE} for user in (*users, ANONYMOUS)}  # whose grants count
         self.folders = {}  # by folder: the roles by name
         self.own = {}  # the same by the path of each repository
 
@@ -66,8 +66,8 @@ class World:
         made = [access.add_user(api) for _ in range(chance.randint(2, 3))]
         self.users = [one.user for one in made]
         self.groups = [f"@{self.team}-{number}" for number in range(chance.randint(1, 2))]
-        self.tokens = {ROOT: TOKEN, STRANGER: ""} | {one.user: one.token for one in made}
-        self.browsers = {user: Browser(api.under_test.address) for user in (*self.users, STRANGER)}
+        self.tokens = {ROOT: TOKEN, ANONYMOUS: ""} | {one.user: one.token for one in made}
+        self.browsers = {user: Browser(api.under_test.address) for user in (*self.users, ANONYMOUS)}
         self.deleted = []  # the id, the path and the own grants
         self.moved = {}  # the present paths by former path, where no push creates a repository
         self.left = {}  # the own grants of the repository that left a path last
@@ -98,7 +98,7 @@ class World:
         return expected
 
     def _public(self, path, own=()):
-        return self.model.role(STRANGER, path, own)
+        return self.model.role(ANONYMOUS, path, own)
 
     def _set(self, name, path, role):
         """Grants the role, or revokes the grant that is there."""
@@ -194,13 +194,13 @@ class World:
     def compare(self, user, path):
         api, token, model = self.api, self.tokens[user], self.model
         reads = model.has(user, READ, path)
-        writes = user != STRANGER and model.has(user, WRITE, path)
+        writes = user != ANONYMOUS and model.has(user, WRITE, path)
         state = user, path, vars(model)
         assert access.can_fetch(api, path, token) == reads, state
         assert (self.browsers[user].get(f"/{path}.git/").status == 200) == reads, state
         if path in model.own:
             assert access.push_tag(api, path, token)[0] == writes, state
-        if user != STRANGER:
+        if user != ANONYMOUS:
             readable = sorted(each for each in self.paths if model.has(user, READ, each))
             assert access.listed(api, token, path_prefix=self.team) == readable, state
             assert access.reading(api, path, token) == ("OK" if reads else "NOT_FOUND"), state

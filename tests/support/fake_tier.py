@@ -24,7 +24,7 @@ from quorepo.storage.packs.pack_set import PackSetDescription
 EVICTS = os.environ.get("QUOREPO_TEST_EVICTS") == "1"
 
 # They read or damage stored files themselves, count reads (a load repeats one), wait for
-# automatic upkeep, which loads nothing, or for a negotiation, which a cold clone skips.
+# automatic maintenance, which loads nothing, or for a negotiation, which a cold clone skips.
 NEED_A_WARM_DISK = {
     "test_a_broken_download_never_looks_complete",
     "test_a_fetch_whose_packs_were_replaced_looks_again",

@@ -157,7 +157,7 @@ def test_conditions(api, client, ci, app, claims, globs, opens):
     assert (reading(api, app, ci.token(nothing=None, **more)) == "OK") == opens
 
 
-def test_a_stranger_learns_the_claim_but_no_value(api, ci, app):
+def test_an_outsider_learns_the_claim_but_no_value(api, ci, app):
     text = refusal(api, app, ci.token(repository_id="1"))
     assert ("claim 'repository_id' does not match" in text, "74" in text) == (True, False)
     text = refusal(api, app, ci.token(aud="another"))

@@ -46,7 +46,7 @@ def tokens(api, tmp_path_factory):
     shut_out = add_user(api, "read", "team/")
     grant(api, shut_out.user, "none", "team/app")
     return {
-        "stranger": add_user(api).token,
+        "outsider": add_user(api).token,
         "another's token": mint(api, "team/app2", write=True),
         "shut out": shut_out.token,
         "reader": add_user(api, "read", "team/app").token,
@@ -96,7 +96,7 @@ def is_refusal(method, told):
 def test_a_method_serves_only_callers_with_the_right(api, tokens, method):
     told = {who: answer(api, method, "team/app", token) for who, token in tokens.items()}
     if method.name in FILTERED:
-        assert told["stranger"] == b""
+        assert told["outsider"] == b""
         return
     allowed = {"writer"} if method.name in WRITING else set()
     if method.name in READING:
@@ -115,7 +115,7 @@ def test_a_hidden_repository_answers_as_an_absent_one(api, tokens, method):
         whole = (told.code, told.text, told.info.reason, sorted(told.info.metadata.items()))
         return repr(whole).replace(path, "PATH")
 
-    for who in ("stranger", "another's token", "shut out"):
+    for who in ("outsider", "another's token", "shut out"):
         assert seen("team/app", tokens[who]) == seen("team/absent", tokens[who]), who
 
 

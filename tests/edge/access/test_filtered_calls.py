@@ -51,7 +51,7 @@ def describe(api, path):
     api.call(api.repositories.UpdateRepository, request)
 
 
-def test_a_listing_judges_only_what_the_grants_reach(api, team, monkeypatch):
+def test_a_listing_checks_only_what_the_grants_reach(api, team, monkeypatch):
     paths = [f"{team}/{name}" for name in ("a/1", "a/2", "a/secret", "a/ü/3", "a2", "b", "c")]
     for path in paths:
         create(api, path)

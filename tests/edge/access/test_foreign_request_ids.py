@@ -22,7 +22,7 @@ from quorepo.types import FileAction
 
 FOREIGN = "the request id is that of another caller's request"
 UNKNOWN_FIELD = b"\xf8\x7f\x01"  # makes any request another one
-# The first three need a whole cluster, and upkeep truly has nothing left to do after its first run.
+# The first three need a whole cluster, and maintenance has nothing left to do after its first run.
 LEFT_OUT = ("User", "Cluster", "ImportRepository", "Optimize", "Prune")
 CALLS = [name for name in once.CASES if not any(word in name for word in LEFT_OUT)]
 

@@ -33,7 +33,7 @@ def test_a_writer_pushes_and_a_reader_only_clones(api, team, work):
 
 
 @pytest.mark.parametrize("service", ["git-upload-pack", "git-receive-pack"])
-def test_a_stranger_cannot_tell_whether_a_repository_exists(api, team, service):
+def test_an_outsider_cannot_tell_whether_a_repository_exists(api, team, service):
     tokens = [None, "wrong", add_user(api).token]
 
     def answers():

@@ -82,18 +82,18 @@ def later(api, monkeypatch):
     )
 
 
-def test_strangers_have_minutes_and_readers_with_a_grant_have_weeks(api, app, later):
+def test_outsiders_have_minutes_and_readers_with_a_grant_have_weeks(api, app, later):
     reader = add_user(api, "read", app.path).token
-    strangers = [None, add_user(api).token, mint(api, "elsewhere/")]
+    outsiders = [None, add_user(api).token, mint(api, "elsewhere/")]
     grant(api, "@anyone", "read", app.path)
     app.take_back()
     later(3)
-    assert [app.gives_secret(token) for token in strangers] == [True] * 3
+    assert [app.gives_secret(token) for token in outsiders] == [True] * 3
     later(11)
     # The readers come first, so that a cache could hand their answers on.
     assert app.gives_secret(reader)
     assert app.gives_secret(mint(api, app.path, reader))
-    assert [app.gives_secret(token) for token in strangers] == [False] * 3
+    assert [app.gives_secret(token) for token in outsiders] == [False] * 3
     assert app.fetches(None, app.first) == {True}
 
 
@@ -111,14 +111,14 @@ def test_what_was_taken_back_in_private_has_no_grace(api, app, how, monkeypatch)
     assert not app.gives_secret(None)
     token = add_user(api).token
     assert not app.gives_secret(token)
-    with quorepo.Client(app.endpoint, token=token) as stranger:
+    with quorepo.Client(app.endpoint, token=token) as outsider:
         with pytest.raises(errors.PermissionDenied, match="past files, which this user may not"):
-            stranger.call(lfs_pb2.ListLfsFilesRequest(repository=app.path))
+            outsider.call(lfs_pb2.ListLfsFilesRequest(repository=app.path))
         with pytest.raises(errors.NotFound):
-            stranger.commits.get(app.path, app.blob[:8])
+            outsider.commits.get(app.path, app.blob[:8])
 
 
-def test_an_admin_opens_the_past_to_strangers_or_closes_it_to_readers(api, client, app, later):
+def test_an_admin_opens_the_past_to_outsiders_or_closes_it_to_readers(api, client, app, later):
     reader, writer = (add_user(api, role, app.path).token for role in ("read", "write"))
     grant(api, "@anyone", "read", app.path)
     app.take_back()

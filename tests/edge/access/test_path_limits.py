@@ -99,7 +99,7 @@ def test_protection_and_older_quotas_stay_with_every_admin(api, client, tenant, 
 
 
 @pytest.mark.parametrize("removes", [False, True])
-def test_a_change_that_was_judged_before_the_limit_came_does_not_undo_it(
+def test_a_change_that_was_checked_before_the_limit_came_does_not_undo_it(
     api, client, tenant, folder, monkeypatch, removes
 ):
     edge = api.under_test.edge

@@ -125,7 +125,7 @@ def test_over_the_quota_a_push_may_still_do_what_adds_nothing(api, client, team,
     assert client.rules.usage(team).total_bytes == used
 
 
-def test_a_push_that_lands_is_judged_too(tmp_path, work):
+def test_a_push_that_lands_is_checked_too(tmp_path, work):
     with serving_api(tmp_path / "data", push={"land_prefix": "refs/land"}) as api:
         raise_level(api.under_test)
         with quorepo.Client(api.under_test.edge.config.listen.grpc, token=TOKEN) as client:

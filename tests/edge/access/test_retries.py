@@ -102,7 +102,7 @@ def test_a_creator_retries_a_rename_and_a_deletion(api, team):
 def test_a_retry_after_the_grant_went_says_that_it_was_applied(api, team, work, loss):
     oid = work.commit("first")
     work.git("push", api.under_test.url(team), "main")
-    user, stranger = add_user(api, "admin", team), add_user(api)
+    user, outsider = add_user(api, "admin", team), add_user(api)
     update = ref_pb2.RefUpdate(name=b"refs/heads/new", new_oid=oid, expected_old_oid="")
     calls = [
         (api.refs.UpdateRefs, ref_pb2.UpdateRefsRequest(repository=team, updates=[update])),
@@ -123,7 +123,7 @@ def test_a_retry_after_the_grant_went_says_that_it_was_applied(api, team, work, 
     }[loss]()
     for method, request in calls:
         assert api.refused(method, request, user.token).info.reason == "APPLIED_BEFORE"
-        assert api.refused(method, request, stranger.token).info.reason == "NOT_FOUND"
+        assert api.refused(method, request, outsider.token).info.reason == "NOT_FOUND"
 
 
 def test_a_retried_push_finishes_the_grant_of_its_creator(api, team, monkeypatch):

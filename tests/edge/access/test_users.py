@@ -57,9 +57,9 @@ def test_a_disabled_user_comes_back_and_a_removed_user_leaves_nothing_to_the_nam
     call(api, "DisableUser", user=user.user, enable=True)
     assert reading(api, "app", user.token) == "OK"
     call(api, "RemoveUser", user=user.user)
-    stranger = call(api, "AddUser", user=user.user)
+    outsider = call(api, "AddUser", user=user.user)
     assert reading(api, "app", user.token) == "UNAUTHENTICATED"
-    assert reading(api, "app", stranger.token) == "NOT_FOUND"
+    assert reading(api, "app", outsider.token) == "NOT_FOUND"
     assert not call(api, "GetUser", user=user.user).groups
 
 

@@ -52,14 +52,14 @@ def next_millisecond():
 def test_git_leaves_changes_reads_and_refusals_but_no_secret(api, team, work, caplog):
     caplog.set_level(logging.ERROR)
     path, url = f"{team}/app", api.under_test.url
-    writer, reader, stranger = add_user(api, "write"), add_user(api, "read"), add_user(api)
+    writer, reader, outsider = add_user(api, "write"), add_user(api, "read"), add_user(api)
     oid = work.commit("first")
     work.git("push", url(path, writer.token), "main")
     refs_of(url(path, reader.token))
-    tokens = [reader.token, stranger.token, "a-mistyped-token"]
+    tokens = [reader.token, outsider.token, "a-mistyped-token"]
     for token in tokens:
         work.git("push", url(f"{path}.git", token), "main:other", check=False)
-    work.git("ls-remote", url(path, stranger.token), check=False)
+    work.git("ls-remote", url(path, outsider.token), check=False)
     grant(api, "@anyone", "read", path)
     refs_of(f"http://{api.under_test.address}/{path}")
     api.under_test.settle()
@@ -71,8 +71,8 @@ def test_git_leaves_changes_reads_and_refusals_but_no_secret(api, team, work, ca
         ("read", reader.user, "fetch", ""),
         ("read", "", "fetch", ""),
         ("refusal", reader.user, "push", "PERMISSION_DENIED"),
-        ("refusal", stranger.user, "push", "PERMISSION_DENIED"),
-        ("refusal", stranger.user, "fetch", "PERMISSION_DENIED"),
+        ("refusal", outsider.user, "push", "PERMISSION_DENIED"),
+        ("refusal", outsider.user, "fetch", "PERMISSION_DENIED"),
         ("refusal", "", "login", "UNAUTHENTICATED"),
     }
     assert [ref.new_oid for record in records for ref in record.refs] == [oid]

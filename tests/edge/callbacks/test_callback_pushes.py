@@ -160,7 +160,7 @@ def test_a_fork_and_a_commit_of_the_api_can_be_read_too(hook, admin, client_of, 
     assert hook.asked[-1]["request_id"] == request_id
 
 
-def test_a_callback_judges_the_ref_that_a_merge_goes_to(hook, admin, push, app):
+def test_a_callback_checks_the_ref_that_a_merge_goes_to(hook, admin, push, app):
     push("main")
     hook.answer, ref = lambda _: NO, "refs/merge-requests/1/merge"
     with pytest.raises(errors.PermissionDenied):
@@ -267,7 +267,7 @@ def test_a_full_queue_does_not_fail_open(edge, hook, push, monkeypatch):
 
 
 @pytest.mark.parametrize("key", ["allow_private", "allow_http"])
-def test_the_asking_node_judges_the_address(edge, hook, push, monkeypatch, key):
+def test_the_asking_node_checks_the_address(edge, hook, push, monkeypatch, key):
     monkeypatch.setitem(edge.config.callbacks.__dict__, key, False)
     assert f"callbacks.{key}" in push("main", check=False).stderr
     assert not hook.asked
@@ -338,7 +338,7 @@ def test_a_callback_is_not_asked_about_a_head_that_a_rule_refuses(admin, team, a
     assert not hook.asked
 
 
-def test_a_callback_that_is_set_while_head_is_judged_is_asked_too(admin, team, app, hook, push):
+def test_a_callback_that_is_set_while_head_is_checked_is_asked_too(admin, team, app, hook, push):
     push("main", "main:other")
 
     def answer(asked):

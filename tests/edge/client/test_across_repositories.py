@@ -267,7 +267,7 @@ def test_a_source_that_may_not_be_read_looks_missing(api, client, source, target
     assert refusals[0] == refusals[1]
 
 
-def test_the_right_to_read_is_judged_again_before_the_proposal(
+def test_the_right_to_read_is_checked_again_before_the_proposal(
     api, client, source, target, monkeypatch
 ):
     monkeypatch.setattr(type(api.under_test.edge.guard), "_review", lambda *_: None)

@@ -25,10 +25,10 @@ def commit(path):
 
 def test_every_method_is_served_and_can_be_called(endpoint):
     """With a wrong token, so that no call changes anything and no stream goes on."""
-    with quorepo.Client(endpoint, token="wrong") as stranger:
+    with quorepo.Client(endpoint, token="wrong") as outsider:
         for method in all_methods():
             with pytest.raises(errors.Unauthenticated):  # NODE_TOO_OLD if nothing serves it
-                list(stranger.call(method.request()))
+                list(outsider.call(method.request()))
 
 
 def test_every_shape_of_call(client, path):

@@ -237,7 +237,7 @@ def test_a_watch_ends_at_its_timeout_and_resumes_at_a_cursor(
     assert [change.new_oid for change in event.ref_changes] == [second]
 
 
-def test_a_repository_that_another_client_made_anew_is_read(
+def test_a_repository_that_another_client_made_again_is_read(
     client: quorepo.Client, endpoint: str, path: str
 ) -> None:
     with quorepo.Client(endpoint, token=TOKEN) as reader:

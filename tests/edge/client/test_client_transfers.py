@@ -162,10 +162,10 @@ def test_what_the_call_itself_is_refused_for(
     with pytest.raises(errors.InvalidArgument):
         client.transfers.receive_pack_refs("../elsewhere")
     with (
-        quorepo.Client(endpoint, token="nobody's") as stranger,
+        quorepo.Client(endpoint, token="nobody's") as outsider,
         pytest.raises(errors.Unauthenticated),
     ):
-        list(stranger.transfers.receive_pack(path, creation(work)))
+        list(outsider.transfers.receive_pack(path, creation(work)))
     assert not client.repositories.exists(path)
 
 
@@ -255,7 +255,7 @@ def node() -> Iterator[tuple[Node, quorepo.Client]]:
 
 
 @pytest.mark.parametrize("body", ["told in part", "an iterator", "cut"])
-def test_a_push_that_breaks_off_for_good_is_in_doubt(
+def test_a_push_that_breaks_off_permanently_has_an_unknown_outcome(
     node: tuple[Node, quorepo.Client], body: str
 ) -> None:
     """Its request id repeats it."""

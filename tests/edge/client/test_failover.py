@@ -490,10 +490,10 @@ def test_tls_with_the_right_certificates_only(tmp_path: Path) -> None:
         with connected(nodes, ca_file=tmp_path / "ca.pem") as client:
             assert client.refs.get("a", "HEAD").name == b"HEAD"
         with (
-            connected(nodes, ca_file=tmp_path / "other.pem", timeout_s=0.5) as stranger,
+            connected(nodes, ca_file=tmp_path / "other.pem", timeout_s=0.5) as outsider,
             pytest.raises(errors.Unavailable),
         ):
-            stranger.refs.get("a", "HEAD")
+            outsider.refs.get("a", "HEAD")
         assert len(nodes[0].requests) == 1
 
 

@@ -64,7 +64,7 @@ def test_a_ref_gets_a_result_that_needs_no_commit(client, path, write, refs):
     assert refs()[REF] == refs()["refs/heads/topic"]
 
 
-def test_a_destination_is_judged_like_any_change_of_that_ref(client, path, write, refs):
+def test_a_destination_is_checked_like_any_change_of_that_ref(client, path, write, refs):
     def merge(**options):
         return client.operations.merge(path, "main", "topic", author=ADA, **options)
 

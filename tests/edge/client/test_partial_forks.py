@@ -171,7 +171,7 @@ def test_a_repeat_gets_its_answer_after_the_ref_is_gone(api, client, work, team,
 
 
 @both
-def test_rules_and_limited_tokens_judge_only_the_chosen_refs(api, client, source, team, separate):
+def test_rules_and_limited_tokens_check_only_the_chosen_refs(api, client, source, team, separate):
     user = add_user(api, "read", SOURCE)
     grant(api, user.user, "write", f"{team}/")
     client.rules.set(f"{team}/", "secret", pushers=["admin"])

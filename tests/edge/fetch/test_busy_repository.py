@@ -204,7 +204,7 @@ def test_a_later_commit_takes_from_the_deleted_branch_what_it_needs(busy):
     assert busy.fetch(squashed) == busy.reached(squashed)
 
 
-def test_an_answer_is_built_anew_after_a_prune(busy, client):
+def test_an_answer_is_built_again_after_a_prune(busy, client):
     busy.derive()
     busy.push(":side")
     assert busy.fetch("main") == busy.reached("main")

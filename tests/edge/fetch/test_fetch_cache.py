@@ -66,7 +66,7 @@ def test_a_call_is_made_once_for_all_who_wait_for_it() -> None:
     assert heard == ["halfway"] * 4
 
 
-def test_a_call_that_nobody_waits_for_is_cancelled_and_made_anew_later() -> None:
+def test_a_call_that_nobody_waits_for_is_cancelled_and_made_again_later() -> None:
     calls: SharedCalls[int] = SharedCalls()
     ended: list[int] = []
 
@@ -137,7 +137,7 @@ def result_of(path: Path, size: int, sealed: bool = True) -> BuiltPack:
     return BuiltPack(size, 1, ((path, 0, size),), sealed)
 
 
-def test_the_least_recently_used_answer_makes_room(tmp_path: Path) -> None:
+def test_the_least_recently_used_answer_makes_space(tmp_path: Path) -> None:
     cache = FetchCache(files_in(tmp_path), 250)
     built: list[int] = []
 
@@ -417,7 +417,7 @@ def test_what_a_deleted_branch_had_is_not_served_from_the_cache(
     assert b"not our ref" in request(server, *ask).body
 
 
-def test_an_answer_whose_file_is_gone_is_made_anew(
+def test_an_answer_whose_file_is_gone_is_made_again(
     server: EdgeUnderTest,
     work: WorkTree,
     path: str,

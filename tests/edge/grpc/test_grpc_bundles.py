@@ -263,10 +263,10 @@ def test_more_refs_than_the_limit(
 
 
 def test_who_may_not_create_is_refused(api: Api, history: WorkTree, path: str) -> None:
-    stranger = api.refused(
+    outsider = api.refused(
         api.imports.CreateRepositoryFromBundle, messages(path, all_of(history)), token=None
     )
-    assert stranger.code == "UNAUTHENTICATED"
+    assert outsider.code == "UNAUTHENTICATED"
     metric = api.under_test.edge.metrics.imports.labels("bundle", "ok")
     before = metric._value.get()
     create(api, path, all_of(history))

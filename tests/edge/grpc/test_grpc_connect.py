@@ -225,7 +225,7 @@ def test_every_method_passes_the_guard(api: Api) -> None:
             assert error_of(answer).startswith("unauthenticated")
 
 
-def test_a_stranger_is_refused_before_its_body_is_read(api: Api) -> None:
+def test_an_outsider_is_refused_before_its_body_is_read(api: Api) -> None:
     told: list[Any] = []
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(

@@ -192,7 +192,7 @@ def test_a_push_that_arrives_too_slowly_gives_its_place_to_others(
         ([(10, 10_300)] * 50 + [(10, 10_100)] * 50, False),
     ],
 )
-async def test_a_pace_is_judged_after_two_minutes(
+async def test_a_pace_is_checked_after_two_minutes(
     monkeypatch: pytest.MonkeyPatch, pieces: list[tuple[int, int]], is_borne: bool
 ) -> None:
     """`pieces`: seconds that each was waited for, and its bytes."""

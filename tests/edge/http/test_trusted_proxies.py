@@ -15,7 +15,7 @@ from support.waiting import eventually
 from quorepo.rpc.edge.request.client_address import PROXY_ADDRESS, TrustedProxies
 from quorepo.v1 import repository_pb2, repository_pb2_grpc
 
-PROXY, STRANGER, CLIENT, FORGED = "127.0.0.1", "127.0.0.9", "192.0.2.1", "192.0.2.66"
+PROXY, OUTSIDER, CLIENT, FORGED = "127.0.0.1", "127.0.0.9", "192.0.2.1", "192.0.2.66"
 
 
 @pytest.fixture(scope="module")
@@ -41,10 +41,10 @@ def audited(client, path, user):
     ("door", "source", "real_ip", "expected"),
     [
         *((door, PROXY, FORGED, CLIENT) for door in ("git", "page", "lfs", "connect")),
-        ("git", STRANGER, PROXY, STRANGER),
-        ("connect", STRANGER, PROXY, STRANGER),
+        ("git", OUTSIDER, PROXY, OUTSIDER),
+        ("connect", OUTSIDER, PROXY, OUTSIDER),
         ("git", PROXY_ADDRESS, PROXY, CLIENT),
-        ("git", PROXY_ADDRESS, STRANGER, STRANGER),
+        ("git", PROXY_ADDRESS, OUTSIDER, OUTSIDER),
     ],
 )
 def test_over_http(api, client, path, user, door, source, real_ip, expected):

@@ -93,7 +93,7 @@ def test_https_with_a_certificate_that_is_trusted_and_one_that_is_not(
         assert "a scheme that is not allowed" in downgraded.error_message
 
 
-def test_what_was_judged_is_connected_to_and_a_name_is_asked_once(
+def test_what_was_checked_is_connected_to_and_a_name_is_asked_once(
     source: Backend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A name whose address changes between the look and the connection (DNS rebinding)."""

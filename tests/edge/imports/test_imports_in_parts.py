@@ -31,7 +31,7 @@ def url(source: Backend, history: WorkTree) -> str:
     return source.url("many.git")
 
 
-def test_an_import_brings_all_refs_and_is_done_for_good(api: Api, path: str, url: str) -> None:
+def test_an_import_brings_all_refs_and_is_done_permanently(api: Api, path: str, url: str) -> None:
     request_id = str(new_request_uuid())
     done = imported(api, path, url, request_id=request_id)
     theirs = refs_of(url)

@@ -90,8 +90,8 @@ def test_a_reader_lists_locks_in_pages_and_changes_none(api, client, path, users
     assert [lock.path for lock in client.lfs.locks(path, page_size=2)] == ["a", "b", "c"]
     for below in ("", "/verify", f"/{a['id']}/unlock"):
         assert reader.locks(below, {"path": "d", "force": True}).status == 403
-    stranger, neighbour = User(api, path, ""), User(api, f"{path}-other")
-    assert stranger.locks().status == 404
+    outsider, neighbour = User(api, path, ""), User(api, f"{path}-other")
+    assert outsider.locks().status == 404
     access.create(api, neighbour.path)
     assert neighbour.locks(f"/{a['id']}/unlock", {}).status == 404
 

@@ -54,11 +54,11 @@ def statuses(lfs):
 
 
 def test_rights_are_those_of_git(api, lfs, app, team):
-    reader, stranger = add_user(api, "read", app), add_user(api)
+    reader, outsider = add_user(api, "read", app), add_user(api)
     assert statuses(lfs(reader.token)) == (200, 403)
     assert statuses(lfs("")) == statuses(lfs("wrong")) == (401, 401)
     assert lfs("").batch("download", FILE).headers["LFS-Authenticate"].startswith("Basic")
-    hidden, absent = (lfs(stranger.token, at).batch("download", FILE) for at in (app, f"{team}/no"))
+    hidden, absent = (lfs(outsider.token, at).batch("download", FILE) for at in (app, f"{team}/no"))
     assert (hidden.status, hidden.body.replace(b"/app", b"/no")) == (404, absent.body)
     grant(api, "@anyone", "read", app)
     assert lfs("").download(FILE) == FILE

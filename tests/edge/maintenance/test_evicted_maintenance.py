@@ -1,4 +1,4 @@
-"""Automatic upkeep with a tier. The tests run each search themselves."""
+"""Automatic maintenance with a tier. The tests run each search themselves."""
 
 import asyncio
 
@@ -48,7 +48,7 @@ def test_only_a_repository_with_too_many_packs_is_loaded_and_a_warm_one_is_not_l
     assert 'runs_total{kind="prune",result="nothing"} 1.0' in server.edge.metrics.text().decode()
 
 
-def test_a_merge_waits_for_room_in_the_backlog(api, work):
+def test_a_merge_waits_for_space_in_the_backlog(api, work):
     server, edge = api.under_test, api.under_test.edge
     raise_level(server)
     command = edge.origins.new("admin").command()

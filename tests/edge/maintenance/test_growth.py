@@ -154,7 +154,7 @@ def test_optimize_shrinks_a_single_pack_once(repos, bloated):
     assert repos.client.repositories.optimize(bloated).packs_removed == 0
 
 
-def test_an_old_pack_waits_for_its_turn_for_room_and_for_a_load(repos, bloated):
+def test_an_old_pack_waits_for_its_turn_for_space_and_for_a_load(repos, bloated):
     edge, before = repos.server.edge, repos.packs(bloated)
     repos.maintain()
     with mock.patch.object(

@@ -164,7 +164,7 @@ def test_readers_who_arrive_during_a_run_share_the_next_one(api, old, follow, mo
     assert [outcome.changed for outcome in runs] == [0, 1]
 
 
-def test_strangers_and_other_paths_never_reach_the_source(api, old, follow, team):
+def test_outsiders_and_other_paths_never_reach_the_source(api, old, follow, team):
     follow(repositories=("sha*", "acme/*"))
     assert listing(api, old.path, "").status == 401
     assert listing(api, old.path, add_user(api).token).status == 404
@@ -453,7 +453,7 @@ def hold_downloads(monkeypatch, held_count=1):
     return downloads, proceed
 
 
-def test_first_downloads_leave_room_for_updates(api, old, follow, team, monkeypatch):
+def test_first_downloads_leave_space_for_updates(api, old, follow, team, monkeypatch):
     monkeypatch.setattr(runner, "_RUNS_OF_A_SERVER_MAX", 1)
     follow()
     refs_of(old.here)

@@ -458,7 +458,7 @@ def test_our_tokens_never_go_to_the_forge(api, forge, team):
     assert forge.ask(header=header).status == 200
 
 
-def test_strangers_cannot_flood_the_forge(api, forge, client, old, team, monkeypatch):
+def test_outsiders_cannot_flood_the_forge(api, forge, client, old, team, monkeypatch):
     monkeypatch.setattr(refusal_budget, "_BURST", 2)
     monkeypatch.setattr(refusal_budget, "_INTERVAL_S", 3600)
     monkeypatch.setattr(forge_sessions, "_REFUSAL_S", PATIENCE_S)
@@ -596,7 +596,7 @@ def test_only_one_node_downloads_an_lfs_file(forge, monkeypatch):
     assert (codes, [path for path, _ in forge.seen].count("/file")) == ([["link"]] * 2, 1)
 
 
-def test_strangers_cannot_fill_the_disks(forge, old, client, team):
+def test_outsiders_cannot_fill_the_disks(forge, old, client, team):
     names = "Sha1", "SHa1", "SHA1", "sHA1"
     forge.hook = lambda handler: setattr(handler, "path", handler.path.lower())
     served = [forge.ask(path=f"{team}/{name}").status == 200 for name in (*names, "sha1")]

@@ -121,7 +121,7 @@ def test_each_kind_of_call_passes_the_proxy(api, edge, client, far, proxy, work,
     assert connections() == 2
 
 
-def test_the_proxy_gets_only_an_address_that_was_judged(api, edge, far, proxy, path, monkeypatch):
+def test_the_proxy_gets_only_an_address_that_was_checked(api, edge, far, proxy, path, monkeypatch):
     for section in (edge.config.imports, edge.config.callbacks):
         monkeypatch.setitem(section.__dict__, "allow_private", False)
     assert "not public" in failed(api, path, far.url("app.git")).error_message

@@ -250,7 +250,7 @@ def test_lfs_files_are_loaded_singly(server, tier, work, path):
     assert [len(one.lfs_oids) for one in tier.requests] == [1]
 
 
-def test_no_worker_keeps_the_room_of_an_evicted_pack(server, work, path, tmp_path):
+def test_no_worker_keeps_the_space_of_an_evicted_pack(server, work, path, tmp_path):
     for number in range(3):
         work.commit("large", {f"large{number}": os.urandom(2**20)})
         work.git("push", server.url(path), "main")
@@ -282,7 +282,7 @@ def test_no_worker_keeps_the_room_of_an_evicted_pack(server, work, path, tmp_pat
 
 
 @pytest.mark.parametrize("write", ["optimize", "separate fork", "LFS upload", "push"])
-def test_a_write_that_exceeds_the_free_room_asks_for_evictions(
+def test_a_write_that_exceeds_the_free_space_asks_for_evictions(
     server, tier, client, work, cold, monkeypatch, write
 ):
     work.commit("a second pack")
@@ -308,7 +308,7 @@ def test_a_write_that_exceeds_the_free_room_asks_for_evictions(
     assert len(asked()) == 1
 
 
-def test_a_clone_whose_answer_needs_room_asks_for_evictions(
+def test_a_clone_whose_answer_needs_space_asks_for_evictions(
     server, tier, work, cold, monkeypatch, tmp_path
 ):
     def check_space(disk, file):

@@ -37,10 +37,10 @@ def test_a_key_decides_what_its_user_may_do(ssh: SshUnderTest, work: WorkTree, p
 
 
 def test_nobody_gets_in_without_a_key_of_a_user(ssh: SshUnderTest, tmp_path: Path) -> None:
-    stranger = tmp_path / "stranger"
-    make_key(stranger)
+    outsider = tmp_path / "outsider"
+    make_key(outsider)
     before = ssh.logins("refused")
-    refused = run(ssh, stranger, "git-upload-pack 'team/repo'")
+    refused = run(ssh, outsider, "git-upload-pack 'team/repo'")
     assert refused.returncode == 255
     assert "Permission denied (publickey)" in refused.stderr
     eventually(lambda: ssh.logins("refused") == before + 1, what="it is counted")

@@ -209,7 +209,7 @@ def test_a_missing_file_leads_back_to_its_repository(get):
     assert (shown.status, "/team/shop.git/" in shown.links()) == (404, True)
 
 
-def test_slow_strangers_shut_out_neither_users_nor_other_addresses(api, work, path, monkeypatch):
+def test_slow_outsiders_shut_out_neither_users_nor_other_addresses(api, work, path, monkeypatch):
     server, held, proceed = api.under_test, threading.Semaphore(0), Future()
     proceed.set_running_or_notify_cancel()
     work.commit("first", {"a": "a"})

@@ -1,4 +1,4 @@
-"""The door of the pages: routes, rights, headers, the list and the share of strangers."""
+"""The web handler: routes, rights, headers, the list and the share of outsiders."""
 
 import asyncio
 import concurrent.futures
@@ -64,7 +64,7 @@ def api(tmp_path_factory):
 
 
 @pytest.fixture
-def stranger(api):
+def outsider(api):
     return Browser(api.under_test.address)
 
 
@@ -89,8 +89,8 @@ def listed(shown):
     [b"info/refs", b"git-upload-pack", b"x.git/info/refs", b"bundles/a", b"info/lfs/locks",
      b"objects/HEAD", b"a\n%2F \xff?#"],
 )  # fmt: skip
-def test_a_file_may_have_any_name(stranger, public, name):
-    shown = stranger.get(f"/{public}.git/echo/main/{quote(name)}?service=git-upload-pack&q=%FF+a")
+def test_a_file_may_have_any_name(outsider, public, name):
+    shown = outsider.get(f"/{public}.git/echo/main/{quote(name)}?service=git-upload-pack&q=%FF+a")
     assert shown.text == repr((public, b"main/" + name, b"\xff a"))
 
 
@@ -103,7 +103,7 @@ def test_git_reaches_a_repository_that_is_named_like_a_page(api, admin, work, na
     assert admin.get(f"/{name}.git/").status == 200
 
 
-def test_programs_get_their_old_answers(stranger, public):
+def test_programs_get_their_old_answers(outsider, public):
     for target, status in {
         "/healthz": 200,
         "/metrics": 404,
@@ -112,45 +112,45 @@ def test_programs_get_their_old_answers(stranger, public):
         f"/{public}/objects/info/packs": 403,
         f"/{public}.git/info/lfs/other": 501,
     }.items():
-        assert stranger.get(target, CURL).status == status, target
-    assert stranger.get("/", CURL, "PUT").status == 405
+        assert outsider.get(target, CURL).status == status, target
+    assert outsider.get("/", CURL, "PUT").status == 405
     for target in ("/", f"/{public}", f"/{public}.git/", f"/{public}/echo"):
-        assert "go-import" in stranger.get(f"{target}?go-get=1", CURL).text
+        assert "go-import" in outsider.get(f"{target}?go-get=1", CURL).text
 
 
-def test_the_path_and_the_clone_url_lead_to_the_repository(api, stranger, public):
+def test_the_path_and_the_clone_url_lead_to_the_repository(api, outsider, public):
     for target in (public, f"{public}/", f"{public}.git"):
-        assert stranger.get(f"/{target}").headers["Location"] == f"/{public}.git/"
+        assert outsider.get(f"/{target}").headers["Location"] == f"/{public}.git/"
     rename(api, public, f"{public}-new")
-    assert stranger.get(f"/{public}").headers["Location"] == f"/{public}.git/"
-    moved = stranger.get(f"/{public}.git/echo/a%20b?q=1")
+    assert outsider.get(f"/{public}").headers["Location"] == f"/{public}.git/"
+    moved = outsider.get(f"/{public}.git/echo/a%20b?q=1")
     assert moved.headers["Location"] == f"/{public}-new.git/echo/a%20b?q=1"
 
 
-def test_a_link_without_dot_git_redirects_unless_it_is_ambiguous(api, stranger, admin, public):
+def test_a_link_without_dot_git_redirects_unless_it_is_ambiguous(api, outsider, admin, public):
     for below in ("archive/v1.zip", "raw/main/blob/a%20%FF?lfs=false", "blob/main/.x", "tags"):
-        moved = stranger.get(f"/{public}/{below}", CURL)
+        moved = outsider.get(f"/{public}/{below}", CURL)
         assert moved.headers["Location"] == f"/{public}.git/{below}"
     create(api, f"{public}/raw/main")
     target = f"/{public}/raw/main/blob/a"
     assert "add .git" in admin.get(target, CURL).text
-    assert stranger.get(target).status == 303  # the hidden repository changes nothing
+    assert outsider.get(target).status == 303  # the hidden repository changes nothing
     assert admin.get(f"/{public}/raw/main").headers["Location"] == f"/{public}/raw/main.git/"
 
 
 @pytest.mark.parametrize("below", [".git/raw/main/f", "/archive/main.zip", "/commit/main.patch"])
-def test_java_is_asked_for_its_password_although_it_accepts_html(stranger, path, below):
+def test_java_is_asked_for_its_password_although_it_accepts_html(outsider, path, below):
     java = {"Accept": "text/html, image/gif, image/jpeg, *; q=.2, */*; q=.2"}
-    assert stranger.get(f"/{path}{below}", java).status == 401
+    assert outsider.get(f"/{path}{below}", java).status == 401
 
 
-def test_a_private_repository_looks_like_a_missing_one(api, stranger, team):
-    user = Browser(stranger.address).sign_in(add_user(api).token)
+def test_a_private_repository_looks_like_a_missing_one(api, outsider, team):
+    user = Browser(outsider.address).sign_in(add_user(api).token)
     targets = [f"/{team}/{end}" for end in ("", "a", "a.git", "a.git/", "a.git/echo", "old.git/")]
     targets += [f"/{team}/{end}" for end in ("a/echo", "a/raw/main/f", "old/raw/main/%FF")]
 
     def answers():
-        asked = [(b, t, h) for b in (stranger, user) for t in targets for h in ({}, CURL)]
+        asked = [(b, t, h) for b in (outsider, user) for t in targets for h in ({}, CURL)]
         shown = [browser.get(target, headers) for browser, target, headers in asked]
         return [(each.status, each.headers["Location"], each.text) for each in shown]
 
@@ -159,22 +159,22 @@ def test_a_private_repository_looks_like_a_missing_one(api, stranger, team):
     rename(api, f"{team}/old", f"{team}/a")
     assert answers() == missing
     assert user.get(f"/{team}/a.git/").status == 404
-    assert stranger.get(f"/{team}/a.git/").headers["Location"] == f"/-/sign-in?next=/{team}/a.git/"
+    assert outsider.get(f"/{team}/a.git/").headers["Location"] == f"/-/sign-in?next=/{team}/a.git/"
 
 
-def test_a_route_may_need_more_than_reading(api, stranger, admin, public):
-    reader = Browser(stranger.address).sign_in(add_user(api).token)
+def test_a_route_may_need_more_than_reading(api, outsider, admin, public):
+    reader = Browser(outsider.address).sign_in(add_user(api).token)
     target = f"/{public}.git/writers"
-    assert [each.get(target).status for each in (stranger, reader, admin)] == [303, 403, 200]
+    assert [each.get(target).status for each in (outsider, reader, admin)] == [303, 403, 200]
 
 
-def test_programs_are_challenged_and_private_files_are_marked(api, stranger, path):
+def test_programs_are_challenged_and_private_files_are_marked(api, outsider, path):
     create(api, path)
     target = f"/{path}.git/stream"
     for headers in (CURL, {"Authorization": "Bearer wrong"}):
-        refused = stranger.get(target, headers)
+        refused = outsider.get(target, headers)
         assert (refused.status, refused.headers["WWW-Authenticate"][:5]) == (401, "Basic")
-    headers = stranger.get(target, CURL | BEARER).headers
+    headers = outsider.get(target, CURL | BEARER).headers
     assert headers["Cache-Control"] == "private, max-age=60"
     assert headers["Content-Security-Policy"].endswith("; sandbox")
     assert headers["X-Content-Type-Options"] == "nosniff"
@@ -190,16 +190,16 @@ def test_pages_and_refusals_are_audited(api, client, path):
     assert found == {(reader.user, ""), (other.user, "PERMISSION_DENIED")}
 
 
-def test_a_page_allows_no_script_and_its_styles_are_kept_for_ever(stranger):
-    page, head = stranger.get("/"), stranger.get("/", method="HEAD")
+def test_a_page_allows_no_script_and_its_styles_are_kept_for_ever(outsider):
+    page, head = outsider.get("/"), outsider.get("/", method="HEAD")
     assert (head.status, head.body) == (200, b"")
     assert page.headers["Content-Security-Policy"].startswith("default-src 'none'; style-src")
-    sheet = stranger.get(re.search(r'stylesheet" href="(.*?)"', page.text)[1])
+    sheet = outsider.get(re.search(r'stylesheet" href="(.*?)"', page.text)[1])
     assert "immutable" in sheet.headers["Cache-Control"]
-    of_another_version = stranger.get("/-/static/0.css")
+    of_another_version = outsider.get("/-/static/0.css")
     assert of_another_version.body == sheet.body
     assert of_another_version.headers["Cache-Control"] == "no-cache"
-    assert "Disallow: /*.git/\n" in stranger.get("/robots.txt", CURL).text
+    assert "Disallow: /*.git/\n" in outsider.get("/robots.txt", CURL).text
 
 
 def test_an_error_page_names_its_cause_and_no_more(api, admin, public, monkeypatch):
@@ -222,7 +222,7 @@ def test_a_long_search_continues_on_the_next_page(api, admin, team, monkeypatch)
     assert listed(admin.get(first.links()[-1])) == [f"{team}/wanted"]
 
 
-def test_the_list_has_pages_a_search_and_only_what_the_visitor_reads(api, stranger, admin, team):
+def test_the_list_has_pages_a_search_and_only_what_the_visitor_reads(api, outsider, admin, team):
     paths = [f"{team}/r{number:02}" for number in range(53)]
     for path in (*paths, f"{team}/gone", f"{team}/<b>&"):
         create(api, path)
@@ -234,21 +234,21 @@ def test_the_list_has_pages_a_search_and_only_what_the_visitor_reads(api, strang
     user = add_user(api, "read", f"{team}/")
     grant(api, user.user, "none", paths[51])
     grant(api, "@anyone", "read", paths[7])
-    assert listed(stranger.get(f"/?q={team}")) == paths[7:8]
-    assert listed(stranger.sign_in(user.token).get(f"/{team}/?q=r5")) == [paths[50], paths[52]]
+    assert listed(outsider.get(f"/?q={team}")) == paths[7:8]
+    assert listed(outsider.sign_in(user.token).get(f"/{team}/?q=r5")) == [paths[50], paths[52]]
 
 
-def test_a_flood_of_strangers_is_refused_and_others_are_served(api, stranger, admin, public):
+def test_a_flood_of_outsiders_is_refused_and_others_are_served(api, outsider, admin, public):
     with concurrent.futures.ThreadPoolExecutor(40) as pool:
-        flood = [pool.submit(stranger.get, f"/{public}.git/held") for _ in range(40)]
+        flood = [pool.submit(outsider.get, f"/{public}.git/held") for _ in range(40)]
         try:
             refused = next(concurrent.futures.as_completed(flood)).result()
             assert (refused.status, "anonymous users" in refused.text) == (503, True)
             assert admin.get(f"/{public}.git/echo").status == 200
-            git("ls-remote", f"http://{stranger.address}/{public}.git")
+            git("ls-remote", f"http://{outsider.address}/{public}.git")
         finally:
             proceed.set()
-    assert stranger.get(f"/{public}.git/echo").status == 200
+    assert outsider.get(f"/{public}.git/echo").status == 200
 
 
 def test_a_client_that_is_gone_is_no_error(admin, public, caplog):

@@ -76,7 +76,7 @@ def test_a_push_that_would_eat_into_the_reserve_is_refused_while_it_arrives(
     work.git("push", "--quiet", server.url("disk/shrinks"), "main")
 
 
-def test_consolidation_waits_for_room(
+def test_consolidation_waits_for_space(
     server: EdgeUnderTest, work: WorkTree, request: pytest.FixtureRequest
 ) -> None:
     from quorepo.storage.errors import StorageFull

@@ -55,7 +55,7 @@ def refusal(api, client, source):
     return str(caught.value)
 
 
-def test_only_the_fork_that_must_copy_needs_room_for_the_pack(api, client, template, leave):
+def test_only_the_fork_that_must_copy_needs_space_for_the_pack(api, client, template, leave):
     leave(PACK_BYTES // 2)
     request_id = str(new_request_uuid())
     first = client.repositories.fork(template, f"{template}-1", request_id=request_id)
@@ -85,7 +85,7 @@ def test_the_copy_must_fit_on_a_majority(api, client, template, monkeypatch):
     client.repositories.fork(template, f"{template}-2")
 
 
-def test_refs_and_folders_need_room_too(api, client, pushed, leave):
+def test_refs_and_folders_need_space_too(api, client, pushed, leave):
     tip = client.refs.get(pushed, "refs/heads/main").oid
     client.refs.update(pushed, [RefUpdate(f"refs/tags/t{n}", tip, "") for n in range(3000)])
     leave(1_000_000)

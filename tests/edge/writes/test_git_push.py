@@ -295,7 +295,7 @@ def test_a_push_that_builds_on_a_repository_deleted_since_the_advertisement_is_t
     assert refs_of(server.url(path))["refs/heads/topic"] == oid
 
 
-def test_a_deleted_repository_is_created_anew_by_a_push(
+def test_a_deleted_repository_is_created_again_by_a_push(
     server: EdgeUnderTest, work: WorkTree, path: str
 ) -> None:
     """Also when the crash came between the two steps of the deletion."""

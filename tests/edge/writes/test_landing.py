@@ -368,7 +368,7 @@ def test_other_refs_of_the_push_have_their_own_outcome(project):
     assert refs_of(project.url) == {"HEAD": new} | {f"refs/heads/{n}": v for n, v in names.items()}
 
 
-def test_waiting_pushes_share_an_entry_and_each_is_judged_as_its_own(
+def test_waiting_pushes_share_an_entry_and_each_is_checked_as_its_own(
     project, api, client, endpoint, monkeypatch, tmp_path
 ):
     users = [add_user(api, "write", project.path) for _ in range(6)]

@@ -271,7 +271,7 @@ def test_the_pack_comes_with_the_first_part_that_sets_a_ref(
     assert fetched.stdout.startswith(OID)
 
 
-def test_a_ref_makes_room_for_one_below_it_in_another_part(api: Api, path: str) -> None:
+def test_a_ref_makes_space_for_one_below_it_in_another_part(api: Api, path: str) -> None:
     push(api, path, commands(f"{ZERO} {OID} refs/tags/a") + PACK)
     below = f"{ZERO} {OID} refs/tags/a/b"
     body = commands(below, *CREATE_ALL, f"{OID} {ZERO} refs/tags/a") + PACK

@@ -154,7 +154,7 @@ def test_a_client_that_leaves_gives_up_its_place(api, path):
     assert refs_of(server.url(path)) == {}
 
 
-def test_a_push_is_judged_by_the_refs_after_its_wait(api, path, work):
+def test_a_push_is_checked_by_the_refs_after_its_wait(api, path, work):
     server, other = api.under_test, add_user(api, "write")
     first, second = work.commit("first"), work.commit("second")
     create(api, path)

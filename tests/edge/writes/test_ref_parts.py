@@ -73,7 +73,7 @@ def test_who_allows_few_refs_in_a_push_allows_no_more_in_a_transaction(
     assert refused.value.limit == key
 
 
-def test_what_makes_room_goes_first_then_the_branch_for_head_then_all_as_they_came() -> None:
+def test_what_makes_space_goes_first_then_the_branch_for_head_then_all_as_they_came() -> None:
     def create(name: str) -> RefChange:
         return RefChange(name.encode(), OID, None)
 

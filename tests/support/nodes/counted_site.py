@@ -236,8 +236,8 @@ def use_repository(site):
     for url in ("/healthz", "/readyz"):
         assert site.measure(url, browser.get, url).status == 200
     site.measure("/metrics", urllib.request.urlopen, f"http://{site.node.metrics}/metrics").close()
-    stranger = site.url(APP, "unknown-token")  # a callback might know it
-    site.measure("git login that fails", work.git, "ls-remote", stranger, check=False)
+    outsider = site.url(APP, "unknown-token")  # a callback might know it
+    site.measure("git login that fails", work.git, "ls-remote", outsider, check=False)
     Path("large").write_bytes(b"large")
     oid = hashlib.sha256(b"large").hexdigest()
     site.measure("UploadLfsFile", site.client.lfs.upload, APP, "large", oid_sha256=oid)

@@ -88,7 +88,7 @@ def check_replicas(demo: Demo, path: str, ask: str) -> set[str]:
             git("--git-dir", str(folder), "fsck", "--full", "--strict", "--no-dangling")
             return [objects_of(node, repository_id)]
         except AssertionError as error:
-            if packs_of(node, repository_id) != packs:  # upkeep took a pack from under git
+            if packs_of(node, repository_id) != packs:  # maintenance took a pack from under git
                 return []
             pytest.fail(f"{node.name}: {error}")  # `eventually` must not try that again
 

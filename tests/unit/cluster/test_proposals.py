@@ -127,7 +127,7 @@ async def test_the_bytes_of_the_edge_are_checked_and_go_into_the_log_unchanged()
     assert host.payloads == [payload]
 
 
-async def test_refusal_for_good_is_not_repeated() -> None:
+async def test_a_permanent_refusal_is_not_retried() -> None:
     host = FakeHost(Proposal(Outcome.NOT_APPLIED, reason="denied"))
     answer = await driver(host).propose(1, command(), 5.0)
     assert answer.outcome is Outcome.NOT_APPLIED

@@ -91,7 +91,7 @@ def test_sizes(admin, app):
 
 
 @pytest.mark.parametrize("rival_is_behind", [True, False])
-def test_any_old_counts_only_for_the_value_that_was_judged(admin, app, after_job, rival_is_behind):
+def test_any_old_counts_only_for_the_value_that_was_checked(admin, app, after_job, rival_is_behind):
     behind = commit(admin, app, "ahead", b"1", start="main").commit_oid
     ahead = commit(admin, app, "ahead", b"2").commit_oid
     rival = behind if rival_is_behind else commit(admin, app, "x", b"3", start="main").commit_oid
@@ -169,7 +169,7 @@ def test_head_is_under_the_rules_of_its_branch(admin, writer, app, work):
 
 
 @pytest.mark.parametrize("branches", [0, 25], ids=["at once", "in parts"])
-def test_an_import_is_judged_by_its_final_path(api, admin, writer, team, work, tmp_path, branches):
+def test_an_import_is_checked_by_its_final_path(api, admin, writer, team, work, tmp_path, branches):
     work.commit("large", {"large": bytes(2000)})
     work.git("push", ".", *(f"main:b{n}" for n in range(branches)), "main:z")
     work.git("bundle", "create", str(tmp_path / "bundle"), "--all")
@@ -185,7 +185,7 @@ def test_an_import_is_judged_by_its_final_path(api, admin, writer, team, work, t
 
 
 @pytest.mark.parametrize("way", ["fork", "rename"])
-def test_a_repository_that_arrives_is_judged(admin, team, app, after_job, way):
+def test_a_repository_that_arrives_is_checked(admin, team, app, after_job, way):
     arrive, strict = getattr(admin.repositories, way), f"{team}strict/"
     admin.rules.set(strict, "main", pushers="boss")
     with denied("by this user"):

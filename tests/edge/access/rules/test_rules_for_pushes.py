@@ -177,7 +177,7 @@ def test_the_distance_from_the_default_branch_changes_no_verdict(admin, app, wor
     assert list(push("develop:changed", "develop~:refs/heads/fine")) == ["changed"]
 
 
-def test_a_first_push_is_judged(api, admin, team, work, push):
+def test_a_first_push_is_checked(api, admin, team, work, push):
     admin.rules.set(team, "*", max_file_bytes=1000)
     work.commit("large", {"large": bytes(2000)})
     assert list(push("main", url=api.under_test.url(f"{team}new"))) == ["main"]
@@ -208,7 +208,7 @@ def test_own_bytes_leave_out_what_a_fork_shares(api, admin, team, app, work, pus
 
 
 @pytest.mark.parametrize("pattern", ["a/*", "z/*"])
-def test_each_part_of_a_push_is_judged(api, admin, app, work, push, pattern):
+def test_each_part_of_a_push_is_checked(api, admin, app, work, push, pattern):
     admin.rules.set(app, pattern, max_file_bytes=1000)
     work.commit("large", {"large": bytes(2000)})
     names = {f"{folder}/{number}" for folder in "az" for number in range(25)}
@@ -255,7 +255,7 @@ def test_a_change_in_the_middle_stops_a_push(
     assert admin.refs.get(moved if change == "rename" else app, "refs/heads/main").oid == before
 
 
-def test_a_push_to_a_free_path_meets_a_strangers_repository(
+def test_a_push_to_a_free_path_meets_another_users_repository(
     api, admin, team, push, user, after_job
 ):
     def create():
@@ -267,7 +267,7 @@ def test_a_push_to_a_free_path_meets_a_strangers_repository(
     assert refs_of(api.under_test.url(f"{team}new")) == {}
 
 
-def test_a_push_that_a_prune_overtakes_is_judged_again(api, admin, app, work, push, after_job):
+def test_a_push_that_a_prune_overtakes_is_checked_again(api, admin, app, work, push, after_job):
     def prune():
         admin.refs.delete(app, ["refs/heads/other"])
         api.under_test.core.ahead_ms += 1
@@ -289,7 +289,7 @@ def test_a_token_minted_by_an_issuers_user_pushes_as_that_user(api, admin, team,
     assert list(push("main:own", "main:foreign", token=token)) == ["foreign"]
 
 
-def test_a_fork_copies_only_what_was_judged(api, admin, team, app, work, push, monkeypatch):
+def test_a_fork_copies_only_what_was_checked(api, admin, team, app, work, push, monkeypatch):
     admin.rules.set(f"{team}small/", "*", max_file_bytes=1000)
     work.commit("large", {"large": bytes(2000)})
     propose, pushes = api.under_test.core.propose, []

@@ -151,8 +151,8 @@ def test_each_new_commit_needs_a_good_signature(admin, user, work, push, tmp_pat
     below = work.commit("unsigned")
     signed(work, "above", below)
     assert UNSIGNED.format(below) in push("HEAD:main")["main"]
-    make_key(tmp_path / "stranger")
-    signed(work, "strange", f"{below}~", tmp_path / "stranger")
+    make_key(tmp_path / "outsider")
+    signed(work, "strange", f"{below}~", tmp_path / "outsider")
     assert "is unknown" in push("HEAD:main")["main"]
 
 
@@ -500,9 +500,9 @@ def test_nothing_undoes_a_revocation(api, admin, user, gpg, problem, chosen, mon
         patch.setattr(type(api.under_test.edge.directory), "level", 12)
         with pytest.raises(errors.ApiError, match="remove it now"):
             add(revoked)
-    admin.users.add(stranger := f"{user.user}-2")
+    admin.users.add(outsider := f"{user.user}-2")
     with pytest.raises(errors.AlreadyExists, match="the user who has it"):
-        admin.users.add_key(stranger, revoked)
+        admin.users.add_key(outsider, revoked)
     core = api.under_test.core
     propose = core.propose
 

@@ -321,7 +321,7 @@ def test_limits_name_their_key_and_leave_nothing(site, work, path, app, oids):
     assert re.search("refs_per_transaction_max.*\nnext: .* --as", site.refusal(app, at))
 
 
-def test_old_objects_are_judged_by_the_checks_of_the_new_path(site, work, app):
+def test_old_objects_are_checked_by_the_checks_of_the_new_path(site, work, app):
     work.commit("first")
     flawed = re.sub("<.*> ", "", work.git("cat-file", "commit", "HEAD").stdout)
     (work.path / "flawed").write_text(flawed)

@@ -93,7 +93,7 @@ def _check_equal(disks: SmallDisks, path: str, folder: Path) -> None:
         git("fsck", "--strict", cwd=target)
 
 
-def test_a_leader_without_room_hands_over_and_pushes_go_on(
+def test_a_leader_without_space_hands_over_and_pushes_go_on(
     disks: SmallDisks, work: WorkTree, tmp_path: Path
 ) -> None:
     path = "full/leader"
@@ -123,7 +123,7 @@ def test_a_leader_without_room_hands_over_and_pushes_go_on(
     _check_equal(disks, path, tmp_path)
 
 
-def test_a_follower_without_any_room_lags_and_catches_up(
+def test_a_follower_without_any_space_lags_and_catches_up(
     disks: SmallDisks, work: WorkTree, tmp_path: Path
 ) -> None:
     path = "full/follower"

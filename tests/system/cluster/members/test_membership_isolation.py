@@ -30,7 +30,7 @@ NAMES = ["n1", "n2", "n3"]
 
 
 @pytest.mark.skipif(not can_mount(), reason="no mount namespaces here (unshare --mount)")
-def test_a_newcomer_without_room_is_not_promoted_and_is_once_it_has_room(
+def test_a_newcomer_without_space_is_not_promoted_and_is_once_it_has_space(
     tmp_path: Path, work: WorkTree
 ) -> None:
     with Demo(tmp_path / "demo", base_port=free_base_port(4)) as demo:

@@ -110,7 +110,7 @@ def test_a_replaced_node_whose_leader_dies(
 def test_a_replaced_node_whose_leaders_die_in_every_group(
     demo: Demo, work: WorkTree, pushed: dict[str, str]
 ) -> None:
-    """Its old replica has gone everywhere and the new one is nowhere: n3 was a stranger once."""
+    """Its old replica has gone everywhere and the new one is nowhere: n3 was an outsider once."""
     demo.kill("n3")
     wipe(demo, "n3")
     for name, ask in (("n1", "n2"), ("n2", "n1")):

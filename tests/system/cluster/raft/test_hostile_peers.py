@@ -257,12 +257,12 @@ def test_replayed_and_disordered_frames_of_the_leader_change_nothing(
     assert attacked.processes() == before
 
 
-async def _strangers(attacked: Attacked, to: str) -> None:
+async def _outsiders(attacked: Attacked, to: str) -> None:
     elsewhere = credentials_of("n3", signed_by="another", trusts="another")
     # It believes this cluster, and is not believed.
     mixed = dataclasses.replace(elsewhere, ca_pem=attacked.credentials("n3").ca_pem)
-    for stranger in (elsewhere, mixed):
-        async with attacked.channel(to, stranger) as channel:
+    for outsider in (elsewhere, mixed):
+        async with attacked.channel(to, outsider) as channel:
             for method in METHODS:
                 refused: Any = channel.stream_stream(f"/{SERVICE.full_name}/{method}")
                 assert (await ended_with(refused))[0] == "UNAVAILABLE", method
@@ -280,7 +280,7 @@ def test_certificates_and_frames_of_another_cluster_reach_nothing(
 ) -> None:
     before = attacked.processes()
     for node in attacked.running:
-        asyncio.run(_strangers(attacked, node))
+        asyncio.run(_outsiders(attacked, node))
     attacked.check(work)
     assert attacked.processes() == before
 

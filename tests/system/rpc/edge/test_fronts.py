@@ -270,10 +270,10 @@ def test_every_read_call_and_page_is_answered_as_without_fronts(node, work, path
     work.git("tag", "--annotate", "--message=release", "v1")
     work.commit("second", {FILE: "b\n", "new/large": os.urandom(MIB)})
     work.git("push", node.demo.url("n1", path), "main", "v1")
-    stranger = node.api.access.mint_token("large").token
+    outsider = node.api.access.mint_token("large").token
     cases = []
     for method in reads():
-        cases += [(good(method, path), token) for token in (None, stranger, "wrong")]
+        cases += [(good(method, path), token) for token in (None, outsider, "wrong")]
         cases += [(good(method, place), None) for place in ("absent", "a//b")]
         for field in REVISIONS:
             cases += [(copy.copy(bad), None) for bad in variants(good(method, path), field, b"no")]
@@ -304,7 +304,7 @@ def test_every_read_call_and_page_is_answered_as_without_fronts(node, work, path
         return status, re.sub(rb"127.0.0.1:\d+|<time.*?</time>", b"", body), headers.keys()
 
     for url in PAGES:
-        for token, status in ((None, 200), (stranger, 404)):
+        for token, status in ((None, 200), (outsider, 404)):
             ours, theirs = (page(each, url, token) for each in connections)
             assert (ours, ours[0]) == (theirs, status), url
 

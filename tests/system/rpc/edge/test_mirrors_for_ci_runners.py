@@ -33,8 +33,8 @@ class Team:
         self._nodes = itertools.cycle(demo.nodes.values())
         for owner in "acme", "third":
             gitea.api("POST", "orgs", username=owner)
-        account = {"email": "stranger@example.org", "password": secrets.token_hex()}
-        gitea.api("POST", "admin/users", username="stranger", must_change_password=False, **account)
+        account = {"email": "outsider@example.org", "password": secrets.token_hex()}
+        gitea.api("POST", "admin/users", username="outsider", must_change_password=False, **account)
         self.work = self._create("acme", "app")
         for owner, name, url in (
             ("acme", "relative", "../relative.git"),
@@ -140,14 +140,14 @@ def test_a_job_pushes_to_the_forge(team, runner, tmp_path):
     assert (clone.path / "a.bin").read_text() == f"{runner}\n"
 
 
-def test_a_revoked_token_and_a_stranger_get_no_cached_commit(team, runner):
+def test_a_revoked_token_and_an_outsider_get_no_cached_commit(team, runner):
     team.push("main")
     token = team.gitea.new_token(f"{runner}-revoked")
     team.check_out_through_the_cache(runner, token)
     team.gitea.api("DELETE", f"users/bench/tokens/{runner}-revoked")
     # Other nodes serve these jobs. The first one may keep the forge's yes for a minute.
-    stranger = team.gitea.new_token(runner, "stranger")
-    for refused, words in (token, "Authentication failed"), (stranger, "not found"):
+    outsider = team.gitea.new_token(runner, "outsider")
+    for refused, words in (token, "Authentication failed"), (outsider, "not found"):
         done = team.job(runner, refused)
         assert done.returncode
         assert words in done.stderr

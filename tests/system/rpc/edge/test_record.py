@@ -111,7 +111,7 @@ class Cluster:
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     folder = tmp_path_factory.mktemp("record")
-    keys = {name: folder / name for name in ("boss", "reader", "stranger")}
+    keys = {name: folder / name for name in ("boss", "reader", "outsider")}
     lines = {name: make_key(path) for name, path in keys.items()}
     directory, base_port = folder / "demo", free_base_port(3)
     layout.prepare(directory, 3, base_port, ssh_key=lines["boss"])
@@ -264,7 +264,7 @@ def test_a_push_over_ssh_has_one_line(cluster: Cluster, work: WorkTree) -> None:
     assert not cluster.push_by_ssh(work, f"{path}-2", "main", "reader")
     told = by("reader", "read", "ssh", outcome="refused", reason="PERMISSION_DENIED")
     assert fields_of(cluster.record(lambda line: line["path"] == f"{path}-2"), told) == told
-    assert not cluster.push_by_ssh(work, f"{path}-3", "main", "stranger")
+    assert not cluster.push_by_ssh(work, f"{path}-3", "main", "outsider")
     eventually(
         lambda: any(
             line["message"] == "login refused" and line["via"] == "ssh"

@@ -100,7 +100,7 @@ def test_reserve_of_zero_is_none() -> None:
     space.check_taken_over(10**12)
 
 
-def test_inodes_are_room_as_bytes_are():
+def test_inodes_are_space_as_bytes_are():
     disk = Disk(free=10**9, inodes=101)
     space = DiskReserve(
         Path("/data"), RESERVE, 100, statvfs=disk.statvfs, monotonic=lambda: disk.now
@@ -148,7 +148,7 @@ MIB = 1024 * 1024
 NO_SPACE = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
-async def test_spare_room_is_allocated_given_up_and_allocated_again(
+async def test_spare_space_is_allocated_given_up_and_allocated_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(disk_space, "_spares", {})

@@ -35,7 +35,7 @@ def node(name: str, *digests: str, counter: int = 7) -> core_pb2.CoreNodeVerific
     ],
     ids=["alike", "one of three", "no majority", "other revision", "half is no majority"],
 )
-def test_only_a_majority_at_the_same_revision_judges(
+def test_only_a_majority_at_the_same_revision_decides(
     nodes: list[core_pb2.CoreNodeVerification], members: int, found: list[str]
 ) -> None:
     assert sorted(diverged(nodes, members)) == found

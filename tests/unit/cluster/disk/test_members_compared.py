@@ -187,7 +187,7 @@ async def test_who_falls_silent_is_named_and_the_others_are_compared_to_the_end(
     assert len([request for request in cluster.nodes["n4"].asked if request.fingerprints]) == 1
 
 
-async def test_only_what_is_in_doubt_is_compared(cluster: Cluster) -> None:
+async def test_only_what_has_an_unknown_outcome_is_compared(cluster: Cluster) -> None:
     cluster.nodes["n1"].edit(IDS[2], IDS[4])
     assert not await cluster.calls("n3").own_divergence([(GROUP, IDS[2])])
     others = (cluster.nodes["n1"], cluster.nodes["n2"])

@@ -160,7 +160,7 @@ async def test_another_config_map_is_not_overwritten(pods: Pods, api: Api) -> No
     assert api.objects[RECORD]["data"] == {"quorepo.toml": "…"}
 
 
-async def test_a_member_fills_a_record_that_was_made_anew(pods: Pods, api: Api, caplog) -> None:
+async def test_a_member_fills_a_record_that_was_made_again(pods: Pods, api: Api, caplog) -> None:
     member, *_ = await asyncio.gather(*pods.start(*ADDRESSES))
     before = api.objects.pop(RECORD)["data"]
     keeper = asyncio.create_task(keep_filled(pods.record, member, 0.01))

@@ -189,7 +189,7 @@ def test_the_leader_that_goes_does_not_wait_for_the_groups_that_let_it_go_alread
     assert gone.kind == "transfer"
 
 
-def test_replace_removes_the_old_replica_first_and_for_good() -> None:
+def test_replace_removes_the_old_replica_first_and_permanently() -> None:
     running = change(REPLACE, "n2@new", former="n2@b")
     first = step(status(THREE, silent=("n2@b",)), running)
     assert first is not None

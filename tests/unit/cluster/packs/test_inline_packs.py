@@ -283,7 +283,7 @@ def test_after_a_failed_sync_no_other_one_passes(disk: Disk) -> None:
     assert not (disk.layout.state_dir / "synced-packs").exists()
 
 
-def test_no_room_for_the_record_of_what_is_synced_ends_nothing(
+def test_no_space_for_the_record_of_what_is_synced_ends_nothing(
     disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(path: Path, data: bytes) -> None:

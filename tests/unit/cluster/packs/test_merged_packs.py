@@ -48,7 +48,7 @@ async def test_the_slowest_of_edge_follower_and_backup_decides(
 
 
 @pytest.mark.parametrize(("seen_by_writer", "size"), [(1020, 100), (990, 1)])
-async def test_a_writer_gets_room_although_the_core_has_measured_another_moment(
+async def test_a_writer_gets_space_although_the_core_has_measured_another_moment(
     tmp_path, monkeypatch, seen_by_writer, size
 ):
     monkeypatch.setattr(merged_packs, "_POLL_INTERVAL_S", 0.001)

@@ -159,7 +159,7 @@ def configured(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Callable[..., Scrubber]]:
     """The scrubber of a node whose section [storage] says this: the core process's own entry
-    reads it, and its upkeep makes the scrubber."""
+    reads it, and its maintenance makes the scrubber."""
     repairs: list[PackRepair] = []
 
     def made(node: Node, **storage: float) -> Scrubber:

@@ -103,9 +103,9 @@ async def test_certificates_are_checked_at_both_ends(lab: Lab) -> None:
     with node.transport._direct.expect("n2") as expected:
         with pytest.raises(ssl.SSLCertVerificationError):  # somebody else listens there
             await caller("n2").dial("n3", "127.0.0.1", port, expected.token)
-        stranger = caller("n2", signed_by="other")
+        outsider = caller("n2", signed_by="other")
         try:
-            connection = await stranger.dial("n1", "127.0.0.1", port, expected.token)
+            connection = await outsider.dial("n1", "127.0.0.1", port, expected.token)
         except OSError:
             pass
         else:  # TLS 1.3: the caller hears of the refusal when he reads

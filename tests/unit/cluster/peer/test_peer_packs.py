@@ -385,7 +385,7 @@ async def test_pack_ends_where_the_disk_fills_while_it_arrives(lab: Lab) -> None
     await assert_lacks(two, LARGE)
 
 
-async def test_a_pack_without_room_waits_for_evictions(lab: Lab) -> None:
+async def test_a_pack_without_space_waits_for_evictions(lab: Lab) -> None:
     one, two = await lab.node("n1"), await lab.node("n2")
     LARGE.put(one.layout)
     freed: list[int] = []
@@ -403,7 +403,7 @@ async def test_a_pack_without_room_waits_for_evictions(lab: Lab) -> None:
     assert not two.receiver.lacks_space
 
 
-async def test_room_for_one_pack_is_not_promised_to_two(lab: Lab) -> None:
+async def test_space_for_one_pack_is_not_promised_to_two(lab: Lab) -> None:
     one, two = await lab.node("n1"), await lab.node("n2")
     other = make_pack(LARGE.pack[::-1], LARGE.index)
     for pack in (LARGE, other):

@@ -175,11 +175,11 @@ async def test_caller_refuses_a_server_of_another_name_or_cluster(
 ) -> None:
     """What a mixed-up cluster.peers or a spoofed address leads to; told once, not per attempt."""
     node = await lab.node("n1")
-    stranger = PeerClients(credentials_of("n2", signed_by="other", trusts="other"), KEEPALIVE)
+    outsider = PeerClients(credentials_of("n2", signed_by="other", trusts="other"), KEEPALIVE)
     mixed_up = PeerAddress("n3", node.address)
     for clients, peer, text in (
         (node.clients, mixed_up, "no certificate of node 'n3'; correct cluster.peers"),
-        (stranger, node.peer, "is not accepted (unable to get local issuer certificate)"),
+        (outsider, node.peer, "is not accepted (unable to get local issuer certificate)"),
     ):
         caplog.clear()
         for _ in range(2):
@@ -188,7 +188,7 @@ async def test_caller_refuses_a_server_of_another_name_or_cluster(
         told = [r.__dict__["fields"]["reason"] for r in caplog.records if "refused" in r.message]
         assert len(told) == 1
         assert text in told[0]
-    await stranger.close()
+    await outsider.close()
 
 
 async def test_replica_that_is_removed_loses_its_stream(lab: Lab) -> None:

@@ -128,7 +128,7 @@ def test_vote_is_kept_over_a_restart() -> None:
     ask.request_vote.last_log_index = 1000
     ask.request_vote.last_log_term = term
     assert node.host is not None
-    node.host.deliver("stranger@1", [ask])
+    node.host.deliver("outsider@1", [ask])
     cluster.run(0.01)
     assert node.disk.votes[1] == (term, voted_for)
 

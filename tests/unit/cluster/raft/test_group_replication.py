@@ -139,8 +139,8 @@ def test_acknowledgements_of_non_members_are_not_counted() -> None:
     answer.append_reply.success = True
     answer.append_reply.next_index = index + 1
     assert leader.host is not None
-    for stranger in ("n7@1", "n8@1"):
-        leader.host.deliver(stranger, [answer])
+    for outsider in ("n7@1", "n8@1"):
+        leader.host.deliver(outsider, [answer])
     leader.host.step()
     assert leader.group().engine.commit_index < index
 

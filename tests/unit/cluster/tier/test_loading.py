@@ -199,7 +199,7 @@ async def test_a_replacement_during_a_load_leaves_the_old_pack_to_its_readers(re
     assert not (await replica.load("a", digests=[old])).total_bytes
 
 
-async def test_a_load_waits_until_an_eviction_has_made_room(replica):
+async def test_a_load_waits_until_an_eviction_has_made_space(replica):
     cold, idle = await replica.cold("cold"), await replica.stored("idle")
     replica.disk_bytes = FILE_BYTES
     async with replica.evicting():
@@ -207,7 +207,7 @@ async def test_a_load_waits_until_an_eviction_has_made_room(replica):
     assert (replica.has("cold", cold), replica.has("idle", idle)) == (True, False)
 
 
-async def test_a_load_gives_up_if_leases_keep_all_room(replica, monkeypatch):
+async def test_a_load_gives_up_if_leases_keep_all_space(replica, monkeypatch):
     monkeypatch.setattr(loading, "_SPACE_WAIT_S", 0.3)
     _, used = await replica.cold("cold"), await replica.stored("used")
     await replica.load("used")
@@ -265,7 +265,7 @@ async def test_a_peer_with_a_damaged_copy_does_not_hide_the_cause(replica):
         assert (await replica.load("a")).problem.endswith("is not mounted")
 
 
-async def test_the_written_part_of_a_download_takes_its_room_only_once(replica, monkeypatch):
+async def test_the_written_part_of_a_download_takes_its_space_only_once(replica, monkeypatch):
     monkeypatch.setattr(loading, "_SPACE_WAIT_S", 0.3)
     await replica.cold("large")
     await replica.cold("next")
@@ -274,7 +274,7 @@ async def test_the_written_part_of_a_download_takes_its_room_only_once(replica, 
         assert (await replica.load("next")).lease_ms
 
 
-async def test_evictions_make_room_beside_a_download_that_has_not_begun(replica):
+async def test_evictions_make_space_beside_a_download_that_has_not_begun(replica):
     await replica.cold("cold")
     idle = await replica.stored("idle")
     replica.disk_bytes = 2 * FILE_BYTES
@@ -283,7 +283,7 @@ async def test_evictions_make_room_beside_a_download_that_has_not_begun(replica)
     assert not replica.has("idle", idle)
 
 
-async def test_a_write_gets_room_and_does_not_wait_for_an_evictor_that_cannot_help(
+async def test_a_write_gets_space_and_does_not_wait_for_an_evictor_that_cannot_help(
     replica, monkeypatch
 ):
     monkeypatch.setattr(loading, "_WRITE_WAIT_S", 2 * PATIENCE_S)

@@ -90,7 +90,7 @@ def test_stored_graphs_are_used(skewed: StoredRepository, monkeypatch: pytest.Mo
     assert all(graph.get(b"\xff" * 20) is None for graph in commit_graphs(fresh(skewed)))
 
 
-def test_a_damaged_graph_is_made_anew(skewed: StoredRepository) -> None:
+def test_a_damaged_graph_is_made_again(skewed: StoredRepository) -> None:
     expected = [graph.count for graph in commit_graphs(fresh(skewed))]
     path, other = files(skewed)
     intact, foreign = path.read_bytes(), other.read_bytes()
@@ -109,7 +109,7 @@ def test_a_history_of_any_length_is_no_recursion() -> None:
     assert commits[oids[-1]].generation == 49_999
 
 
-def test_without_room_for_it_it_lives_in_memory(skewed: StoredRepository) -> None:
+def test_without_space_for_it_it_lives_in_memory(skewed: StoredRepository) -> None:
     info = skewed.objects().packs[0].path.parent.parent / "info"
     for path in info.glob("*"):
         path.unlink()

@@ -189,7 +189,7 @@ def test_other_capabilities_are_no_reason_to_send_too_much(source: Path, tmp_pat
     assert len(clone(repository, wants=[main], haves=(had,), thin_pack=False)["oids"]) == 3
 
 
-def test_roots_are_kept_and_a_damaged_file_is_made_anew(source: Path, tmp_path: Path) -> None:
+def test_roots_are_kept_and_a_damaged_file_is_made_again(source: Path, tmp_path: Path) -> None:
     git("tag", "-m", "t", "v1", "main", cwd=source)
     git("repack", "-adq", cwd=source)
     repository = StoredRepository(source, tmp_path / "data")

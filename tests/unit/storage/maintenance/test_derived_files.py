@@ -95,7 +95,7 @@ def test_a_merge_of_the_newer_packs_stores_no_graph_of_them(tmp_path):
 
 
 @pytest.mark.parametrize("kept_bytes", [0, 200])
-def test_a_table_that_a_power_cut_damaged_makes_room_for_a_new_one(tmp_path, kept_bytes):
+def test_a_table_that_a_power_cut_damaged_makes_space_for_a_new_one(tmp_path, kept_bytes):
     """The node derives a table only where it finds no file."""
     store, _ = pushed_whole(tmp_path)
     [pack] = store.packs.packs

@@ -305,7 +305,7 @@ def test_warnings_are_kept_for_the_client() -> None:
     assert fsck.warnings == [f"object {OID.hex()}: badFilemode: contains bad file modes"]
 
 
-def test_a_repeated_warning_leaves_room_for_others() -> None:
+def test_a_repeated_warning_leaves_space_for_others() -> None:
     fsck = Fsck(FsckPolicy(), ObjectFormat.SHA1, lambda oid, type_num: None)
     old = tree(*(("100664", b"%02d" % number, OID) for number in range(30)))
     oids = [b"a" * 20, b"b" * 20]

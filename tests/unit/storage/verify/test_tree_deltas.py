@@ -55,7 +55,7 @@ class Checked:
 
 @given(st.lists(entries | st.tuples(st.sampled_from(NAMES), st.sampled_from(OIDS)) | damage))
 @example([(b"Makefile", OIDS[2]), (b"lib", OIDS[0])])  # a refused tree is no checked base
-def test_versions_are_judged_as_if_each_came_whole(versions) -> None:
+def test_versions_are_checked_as_if_each_came_whole(versions) -> None:
     by_delta, whole = Checked(), Checked()
     chosen = {b"Makefile": ("100644", OIDS[0]), b"lib": ("40000", OIDS[1])}
     before = in_order(chosen)
@@ -98,7 +98,7 @@ def test_a_delta_that_moves_something_is_told_apart() -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_large_folders_with_new_and_moved_entries_are_judged_as_if_they_came_whole(seed):
+def test_large_folders_with_new_and_moved_entries_are_checked_as_if_they_came_whole(seed):
     chance = random.Random(seed)
     endings = [b"", b"-x", b".c", b".h", b".o", b".py", b"0"]
     names = [bytes([letter]) + ending for letter in b"abcdefghij" for ending in endings]

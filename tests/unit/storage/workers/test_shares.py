@@ -77,7 +77,7 @@ async def test_who_leaves_gives_up_the_place() -> None:
         assert not is_extra
 
 
-async def test_admitted_work_is_never_refused_and_takes_no_room_from_others() -> None:
+async def test_admitted_work_is_never_refused_and_takes_no_space_from_others() -> None:
     slots = FairSemaphore(1, 2, "jobs wait", extra=0, patience_s=1000)
     with admitted():
         waiting = await _askers(slots, *["busy"] * 10)
@@ -91,7 +91,7 @@ async def test_admitted_work_is_never_refused_and_takes_no_room_from_others() ->
     await asyncio.gather(*(asker.task for asker in waiting))
 
 
-async def test_the_line_has_room_for_others_too() -> None:
+async def test_the_queue_has_capacity_for_others_too() -> None:
     slots = FairSemaphore(1, 4, "jobs wait", extra=0, patience_s=1000)
     waiting = await _askers(slots, "busy", "busy", "busy", "busy")
     with pytest.raises(Unavailable, match="3 jobs wait for the same user"):
@@ -148,7 +148,9 @@ async def test_names_take_turns_within_the_turns_of_their_user() -> None:
     assert "".join(served) == "axbxcxaa"
 
 
-async def test_a_busy_name_leaves_the_extra_place_and_room_in_the_line_to_other_names() -> None:
+async def test_a_busy_name_leaves_the_extra_place_and_capacity_in_the_queue_to_other_names() -> (
+    None
+):
     slots = FairSemaphore(1, 8, "jobs wait", extra=2, patience_s=0)
     busy = await _askers(slots, *[named("platform", "busy")] * 6)
     with pytest.raises(Unavailable, match="5 jobs wait for the same user"):
@@ -161,7 +163,7 @@ async def test_a_busy_name_leaves_the_extra_place_and_room_in_the_line_to_other_
     await asyncio.gather(*(asker.finish() for asker in (*busy, quiet, third, other)))
 
 
-async def test_a_name_without_room_keeps_nobody_from_a_free_slot() -> None:
+async def test_a_name_without_capacity_keeps_nobody_from_a_free_slot() -> None:
     slots, name = Slots(4), named("platform", "busy")
     first, *_ = [slots.ask("other") for _ in range(3)]
     assert slots.ask(name).given.done()

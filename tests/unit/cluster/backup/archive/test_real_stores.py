@@ -117,7 +117,7 @@ def test_a_taken_name_may_be_denied_but_a_reader_is_no_writer(store, archive, mo
 def test_mistakes_are_named_and_are_no_outage(store, backup, tmp_path, monkeypatch, line):
     assert "bucket does not exist" in backup(line, EXIT_FAILED, store.url.replace("//b", "//p"))
     assert "folder does not exist" in backup(line, EXIT_FAILED, str(tmp_path / "mistyped"))
-    for keys in (("stranger",), ("operator", "mistyped")):
+    for keys in (("outsider",), ("operator", "mistyped")):
         use_keys(monkeypatch, *keys)
         assert "credentials are wrong" in backup(line, EXIT_FAILED)
 

@@ -157,7 +157,7 @@ def test_a_moment_before_the_first_base_is_refused(group, root):
         group.rebuilt()
 
 
-def test_a_marked_pack_is_written_anew_in_pieces(group, archive, root, monkeypatch):
+def test_a_marked_pack_is_written_again_in_pieces(group, archive, root, monkeypatch):
     monkeypatch.setattr(blob_copies, "PIECE_BYTES", 4)
     blob = Blob.of_pack(push(group, b"many pieces", inline=False))
     group.write_segment()

@@ -176,7 +176,7 @@ def test_a_damaged_record_does_not_end_the_backup(node, root, log, kind):
         node.push()
 
 
-def test_entries_that_left_the_journal_are_a_gap_until_a_base_has_room(node, monkeypatch):
+def test_entries_that_left_the_journal_are_a_gap_until_a_base_has_space(node, monkeypatch):
     led = back_up(node.lead())
     node.push()
     node.push()
@@ -211,7 +211,7 @@ def test_nothing_is_written_into_another_history(node, root, how):
     assert objects(root) == before
 
 
-@pytest.mark.parametrize(("cause", "former"), [("restore", "own"), ("recover", "stranger")])
+@pytest.mark.parametrize(("cause", "former"), [("restore", "own"), ("recover", "outsider")])
 def test_only_a_recovery_of_the_archives_cluster_claims_the_next_timeline(node, cause, former):
     back_up(node.lead())
     node.machine.apply(log_pb2.BeginTimeline(number=2, cause=cause, former_cluster_id=former))

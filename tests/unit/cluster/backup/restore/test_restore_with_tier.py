@@ -166,7 +166,7 @@ def test_a_moment_before_the_tier_takes_the_tier_too(tier, node):
 
 
 def test_a_wrong_place_or_key_changes_nothing(tier, heir, tmp_path):
-    TierStore.open((tmp_path / "foreign").as_uri(), create=True).claim("stranger")
+    TierStore.open((tmp_path / "foreign").as_uri(), create=True).claim("outsider")
     (key := tmp_path / "key").write_text("ab" * 32)
     key.chmod(0o600)
     TierStore.open((tmp_path / "sealed").as_uri(), key, create=True).claim("tested")
@@ -196,7 +196,7 @@ def test_a_rehearsal_takes_only_a_tier_of_its_own(tier, node, tmp_path, monkeypa
     assert contents(tier.root) == before
 
 
-def test_a_lost_tier_needs_room_for_one_file_only(lost, tier, node, monkeypatch):
+def test_a_lost_tier_needs_space_for_one_file_only(lost, tier, node, monkeypatch):
     for number in range(5):
         lost.storage.upload(id_of("cold"), bytes([number]) * 2**18)
     tier.files = tier.store_all()

@@ -343,7 +343,7 @@ def test_a_superseded_cluster_serves_clones_only_with_a_leader():
     assert assess(status).served.startswith("nothing at n1")
 
 
-def test_nodes_of_the_version_before_are_judged_without_their_condition():
+def test_nodes_of_the_version_before_are_assessed_without_their_condition():
     status = picture()
     for one in status.nodes:
         one.ClearField("condition")

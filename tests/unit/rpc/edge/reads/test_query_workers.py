@@ -13,7 +13,7 @@ def queries(count):
     return query_workers.QueryWorkers(mock.Mock(), count, 64, StorageLimits(), lambda: None)
 
 
-async def test_strangers_get_a_quarter_of_the_workers_and_a_user_gets_the_rest(monkeypatch):
+async def test_outsiders_get_a_quarter_of_the_workers_and_a_user_gets_the_rest(monkeypatch):
     monkeypatch.setattr(query_workers, "_PATIENCE_S", 3600)
     workers, working, end = queries(8), [], asyncio.Event()
 
