@@ -40,17 +40,18 @@ stage() { # NAME COMMAND...: a failure does not stop the run, but fails it at th
     printf '%-12s%s in %d min\n' "$1" "$verdict" $(((SECONDS - began + 59) / 60)) >>"$logs/stages"
 }
 
-sums() { # AWK-EXPRESSION: the seconds by that key, the most first
-    awk "{ key = \$2; $1; sum[key] += \$1 } END { for (key in sum) printf \"%7.1f  %s\\n\", sum[key], key }" build/times.txt |
-        sort -rn
+sums() { # AWK-EXPRESSION: the CPU and wall seconds by that key, the most first
+    awk '{ key = $3; '"$1"'; wall[key] += $1; cpu[key] += $2; if ($2 == "-") unknown[key] = 1 }
+        END { for (key in wall) printf "%7s %7.1f  %s\n", ((key in unknown) ? "-" : sprintf("%.1f", cpu[key])), wall[key], key }
+    ' build/times.txt | sort -k1,1rn -k2,2rn
 }
 at_the_end() {
     local code=$?
     if [ -s build/times.txt ]; then
-        echo "== seconds by folder; several tests run at a time"
+        echo "== CPU and wall seconds by folder; several tests run at a time"
         sums 'sub("/[^/]*$", "", key)'
-        echo "== seconds by file, if at least 5; build/times.txt has each test"
-        sums '' | awk '$1 >= 5'
+        echo "== CPU and wall seconds by file, if at least 5; build/times.txt has each test"
+        sums '' | awk '$1 + 0 >= 5 || $2 >= 5'
     fi
     if [ -s "$logs/stages" ]; then
         echo "== summary of $((SECONDS / 60)) min $((SECONDS % 60)) s"

@@ -1,5 +1,6 @@
 """Options and fixtures of the whole test suite."""
 
+import contextlib
 import functools
 import gc
 import itertools
@@ -11,6 +12,7 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 from support import fronts, node_logs, suites
+from support.cpu_time import start_cpu_clock
 from support.git import WorkTree, ignore_personal_configuration
 from xdist.scheduler import LoadFileScheduling
 
@@ -62,7 +64,7 @@ def pytest_addoption(parser):
     parser.addoption("--suites", type=str.split, help="only these of tests/suites.toml")
     parser.addoption("--after-first", action="store_true", help="omit the tests of `make test`")
     parser.addoption("--fronts", type=int, help="give every node that many front processes")
-    parser.addoption("--times", metavar="FILE", help="append the seconds that tests take")
+    parser.addoption("--times", metavar="FILE", help="append the wall and CPU seconds of tests")
     parser.addoption("--failures", metavar="FILE", help="append the names of the failed tests")
     parser.addoption("--forks", type=int, default=200_000, help="the size of test_many_forks.py")
     parser.addoption("--lfs-mib", type=int, default=5120, help="the size of the largest LFS upload")
@@ -83,6 +85,9 @@ def pytest_configure(config):
         raise pytest.UsageError(str(error)) from error
     if config.option.times and not hasattr(config, "workerinput"):  # a worker reports to its parent
         config.pluginmanager.register(Times(config.option.times))
+    if config.option.times and not config.option.numprocesses:  # this process runs tests
+        with contextlib.suppress(OSError):  # as in Docker; the file then has "-" for CPU times
+            config.pluginmanager.register(CpuTimes(start_cpu_clock()))
 
 
 def pytest_ignore_collect(collection_path, config):
@@ -154,15 +159,35 @@ def pytest_sessionfinish(session, exitstatus):
         session.exitstatus = pytest.ExitCode.OK
 
 
+class CpuTimes:
+    """Adds to each report the CPU seconds since the last one, including all child processes."""
+
+    def __init__(self, clock):
+        self.clock = clock
+        self.last = 0.0
+
+    def pytest_collection_finish(self):
+        self.last = self.clock()
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_makereport(self):
+        report = yield
+        now = self.clock()
+        report.cpu_s = now - self.last
+        self.last = now
+        return report
+
+
 class Times:
-    """Appends the seconds of each phase of each test to a file, for the table of `.ci/run`."""
+    """Appends `WALL CPU FILE TEST` for each phase of each test to a file, for `.ci/run`."""
 
     def __init__(self, file):
         self.file = file
 
     def pytest_runtest_logreport(self, report):
+        cpu = f"{report.cpu_s:.4f}" if hasattr(report, "cpu_s") else "-"
         with open(self.file, "a", encoding="utf-8") as times:
-            print(f"{report.duration:.4f}", *report.nodeid.split("::", 1), file=times)
+            print(f"{report.duration:.4f}", cpu, *report.nodeid.split("::", 1), file=times)
 
 
 def pytest_terminal_summary(terminalreporter, config):

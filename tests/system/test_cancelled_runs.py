@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.cpu_time import start_cpu_clock
 from support.leave_nothing import descendants, keep_orphans
 from support.suites import SUITES
 from support.waiting import eventually
@@ -170,13 +171,39 @@ def test_the_summary_of_an_interrupted_run_says_so(start, tmp_path):
 
 
 def test_ci_ends_with_the_seconds_of_each_folder_and_file(start, tmp_path):
-    lines = "for n in 2 3 9; do echo $$n a/file$$n test; done; echo 30 b/c/file test"
-    rule = f"test:\n\t@({lines}) >> build/times.txt"
+    lines = "2 1 a/short 1 3 a/busy 9 2 a/idle 30 - b/c/unknown"
+    rule = f"test:\n\t@printf '%s %s %s test\\n' {lines} >> build/times.txt"
     run = start(ci_with(tmp_path, rule))
     assert run.process.wait() == 0
     *_, folders, files, _ = (part.splitlines()[1:] for part in run.log.read_text().split("== "))
-    assert [line.split() for line in folders] == [["60.0", "b/c"], ["28.0", "a"]]
-    assert " ".join(files).split() == ["60.0", "b/c/file", "18.0", "a/file9", "6.0", "a/file3"]
+    assert [line.split() for line in folders] == [["12.0", "24.0", "a"], ["-", "60.0", "b/c"]]
+    assert [line.split() for line in files] == [
+        ["6.0", "2.0", "a/busy"],
+        ["4.0", "18.0", "a/idle"],
+        ["-", "60.0", "b/c/unknown"],
+    ]
+
+
+def test_cpu_time_includes_an_orphan_before_and_after_it_is_killed():
+    try:
+        clock = start_cpu_clock()
+    except OSError as error:
+        pytest.xfail(str(error))  # a skip would fail CI, which may run in a container
+    code = (
+        "import os, time\n"
+        "if not os.fork():\n"
+        "    while time.process_time() < 0.5: pass\n"
+        "    print(os.getpid(), flush=True)\n"
+        "    input()\n"
+    )
+    pipe = subprocess.PIPE
+    with subprocess.Popen([sys.executable, "-c", code], stdin=pipe, stdout=pipe) as parent:
+        orphan = int(parent.stdout.readline())
+        parent.wait()
+        running = clock()
+        os.kill(orphan, signal.SIGKILL)
+        assert parent.stdout.read() == b""
+    assert clock() >= running > 0.4
 
 
 def test_ci_runs_its_sample_one_suite_or_everything(start, tmp_path):
