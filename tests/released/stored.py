@@ -9,11 +9,14 @@ from pathlib import Path
 
 import jwt
 import pysequoia
+import pytest
+from support.demo import Demo
 from support.git import WorkTree, refs_of
 from support.issuers import KEYS
 from support.lfs_http import lfs_at
 
 import quorepo
+from quorepo import errors
 from quorepo.types import (
     CommitResult,
     Event,
@@ -25,6 +28,7 @@ from quorepo.types import (
     Webhook,
 )
 from released.mixed import MixedDemo
+from released.program import Release
 
 ADA = Signature("Ada", "ada@example.org")
 LARGE_BYTES = 400_000  # more than travels in a log entry
@@ -166,6 +170,57 @@ class Stored:
         work.commit("with longer ids")
         client.repositories.create(SHA256, object_format="sha256")
         work.git("push", "-q", self._demo.url(self._node(2), SHA256), "main")
+
+
+def stores_of(release: Release, folder: Path) -> list[str]:
+    """The options for a backup and a tier, as far as the release has them."""
+    settings = []
+    for name, level in (("archive", 6), ("tier", 10)):
+        (folder / name).mkdir()
+        if release.level >= level:
+            settings.append(f"{name.replace('archive', 'backup')}.url={(folder / name).as_uri()}")
+    if release.level >= 10:
+        settings += ["callbacks.allow_private=true", "imports.allow_private=true"]
+    return [f"--set={setting}" for setting in settings]
+
+
+def store_all(demo: MixedDemo, release: Release, folder: Path) -> Stored:
+    stored = Stored(demo, folder)
+    if release.level >= 6:
+        stored.add_access()
+    if release.level >= 8:
+        stored.add_lfs()
+    if release.level >= 10:
+        stored.add_tier()
+    if release.level >= 12:
+        stored.add_policies()
+    if release.level >= 13:
+        stored.add_cache_and_erasure()
+    if release.level >= 14:
+        stored.add_sign_on_and_eviction()
+    return stored
+
+
+def check_access(demo: Demo, stored: Stored) -> None:
+    with quorepo.Client(demo.nodes["n1"].grpc, token=stored.user_token) as client:
+        assert client.refs.exists(SMALL, "refs/heads/main")
+        assert not client.repositories.exists(LARGE)
+        with pytest.raises(errors.PermissionDenied, match="rule"):
+            client.operations.delete_branch(SMALL, "b0")
+    if stored.policies:
+        with quorepo.Client(demo.nodes["n1"].grpc, token=demo.token) as client:
+            assert policies_of(client) == stored.policies
+    if stored.id_token:
+        with quorepo.Client(demo.nodes["n1"].grpc, token=stored.id_token) as client:
+            assert client.access.caller().label == "Ada"
+            assert [entry.actor_label for entry in client.refs.log(LABELED)] == ["Ada"]
+
+
+def check_lfs(demo: Demo, stored: Stored) -> None:
+    for name, node in demo.nodes.items():
+        assert tuple(map(lfs_at(demo, name, LFS).download, LFS_FILES)) == LFS_FILES
+        with quorepo.Client(node.grpc, token=demo.token) as client:
+            assert stored.lock in client.lfs.locks(LFS)
 
 
 def write(client: quorepo.Client, path: str, content: str, request_id: str = "") -> CommitResult:

@@ -14,29 +14,25 @@ import asyncssh
 import pytest
 from support.demo import Demo
 from support.git import WorkTree, clone, git, refs_in, refs_of
-from support.lfs_http import lfs_at
 from support.load.pusher import RepeatingPusher
 from support.ssh import make_key, needs_openssh, with_key
 
-import quorepo
-from quorepo import errors
 from quorepo.cluster.state.levels import LEVEL
 from quorepo.types import Event, NodeStatus
 from released.comparison import lost, shape
 from released.mixed import MixedDemo
-from released.program import OURS, RELEASES, ROOT, Program, Release, provide
+from released.program import OURS, ROOT, Program, Release
 from released.stored import (
     ASKED,
     GONE,
-    LABELED,
-    LARGE,
-    LFS,
-    LFS_FILES,
     SMALL,
     Stored,
     asked_again,
+    check_access,
+    check_lfs,
     events_of,
-    policies_of,
+    store_all,
+    stores_of,
 )
 
 pytestmark = pytest.mark.system
@@ -95,35 +91,6 @@ def upgraded(
         )
 
 
-def stores_of(release: Release, folder: Path) -> list[str]:
-    """The options for a backup and a tier, as far as the release has them."""
-    settings = []
-    for name, level in (("archive", 6), ("tier", 10)):
-        (folder / name).mkdir()
-        if release.level >= level:
-            settings.append(f"{name.replace('archive', 'backup')}.url={(folder / name).as_uri()}")
-    if release.level >= 10:
-        settings += ["callbacks.allow_private=true", "imports.allow_private=true"]
-    return [f"--set={setting}" for setting in settings]
-
-
-def store_all(demo: MixedDemo, release: Release, folder: Path) -> Stored:
-    stored = Stored(demo, folder)
-    if release.level >= 6:
-        stored.add_access()
-    if release.level >= 8:
-        stored.add_lfs()
-    if release.level >= 10:
-        stored.add_tier()
-    if release.level >= 12:
-        stored.add_policies()
-    if release.level >= 13:
-        stored.add_cache_and_erasure()
-    if release.level >= 14:
-        stored.add_sign_on_and_eviction()
-    return stored
-
-
 def outputs_of(program: Program, release: Release, demo: MixedDemo, name: str) -> dict[str, Any]:
     """What its commands print, by the command."""
     folder = demo.directory.with_name(name)
@@ -170,28 +137,6 @@ def test_every_ref_and_object_is_there(upgraded: Upgraded, tmp_path: Path) -> No
         assert refs_in(copy).items() <= refs.items()
 
 
-def check_access(demo: Demo, stored: Stored) -> None:
-    with quorepo.Client(demo.nodes["n1"].grpc, token=stored.user_token) as client:
-        assert client.refs.exists(SMALL, "refs/heads/main")
-        assert not client.repositories.exists(LARGE)
-        with pytest.raises(errors.PermissionDenied, match="rule"):
-            client.operations.delete_branch(SMALL, "b0")
-    if stored.policies:
-        with quorepo.Client(demo.nodes["n1"].grpc, token=demo.token) as client:
-            assert policies_of(client) == stored.policies
-    if stored.id_token:
-        with quorepo.Client(demo.nodes["n1"].grpc, token=stored.id_token) as client:
-            assert client.access.caller().label == "Ada"
-            assert [entry.actor_label for entry in client.refs.log(LABELED)] == ["Ada"]
-
-
-def check_lfs(demo: Demo, stored: Stored) -> None:
-    for name, node in demo.nodes.items():
-        assert tuple(map(lfs_at(demo, name, LFS).download, LFS_FILES)) == LFS_FILES
-        with quorepo.Client(node.grpc, token=demo.token) as client:
-            assert stored.lock in client.lfs.locks(LFS)
-
-
 def test_users_lfs_and_the_archive_are_there(upgraded: Upgraded, tmp_path: Path) -> None:
     """The release began the archive, and our nodes continued it."""
     demo = upgraded.demo
@@ -209,28 +154,6 @@ def test_users_lfs_and_the_archive_are_there(upgraded: Upgraded, tmp_path: Path)
             for number, (path, refs) in enumerate(upgraded.stored.refs.items()):
                 assert refs_of(restored.url("n1", path)) == refs
                 clone(restored.url("n1", path), tmp_path / str(number), "--mirror")
-
-
-@pytest.mark.parametrize("between", RELEASES[1:-1], ids=lambda release: release.version)
-def test_one_node_opens_what_each_other_release_stored(between, pytestconfig, tmp_path) -> None:
-    program = provide(between, pytestconfig.cache.mkdir("released"))
-    with MixedDemo(tmp_path / "demo", program, *stores_of(between, tmp_path), nodes=1) as demo:
-        stored = store_all(demo, between, tmp_path)
-        demo.kill("n1")
-        demo.start_node("n1", OURS)
-        demo.wait_ready("n1")
-        for number, (path, refs) in enumerate(stored.refs.items()):
-            assert refs_of(demo.url("n1", path)) == refs
-            clone(demo.url("n1", path), tmp_path / str(number), "--mirror")
-        check_access(demo, stored)
-        if between.level >= 8:
-            check_lfs(demo, stored)
-        with demo.client("n1") as client:
-            assert asked_again(client) == stored.answers
-            assert client.repositories.undelete(stored.gone_id) == GONE
-        assert refs_of(demo.url("n1", GONE)) == stored.gone_refs
-        for command in ("cluster verify", "backup now", "backup verify --all"):
-            demo.cli(*command.split())
 
 
 def test_what_was_acknowledged_before_the_kill_is_there(upgraded: Upgraded, tmp_path: Path) -> None:
