@@ -25,6 +25,8 @@ settings.load_profile("repeated")
 # Without bytecode each of some thousand processes would compile the product anew.
 sys.dont_write_bytecode = False
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+# Otherwise pydantic reads the entry points of all installed packages in each of them.
+os.environ["PYDANTIC_DISABLE_PLUGINS"] = "__all__"
 
 ignore_personal_configuration()
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from support.demo import Demo
-from support.waiting import eventually
+from support.waiting import eventually, listens
 
 import quorepo
 from quorepo import errors
@@ -58,6 +58,8 @@ class MixedDemo(Demo):
             assert self._tree_of(name) == self.programs[name].tree
 
     def _is_ready(self, name: str) -> bool:
+        if not listens(self.nodes[name].grpc):  # much cheaper than a call and its retries
+            return False
         with self.client(name, timeout_s=2) as client:
             try:
                 nodes = client.cluster.status().nodes

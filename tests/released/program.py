@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import dataclasses
 import fcntl
-import os
 import shutil
 import ssl
 import subprocess
@@ -21,6 +20,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 from packaging.version import Version
+from support.peer_certificates import node_environment
 from support.waiting import PATIENCE_S
 
 from quorepo.cluster.state.levels import LEVEL
@@ -75,7 +75,7 @@ class Program:
         """Runs `python ARGUMENTS`, which must succeed."""
         process = subprocess.run(
             [self.python, *arguments],
-            env={**os.environ, "NO_COLOR": "1", **environment, **self.environment},
+            env={**node_environment(), "NO_COLOR": "1", **environment, **self.environment},
             cwd=cwd, capture_output=True, text=True, timeout=PATIENCE_S, check=False,
         )  # fmt: skip
         assert process.returncode == 0, f"{arguments}: {process.stdout}{process.stderr}"

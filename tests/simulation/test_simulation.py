@@ -130,7 +130,7 @@ def _story(seed: int) -> object:
 
 @pytest.mark.parametrize("name", QUICK_MUTATIONS)
 def test_few_schedules_detect_a_removed_safety_rule(name: str) -> None:
-    caught = hunt(name, first=1, seeds=20, processes=PROCESSES)
+    caught = hunt(name, first=1, seeds=20, processes=1)  # a second one would work in vain
     assert caught.violation, caught
 
 

@@ -34,19 +34,12 @@ class Commands:
         """As `subprocess.run`, with nothing on stdin. `environment` adds to that of the test."""
         argv = ["quorepo", *map(str, arguments)]
         environment = {**os.environ, "NO_COLOR": "1", **(environment or {})}
-        if "QUOREPO_FAILPOINTS" in environment:  # an import reads it
-            done = subprocess.run(
-                self._wrapper([sys.executable, "-m", *argv]), env=environment, cwd=cwd,
-                stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=timeout_s,
-                check=False,
-            )  # fmt: skip
-        else:
-            with tempfile.TemporaryDirectory() as folder:
-                code = self._ask([folder, argv, environment, str(Path(cwd).absolute()), timeout_s])
-                stdout, stderr = (Path(folder, name).read_text() for name in _OUTPUTS)
-            if code == -signal.SIGALRM:
-                raise subprocess.TimeoutExpired(argv, timeout_s, stdout, stderr)
-            done = subprocess.CompletedProcess(argv, code, stdout, stderr)
+        with tempfile.TemporaryDirectory() as folder:
+            code = self._ask([folder, argv, environment, str(Path(cwd).absolute()), timeout_s])
+            stdout, stderr = (Path(folder, name).read_text() for name in _OUTPUTS)
+        if code == -signal.SIGALRM:
+            raise subprocess.TimeoutExpired(argv, timeout_s, stdout, stderr)
+        done = subprocess.CompletedProcess(argv, code, stdout, stderr)
         assert not check or done.returncode == 0, f"{argv}: {done.stdout}{done.stderr}"
         return done
 
@@ -89,6 +82,8 @@ def _become_command(folder, argv, environment, cwd, timeout_s):
     sys.argv = argv
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.setitimer(signal.ITIMER_REAL, timeout_s)
+    if "QUOREPO_FAILPOINTS" in environment:  # only the import reads it
+        importlib.reload(importlib.import_module("quorepo.storage.failpoints"))
     known = set(sys.modules)
     try:
         runpy.run_module("quorepo", run_name="__main__")

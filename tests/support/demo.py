@@ -30,7 +30,7 @@ from quorepo.v1 import cluster_pb2
 from support import fronts, node_logs
 from support.commands import run_quorepo
 from support.peer_certificates import node_environment
-from support.waiting import PATIENCE_S, eventually
+from support.waiting import PATIENCE_S, eventually, listens
 
 _PORTS_PER_NODE = 10
 _PORTS_PER_PROCESS = 500
@@ -192,6 +192,11 @@ class Demo:
             log.write_bytes(b"")
         node_logs.read()  # notes that they are empty
 
+    def wait_until_listening(self, name: str) -> None:
+        """Waits for the node's HTTP port, which is much cheaper than polling with git."""
+        address = urlsplit(self.nodes[name].http).netloc
+        eventually(lambda: listens(address), what=f"{name} listens")
+
     def wait_until_serving(self, name: str) -> None:
         """A node's core may vote before its edge listens."""
         self.cli("node", "wait", name, node=name, timeout_s=2 * PATIENCE_S)
@@ -205,6 +210,8 @@ class Demo:
             )  # fmt: skip
 
     def _is_whole(self, ask: str) -> bool:
+        for node in self.nodes.values():  # much cheaper than a status
+            assert listens(node.grpc), f"{node.name} does not listen"
         status = self.status(ask)
         parts = {node["name"]: (node["ready"], node["member"]) for node in status["nodes"]}
         return parts == dict.fromkeys(self.nodes, (True, "voter")) and all(

@@ -99,6 +99,11 @@ CLIENTS = (
 def ten_commits(path: Path) -> WorkTree:
     """With deltas on main, an annotated tag, a second branch."""
     work = WorkTree(path)
+    work.fill(_ten_commits)
+    return work
+
+
+def _ten_commits(work: WorkTree) -> None:
     lines = [f"line {number}\n" for number in range(800)]
     for number in range(10):
         lines[number * 70] = f"changed in {number}\n"
@@ -107,7 +112,6 @@ def ten_commits(path: Path) -> WorkTree:
         )
     work.git("tag", "--annotate", "--message=first", "v1", "HEAD~5")
     work.git("branch", "topic", "HEAD~2")
-    return work
 
 
 class Program:

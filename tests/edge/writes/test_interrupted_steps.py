@@ -167,9 +167,10 @@ class Restricted(Paths):
         return super().staged_import(path)
 
     def assert_hidden(self, folder):
+        home_page = Browser(self.api.under_test.address).get("/").text
         for prefix in folder, ".importing/":
             assert access.listed(self.api, self.barred.token, path_prefix=prefix) == []
-            assert prefix.rstrip("/") not in Browser(self.api.under_test.address).get("/").text
+            assert prefix.rstrip("/") not in home_page
             for one in self.repositories.list(prefix):
                 assert not access.can_fetch(self.api, one.path, "")
 

@@ -3,11 +3,8 @@
 import contextlib
 import hashlib
 import json
-import os
 import signal
 import sqlite3
-import subprocess
-import sys
 
 from click.testing import CliRunner
 
@@ -18,8 +15,10 @@ from quorepo.internal.v1 import access_pb2, log_pb2
 from quorepo.rpc.cli.main import root
 from quorepo.storage.disk.layout import GroupLayout
 from support.backup.archives import ArchivedGroup
+from support.commands import run_quorepo
 from support.repositories import packing
 from support.state.state_log import update
+from support.waiting import PATIENCE_S
 
 
 def id_of(path):
@@ -133,10 +132,11 @@ class NewNode:
 
     def kill_at(self, failpoint, *options):
         """Runs a restore in a new process, which gets SIGKILL at the failpoint."""
-        command = [sys.executable, "-m", "quorepo", "restore", "--from", self._source]
-        command += ["--config", self.config, "--yes", *options]
-        environment = os.environ | self.environment | {"QUOREPO_FAILPOINTS": f"{failpoint}=kill"}
-        done = subprocess.run(command, env=environment, capture_output=True, check=False)
+        # A killed command does not pass its imports on to the next one, but this usage error does.
+        run_quorepo("restore", "--as=nothing", check=False)
+        command = ["restore", "--from", self._source, "--config", self.config, "--yes", *options]
+        environment = self.environment | {"QUOREPO_FAILPOINTS": f"{failpoint}=kill"}
+        done = run_quorepo(*command, environment=environment, check=False, timeout_s=PATIENCE_S)
         assert done.returncode == -signal.SIGKILL, done.stderr
 
     def refusal(self, *options):

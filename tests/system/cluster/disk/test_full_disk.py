@@ -89,8 +89,7 @@ def _check_equal(disks: SmallDisks, path: str, folder: Path) -> None:
     refs = [refs_of(disks.url(name, path)) for name in disks.nodes]
     assert all(other == refs[0] for other in refs)
     for name in disks.nodes:
-        target = clone(disks.url(name, path), folder / f"equal-{name}", "--mirror")
-        git("fsck", "--strict", cwd=target)
+        clone(disks.url(name, path), folder / f"equal-{name}", "--mirror")  # also runs git fsck
 
 
 def test_a_leader_without_space_hands_over_and_pushes_go_on(

@@ -4,7 +4,7 @@ import os
 
 import pytest
 from support.demo import Demo
-from support.git import clone, git
+from support.git import clone
 from support.nodes.small_disks import SmallDisks, can_mount
 from support.waiting import eventually
 
@@ -28,6 +28,8 @@ def test_merged_packs_go_before_a_push_is_refused(tmp_path, work):
     settings = [f"storage.reserve_bytes={RESERVE}", "storage.consolidate=false"]
     settings += [f"backup.url={(tmp_path / 'backup').as_uri()}"]
     options = [f"--set={one}" for one in settings]
+    work.git("config", "core.compression", "0")  # random bytes do not compress, and have no deltas
+    work.git("config", "pack.window", "0")
     with SmallDisks(tmp_path / "demo", *options, size_bytes=80 * MIB) as demo:
         demo.kill("n3")
         demo.leader(1, "n1")
@@ -43,7 +45,7 @@ def test_merged_packs_go_before_a_push_is_refused(tmp_path, work):
 
         demo.restart("n3")
         demo.wait_until_whole()
-        git("fsck", "--strict", cwd=clone(demo.url("n3", "app"), tmp_path / "clone"))
+        clone(demo.url("n3", "app"), tmp_path / "clone")  # also runs git fsck
         demo.cli("backup", "now")
         demo.cli("backup", "verify", "--all")
         assert "gap" not in demo.cli("backup", "status").stdout

@@ -47,6 +47,7 @@ def test_acknowledged_pushes_survive_kill_of_a_node(
     clone(demo.url(survivors[0], path), tmp_path / "clone", "--mirror")
     # The node, started again, catches up by itself and serves.
     demo.restart(killed)
+    demo.wait_until_listening(killed)
     eventually(
         lambda: git("ls-remote", demo.url(killed, path), check=False).returncode == 0,
         what=f"{killed} serves",
@@ -175,6 +176,7 @@ def test_node_with_an_emptied_disk_comes_back(
     demo.kill(killed)
     shutil.rmtree(demo.nodes[killed].data_dir)
     demo.restart(killed)
+    demo.wait_until_listening(killed)
     eventually(
         lambda: git("ls-remote", demo.url(killed, "kept/repo"), check=False).returncode == 0,
         timeout_s=40, what=f"{killed} serves again",
@@ -219,6 +221,7 @@ def test_minority_refuses_and_changes_nothing(reused_cluster: Demo, work: WorkTr
     assert "no leader" in read.stderr
     demo.restart("n2")
     demo.restart("n3")
+    demo.wait_until_listening("n2")
     refs = eventually(
         lambda: _refs_or_nothing(demo.url("n2", "minority/repo")), timeout_s=40, what="n2 serves"
     )
