@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from support.demo import Demo
 from support.git import git, refs_of, use_ref_files
+from support.nodes.shared_clusters import ssh_key
 from support.other_clients import CLIENTS, Client, Program, ten_commits
-from support.ssh import make_key, needs_openssh
+from support.ssh import needs_openssh
+
+pytestmark = pytest.mark.any_cluster
 
 
 class Cluster:
@@ -27,11 +29,8 @@ class Cluster:
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    folder = tmp_path_factory.mktemp("every-client")
-    make_key(folder / "key")
-    with Demo(folder / "demo", "--ssh-key", f"{folder / 'key'}.pub") as demo:
-        yield Cluster(demo, folder / "key")
+def cluster(request, shared_cluster, tmp_path_factory) -> Cluster:
+    return Cluster(shared_cluster.get(request.session.testsfailed), ssh_key(tmp_path_factory))
 
 
 def oid(repository: Path, name: str = "HEAD") -> str:

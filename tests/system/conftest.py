@@ -1,6 +1,4 @@
-"""Clusters of three nodes. A start costs seconds of CPU time, so the tests of a file share one,
-and so do the files with the mark `any_cluster`.
-"""
+"""Clusters of three nodes, and what a test pushes to them."""
 
 from __future__ import annotations
 
@@ -11,61 +9,13 @@ from pathlib import Path
 import pytest
 from support.demo import Demo
 from support.git import WorkTree
+from support.nodes import shared_clusters
+from support.nodes.shared_clusters import SharedCluster
+
+shared_cluster = shared_clusters.shared_cluster
+pytest_runtest_teardown = shared_clusters.stop_if_unused
 
 _numbers = itertools.count()
-
-
-class SharedCluster:
-    """Gives each test a whole cluster: that of the test before, unless that test failed."""
-
-    def __init__(self, folders: pytest.TempPathFactory, settings: tuple[str, ...]) -> None:
-        self._folders, self._settings = folders, settings
-        self._demo: Demo | None = None
-        self._failures = 0
-        self.is_disturbed = False
-
-    def get(self, failures: int) -> Demo:
-        """`failures`: how many tests of this process have failed so far."""
-        if failures > self._failures:
-            self.close()
-        self._failures = failures
-        if self._demo is None:
-            options = (f"--set={setting}" for setting in self._settings)
-            self._demo = Demo(self._folders.mktemp("shared") / "demo", *options)
-            self._demo.start()
-        elif self.is_disturbed:
-            self._demo.make_whole()
-        self.is_disturbed = False
-        return self._demo
-
-    def close(self) -> None:
-        demo, self._demo = self._demo, None
-        if demo is not None:
-            demo.stop()
-
-
-_of_several_files = pytest.StashKey[SharedCluster]()
-
-
-@pytest.fixture(scope="module")
-def shared_cluster(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[SharedCluster]:
-    """A file without the mark may have `CLUSTER_SETTINGS`, a tuple of `section.key=value`."""
-    shared = SharedCluster(tmp_path_factory, getattr(request.module, "CLUSTER_SETTINGS", ()))
-    if request.node.get_closest_marker("any_cluster"):
-        request.config.add_cleanup(shared.close)  # for a run that ends early
-        yield request.config.stash.setdefault(_of_several_files, shared)
-        return
-    yield shared
-    shared.close()
-
-
-def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
-    """An idle cluster takes an eighth of a core, so it ends with the last file that shares it."""
-    is_needed = nextitem is not None and nextitem.get_closest_marker("any_cluster")
-    if not is_needed and (shared := item.config.stash.get(_of_several_files, None)):
-        shared.close()
 
 
 @pytest.fixture

@@ -65,7 +65,7 @@ def test_a_second_node_on_a_data_directory_is_refused_and_the_first_goes_on(
     config = (cluster.directory / "config" / "n1.toml").read_text()
     fresh = iter(range(free_base_port(1), 1 << 16))
     listen = re.sub(
-        r'^(http|grpc|metrics) = "127.0.0.1:\d+"',
+        r'^(http|grpc|metrics|ssh) = "127.0.0.1:\d+"',
         lambda found: f'{found[1]} = "127.0.0.1:{next(fresh)}"', config, flags=re.M,
     )  # fmt: skip
     listen = re.sub(
