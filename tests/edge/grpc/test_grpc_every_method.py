@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
@@ -77,9 +78,15 @@ def sha256(api: Api, tmp_path_factory: pytest.TempPathFactory) -> tuple[str, Wor
     return path, work
 
 
+@pytest.fixture(scope="module")
+def world_at(api: Api) -> Callable[[int], list[Any]]:
+    """Returns `world`, read once for each length of the log."""
+    return functools.cache(lambda _entry_count: world(api))
+
+
 @pytest.fixture(autouse=True)
-def _nothing_is_written(api: Api) -> Iterator[None]:
-    before = world(api)
+def _nothing_is_written(api: Api, world_at: Callable[[int], list[Any]]) -> Iterator[None]:
+    before = world_at(len(api.under_test.core.entries))
     yield
     api.under_test.settle()
     assert world(api) == before
