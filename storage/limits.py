@@ -183,7 +183,7 @@ def exceeded_by_name(name: bytes, limits: StorageLimits, *, is_new: bool) -> Lim
     count only if the name `is_new`, so that an existing deep ref can still be deleted.
 
     For the edge, not for apply, which must decide the same on all nodes. In apply,
-    each level of a created ref costs a check whether the ref above it exists.
+    each level of a created ref costs a lookup of the ref above it.
     """
     if len(name) > limits.ref_name_bytes_max:
         return LimitExceeded(

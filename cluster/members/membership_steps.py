@@ -61,7 +61,7 @@ def expects(configuration: log_pb2.Configuration, node: str) -> bool:
 
     A rejoin removes the old replica, and then adds the new replica. A leader that dies between
     those two steps leaves no other trace of the new replica. If it happened in every group, the
-    node would not be a member.
+    node would look like one that was never a member.
     """
     if any(replica.node == node for replica in configuration.replicas):
         return True

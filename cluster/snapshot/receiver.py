@@ -12,7 +12,7 @@ A group switches in this order, so that no other work interferes:
     apply     pause             the batch in hand ends, what is queued is forgotten
     here      put_into_force    packs, then the next generation of the state
     apply     resume            with the new state
-    engine    finish_install    the log restarts behind the snapshot; the leader is told
+    engine    finish_install    the log restarts after the snapshot; the leader is told
 """
 
 from __future__ import annotations

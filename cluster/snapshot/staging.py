@@ -9,7 +9,7 @@
 Packs are staged in quarantine like any others, and are found there after a restart.
 
 The order of the switch: SWITCH, packs into their repositories, the state file as the next
-generation (generations.py), then the journal restarts behind the snapshot (the engine does),
+generation (generations.py), then the journal restarts after the snapshot (the engine does),
 then the folder is removed. A crash before the new generation is in force leaves the old state and
 the old log; `finish_interrupted` then only forgets that the switch began. A crash after it leaves
 the new state and a log that may not reach it; `finish_interrupted` restarts the log, before the

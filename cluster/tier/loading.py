@@ -171,12 +171,12 @@ class Loader:
         return True
 
     async def await_space(self, size: int) -> None:
-        """Returns when evictions have freed so many bytes. Raises Unavailable."""
+        """Returns once `size` bytes fit, after evictions if needed. Raises Unavailable."""
         async with self._space_for(size):
             return
 
     async def reclaim_space(self, size: int) -> None:
-        """Waits briefly for evictions to free `size` bytes. The caller checks the disk again."""
+        """Waits briefly for evictions until `size` bytes fit. The caller checks the disk again."""
         with contextlib.suppress(Unavailable):
             tier = await self._disk.read(tier_of)
             if tier is not None and not self._evictor.problem:

@@ -189,7 +189,7 @@ class Attempts:
             return self._old_nodes < self._nodes
         if error.metadata.get("load") == "failed":  # another node may have the files
             return self._failed_loads < self._nodes
-        if error.metadata.get("load") == "running":  # a last, short attempt would end uncertain
+        if error.metadata.get("load") == "running":  # a short last attempt would be uncertain
             return self.time_left_s() > _DELAY_S_MAX
         if isinstance(error, Unavailable):
             return "tier" not in error.metadata  # an operator wants the cause now

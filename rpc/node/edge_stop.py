@@ -49,8 +49,8 @@ class EdgeStop:
     async def finish_writes(self, failed: asyncio.Event) -> None:
         """Reports "not ready", hands over leaderships, stops listening and waits for writes.
 
-        These are steps 1 and 2. An edge that has `failed` must not continue, so it skips their
-        rest.
+        These are steps 1 and 2. An edge that has `failed` must not continue, so it skips what
+        remains of them.
         """
         node = self.edge.config.node
         await self.edge.readiness.leave()

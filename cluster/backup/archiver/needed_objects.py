@@ -19,8 +19,7 @@ from quorepo.cluster.backup.archive.faults import ArchiveDamaged
 from quorepo.cluster.backup.archive.vault import MARKS, parallel_map
 
 _SINGLE_LOOKUPS_MAX = 200  # for more names, listings are cheaper
-# The pause after a check of all objects grows with its price. Meanwhile a few objects stand for
-# all.
+# The pause after a check of all objects grows with its cost. Meanwhile only a sample is checked.
 _PAUSE_PER_LISTED_S, _PAUSE_PER_LOOKUP_S = 0.01, 0.5
 _SAMPLE = 16
 

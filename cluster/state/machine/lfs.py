@@ -23,7 +23,7 @@ _ROWS_AT_ONCE = 10_000
 
 
 def add_files(context: Context, command: log_pb2.AddLfsFiles) -> Applied:
-    """Gives files to a repository. A file that the repository has already arrives again."""
+    """Gives files to a repository. A file that it already has gets a new arrival time."""
     connection, repository_id = context.connection, command.repository_id
     repository = repositories.load(connection, repository_id)
     if repository is None:

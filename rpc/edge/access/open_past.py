@@ -42,8 +42,8 @@ def readable_since_ms(directory: Directory, identity: Identity, resource: Resour
     since_ms = (directory.now_ms() // _GRACE_STEP_MS - 1) * _GRACE_STEP_MS
     if not lacks_own_right:
         return since_ms
-    # The grace is for running fetches, and an unauthorized user began none while the repository was
-    # private.
+    # The grace is for running fetches. A reader who relies on public access began none while the
+    # repository was private.
     return max([since_ms, *directory.rows(access.publications, resource.scopes, since_ms)])
 
 

@@ -170,8 +170,8 @@ class Sender:
     def _require_running(self, callback: Callback, kind: str, repository: str) -> None:
         """Raises CallbackStopped if the callback is stopped.
 
-        The error leaves out the reason, which names a user: an unauthorized user's login gets it
-        too.
+        The error leaves out the reason, which names a user, because unauthenticated callers get
+        this error too.
         """
         if why := self._why_stopped(callback, repository):
             path = callback.path(repository)

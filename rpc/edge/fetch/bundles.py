@@ -4,8 +4,8 @@ Owns what is offered, and what is read from disk for it. A URL names one bundle 
 and needs no other credential. Every node accepts it until `limits.bundle_url_s` is over, or until
 the caller that got it may no longer read the repository. Must not know HTTP.
 
-What is signed says what was offered, not what may be seen now: when it is asked for, the same
-query is made again, and a bundle that is not the answer any more is not sent.
+What is signed says what was offered, not what may be seen now: each download works out the offer
+again, and a bundle that would no longer be offered is not sent.
 """
 
 from __future__ import annotations

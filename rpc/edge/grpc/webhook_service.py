@@ -164,7 +164,7 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         """Marks a delivery as skipped. The delivering node notices that within a second."""
         resource = await self._guard.administered(caller(), request.path)
         webhook, _, state = await self._found(resource, request.webhook)
-        # A retry can be failing and finished at once. Then it counts as failing.
+        # A duplicate delivery can be listed as both failing and finished. It counts as failing.
         listed = [state.lost, *(entry.delivery for entry in self._readable(state))]
         found = next((each for each in listed if each.id == request.delivery), None)
         if not request.delivery or found is None:

@@ -299,7 +299,7 @@ class LfsFiles:
 
     def _space_error(self, file: LfsFile) -> StorageFull | None:
         disk = self.disk
-        # With a tier the upload asks for its space, so a mere query evicts nothing.
+        # With a tier the upload asks for its space, so this check evicts nothing.
         may_fit = self.reads.loads.is_on and file.size <= disk.total_bytes() - disk.reserve_bytes
         try:
             disk.check_new(0 if may_fit else file.size)

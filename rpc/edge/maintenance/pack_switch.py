@@ -42,7 +42,7 @@ from quorepo.storage.workers.kept_worker import KeptWorker
 
 log = logging.getLogger(__name__)
 
-_POLL_INTERVAL_S = 2.0  # between two polls of whether checks are worth waiting for
+_POLL_INTERVAL_S = 2.0  # how often to ask whether the replicas' checks are still needed
 
 Progress = Callable[[str], None]
 _T = TypeVar("_T")

@@ -241,8 +241,7 @@ class MirrorRunner:
         return await leads(self.core, GROUP_STORAGE)
 
     async def _sweep(self) -> None:
-        """Removes the mirrors, and so the credentials, of repositories that are permanently
-        gone."""
+        """Removes the mirrors, and so the credentials, of permanently deleted repositories."""
         resting = self._catalog.resting
         if not resting or time.monotonic() < self._swept + _REVIEW_S:
             return

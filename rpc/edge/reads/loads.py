@@ -191,7 +191,7 @@ class Loads:
             task.add_done_callback(lambda ended: self._lfs_readers.pop(ended, None))
 
     async def reclaim_space(self, size_bytes: int) -> None:
-        """Returns when the core has freed that much space, or cannot. Raises Unavailable."""
+        """Returns once that many bytes fit, or the core gives up. Raises Unavailable."""
         await self._core.load(core_pb2.LoadRequest(room_bytes=size_bytes or 1), _SPACE_TIMEOUT_S)
 
     def give_up(self, group: int, repository_id: str) -> None:

@@ -54,7 +54,7 @@ class Incoming:
         self._is_ended = False
         self.received_bytes = 0
         self._bytes_per_s_min = 0
-        self._waited_s = 0.0  # for the client, since its pace was checked last
+        self._waited_s = 0.0  # for the client, since its pace was last checked
         self._checked_bytes = 0  # that had been received then
 
     def expect(self, bytes_per_s_min: int) -> None:

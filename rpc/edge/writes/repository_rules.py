@@ -213,9 +213,8 @@ class RepositoryRules:
         is_fork: bool,
         only: ForkRefs | None = None,
     ) -> int | None:
-        """Checks all refs as if they were pushed, by the rules that are new to them and by
-        callbacks. Returns the revision counter that was checked; None if there is nothing to
-        check."""
+        """Checks all refs as if they were pushed, against the rules that are new to them and with
+        callbacks. Returns the checked revision counter; None if there is nothing to check."""
         ctx, source = _request_context(), Resource(view.path, view.repository_id)
 
         def new_rules() -> list[RefRule]:
