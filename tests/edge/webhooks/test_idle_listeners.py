@@ -206,11 +206,13 @@ def test_idle_watchers_end_with_their_rights(api, client, team, watch, monkeypat
         users[3].token,
     ]
     pass_others(api, calls := [watch(token, repository=path) for token in tokens])
+    directory = api.under_test.edge.directory
+    tomorrow_ms = directory.now_ms() + 86_400_000  # only the minted tokens have expired by then
     ends = [
         lambda: revoke(api, users[0].user, f"{team}/"),
         lambda: revoke_token(api, users[1]),
         lambda: client.users.disable(users[2].user),
-        lambda: monkeypatch.setattr(api.under_test.edge.directory, "now_ms", lambda: 2**42),
+        lambda: monkeypatch.setattr(directory, "now_ms", lambda: tomorrow_ms),
         lambda: rename(api, path, f"not-{path}"),
     ]
     for call, end in zip(calls, ends, strict=True):
