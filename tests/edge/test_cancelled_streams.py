@@ -42,6 +42,13 @@ PUSH = packet(b"%b %b refs/heads/x\0report-status" % (b"0" * 40, b"1" * 40))
 PUSH += b"0000PACK\0\0\0\2\0\0\0\1" + PART
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _skip_older_objects():
+    """Each test collects twice, and scanning what earlier files left would take most of its CPU."""
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture(scope="module")
 def work(tmp_path_factory):
     work = WorkTree(tmp_path_factory.mktemp("cancelled") / "work")
