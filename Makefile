@@ -25,7 +25,8 @@ TOOLS_LOCK := .ci/tools-lock.txt
 .PHONY: dist audit lock docs demo test test-release test-lowest test-newest test-evicting test-fronts clients promtool seaweedfs browser kubernetes guest actionlint check generate clean simulate fuzz coverage
 
 # $(call install,ENVIRONMENT,LOCK,ARGUMENTS OF PIP)
-install = sh deploy/make_venv.sh "$(PYTHON)" $(1) $(2) $(3)
+# Unless the user names a Python, the script chooses one.
+install = sh deploy/make_venv.sh "$(if $(filter-out file,$(origin PYTHON)),$(PYTHON))" $(1) $(2) $(3)
 
 $(VENV)/.runtime: pyproject.toml $(LOCK)
 	$(call install,$(VENV),$(LOCK),--editable .)

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Installs into a virtual environment, for the Makefile: make_venv.sh PYTHON FOLDER LOCK ARGUMENTS-OF-PIP...
-# It can be repeated after any failure or interruption.
+# With an empty PYTHON, it chooses one. It can be repeated after any failure or interruption.
 set -eu
 python=$1 folder=${2:?} lock=$3
 shift 3
@@ -11,18 +11,19 @@ fail() {
 }
 pip() { "$folder/bin/python" -m pip --quiet --disable-pip-version-check "$@"; }
 renders_markdown() { "$folder/bin/python" -c 'import cmarkgfm.cmark' 2>/dev/null; }
+find_python() { sh "$(dirname "$0")/find_python.sh" "$1"; }
 
-"$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' ||
-    fail "quorepo needs Python 3.11 or newer, and '$python' is not that. Name another one: make demo PYTHON=python3.13"
-"$python" -c 'import ensurepip, venv' 2>/dev/null ||
-    fail "'$python' cannot create virtual environments. Install python3-venv (apt install python3-venv), and try again."
-python=$("$python" -c 'import sys; print(sys._base_executable)') # FOLDER may be the active environment
+current=$(find_python "$folder/bin/python" 2>/dev/null) || current=
+python=$(find_python "${python:-$current}")
 
 mkdir -p "$folder"
 exec 9<"$folder"
 flock 9 # `make demo` and `make test` may start together
 if [ -e "$folder/.unfinished" ]; then
     # pip takes a package that it has half written for installed.
+    (cd "$folder" && rm -rf bin lib lib64)
+elif [ -e "$folder/pyvenv.cfg" ] && ! find_python "$folder/bin/python" >/dev/null 2>&1; then
+    echo "$folder has an unsuitable Python, and is made again with $python" >&2
     (cd "$folder" && rm -rf bin lib lib64)
 elif [ ! -e "$folder/pyvenv.cfg" ] && [ -d "$folder/bin" ]; then
     fail "$folder is not a virtual environment"

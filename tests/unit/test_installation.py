@@ -2,16 +2,21 @@
 
 import os
 import runpy
+import shutil
 import subprocess
 import sys
 import zipfile
 import zlib
 
+import pytest
 from support.suites import ROOT
 
+from quorepo.cluster.state.database import SQLITE_VERSION_MIN
 from quorepo.rpc.cli.doctor.library_checks import check_libraries
 from quorepo.storage.markup.cmark_process import unsafe_html
 from quorepo.storage.packs import fast_zlib
+
+OLD_SQLITE = f"sqlite3.sqlite_version_info = (3, {SQLITE_VERSION_MIN[1] - 1}, 9)"
 
 
 def add_wheel(folder, name):
@@ -34,11 +39,66 @@ def install(folder, **variables):
     )  # fmt: skip
 
 
+def add_python(path, patch="pass"):
+    """Writes a Python that runs `patch` before the code of `-c`."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    first = f"import sqlite3, sys; sys._base_executable = '{path}'; {patch}"
+    path.write_text(f'#!/bin/sh\nexec "{sys.executable}" -c "{first}\n$2"\n')
+    path.chmod(0o755)
+
+
+@pytest.fixture
+def like_rhel_9(tmp_path):
+    """Runs a command on a machine with an old Python, and a new one whose SQLite is old."""
+    if os.path.exists("/opt/quorepo-python"):
+        pytest.skip("this machine has a Python that is always found")
+    programs = tmp_path / "my programs"
+    add_python(programs / "python3", "sys.version_info = (3, 9, 18)")
+    add_python(programs / "python3.12", OLD_SQLITE)
+    for name in ("sh", "make", "cat", "dirname", "find", "sort"):
+        (programs / name).symlink_to(shutil.which(name))
+
+    def run(*command):
+        variables = {"PATH": str(programs), "HOME": str(tmp_path)}
+        return subprocess.run(command, env=variables, cwd=ROOT, capture_output=True, text=True)
+
+    return run
+
+
+@pytest.mark.parametrize("target", ["demo", "test"])
+def test_without_a_suitable_python_make_says_so_before_it_installs(like_rhel_9, tmp_path, target):
+    done = like_rhel_9("make", target, f"VENV={tmp_path}/env")
+    assert done.returncode != 0
+    assert "python3 is Python 3.9" in done.stderr
+    assert "python3.12 has SQLite 3.36" in done.stderr
+    assert "micromamba create" in done.stderr
+    assert not (tmp_path / "env").exists()
+
+
+@pytest.mark.parametrize("place", ["my programs/python3.11", ".local/quorepo-python/bin/python3"])
+def test_a_suitable_python_is_found_unless_the_user_names_another(like_rhel_9, tmp_path, place):
+    add_python(tmp_path / place, f"sqlite3.sqlite_version_info = {SQLITE_VERSION_MIN}")
+    assert like_rhel_9("sh", "deploy/find_python.sh").stdout == f"{tmp_path / place}\n"
+
+    done = like_rhel_9("make", "demo", f"VENV={tmp_path}/env", "PYTHON=python3")
+    assert "python3 is Python 3.9" in done.stderr
+
+
+def test_an_environment_with_an_unsuitable_python_is_made_again(tmp_path):
+    for name in ("setuptools", "cffi", "app"):
+        add_wheel(tmp_path, name)
+    add_python(tmp_path / "env/bin/python", OLD_SQLITE)
+    (tmp_path / "env/pyvenv.cfg").touch()
+    done = install(tmp_path)
+    assert done.returncode == 0, done.stderr
+    assert (tmp_path / "env/bin/python").samefile(sys.executable)
+
+
 def test_a_missing_venv_package_is_named(tmp_path):
     (tmp_path / "ensurepip.py").write_text("raise ImportError")
     done = install(tmp_path, PYTHONPATH=str(tmp_path))
     assert done.returncode == 1
-    assert "apt install python3-venv" in done.stderr
+    assert f"apt install python3.{sys.version_info.minor}-venv" in done.stderr
 
 
 def test_a_second_attempt_repairs_what_the_first_left_and_names_what_is_missing(tmp_path):
