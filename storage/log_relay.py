@@ -21,6 +21,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from quorepo.storage.linux_constants import F_SETPIPE_SZ
 from quorepo.storage.logs import stream_id, warning_line
 from quorepo.storage.sampler import FOLDER_VARIABLE
 
@@ -79,7 +80,7 @@ def _enlarge(descriptor: int) -> None:
             with socket.socket(fileno=os.dup(descriptor)) as stream:
                 stream.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 16 * _PIPE_BYTES)
         else:
-            fcntl.fcntl(descriptor, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
+            fcntl.fcntl(descriptor, F_SETPIPE_SZ, _PIPE_BYTES)
 
 
 class _Backlog:

@@ -26,6 +26,7 @@ from quorepo.cluster.peer.certificates import (
 from quorepo.cluster.peer.clients import Keepalive
 from quorepo.cluster.peer.sockets import connect, listening_sockets
 from quorepo.storage.errors import FatalError
+from quorepo.storage.linux_constants import TCP_USER_TIMEOUT
 from quorepo.storage.logs import fields
 from quorepo.storage.tls_errors import IsolatedSocket
 
@@ -192,7 +193,7 @@ class DirectConnections:
                 # Where only this connection's packets are dropped, pings of the stream miss it.
                 # A far peer gets longer for its retransmissions, as for its handshake.
                 silence_ms = self._silence_ms + int(1000 * timeout_s)
-                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, silence_ms)
+                connection.setsockopt(socket.IPPROTO_TCP, TCP_USER_TIMEOUT, silence_ms)
                 await _until_done(connection, connection.do_handshake)
                 await _until_done(connection, lambda: connection.send(token))
             undo.pop_all()

@@ -256,15 +256,8 @@ def sync_latencies_s(folder: Path) -> list[float]:
 
 @contextlib.contextmanager
 def _nameless(folder: Path) -> Iterator[int]:
-    try:
-        descriptor = os.open(folder, os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600)
-    except OSError:  # not every file system can; then a name for a moment
-        descriptor, name = tempfile.mkstemp(prefix=".doctor-", dir=folder)
-        os.unlink(name)
-    try:
-        yield descriptor
-    finally:
-        os.close(descriptor)
+    with tempfile.TemporaryFile(prefix=".doctor-", dir=folder) as file:
+        yield file.fileno()
 
 
 def check_free_space(machine: Machine) -> Iterator[Finding]:

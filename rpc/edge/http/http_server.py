@@ -37,6 +37,7 @@ from quorepo.rpc.edge.request.http_keys import ANSWERED_READ, RECORD
 from quorepo.rpc.edge.request.rights import EVERYTHING
 from quorepo.storage.errors import FatalError, QuorepoError, Unauthenticated
 from quorepo.storage.limits import StorageLimits
+from quorepo.storage.linux_constants import TCP_USER_TIMEOUT
 from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
@@ -193,7 +194,7 @@ def _session_end(
         if not before:
             tcp = request.transport.get_extra_info("socket")
             if tcp.family != socket.AF_UNIX:  # else a front has the client
-                tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, idle_ms)
+                tcp.setsockopt(socket.IPPROTO_TCP, TCP_USER_TIMEOUT, idle_ms)
         if not before and len(commands) % _ENDED_KEPT_MAX == 0:
             for ended in [known for known in commands if known.transport is None]:
                 del commands[ended]

@@ -75,5 +75,5 @@ class NodeCalls(Shares):
 
 @functools.lru_cache(maxsize=4096)
 def _column(caller: str, salt: bytes) -> int:
-    digest = hashlib.blake2s(caller.encode(errors="replace"), key=salt, digest_size=8).digest()
+    digest = hashlib.sha256(salt + caller.encode(errors="replace")).digest()
     return _FIRST_CALLER + int.from_bytes(digest) % (_COLUMNS - _FIRST_CALLER)
