@@ -233,7 +233,9 @@ class Supervisor:
                 log.error("runtime files were deleted; exclude them from cleanups", extra=folder)
                 code = FatalError.EXIT_IO_ERROR
             was_healthy |= listened_s >= self._policy.healthy_after_s
-            failed_starts += not was_healthy and code not in _NO_FAILED_START
+            # A client has asked for an unreadable block. The core must stay up to repair the file.
+            met_bad_block = code == -signal.SIGBUS and listened_s > 0
+            failed_starts += not (was_healthy or met_bad_block or code in _NO_FAILED_START)
             cannot_start = failed_starts >= self._policy.failed_starts_max
             if (code in _NEVER_RESTARTED or cannot_start) and not spec.expendable:
                 log.error("process gave up", extra=fields(child=spec.name, exit_code=code))

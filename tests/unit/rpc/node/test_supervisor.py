@@ -91,6 +91,20 @@ async def test_a_child_that_never_starts_ends_the_node_unless_the_disk_is_full(t
     assert (tmp_path / "starts").stat().st_size == 6 + 5
 
 
+async def test_unreadable_blocks_are_no_failed_starts(tmp_path: Path) -> None:
+    reads_bad_blocks = """
+    import os, resource, signal, sys
+    from quorepo.storage.process import report_listening
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    report_listening()
+    with open(sys.argv[1], "ab", buffering=0) as file:
+        file.write(b"x")
+        signal.raise_signal(signal.SIGBUS) if file.tell() <= 6 else sys.exit(78)
+    """
+    edge = child("edge", reads_bad_blocks, str(tmp_path / "starts"))
+    assert await Supervisor([edge], QUICK).run() == 78
+
+
 async def test_edge_ends_before_core_is_told_to(tmp_path: Path) -> None:
     core, edge = tmp_path / "core", tmp_path / "edge"
     look = f"path.write_text(str(pathlib.Path({str(edge)!r}).exists()))"
