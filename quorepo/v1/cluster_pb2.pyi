@@ -2132,6 +2132,7 @@ class CertificateStatus(_message.Message):
     LIFETIME_S_FIELD_NUMBER: _builtins.int
     UNUSABLE_FIELD_NUMBER: _builtins.int
     RENEWAL_FAILS_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     use: _builtins.str
     """node, CA, http, grpc, metrics, signing (git.signing_key_file), or record (the copy of the CA in
     cluster.kubernetes_record)
@@ -2146,6 +2147,10 @@ class CertificateStatus(_message.Message):
     """the node should sign a new one, and cannot"""
     @_builtins.property
     def expire_time(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """human-readable: why clients may refuse it, or why the node refuses its replacement"""
+
     def __init__(
         self,
         *,
@@ -2155,10 +2160,11 @@ class CertificateStatus(_message.Message):
         lifetime_s: _builtins.float = ...,
         unusable: _builtins.bool = ...,
         renewal_fails: _builtins.bool = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["expire_time", b"expire_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expire_time", b"expire_time", "left_s", b"left_s", "lifetime_s", b"lifetime_s", "renewal_fails", b"renewal_fails", "unusable", b"unusable", "use", b"use"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expire_time", b"expire_time", "left_s", b"left_s", "lifetime_s", b"lifetime_s", "renewal_fails", b"renewal_fails", "unusable", b"unusable", "use", b"use", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

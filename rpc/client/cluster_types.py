@@ -123,6 +123,7 @@ class NodeCondition:
     unstable_peers: tuple[str, ...] = added(())  # members whose links to it keep breaking
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class CertificateStatus:
     """A certificate or key that a node uses, and that expires."""
@@ -133,6 +134,7 @@ class CertificateStatus:
     lifetime_s: float
     unusable: bool
     renewal_fails: bool
+    warnings: tuple[str, ...] = added(())  # why clients may refuse it, or its replacement
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -90,7 +90,8 @@ class ListenerTls(Section):
     ca_file: ReloadedPath | None = Field(
         None,
         description="CA certificates (PEM) with which this node verifies the same listener of "
-        "other nodes; default: the cluster's CA, or the system's when certificate_file is set.",
+        "other nodes; default: the cluster's CA, or the system's when certificate_file is set. "
+        "The node also checks its own chain against them.",
     )
     names: list[str] = Field(
         default_factory=list,

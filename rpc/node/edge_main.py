@@ -71,6 +71,8 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None, 
         tls = listener_certificates(config, edge.metrics)
         edge.node_reports.certificates += [certificate.report for certificate in tls.values()]
         contexts = {name: certificate.ssl_context() for name, certificate in tls.items()}
+        if "http" in tls:
+            edge.fronts.credentials = tls["http"].credentials
         http, ssh = await _listen(stack, edge, contexts, runtime_dir, config_text)
         grpc_tls = tls["grpc"].grpc_credentials if "grpc" in tls else None
         grpc_server = edge.grpc_server(config.listen.grpc, grpc_tls)

@@ -36,7 +36,7 @@ def file_problems(config: NodeConfig) -> list[str]:
 
 
 def file_warnings(config: NodeConfig) -> Iterator[str]:
-    """Yields the problems of the files that a node may need only after its start."""
+    """Yields the problems of the files that do not stop a start."""
     for name in ("imports", "callbacks"):
         try:
             if path := getattr(config, name).ca_file:
@@ -51,6 +51,7 @@ def file_warnings(config: NodeConfig) -> Iterator[str]:
             yield f"grpc.tls.ca_file {str(api.ca_file)!r} holds a damaged certificate"
     with contextlib.suppress(ConfigError, OSError):  # `file_problems` has these
         yield from ignored_users(config.auth.tokens_file)
+    yield from _certificate_warnings(config)
     if lost := lost_mark_warning(config):
         yield lost
     try:
@@ -58,6 +59,17 @@ def file_warnings(config: NodeConfig) -> Iterator[str]:
             load_authority(tls.ca_file, tls.ca_key_file)
     except ConfigError as error:
         yield f"this node cannot renew its certificate: {error}"
+
+
+def _certificate_warnings(config: NodeConfig) -> Iterator[str]:
+    for name in ("http", "grpc", "metrics"):
+        tls = getattr(config, name).tls
+        if tls is None or tls.certificate_file is None:
+            continue
+
+        with contextlib.suppress(ConfigError, OSError):  # `file_problems` has these
+            certificate = listener_certificates(config, EdgeMetrics(), [name])[name]
+            yield from (f"{what}; {fix}" for what, fix in certificate.defects())
 
 
 def _loaders(config: NodeConfig) -> Iterator[Callable[[], object]]:

@@ -7,10 +7,9 @@ nothing, so it needs no cleanup.
 from __future__ import annotations
 
 import argparse
-import asyncio
 import logging
 import os
-import signal
+import ssl
 import sys
 from pathlib import Path
 
@@ -25,15 +24,14 @@ async def _serve(arguments: argparse.Namespace) -> int:
     from quorepo.cluster.state.changes import Changes
     from quorepo.rpc.config.node_config import load_config
     from quorepo.rpc.config.sections import start_logging
-    from quorepo.rpc.edge.access.tls import listener_certificates
+    from quorepo.rpc.edge.access.tls_context import SwitchingContext
     from quorepo.rpc.edge.access.users_file import load_users
     from quorepo.rpc.edge.core_client.client import CoreClient
     from quorepo.rpc.edge.fronts.handover import join_edge
-    from quorepo.rpc.edge.fronts.messages import Stop
+    from quorepo.rpc.edge.fronts.messages import Stop, UseCredentials
     from quorepo.rpc.edge.fronts.servers import FrontServers
     from quorepo.rpc.edge.health.loop_lag import watch_loop_lag
     from quorepo.rpc.edge.http.http_server import start_server
-    from quorepo.rpc.edge.metrics import EdgeMetrics
     from quorepo.rpc.edge.request.failures import exit_at_once
     from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
     from quorepo.rpc.edge.wiring.front import Front
@@ -52,11 +50,8 @@ async def _serve(arguments: argparse.Namespace) -> int:
     front = Front(config, core, users, fail, Changes(arguments.changes_fd))
     front.wire(joined, arguments.fronts)
     jobs, tls, ssh = [*front.vital_jobs(), *front.jobs()], None, None
-    # With metrics of its own, because the edge counts each reload for the node.
-    if certificate := listener_certificates(config, EdgeMetrics(), ["http"]).get("http"):
-        tls = certificate.ssl_context()
-        jobs.append(certificate.job())
-        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, certificate.refresh)
+    if config.http.tls is not None:
+        tls = SwitchingContext(ssl.PROTOCOL_TLS_SERVER)  # the edge sends the credentials
     if config.listen.ssh is not None:
         host_keys, _ = load_ssh_credentials(config)
         ssh = front.ssh_server(front.ssh_routing.serve, config.listen.ssh, host_keys)
@@ -70,7 +65,10 @@ async def _serve(arguments: argparse.Namespace) -> int:
         freeze_imports()
         log.info("front is serving")
         with watch_loop_lag(lambda _lag_s: None):  # it logs; the metric is the edge's
-            await joined.link.serve({**front.handlers, Stop: servers.stop}, front.failures)
+            await joined.link.serve(
+                {**front.handlers, Stop: servers.stop, UseCredentials: servers.use_credentials},
+                front.failures,
+            )
         os._exit(EXIT_OK)
 
 

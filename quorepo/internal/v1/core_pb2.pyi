@@ -1889,12 +1889,15 @@ class CoreCertificate(_message.Message):
     EXPIRES_S_FIELD_NUMBER: _builtins.int
     UNUSABLE_FIELD_NUMBER: _builtins.int
     RENEWAL_FAILS_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     use: _builtins.str
     begins_s: _builtins.int
     """Unix time"""
     expires_s: _builtins.int
     unusable: _builtins.bool
     renewal_fails: _builtins.bool
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
@@ -1903,10 +1906,11 @@ class CoreCertificate(_message.Message):
         expires_s: _builtins.int = ...,
         unusable: _builtins.bool = ...,
         renewal_fails: _builtins.bool = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["begins_s", b"begins_s", "expires_s", b"expires_s", "renewal_fails", b"renewal_fails", "unusable", b"unusable", "use", b"use"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["begins_s", b"begins_s", "expires_s", b"expires_s", "renewal_fails", b"renewal_fails", "unusable", b"unusable", "use", b"use", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

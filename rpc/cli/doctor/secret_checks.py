@@ -118,7 +118,7 @@ def check_peer_certificate(machine: Machine) -> Iterator[Finding]:
 
 
 def check_listener_certificates(machine: Machine) -> Iterator[Finding]:
-    """Checks that the HTTP, gRPC and metrics certificates load, and when they expire."""
+    """Checks that the HTTP, gRPC and metrics certificates load and suit clients, and until when."""
     metrics = EdgeMetrics()
     try:
         certificates = listener_certificates(machine.config, metrics)
@@ -128,7 +128,10 @@ def check_listener_certificates(machine: Machine) -> Iterator[Finding]:
     if not certificates:
         yield Finding(8, "ok", "no TLS for clients: they are served on loopback only")
     now = datetime.datetime.now(datetime.UTC)
-    for name in certificates:
+    for name, certificate in certificates.items():
+        for what, fix in certificate.defects():
+            yield Finding(8, "warning", what, fix)
+
         left = metrics.registry.get_sample_value(
             "quorepo_listener_certificate_expiry_seconds", {"listener": name}
         )

@@ -8,6 +8,7 @@ New connections get a new certificate; open connections keep the old certificate
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import datetime
 import logging
@@ -15,6 +16,7 @@ import os
 import ssl
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import grpc
 from cryptography import x509
@@ -26,7 +28,6 @@ from quorepo.cluster.peer.certificates import (
     certificate_pem,
     check_dates,
     checked_key,
-    load_pair,
     read_certificates,
     strict_pem,
 )
@@ -37,6 +38,9 @@ from quorepo.rpc.config.cluster_config import TlsSection
 from quorepo.rpc.config.config_types import is_wildcard, machine_host, split_address
 from quorepo.rpc.config.listener_config import ListenerTls
 from quorepo.rpc.config.node_config import NodeConfig
+from quorepo.rpc.edge.access.certificate_checks import PARSE_ERRORS, Authorities, Defect
+from quorepo.rpc.edge.access.certificate_choice import Assessment, CertificateChoice
+from quorepo.rpc.edge.access.tls_context import ServerCredentials, SwitchingContext
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.storage.disk.changed_files import CHECK_INTERVAL_S, file_stamps
@@ -53,18 +57,43 @@ def _now() -> datetime.datetime:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class _Shown:
-    """The certificate, key and client CAs that a listener currently uses, as PEM."""
+class _Pair:
+    """A certificate with its chain, and its key."""
 
-    certificate_pem: bytes
-    client_ca_pem: bytes | None
-    leaf: x509.Certificate
+    chain: Sequence[x509.Certificate]
     key_pem: bytes = dataclasses.field(repr=False)
-    files: tuple[object, ...] = ()  # what the files looked like
 
-    @property
-    def expires_at(self) -> datetime.datetime:
-        return self.leaf.not_valid_after_utc
+    def credentials(self, client_ca_pem: bytes | None = None) -> ServerCredentials:
+        chain_pem = b"".join(map(certificate_pem, self.chain))
+        return ServerCredentials(chain_pem, self.key_pem, client_ca_pem)
+
+
+class _WatchedFiles:
+    """Files that are loaded together, and independently of a listener's other files."""
+
+    def __init__(self, paths: Sequence[Path | None], load: Callable[[], None]) -> None:
+        """Calls `load` for the first time. Raises ConfigError."""
+        self._paths = [path for path in paths if path is not None]
+        self._load = load
+        self._stamps = file_stamps(self._paths)  # first: a change during the read is read again
+        self.error = ""
+        load()
+
+    def reload(self, *, is_due: bool = False) -> bool:
+        """Loads the files if they have changed or were unusable. Returns whether it has."""
+        stamps = file_stamps(self._paths)
+        if stamps == self._stamps and not self.error and not is_due:
+            return False
+
+        try:
+            self._load()
+        except ConfigError as error:
+            self.error = str(error)
+            return False
+
+        self._stamps = stamps
+        self.error = ""
+        return True
 
 
 class ListenerCertificate:
@@ -81,9 +110,11 @@ class ListenerCertificate:
         hosts: Sequence[str],
         metrics: EdgeMetrics,
         now: Callable[[], datetime.datetime] = _now,
+        *,
+        public_host: str = "",
     ) -> None:
         """Loads the certificate. `name` is http, grpc or metrics; `hosts` go into a certificate
-        that the CA signs.
+        that the CA signs. A certificate from a file should cover `public_host`.
 
         Raises:
             ConfigError: a file is missing or wrong, or there is no CA key to sign with.
@@ -95,36 +126,72 @@ class ListenerCertificate:
         self._now = now
         self._reloads = metrics.certificate_reloads
         self._warned_at = datetime.datetime.min.replace(tzinfo=datetime.UTC)
-        self._problem = ""
-        self._shown = self._load()
-        self._context = self._new_context(self._shown)
+        self._section = f"{name}.tls"
+        self._logged: set[str] = set()
+        self._choice = CertificateChoice(public_host, name == "grpc", tls.ca_file is not None)
+
+        paths = [tls.certificate_file, tls.key_file]
+        if tls.certificate_file is None:
+            paths = [cluster.ca_file, cluster.ca_key_file]
+        self._pair_files = _WatchedFiles(paths, self._load_pair)
+        self._ca_files = [
+            _WatchedFiles([tls.ca_file, cluster.ca_file], self._load_known_cas),
+            _WatchedFiles([tls.client_ca_file], self._load_client_cas),
+        ]
+
+        self._context = SwitchingContext(ssl.PROTOCOL_TLS_SERVER)
+        self._choose()
+        self._serve(self._served.credentials(self._client_ca_pem))
         expiry = metrics.listener_certificate_expiry.labels(name)
-        expiry.set_function(lambda: (self._shown.expires_at - now()).total_seconds())
+        expiry.set_function(lambda: (self._assessment.expires_at - now()).total_seconds())
 
     # ---- what servers take
 
     def ssl_context(self) -> ssl.SSLContext:
-        """Returns the context for an HTTP server; connections get the newest files."""
-        context = self._new_context(self._shown)
+        """Returns the context for an HTTP server; connections get the current credentials."""
+        return self._context
 
-        def choose(connection: ssl.SSLObject, _name: str | None, _context: ssl.SSLContext) -> None:
-            connection.context = self._context
-
-        context.sni_callback = choose
-        return context
+    def credentials(self) -> ServerCredentials:
+        """Returns what the listener currently serves with."""
+        return self._credentials
 
     def grpc_credentials(self) -> grpc.ServerCredentials:
-        """Returns gRPC server credentials that use the newest certificate and client CAs."""
+        """Returns gRPC server credentials that use the current certificate and client CAs."""
 
         def current() -> tuple[bytes | None, bytes, bytes]:
-            shown = self._shown
-            return shown.client_ca_pem, shown.key_pem, shown.certificate_pem
+            served = self._credentials
+            return served.client_ca_pem, served.key_pem, served.chain_pem
 
         return reloading_server_credentials(current)
 
+    # ---- reports
+
     def report(self) -> core_pb2.CoreCertificate:
         """Describes the certificate in use for the cluster's status."""
-        return certificate_report(self.name, self._shown.leaf, unusable=bool(self._problem))
+        report = certificate_report(self.name, self._served.chain[0], unusable=bool(self._errors()))
+        report.expires_s = int(self._assessment.expires_at.timestamp())
+
+        for one in self._objections:
+            report.warnings.append(
+                f"the new {self.name} certificate {one.what}; "
+                "the previous one stays in use until it expires or the node restarts"
+            )
+        if self._now() < self._assessment.expires_at:  # else health reports the expiry
+            report.warnings.extend(map(self._describe, self._assessment.evident))
+        for one in self._assessment.changes:
+            report.warnings.append(f"{self._describe(one)}; {one.next_step}")
+        return report
+
+    def defects(self) -> list[tuple[str, str]]:
+        """Returns each reason why clients may refuse the certificate in use, with its fix."""
+        what = f"{self._section}.certificate_file {str(self._tls.certificate_file)!r}"
+        return [(f"{what} {one.what}", one.next_step) for one in self._assessment.defects]
+
+    def _describe(self, defect: Defect) -> str:
+        return f"the {self.name} certificate {defect.what}"
+
+    def _errors(self) -> list[str]:
+        return [files.error for files in (self._pair_files, *self._ca_files) if files.error]
 
     # ---- changes
 
@@ -140,44 +207,87 @@ class ListenerCertificate:
 
     def refresh(self) -> None:
         """Checks the files and the clock once."""
-        if self._problem or self._is_due():
-            self._reload()
+        reloaded = [self._pair_files.reload(is_due=self._is_renewal_due())]
+        reloaded += [files.reload() for files in self._ca_files]
+
+        # Time alone can end a warning, or the validity of a certificate that was kept.
+        found = self._assessment
+        if any(reloaded) or self._objections or found.evident or found.changes:
+            self._choose()
+        self._switch()
+
+        self._log_problems()
         if self._tls.certificate_file is not None:  # else the core warns of the CA's expiry
             self._warn_of_expiry()
 
-    def _reload(self) -> None:
-        try:
-            shown = self._load()
-            context = self._new_context(shown)
-        except ConfigError as error:
-            if str(error) != self._problem:  # once per mistake, not every few seconds
-                self._problem = str(error)
-                self._reloads.labels(self.name, "failed").inc()
-                log.error(
-                    "the new certificate is not usable; keeping the previous one",
-                    extra=fields(listener=self.name, error=str(error)),
-                )
-            return
-        self._shown, self._context, self._problem = shown, context, ""
-        self._reloads.labels(self.name, "ok").inc()
-        log.info(
-            "certificate changed",
-            extra=fields(listener=self.name, expires_at=f"{shown.expires_at:%Y-%m-%dT%H:%M:%SZ}"),
-        )
-
-    def _is_due(self) -> bool:
+    def _choose(self) -> None:
+        """Takes the newest certificate, unless the one in use is evidently better."""
         now = self._now()
-        ends = self._shown.expires_at - now < EXPIRY_WARNING
-        is_early = now < self._shown.leaf.not_valid_before_utc  # signed while the clock was ahead
-        if self._tls.certificate_file is None and (
-            is_early or (ends and now - self._loaded > _DAY)
-        ):
-            return True
-        return file_stamps(self._paths()) != self._shown.files
+        self._objections = self._choice.objections(self._newest.chain, now)
+        if not self._objections:
+            self._served = self._newest
+
+        if self._tls.certificate_file is None:
+            self._assessment = Assessment(self._served.chain[0].not_valid_after_utc)
+        else:
+            self._assessment = self._choice.note_served(self._served.chain, now)
+
+    def _serve(self, credentials: ServerCredentials) -> None:
+        self._context.current = credentials.context(self._section)
+        self._credentials = credentials
+
+    def _switch(self) -> None:
+        credentials = self._served.credentials(self._client_ca_pem)
+        if credentials == self._credentials:
+            return
+
+        is_new = credentials.chain_pem != self._credentials.chain_pem
+        self._serve(credentials)
+        self._reloads.labels(self.name, "ok").inc()
+
+        expires_at = f"{self._assessment.expires_at:%Y-%m-%dT%H:%M:%SZ}"
+        log.info(
+            "certificate changed" if is_new else "client CAs changed",
+            extra=fields(listener=self.name, expires_at=expires_at),
+        )
+        if is_new and self._assessment.new_ca:
+            log.warning(
+                "the new certificate is from another CA, which clients must trust",
+                extra=fields(listener=self.name, ca=self._assessment.new_ca),
+            )
+
+    def _log_problems(self) -> None:
+        """Logs each problem when it appears, and not at every check."""
+        errors = {*self._errors(), *map(self._describe, self._objections)}
+        for error in sorted(errors - self._logged):
+            self._reloads.labels(self.name, "failed").inc()
+            log.error(
+                "the new certificate is not usable; keeping the previous one",
+                extra=fields(listener=self.name, error=error),
+            )
+
+        defects = [*self._assessment.defects, *self._assessment.changes]
+        warnings = {f"{self._describe(one)}; {one.next_step}" for one in defects}
+        for warning in sorted(warnings - self._logged):
+            log.warning(
+                "clients may refuse the certificate",
+                extra=fields(listener=self.name, cause=warning),
+            )
+        self._logged = errors | warnings
+
+    def _is_renewal_due(self) -> bool:
+        if self._tls.certificate_file is not None:
+            return False
+
+        now = self._now()
+        leaf = self._served.chain[0]
+        ends = leaf.not_valid_after_utc - now < EXPIRY_WARNING
+        is_early = now < leaf.not_valid_before_utc  # signed while the clock was ahead
+        return is_early or (ends and now - self._loaded > _DAY)
 
     def _warn_of_expiry(self) -> None:
         now = self._now()
-        left = self._shown.expires_at - now
+        left = self._assessment.expires_at - now
         if left < EXPIRY_WARNING and abs(now - self._warned_at) > _DAY:
             self._warned_at = now
             log.log(
@@ -186,36 +296,36 @@ class ListenerCertificate:
                 "its certificate_file, which is reloaded without a restart",
                 extra=fields(
                     listener=self.name,
-                    expires_at=f"{self._shown.expires_at:%Y-%m-%dT%H:%M:%SZ}",
+                    expires_at=f"{self._assessment.expires_at:%Y-%m-%dT%H:%M:%SZ}",
                     days_left=left.days,
                 ),
             )
 
-    def _paths(self) -> list[Path]:
+    # ---- loading
+
+    def _load_pair(self) -> None:
+        self._loaded = self._now()
         tls = self._tls
         if tls.certificate_file is not None and tls.key_file is not None:
-            paths = [tls.certificate_file, tls.key_file]
+            pair = _read_pair(tls.certificate_file, tls.key_file, self._section, self._now())
         else:
-            paths = [self._cluster.ca_file]
-            if self._cluster.ca_key_file is not None:
-                paths.append(self._cluster.ca_key_file)
-        return [*paths, *filter(None, [tls.client_ca_file, tls.ca_file])]
+            issued_pem, key_pem = self._issue(self._section)
+            pair = _Pair(x509.load_pem_x509_certificates(issued_pem), key_pem)
 
-    def _load(self) -> _Shown:
-        self._loaded = self._now()
-        section = f"{self.name}.tls"
-        files = file_stamps(self._paths())  # first: a change during the read is read again
-        if self._tls.certificate_file is not None and self._tls.key_file is not None:
-            path = self._tls.certificate_file
-            chain = read_certificates(path, "certificate_file", section)
-            what = f"{section}.certificate_file {str(path)!r}"
-            check_dates(chain[0], what, self._now())
-            key_pem = checked_key(chain[0], self._tls.key_file, what, section)
-        else:
-            issued_pem, key_pem = self._issue(section)
-            chain = x509.load_pem_x509_certificates(issued_pem)
-        chain_pem = b"".join(map(certificate_pem, chain))  # the file may have changed since
-        return _Shown(chain_pem, load_listener_cas(self.name, self._tls), chain[0], key_pem, files)
+        pair.credentials().context(self._section)  # OpenSSL has its own demands, such as key sizes
+        self._newest = pair
+
+    def _load_client_cas(self) -> None:
+        pem = _read_client_cas(self.name, self._tls)
+        if pem is not None:
+            self._newest.credentials(pem).context(self._section)
+        self._client_ca_pem = pem
+
+    def _load_known_cas(self) -> None:
+        _check_ca_file(self.name, self._tls)
+        if self._tls.certificate_file is not None:
+            others = _optional_cas(self._tls.ca_file) + system_cas()
+            self._choice.known = Authorities(others, _optional_cas(self._cluster.ca_file))
 
     def _issue(self, section: str) -> tuple[bytes, bytes]:
         if self._cluster.ca_key_file is None:
@@ -232,21 +342,49 @@ class ListenerCertificate:
             raise ConfigError(f"cannot sign a certificate for [{section}]: {error}") from error
         return issued.certificate_pem, issued.key_pem
 
-    def _new_context(self, shown: _Shown) -> ssl.SSLContext:
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.minimum_version = ssl.TLSVersion.TLSv1_2
-        context.set_alpn_protocols(["http/1.1"])
-        load_pair(context, shown.certificate_pem, shown.key_pem, f"{self.name}.tls")
-        if shown.client_ca_pem is not None:
-            context.verify_mode = ssl.CERT_REQUIRED
-            context.load_verify_locations(cadata=shown.client_ca_pem.decode("ascii", "replace"))
-        return context
+
+def _read_pair(path: Path, key_file: Path, section: str, now: datetime.datetime) -> _Pair:
+    chain = read_certificates(path, "certificate_file", section)
+    what = f"{section}.certificate_file {str(path)!r}"
+    try:
+        key_pem = checked_key(chain[0], key_file, what, section)
+    except ConfigError:
+        if not any(_is_key_of(one, key_file) for one in chain[1:]):
+            raise
+        raise ConfigError(
+            f"{what} is reversed or in the wrong order: the key's certificate is not the first",
+            next_step="begin with the server's certificate, and follow each one with its issuer",
+        ) from None
+
+    check_dates(chain[0], what, now)
+    return _Pair(chain, key_pem)
+
+
+def _is_key_of(certificate: x509.Certificate, key_file: Path) -> bool:
+    with contextlib.suppress(ConfigError, *PARSE_ERRORS):
+        return bool(checked_key(certificate, key_file, "", ""))
+    return False
+
+
+def _optional_cas(path: Path | None) -> bytes:
+    """Reads CAs that only help to check a chain, so a listener must start without them."""
+    with contextlib.suppress(ConfigError):
+        return b"" if path is None else _read_cas(path)
+    return b""
 
 
 def load_listener_cas(name: str, tls: ListenerTls) -> bytes | None:
     """Checks a listener's CA files, and returns those of its clients as PEM. Raises ConfigError."""
-    if name == "grpc" and tls.ca_file is not None:  # only `doctor` reads the other listeners'
+    _check_ca_file(name, tls)
+    return _read_client_cas(name, tls)
+
+
+def _check_ca_file(name: str, tls: ListenerTls) -> None:
+    if name == "grpc" and tls.ca_file is not None:  # the other listeners work without theirs
         _read_cas(tls.ca_file)
+
+
+def _read_client_cas(name: str, tls: ListenerTls) -> bytes | None:
     if tls.client_ca_file is None:
         return None
     authorities = read_certificates(tls.client_ca_file, "client_ca_file", f"{name}.tls")
@@ -272,7 +410,13 @@ def listener_certificates(
         listened, _port = split_address(getattr(config.listen, name))
         # Local clients reach the listener by its listening address.
         hosts += ["localhost", "127.0.0.1", "::1"] if is_wildcard(listened) else [listened]
-        certificates[name] = ListenerCertificate(name, tls, config.cluster.tls, hosts, metrics)
+
+        # A public CA does not sign the nodes' internal names, and git needs only the public one.
+        public = urlsplit(advertise.public_url).hostname if name == "http" else None
+        public = public or _host(advertised[name])
+        certificates[name] = ListenerCertificate(
+            name, tls, config.cluster.tls, hosts, metrics, public_host=public
+        )
     return certificates
 
 

@@ -7,6 +7,7 @@ from typing import Any, Literal
 
 from msgspec import Struct
 
+from quorepo.rpc.edge.access.tls_context import ServerCredentials
 from quorepo.rpc.edge.audit.audit_entries import Entry
 from quorepo.rpc.edge.fetch.builds import PackSource
 from quorepo.rpc.edge.fetch.fetch_cache import CachedPack
@@ -176,6 +177,12 @@ class ReleasePacks(Message[bool]):
 
     group: int
     repository_id: str
+
+
+class UseCredentials(Message[None]):
+    """Sets a front's credentials for HTTPS. The files may hold some that the edge has refused."""
+
+    credentials: ServerCredentials
 
 
 class Stop(Message[None]):

@@ -20,6 +20,7 @@ from typing import Any, TypeVar
 from quorepo.cluster.peer.sockets import listening_sockets
 from quorepo.internal.v1.core_pb2 import PackReaders
 from quorepo.rpc.config.config_types import split_address
+from quorepo.rpc.edge.access.tls_context import ServerCredentials
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.fronts import messages
 from quorepo.rpc.edge.fronts.handover import FRONTS_SOCKET, SSH, Endpoint, Handover, greet_front
@@ -62,6 +63,7 @@ class JoinedFront:
     calls: int = 0  # of gRPC, whose answers the edge waits for
     missed_reports: int = 0
     is_probed: bool = True
+    credentials: ServerCredentials | None = None  # those that it has confirmed
     readers: bytes = b""  # without a report, no pack may be freed
     figures: list[Figure] = dataclasses.field(default_factory=list)
 
@@ -105,6 +107,7 @@ class Fronts:
 
     def __post_init__(self) -> None:
         self.counts = NodeCounts()
+        self.credentials: Callable[[], ServerCredentials | None] = lambda: None  # for HTTPS
         self._free_rows: asyncio.Queue[int] = asyncio.Queue()
         if self.count:
             self._table = shared_file("counts")
@@ -283,6 +286,10 @@ class Fronts:
     async def _probe(self, front: JoinedFront) -> None:
         front.is_probed = True
         with contextlib.suppress(LinkClosed):
+            if (credentials := self.credentials()) and credentials != front.credentials:
+                await front.link.call(messages.UseCredentials(credentials))
+                front.credentials = credentials
+
             await front.link.call(self._report())
             front.is_up, front.is_probed, front.missed_reports = True, False, 0
         if len(self._up()) >= self.count:

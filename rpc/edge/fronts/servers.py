@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import socket
-import ssl
 from typing import TYPE_CHECKING
 
 from aiohttp import web
 
+from quorepo.rpc.edge.access.tls_context import SwitchingContext
 from quorepo.rpc.edge.fronts import messages
 from quorepo.rpc.edge.fronts.handover import HTTP, SSH, Endpoint, Handover
 from quorepo.rpc.edge.fronts.link import Call
@@ -29,7 +29,7 @@ class FrontServers:
 
     handover: Handover
     http: web.AppRunner
-    tls: ssl.SSLContext | None
+    tls: SwitchingContext | None
     ssh: SshServer | None
     stopping: asyncio.Event
     tasks: Tasks
@@ -44,6 +44,11 @@ class FrontServers:
             self._endpoints[SSH], self.ssh.on_login_end = Endpoint(self.ssh.protocol), self._publish
             self.ssh.checks_limit = False
         asyncio.get_running_loop().add_reader(self.handover.channel.fileno(), self._take)
+
+    async def use_credentials(self, asked: messages.UseCredentials, _call: Call) -> None:
+        """Serves new HTTPS connections with the edge's certificate and client CAs."""
+        assert self.tls is not None
+        self.tls.current = asked.credentials.context("http.tls")
 
     async def stop(self, asked: messages.Stop, _call: Call) -> None:
         """Takes a step of the edge's shutdown (rpc/node/edge_stop.py)."""

@@ -62,6 +62,12 @@ def _of_certificates(certificates: Sequence[cluster_pb2.CertificateStatus]) -> I
             what = f"the automatic renewal of {subject} fails"
             step = 'search the log for "certificate not renewed"; the node keeps retrying'
             yield Problem("certificate_unusable", "info", what, step)
+        for warning in one.warnings:
+            step = (
+                f"check {one.use}.tls.certificate_file, which needs the full chain, with quorepo "
+                "config validate --files on that node. A corrected file is loaded within seconds"
+            )
+            yield Problem("certificate_unusable", "warning", warning, step)
         is_authority = one.use in _AUTHORITIES
         # A certificate cannot outlast its CA, so then only the CA's extension helps.
         if (severity := _severity(one)) and (is_authority or one.expire_time != authority_end):

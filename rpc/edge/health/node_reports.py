@@ -191,6 +191,7 @@ def _certificate_status(report: core_pb2.CoreCertificate) -> cluster_pb2.Certifi
         lifetime_s=report.expires_s - report.begins_s,
         unusable=report.unusable,
         renewal_fails=report.renewal_fails,
+        warnings=report.warnings,
     )
 
 

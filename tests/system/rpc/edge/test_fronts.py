@@ -26,6 +26,7 @@ from support import fronts
 from support.api.api_methods import REVISIONS, good, reads, variants
 from support.api.repository_calls import PAGES
 from support.callbacks import NO, SECRET, YES, serving_hook
+from support.certificate_chains import Certificate, install, listener_variables
 from support.demo import Demo, standing_still
 from support.git import WorkTree, git, refs_of
 from support.issuers import KEYS, pem
@@ -836,6 +837,35 @@ def test_every_front_reloads_its_certificate_and_demands_the_clients(node, tmp_p
     renew()
     node.demo.process_of("n1").send_signal(signal.SIGHUP)
     eventually(lambda: all(map(page, node.at_each_front().values())))
+
+
+def test_git_survives_a_renewal_without_its_chain_even_at_new_fronts(node, tmp_path):
+    def is_reported():
+        with quorepo.Client(node.demo.nodes["n2"].grpc, token=node.demo.token) as other:
+            status = other.cluster.status()
+        return any(one.warnings for each in status.nodes for one in each.certificates)
+
+    root = Certificate("root")
+    mid = Certificate("mid", root)
+    (ca_file := tmp_path / "root.pem").write_bytes(root.pem)
+    install(tmp_path, server := mid.server(), mid)
+    node.restart(**listener_variables(tmp_path, "http"))
+
+    install(tmp_path, server)
+    node.demo.process_of("n1").send_signal(signal.SIGHUP)
+    eventually(is_reported)
+    assert "incomplete chain" in node.demo.cli("cluster", "health", check=False).stdout
+
+    killed = set(node.pids())
+    for pid in killed:
+        os.kill(pid, signal.SIGKILL)
+    eventually(lambda: len(set(node.pids()) - killed) == 2)
+    node.wait_for_fronts()
+    url = node.demo.url("n1", "large").replace("http://", "https://")
+    git("ls-remote", "--exit-code", url, environment={"GIT_SSL_CAINFO": str(ca_file)})
+
+    install(tmp_path, mid.server(), mid)
+    eventually(lambda: not is_reported())
 
 
 @pytest.mark.skipif(not can_mount(), reason="no mount namespaces here (unshare --mount)")

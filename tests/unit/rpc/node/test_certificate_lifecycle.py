@@ -9,8 +9,10 @@ import types
 import grpc
 import pytest
 from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
 from grpc_health.v1 import health, health_pb2_grpc
 from prometheus_client import Gauge
+from support.certificate_chains import Certificate, install, listener_variables, pem_of
 from support.peer_certificates import authority, credentials_of, now
 from support.peer_nodes import Lab, connect, wait_until
 
@@ -24,6 +26,7 @@ from quorepo.cluster.peer.certificates import (
     sign_certificate,
 )
 from quorepo.internal.v1 import core_pb2
+from quorepo.rpc.cli.doctor.secret_checks import check_listener_certificates
 from quorepo.rpc.common.client_tls import system_cas
 from quorepo.rpc.config.node_config import load_config, load_peer_credentials
 from quorepo.rpc.edge.access.users_file import UsersFile, load_users
@@ -235,10 +238,7 @@ def listener_files(folder, name):
     issued = issue_listener_certificate(authority("company"), ["127.0.0.1"], now())
     write_durably(folder / "web.pem", issued.certificate_pem)
     write_durably(folder / "web.key", issued.key_pem)
-    return issued, {
-        f"QUOREPO_{name.upper()}__TLS__CERTIFICATE_FILE": str(folder / "web.pem"),
-        f"QUOREPO_{name.upper()}__TLS__KEY_FILE": str(folder / "web.key"),
-    }
+    return issued, listener_variables(folder, name)
 
 
 @pytest.mark.parametrize(
@@ -253,6 +253,51 @@ def test_validate_loads_the_files_of_listeners_and_writes_none(node, tmp_path, n
     result = node.command("config validate --files", **environment)
     assert (result.exit_code, str(wrong) in result.stdout) == (6, True)
     assert not node.files.ca.exists()
+
+
+ROOT = Certificate("root")
+MID = Certificate("mid", ROOT)
+EXPIRED = Certificate("expired", ROOT, days=(-9, -1))
+
+
+@pytest.mark.parametrize(
+    ("name", "chain", "words"),
+    [
+        ("http", [MID.server()], "incomplete chain"),
+        ("http", [MID.server(), ROOT, MID], "wrong order"),
+        ("metrics", [EXPIRED.server(), EXPIRED], "which expired on"),
+        ("metrics", [MID.server("wiki.example.com"), MID], "not for the advertised name"),
+        ("grpc", [MID.server(key=ec.generate_private_key(ec.SECP521R1())), MID], "P-521"),
+    ],
+)
+def test_validate_and_doctor_warn_of_what_clients_refuse(node, tmp_path, name, chain, words):
+    install(tmp_path, *chain)
+    environment = listener_variables(tmp_path, name)
+    result = node.command("config validate --files", **environment)
+    assert (result.exit_code, words in result.stderr) == (0, True)
+
+    node.found()
+    machine = types.SimpleNamespace(config=load_config(node.path, environment))
+    assert words in str(list(check_listener_certificates(machine)))
+
+
+@pytest.mark.parametrize(
+    ("host", "is_covered"),
+    [("Git.Example.com", True), ("a.git.example.com", False), ("example.com", False)],
+)
+def test_a_certificate_for_https_needs_only_the_public_name(node, tmp_path, host, is_covered):
+    install(tmp_path, MID.server("*.example.com"), MID)
+    environment = listener_variables(tmp_path, "http")
+    environment["QUOREPO_ADVERTISE__PUBLIC_URL"] = f"https://{host}:8443/git"
+    result = node.command("config validate --files", **environment)
+    assert (result.exit_code, "warning" not in result.stderr) == (0, is_covered)
+
+
+def test_a_reversed_chain_is_not_blamed_on_the_key(node, tmp_path):
+    install(tmp_path, server := MID.server())
+    write_durably(tmp_path / "web.pem", pem_of([ROOT, MID, server]))
+    result = node.command("config validate --files", **listener_variables(tmp_path, "http"))
+    assert (result.exit_code, "is reversed" in result.stdout) == (6, True)
 
 
 def test_validate_only_warns_of_a_file_that_a_start_does_not_need(node):

@@ -425,7 +425,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "a node of {{ $labels.job }} cannot load or renew a certificate, or refuses another node's"
+          summary: "a node of {{ $labels.job }} cannot load or renew a certificate, has one that clients may refuse, or refuses another node's"
           action: "quorepo cluster health names the node and the fix"
       - alert: QuorepoListenerCertificateExpires
         expr: quorepo_listener_certificate_expiry_seconds < 14 * 86400

@@ -233,16 +233,16 @@ async def test_who_has_no_certificate_of_the_client_ca_is_not_heard(
 def test_a_certificate_of_the_ca_is_issued_again_in_time(tmp_path: Path) -> None:
     listener = Listener(tmp_path)
     certificate = listener.certificate()
-    before = certificate._shown
+    before = certificate.credentials()
     certificate.refresh()
-    assert certificate._shown is before
+    assert certificate.credentials() is before
     listener.time += datetime.timedelta(days=61)
     certificate.refresh()
-    assert certificate._shown.expires_at > before.expires_at
+    assert certificate.report().expires_s > listener.time.timestamp() + 89 * 86400
     assert listener.reloads("ok") == 1
-    again = certificate._shown
+    again = certificate.credentials()
     certificate.refresh()
-    assert certificate._shown is again
+    assert certificate.credentials() is again
 
 
 @pytest.mark.parametrize(
