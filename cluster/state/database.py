@@ -23,6 +23,7 @@ from pathlib import Path
 
 from quorepo.cluster.state.machine import schema
 from quorepo.cluster.state.machine.schema.formats import TIER_FORMAT
+from quorepo.storage.disk.disk_space import hides_full_disk
 from quorepo.storage.errors import FatalError, Unavailable
 
 _FORMAT_MIN = 2  # of schema.sql, and the first format that was released
@@ -52,16 +53,20 @@ def _primary_code(error: sqlite3.Error) -> int:
     return -1 if code is None else code & 0xFF
 
 
-def fatal_from_sqlite(error: sqlite3.Error, doing: str) -> FatalError:
+def fatal_from_sqlite(error: sqlite3.Error, doing: str, folder: Path | None = None) -> FatalError:
     """Converts an SQLite error of the writer into a FatalError.
 
     I/O errors and damage carry `EXIT_IO_ERROR`, which no supervisor answers with a restart.
+    A caller that has just opened the file gives its `folder`, so that a full disk is recognized.
     """
     code = _primary_code(error)
     exit_code = FatalError.EXIT_IO_ERROR if code in _IO_CODES else FatalError.EXIT_BUG
     if code == sqlite3.SQLITE_FULL:
         exit_code = FatalError.EXIT_NO_SPACE
     hint = "; another process writes this state file" if code in _BUSY_CODES else ""
+    if folder and hides_full_disk(error, folder):
+        exit_code = FatalError.EXIT_NO_SPACE
+        hint = "; the disk is full: free space or enlarge the disk"
     name = getattr(error, "sqlite_errorname", type(error).__name__)
     return FatalError(f"{doing}: {error} ({name}){hint}", exit_code=exit_code)
 
@@ -71,11 +76,13 @@ def fatal_from_os(error: OSError, doing: str) -> FatalError:
     return FatalError.of_disk(error, f"{doing}: {error}")
 
 
-def reader_error(error: sqlite3.Error, doing: str) -> FatalError | Unavailable:
+def reader_error(
+    error: sqlite3.Error, doing: str, folder: Path | None = None
+) -> FatalError | Unavailable:
     """The error for a reader's failed statement. Only a busy database is temporary."""
     if _primary_code(error) in _BUSY_CODES:
         return Unavailable(f"{doing}: {error}", next_step="try again")
-    return fatal_from_sqlite(error, doing)
+    return fatal_from_sqlite(error, doing, folder)
 
 
 def _check_library() -> None:

@@ -99,7 +99,7 @@ def _is_untouched(path: Path, group: int) -> bool:
         finally:
             connection.close()
     except sqlite3.Error as error:
-        raise fatal_from_sqlite(error, f"reading {path}") from error
+        raise fatal_from_sqlite(error, f"reading {path}", path.parent) from error
     return applied == 0
 
 
@@ -131,7 +131,7 @@ def _check_sound(database: Path, group: int) -> None:
         finally:
             connection.close()
     except sqlite3.Error as error:
-        raise fatal_from_sqlite(error, f"checking {database}") from error
+        raise fatal_from_sqlite(error, f"checking {database}", database.parent) from error
     if verdict != "ok":
         raise FatalError(f"{database} is damaged: {verdict}", exit_code=FatalError.EXIT_IO_ERROR)
 

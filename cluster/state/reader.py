@@ -391,7 +391,8 @@ class StateReader:
             if connection is not None:
                 connection.close()
             if isinstance(error, sqlite3.Error):
-                raise reader_error(error, f"reading group {self._layout.group}") from error
+                doing = f"reading group {self._layout.group}"
+                raise reader_error(error, doing, self._layout.state_dir) from error
             raise
         self._give_back(generation, connection)
 

@@ -173,7 +173,8 @@ class StateStore:
                 connection.close()
                 raise
         except sqlite3.Error as error:
-            raise fatal_from_sqlite(error, f"opening the state of group {group}") from error
+            doing = f"opening the state of group {group}"
+            raise fatal_from_sqlite(error, doing, layout.state_dir) from error
         except OSError as error:
             raise fatal_from_os(error, f"opening the state of group {group}") from error
         return store

@@ -20,6 +20,7 @@ import logging
 import math
 import os
 import sqlite3
+import tempfile
 import threading
 import time
 from collections.abc import Awaitable, Callable
@@ -39,6 +40,10 @@ _SPARE_BYTES = 8 * 1024 * 1024
 _SPARE_INODES = 64
 _SPARE_INODES_PIECE = 4  # a new segment of the journal, and what a vote and a commit may need
 _SPARE_PIECE_BYTES = 64 * 1024  # more than a vote, the entry of a new term, or its apply takes
+# What SQLite reports, whatever the cause, if it cannot create or extend its helper files.
+_SQLITE_MAYBE_FULL = ("SQLITE_CANTOPEN", "SQLITE_IOERR_SHMOPEN", "SQLITE_IOERR_SHMSIZE")
+_TRIAL_BYTES = 1024 * 1024
+_TRIAL_FILES = 3  # SQLite may have deleted its two helper files again
 _POLL_INTERVAL_S = 0.25
 _RECOVERY_MARGIN = 1.05  # of the mark: what is freed and used again must not switch it to and fro
 
@@ -85,8 +90,12 @@ class _Spare:
         with self._lock:
             descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             try:
-                if size_bytes:
-                    os.posix_fallocate(descriptor, 0, size_bytes)
+                # btrfs frees only whole extents, and makes one for each call. So allocate piece
+                # by piece, and replace what an earlier release has allocated at once.
+                os.ftruncate(descriptor, self.known_bytes)
+                for offset in range(0, size_bytes, _SPARE_PIECE_BYTES):
+                    piece_bytes = min(_SPARE_PIECE_BYTES, size_bytes - offset)
+                    os.posix_fallocate(descriptor, offset, piece_bytes)
             finally:
                 os.close(descriptor)
             self.known_bytes = size_bytes
@@ -105,6 +114,24 @@ _spares: dict[Path, _Spare] = {}
 def keep_spare(data_dir: Path) -> None:
     """Lets `reclaim_space` free the space preallocated there, also by an earlier process."""
     _spares.setdefault(data_dir, _Spare(data_dir))
+
+
+def hides_full_disk(error: sqlite3.Error, folder: Path) -> bool:
+    """Returns whether a full disk explains an SQLite error that names no cause.
+
+    A trial in `folder` decides, so quotas and inodes count too.
+    """
+    if getattr(error, "sqlite_errorname", "") not in _SQLITE_MAYBE_FULL:
+        return False
+
+    try:
+        with contextlib.ExitStack() as files:
+            for _ in range(_TRIAL_FILES):
+                file = files.enter_context(tempfile.TemporaryFile(dir=folder))
+            os.posix_fallocate(file.fileno(), 0, _TRIAL_BYTES)
+    except OSError as failure:
+        return failure.errno in NO_SPACE
+    return False
 
 
 def reclaim_space(error: OSError | sqlite3.Error) -> bool:

@@ -7,7 +7,7 @@ runs:
     - shell: bash
       run: |
         apt-get install --yes --no-install-recommends \
-          bzip2 curl default-jdk-headless gcc gpg gpg-agent iproute2 jq libc6-dev libdigest-sha-perl make maven \
+          btrfs-progs bzip2 curl default-jdk-headless gcc gpg gpg-agent iproute2 jq libc6-dev libdigest-sha-perl make maven \
           openssh-client openssl procps python3 python3-venv rsync unzip
         git config --global --add safe.directory "$GITHUB_WORKSPACE"
     - uses: actions/setup-go@v7.0.0

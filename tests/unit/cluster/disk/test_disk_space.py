@@ -164,7 +164,9 @@ async def test_spare_space_is_allocated_given_up_and_allocated_again(
     )  # fmt: skip
 
     def spare_bytes() -> int:
-        return sum(path.stat().st_blocks * 512 for path in tmp_path.iterdir())
+        files = [path.stat() for path in tmp_path.iterdir()]
+        # The blocks may include one that lists the file's extents.
+        return sum(min(file.st_blocks * 512, file.st_size) for file in files)
 
     await watch.check()
     assert spare_bytes() == 0, "only a core keeps any"
