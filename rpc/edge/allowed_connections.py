@@ -25,9 +25,11 @@ from urllib3.connectionpool import HTTPConnectionPool, HTTPSConnectionPool
 from urllib3.exceptions import HTTPError
 
 from quorepo.rpc.common.client_tls import client_context
+from quorepo.rpc.common.connecting import connect_to_first, resolve
 
 _NAT64 = ipaddress.ip_network("64:ff9b::/96")
 _IPV4_BYTES = 4
+_FIRST_TUNNEL_S = 2.0
 _context = functools.cache(client_context)  # to read the CAs costs more than a mirror's poll
 
 
@@ -55,12 +57,12 @@ def is_public(text: str) -> bool:
 
 def allowed_addresses(host: str, port: int, allow_private: bool) -> list[Any]:
     """What `getaddrinfo` finds for a host. Blocks. Raises AddressRefused, OSError."""
-    found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    found = resolve(host, port)
     if not allow_private:
         for *_, address in found:
             if not is_public(str(address[0])):
                 raise AddressRefused(f"{host} has the address {address[0]}")
-    return list(found)
+    return found
 
 
 def proxy_for(host: str, port: int, proxy_url: str) -> str:
@@ -83,6 +85,19 @@ def allowed_targets(host: str, port: int, allow_private: bool, proxy_url: str) -
     return [_authority(address[0], port) for *_, address in found]
 
 
+def tunnel_attempts(targets: list[str], timeout_s: float) -> list[tuple[str, float]]:
+    """Returns the tunnels to ask a proxy for, in order, each with its timeout in seconds.
+
+    A proxy says nothing while it waits for a silent address, so the first timeout is short. The
+    proxy may only be slow, so the timeouts grow, and at last the first target gets the whole time.
+    """
+    attempts = []
+    if len(targets) > 1:
+        for number, target in enumerate(targets, start=1):
+            attempts.append((target, min(number * _FIRST_TUNNEL_S, timeout_s)))
+    return [*attempts, (targets[0], timeout_s)]
+
+
 def _authority(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
@@ -100,8 +115,9 @@ def _to_proxy(proxy_url: str, timeout_s: float | None, target: str = "") -> sock
     proxy = urlsplit(proxy_url)
     connection = http.client.HTTPConnection(proxy.hostname or "", proxy.port, timeout_s)
     try:
-        connection.connect()
-        made: socket.socket = connection.sock
+        made = connect_to_first(resolve(connection.host, connection.port), timeout_s)
+        connection.sock = made
+        made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if not target:
             return made
         # `set_tunnel` tells no status, and older versions of Python misspell IPv6 addresses there.
@@ -128,7 +144,7 @@ class _Checked:
     proxy_url = ""
     host: str
     port: int
-    timeout: float | None
+    timeout: Any  # seconds
     socket_options: Any
 
     def _targets(self) -> list[str]:
@@ -141,20 +157,10 @@ class _Checked:
         if proxy_for(self.host, self.port, self.proxy_url):
             return self._through_proxy()
         found = allowed_addresses(self.host, self.port, self.allow_private)
-        failed = OSError(f"{self.host} has no address")
-        for family, kind, protocol, _name, address in found:
-            made = socket.socket(family, kind, protocol)
-            try:
-                made.settimeout(self.timeout)
-                made.connect(address)  # what was checked, without another query to DNS
-            except OSError as error:
-                made.close()
-                failed = error
-                continue
-            for option in self.socket_options or ():
-                made.setsockopt(*option)
-            return made
-        raise failed
+        made = connect_to_first(found, self.timeout)
+        for option in self.socket_options or ():
+            made.setsockopt(*option)
+        return made
 
 
 class _CheckedHttp(_Checked, HTTPConnection):
@@ -178,10 +184,12 @@ class _CheckedHttps(_Checked, HTTPSConnection):
     """An HTTPS connection to an allowed address, directly or through a proxy's tunnel."""
 
     def _through_proxy(self) -> socket.socket:
-        *others, last = self._targets()
-        for target in others:
+        *others, (last, _) = tunnel_attempts(self._targets(), self.timeout)
+        for target, timeout_s in others:
             with contextlib.suppress(ProxyFailed):
-                return _to_proxy(self.proxy_url, self.timeout, target)
+                made = _to_proxy(self.proxy_url, timeout_s, target)
+                made.settimeout(self.timeout)
+                return made
         return _to_proxy(self.proxy_url, self.timeout, last)
 
 

@@ -28,6 +28,7 @@ import click
 from quorepo.rpc.cli.common.archive_kinds import kind_of
 from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure
+from quorepo.rpc.cli.common.http_json import HttpsHandler
 from quorepo.rpc.cli.common.options import Settings, common_options, config_option
 from quorepo.rpc.cli.common.output import emit_done, note
 from quorepo.rpc.cli.common.platforms import require_linux
@@ -248,7 +249,7 @@ def _metrics(settings: Settings, url: str, *, same_machine: bool) -> str:
         raise ValueError(f"{url} was skipped because it does not use TLS")
     opener = urllib.request.build_opener(
         urllib.request.ProxyHandler({}),
-        urllib.request.HTTPSHandler(context=context),
+        HttpsHandler(context=context),
         _NoRedirects(),
     )
     try:

@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 from quorepo import __version__
 from quorepo.rpc.cli.common.failures import EXIT_REFUSED, EXIT_UNAVAILABLE, EXIT_USAGE, Failure
 from quorepo.rpc.common.client_tls import client_context
+from quorepo.rpc.common.connecting import resolve
 from quorepo.rpc.common.loopback import is_loopback
 
 TIMEOUT_S = 10.0
@@ -47,7 +48,7 @@ class _Connection(http.client.HTTPSConnection):
     """A connection that soon tries a name's next address if one is silent, also during TLS."""
 
     def connect(self) -> None:
-        found = [one[4] for one in socket.getaddrinfo(self.host, self.port, 0, socket.SOCK_STREAM)]
+        found = [one[4] for one in resolve(self.host, self.port)]
         for address in sorted(found, key=_failed_addresses.__contains__) if found[1:] else ():
             self._create_connection: Any = functools.partial(_connect_soon, address[:2])
             try:
@@ -67,8 +68,8 @@ def _connect_soon(address: Any, *_: object) -> socket.socket:
     return socket.create_connection(address, _NEXT_ADDRESS_S)
 
 
-class _Handler(urllib.request.HTTPSHandler):
-    """Opens https URLs with `_Connection`."""
+class HttpsHandler(urllib.request.HTTPSHandler):
+    """Opens https URLs, and soon tries a name's next address if one is silent."""
 
     def do_open(self, http_class: Any, req: Any, **options: Any) -> http.client.HTTPResponse:
         return super().do_open(_Connection, req, **options)
@@ -94,7 +95,7 @@ def request_json(
     opener = urllib.request.OpenerDirector()
     opener.addheaders = [("Accept", "application/json"), ("User-Agent", f"quorepo/{__version__}")]
     if url.startswith("https://"):
-        opener.add_handler(_Handler(context=tls or client_context()))
+        opener.add_handler(HttpsHandler(context=tls or client_context()))
     elif url.startswith("http://") and is_local(url):
         opener.add_handler(urllib.request.HTTPHandler())
     else:

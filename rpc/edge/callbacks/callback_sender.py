@@ -24,11 +24,13 @@ from urllib.parse import SplitResult, quote, urlsplit
 from weakref import WeakValueDictionary
 
 import aiohttp
+from aiohttp.abc import AbstractResolver, ResolveResult
 from pydantic import AfterValidator, BaseModel, StrictBool, ValidationError
 from yarl import URL
 
 from quorepo.rpc.common.client_tls import client_context
 from quorepo.rpc.common.retry_after import retry_after_s
+from quorepo.rpc.config.config_types import split_address
 from quorepo.rpc.config.sections import CallbacksSection, NodeSection
 from quorepo.rpc.edge.callbacks.records import Callback
 from quorepo.rpc.edge.metrics import EdgeMetrics
@@ -43,6 +45,7 @@ log = logging.getLogger(__name__)
 _ANSWER_BYTES_MAX = 64 * 1024
 _MESSAGE_CHARACTERS_MAX = 2000
 _RESOLVER_THREADS = 16  # apart from the loop's threads, which a slow name server must not take
+_ANY_TARGET = "checked.invalid"  # a host that only `_CheckedTargets` resolves
 _NOT_CONNECTED = (
     aiohttp.ClientConnectorError,
     aiohttp.ConnectionTimeoutError,
@@ -241,25 +244,29 @@ class Sender:
         timeout_s: float,
         bytes_max: int,
     ) -> bytes:
-        proxy, (*others, last) = await self._threads.run(lambda: self._prepare(url))
+        proxy, targets = await self._threads.run(lambda: self._prepare(url))
         headers = {
             "Host": url.netloc,
             "User-Agent": "quorepo",
             "Accept-Encoding": "identity",
             **more_headers,
         }
-        # A silent address must leave time for the next address.
-        timeout = aiohttp.ClientTimeout(sock_connect=timeout_s / (len(others) + 1))
-        async with aiohttp.ClientSession(
-            proxy=proxy or None, timeout=timeout, auto_decompress=False
-        ) as session:
-            for address in others:
-                try:
-                    return await self._request_to(session, url, address, headers, body, bytes_max)
-                except _NOT_CONNECTED as error:  # whose own words may have the proxy's password
-                    log_fields = fields(address=address, error=_reason(error, timeout_s, Answer))
-                    log.debug("could not connect to an address; trying the next", extra=log_fields)
-            return await self._request_to(session, url, last, headers, body, bytes_max)
+
+        async def attempt(target: str, timeout: aiohttp.ClientTimeout) -> bytes:
+            connector = None if proxy else aiohttp.TCPConnector(resolver=_CheckedTargets(targets))
+            async with aiohttp.ClientSession(
+                connector=connector, proxy=proxy or None, timeout=timeout, auto_decompress=False
+            ) as session:
+                return await self._request_to(session, url, target, headers, body, bytes_max)
+
+        *others, last = _attempts(targets, timeout_s, has_proxy=bool(proxy))
+        for target, timeout in others:
+            try:
+                return await attempt(target, timeout)
+            except _NOT_CONNECTED as error:  # whose own words may have the proxy's password
+                log_fields = fields(address=target, error=_reason(error, timeout_s, Answer))
+                log.debug("could not connect to an address; trying the next", extra=log_fields)
+        return await attempt(*last)
 
     def _prepare(self, url: SplitResult) -> tuple[str, list[str]]:
         """Loads the CAs, and gives a URL's proxy and its allowed targets as HOST:PORT. Blocks."""
@@ -317,6 +324,48 @@ class Sender:
                 if len(content) > bytes_max:
                     raise _Unusable(f"its answer has more than {bytes_max} bytes")
             return bytes(content)
+
+
+class _CheckedTargets(AbstractResolver):
+    """A resolver that gives aiohttp the checked addresses, and never queries DNS."""
+
+    def __init__(self, targets: list[str]) -> None:
+        self._targets = targets
+
+    async def resolve(
+        self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
+    ) -> list[ResolveResult]:
+        return [
+            ResolveResult(
+                hostname=host,
+                host=address,
+                port=target_port,
+                family=socket.AF_INET6 if ":" in address else socket.AF_INET,
+                proto=0,
+                flags=socket.AI_NUMERICHOST,
+            )
+            for address, target_port in map(split_address, self._targets)
+        ]
+
+    async def close(self) -> None:
+        """Does nothing, because it holds no resources."""
+
+
+def _attempts(
+    targets: list[str], timeout_s: float, *, has_proxy: bool
+) -> list[tuple[str, aiohttp.ClientTimeout]]:
+    """Returns what to connect to, in order, so that a silent address leaves time for the next."""
+    from quorepo.rpc.edge.allowed_connections import tunnel_attempts
+
+    if has_proxy:
+        tunnels = tunnel_attempts(targets, timeout_s)
+        return [(target, aiohttp.ClientTimeout(connect=limit_s)) for target, limit_s in tunnels]
+
+    # In the first attempt, aiohttp takes the first address that accepts a connection.
+    # The other attempts are for when the TLS handshake fails there.
+    first = _ANY_TARGET if len(targets) > 1 else targets[0]
+    timeout = aiohttp.ClientTimeout(sock_connect=timeout_s / len(targets))
+    return [(target, timeout) for target in (first, *targets[1:])]
 
 
 def _target(url: SplitResult, address: str) -> URL:

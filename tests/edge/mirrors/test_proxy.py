@@ -6,6 +6,7 @@ import select
 import socket
 import ssl
 import threading
+import time
 from datetime import timedelta
 from http.server import BaseHTTPRequestHandler
 from urllib.parse import urlsplit
@@ -18,6 +19,7 @@ from support.importing import answer, failed, imported
 from support.lfs_pointers import pointer
 from support.mock_server import MockServer
 from support.peer_certificates import authority, now
+from support.silent_address import SILENT, silent_port
 from support.waiting import PATIENCE_S
 
 from quorepo.cluster.peer.authority import issue_listener_certificate
@@ -40,6 +42,9 @@ class Proxy(BaseHTTPRequestHandler):
         self.server.asked.append((url.hostname, str(self.headers)))
         if self.headers["Proxy-Authorization"] != ACCOUNT:
             answer(self, 407)
+            return
+        if url.hostname == SILENT:
+            self.rfile.read()  # until the client gives up
             return
         with socket.create_connection(("127.0.0.1", self.server.leads_to)) as far:
             if is_tunnel:
@@ -137,6 +142,41 @@ def test_the_proxy_gets_only_an_address_that_was_checked(api, edge, far, proxy, 
     ) as manager:  # fmt: skip
         assert manager.request("GET", far.url("hook")).data == b"fine"
     assert [host in ("127.0.0.1", "::1") for host, _ in proxy.asked] == [True, True]
+
+
+@pytest.mark.parametrize("sender", ["import", "webhook"])
+@pytest.mark.parametrize(
+    ("far", "is_direct"), [("http", True), ("https", True), ("https", False)], indirect=["far"]
+)
+def test_a_silent_address_is_passed_over(api, edge, far, proxy, monkeypatch, is_direct, sender):
+    """Both the server's name and the proxy's have a silent first address."""
+    resolve = socket.getaddrinfo
+    checked = []
+    proxy_url = "" if is_direct else proxy.url.replace("127.0.0.1", "localhost")
+
+    def silent_first(host, *arguments, **named):
+        hosts = (SILENT, "127.0.0.1") if host == "localhost" else (host,)
+        return [resolve(one, *arguments, **named)[0] for one in hosts]
+
+    monkeypatch.setattr(socket, "getaddrinfo", silent_first)
+    monkeypatch.setattr(allowed_connections, "is_public", lambda one: not checked.append(one))
+    monkeypatch.setitem(edge.config.callbacks.__dict__, "allow_private", False)
+    monkeypatch.setitem(edge.config.node.__dict__, "proxy_url", proxy_url)
+    manager = allowed_connections.pool_manager(
+        allow_http=True, allow_private=False, redirects_max=0, idle_timeout_s=60,
+        ca_file=edge.config.imports.ca_file, proxy_url=proxy_url,
+    )  # fmt: skip
+
+    began = time.monotonic()
+    with manager, silent_port(proxy.leads_to), silent_port(proxy.server_port):
+        if sender == "import":
+            assert manager.request("GET", far.url("hook")).data == b"fine"
+        else:
+            api.under_test.do(edge.webhook_sender.post(far.url("hook"), {}, b"{}", 60))
+
+    assert time.monotonic() - began < 30, "it waited for the silent address"
+    assert checked == [SILENT, "127.0.0.1"]
+    assert len(far.seen) == 1
 
 
 def test_a_refusal_names_the_proxy_but_no_password(api, edge, far, proxy, path, monkeypatch):
