@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import ipaddress
 import re
+from typing import NamedTuple
+from urllib.parse import unquote
 
 _DEFAULT_PORT = 7421
 DEFAULT_ENDPOINT = f"127.0.0.1:{_DEFAULT_PORT}"
@@ -18,12 +20,55 @@ _URL = re.compile(r"(?:https?|grpcs?|ssh)://(?:[^/@]*@)?([^/?#]*).*", re.IGNOREC
 # out (HTTP +0, gRPC +1, metrics +2, SSH +5).
 _TO_THE_API = {0: 1, 2: -1, 5: -4}
 _LAID_OUT_FROM = 1024
-_REFUSALS = (
-    "Connection refused",
-    "Domain name not found",
-    "CERTIFICATE_VERIFY_FAILED",
-    "Hostname Verification Check failed",
+_LAST_ADDRESS = re.compile(r"\bipv[46]:(\S+:\d+): ")
+
+
+class ConnectFailure(NamedTuple):
+    """Why a client could not connect to an endpoint."""
+
+    cause: str
+    next_step: str = ""
+    is_final: bool = False  # waiting does not help
+
+
+NO_ANSWER = ConnectFailure("timed out")
+_CHECK_NAME = "check the endpoint's spelling, and this machine's DNS"
+_CHECK_DATES = "check this machine's clock; if it is right, renew the certificate"
+_CLOSED = ConnectFailure(
+    "the connection was closed",
+    "look at the node's log, and check that the client has a CA file if the node uses TLS",
 )
+# By gRPC's words, because its status code is the same for all. The first match counts.
+_FAILURES = {
+    "Connection refused": ConnectFailure("connection refused", is_final=True),
+    "Domain name not found": ConnectFailure("unknown host", _CHECK_NAME, is_final=True),
+    "errors resolving": ConnectFailure("the host name could not be resolved", _CHECK_NAME),
+    "Hostname Verification Check failed": ConnectFailure(
+        "the certificate is for other host names",
+        "use a name that the certificate has, or add this one to it "
+        "(grpc.tls.names, if the node issues its own)",
+        is_final=True,
+    ),
+    "certificate has expired": ConnectFailure(
+        "the certificate or its CA has expired", _CHECK_DATES, is_final=True
+    ),
+    "certificate is not yet valid": ConnectFailure(
+        "the certificate is not valid yet", _CHECK_DATES, is_final=True
+    ),
+    "CERTIFICATE_VERIFY_FAILED": ConnectFailure(
+        "the certificate is not signed by a trusted CA",
+        "check that the CA file is this cluster's, and that the node sends its whole chain",
+        is_final=True,
+    ),
+    "WRONG_VERSION_NUMBER": ConnectFailure(
+        "the port does not speak TLS", "check the port, and whether the node has [grpc.tls]"
+    ),
+    "Socket closed": _CLOSED,
+    "Connection reset": _CLOSED,
+    "Deadline Exceeded": NO_ANSWER,
+    "handshaker shutdown": NO_ANSWER,
+    "timed out": NO_ANSWER,
+}
 
 
 def parse_endpoint(text: str) -> str:
@@ -72,10 +117,16 @@ def _is_ipv6(host: str) -> bool:
         return False
 
 
-def is_refusal(details: str) -> bool:
-    """Whether gRPC's connection error means a closed port, an unknown host or a certificate that is
-    not trusted, so that waiting does not help."""
-    return any(words in details for words in _REFUSALS)
+def connect_failure(endpoint: str, details: str) -> ConnectFailure:
+    """Explains gRPC's connection error. An unusual one keeps gRPC's words."""
+    tried = _LAST_ADDRESS.search(details)
+    unusual = ConnectFailure(details[tried.end() :] if tried else details)
+    failure = next((known for words, known in _FAILURES.items() if words in details), unusual)
+
+    # gRPC reports only the last address of a name, and the others may have failed differently.
+    if tried and (address := unquote(tried[1])) != endpoint:
+        return failure._replace(cause=f"{address}: {failure.cause}")
+    return failure
 
 
 def wrong_port(endpoint: str, details: str) -> tuple[str, str] | None:

@@ -51,6 +51,30 @@ function told(message: string, details: Details, cause?: unknown): QuorepoError 
   return Object.assign(error, { metadata, retryDelayMs: delay ? durationMs(delay) : 0 });
 }
 
+const UNTRUSTED = "the certificate is not signed by a trusted CA; check the option tls.ca";
+const CONNECT_FAILURES = new Map([
+  ["ENOTFOUND", "unknown host"],
+  ["EAI_AGAIN", "the host name could not be resolved"],
+  ["ECONNREFUSED", "connection refused"],
+  ["ERR_TLS_CERT_ALTNAME_INVALID", "the certificate is for other host names"],
+  ["DEPTH_ZERO_SELF_SIGNED_CERT", UNTRUSTED],
+  ["SELF_SIGNED_CERT_IN_CHAIN", UNTRUSTED],
+  ["UNABLE_TO_GET_ISSUER_CERT_LOCALLY", UNTRUSTED],
+  ["UNABLE_TO_VERIFY_LEAF_SIGNATURE", UNTRUSTED],
+]);
+
+/** Says why Node.js could not connect; undefined for any other error. */
+function connectFailure(error: unknown): string | undefined {
+  // A name with several addresses fails with an error for each, and without a message of its own.
+  if (error instanceof AggregateError) {
+    return error.errors.map((one) => connectFailure(one) ?? one.message).join("; ");
+  }
+  if (!(error instanceof Error)) return undefined;
+
+  const known = CONNECT_FAILURES.get((error as NodeJS.ErrnoException).code ?? "");
+  return known ? `${error.message}: ${known}` : connectFailure(error.cause);
+}
+
 /** The error of one attempt. `mayHaveActed`: it is a write, and the node may have got it. */
 export function errorOfAttempt(raised: unknown, url: string, mayHaveActed: boolean): QuorepoError {
   const cause = ConnectError.from(raised);
@@ -60,7 +84,7 @@ export function errorOfAttempt(raised: unknown, url: string, mayHaveActed: boole
     const message = `${url} does not serve this call: set api.over_http, or upgrade the node`;
     return new QuorepoError(message, "NODE_TOO_OLD", "rejected", { cause });
   }
-  const message = `${url} gave no answer (${cause.rawMessage})`;
+  const message = `${url} gave no answer (${connectFailure(raised) ?? cause.rawMessage})`;
   return new QuorepoError(message, "TRANSPORT", mayHaveActed ? "unknown" : "rejected", { cause });
 }
 

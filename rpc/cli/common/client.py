@@ -116,9 +116,8 @@ def failure_of(error: ApiError, settings: Settings) -> Failure:
         exit_code = EXIT_UNAVAILABLE
         if not next_step:
             next_step = "try another node with --endpoint HOST:PORT, or look at the nodes' logs"
-            if settings.ca_file:
-                next_step += "; they were asked over TLS: did the CA file sign their certificates?"
-                next_step = ca_file_warning(settings, days=0) or next_step
+        if settings.ca_file:
+            next_step = ca_file_warning(settings, days=0) or next_step
     elif isinstance(error, errors.Unauthenticated):
         next_step = "export QUOREPO_TOKEN=… or pass --token-file FILE with a token of the node"
         if is_login(settings.token_file):

@@ -32,7 +32,7 @@ from quorepo.rpc.client.requests import requires_revision
 from quorepo.rpc.client.sent_messages import SentMessages
 from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.warning_header import pass_warning, unary_answer_sync
-from quorepo.rpc.common.endpoints import is_refusal, wrong_port
+from quorepo.rpc.common.endpoints import NO_ANSWER, ConnectFailure, connect_failure, wrong_port
 from quorepo.rpc.common.methods import WARNING_HEADER, Method
 
 _HEALTH_TIMEOUT_S = 1.0
@@ -72,6 +72,7 @@ class _Endpoint:
     answered: bool = False  # at any time: then it comes back, most likely
     nothing_there: bool = False  # for certain
     wrong_port: tuple[str, str] | None = None  # message and next step
+    failure: ConnectFailure = NO_ANSWER  # while it does not answer
     probes: int = 0  # that have ended
     probing: threading.Lock = dataclasses.field(default_factory=threading.Lock)
 
@@ -467,22 +468,33 @@ class Transport:
             failed: Any = raised
             details = failed.details() or ""
             endpoint.wrong_port = wrong_port(endpoint.address, details)
-            endpoint.nothing_there = bool(endpoint.wrong_port) or is_refusal(details)
+            failure = connect_failure(endpoint.address, details)
+            endpoint.nothing_there = bool(endpoint.wrong_port) or failure.is_final
+            was_cut_short = failure == NO_ANSWER and timeout_s < _HEALTH_TIMEOUT_S
+            if not was_cut_short:
+                endpoint.failure = failure
             endpoint.learned(serves=False, answers=False)
             return
         finally:
             release()
         channels.has_answered = True
         endpoint.nothing_there = False
+        endpoint.failure = NO_ANSWER
         serves = answer.status == health_pb2.HealthCheckResponse.SERVING
         endpoint.learned(serves=serves, answers=True)
 
 
 def _nobody(endpoints: list[_Endpoint], unready_will_do: bool) -> Unavailable:
     """Returns the error for a call that found no usable endpoint."""
-    listed = ", ".join(sorted(endpoint.address for endpoint in endpoints))
+    endpoints = sorted(endpoints, key=lambda endpoint: endpoint.address)
+    listed = ", ".join(
+        f"{endpoint.address} ({'not ready' if endpoint.answers else endpoint.failure.cause})"
+        for endpoint in endpoints
+    )
     verb = "answers" if unready_will_do else "serves"
-    message, next_step = f"no node {verb} at {listed}; nothing was changed", ""
+    message = f"no node {verb} at {listed}; nothing was changed"
+
+    next_step = next(filter(None, (endpoint.failure.next_step for endpoint in endpoints)), "")
     wrong = next((endpoint.wrong_port for endpoint in endpoints if endpoint.wrong_port), None)
     if any(endpoint.answers for endpoint in endpoints):
         next_step = "quorepo cluster health"  # it runs, and has no majority

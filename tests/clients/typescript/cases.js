@@ -1,6 +1,7 @@
 // Programs of a user of the TypeScript package. test_typescript.py runs each: `node cases.js NAME`.
 import assert from "node:assert/strict";
 import { createHash } from "node:crypto";
+import dns from "node:dns";
 import { once } from "node:events";
 import { readFileSync } from "node:fs";
 import http from "node:http";
@@ -426,7 +427,24 @@ const cases = {
     const { commitOid } = await trusting.operation.commitFiles(upload());
     assert.equal((await trusting.ref.getRef(main)).ref.oid, commitOid);
     const refused = clientOf(endpoints).repository.createRepository({ path: "a/c" }, { timeoutMs: 1000 });
-    await assert.rejects(refused, { reason: "UNAVAILABLE", conclusion: "rejected", message: /certificate/ });
+    await assert.rejects(refused, { reason: "UNAVAILABLE", conclusion: "rejected", message: /trusted CA/ });
+
+    const closed = http.createServer().listen(0, "127.0.0.1");
+    await once(closed, "listening");
+    const { port } = closed.address();
+    await once(closed.close(), "close");
+
+    const addresses = ["127.0.0.2", "127.0.0.1"].map((address) => ({ address, family: 4 }));
+    const unknown = Object.assign(new Error("getaddrinfo ENOTFOUND"), { code: "ENOTFOUND" });
+    dns.lookup = (host, _options, done) => setImmediate(done, host === "two.test" ? null : unknown, addresses);
+    for (const [url, message] of [
+      [endpoints[0].replace("127.0.0.1", "two.test"), /other host names/],
+      [`https://two.test:${port}`, /127.0.0.2.*connection refused.*127.0.0.1.*connection refused/],
+      ["https://typo.test", /unknown host/],
+    ]) {
+      const failing = clientOf([url], { tls: { ca: readFileSync(CA, "utf8") } });
+      await assert.rejects(failing.ref.getRef(main, { timeoutMs: 1000 }), { reason: "UNAVAILABLE", message });
+    }
   },
 };
 

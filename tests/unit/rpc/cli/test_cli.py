@@ -193,7 +193,9 @@ def test_a_connection_that_breaks_off_is_unknown_only_for_changes(run: Run, stub
 def test_nobody_there_is_certain(run: Run) -> None:
     result = run("repo", "create", "x", "--endpoint", "127.0.0.1:1", "--timeout", "0.3")
     assert result.exit_code == 3
-    assert "no node serves at 127.0.0.1:1; nothing was changed" in result.stderr
+    assert (
+        "no node serves at 127.0.0.1:1 (connection refused); nothing was changed" in result.stderr
+    )
     assert "--endpoint" in result.stderr
 
 
@@ -204,7 +206,7 @@ def test_a_silent_machine_does_not_cost_a_probe_its_whole_timeout(run, monkeypat
         endpoint = f"127.0.0.1:{silent.getsockname()[1]}"
         result = run(*command.split(), "--endpoint", endpoint, "--timeout", "1h")
     assert result.exit_code == 3
-    assert f"no node answers at {endpoint}" in result.stderr
+    assert f"no node answers at {endpoint} (timed out)" in result.stderr
 
 
 def test_wrong_usage_is_code_2(run: Run) -> None:

@@ -271,7 +271,7 @@ def test_endpoints_are_tried_in_turn(run: Run, stub: Stub) -> None:
     assert run("status", QUOREPO_ENDPOINT=f"127.0.0.1:1, {stub.address}").exit_code == 0
     result = run("status", "--endpoint", "127.0.0.1:1", "--endpoint", "127.0.0.1:2")
     assert result.exit_code == 3
-    assert "no node answers at 127.0.0.1:1, 127.0.0.1:2; nothing was changed" in result.stderr
+    assert "no node answers at 127.0.0.1:1 (connection refused), 127.0.0.1:2 (" in result.stderr
 
 
 def test_a_node_that_serves_is_asked_before_one_that_does_not(run: Run, stub: Stub) -> None:
@@ -303,7 +303,7 @@ def test_tls_with_the_ca_of_the_cluster(tmp_path: Path) -> None:
         result = run("status", "--ca-file", str(tmp_path / "ca.pem"), "--timeout", "1")
         # The certificate is of n1.node.quorepo, not of 127.0.0.1: refused.
         assert result.exit_code == 3
-        assert "over TLS" in result.stderr
+        assert "other host names" in result.stderr
         assert node_dns_name("n1") == "n1.node.quorepo"
 
 

@@ -6,9 +6,11 @@ import contextlib
 import datetime
 import ipaddress
 import socket
+import socketserver
 import ssl
 import threading
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import grpc
@@ -21,7 +23,9 @@ from support.peer_certificates import authority, now
 
 import quorepo
 from quorepo import errors
-from quorepo.cluster.peer.certificates import Issued, issue_certificate, key_pem, sign_certificate
+from quorepo.cluster.peer.authority import issue_listener_certificate
+from quorepo.cluster.peer.certificates import Issued, key_pem, sign_certificate
+from quorepo.rpc.client.options import make_options
 from quorepo.rpc.common.endpoints import parse_endpoint
 
 
@@ -165,12 +169,22 @@ def test_a_node_without_a_majority_leads_to_the_health_of_the_cluster(tmp_path: 
     assert "next: quorepo cluster health" in result.stderr
 
 
-@pytest.mark.parametrize("fault", ["another CA", "another name"])
-def test_a_certificate_that_is_not_trusted_is_said_at_once(fault, tmp_path, endless_s):
+@pytest.mark.parametrize(
+    ("fault", "cause", "advice"),
+    [
+        ("another CA", "not signed by a trusted CA", "CA file"),
+        ("another name", "for other host names", "grpc.tls.names"),
+        ("expired", "has expired", "clock"),
+    ],
+)
+def test_a_certificate_that_is_not_trusted_is_said_at_once(
+    fault, cause, advice, tmp_path, endless_s
+):
     ca = authority()
     both = certificate_of_localhost(ca)
-    if fault == "another name":
-        issued = issue_certificate(ca, "n1", now())
+    if fault != "another CA":
+        age = datetime.timedelta(days=3 if fault == "expired" else 0)
+        issued = issue_listener_certificate(ca, ["n1"], now() - age, datetime.timedelta(days=1))
         both = issued.key_pem + issued.certificate_pem
     (tmp_path / "ca.pem").write_bytes(
         (authority("other") if fault == "another CA" else ca).certificate_pem
@@ -178,7 +192,41 @@ def test_a_certificate_that_is_not_trusted_is_said_at_once(fault, tmp_path, endl
     with serving(grpc.ssl_server_credentials([(both, both)])) as stub:
         options = ("--ca-file", str(tmp_path / "ca.pem"), f"--timeout={endless_s}")
         result = runner(tmp_path, stub.address)("status", *options)
-    assert (result.exit_code, "CA file" in result.stderr, stub.requests) == (3, True, [])
+    assert (result.exit_code, stub.requests) == (3, [])
+    assert cause in result.stderr
+    assert advice in result.stderr.partition("next: ")[2]
+
+
+def test_an_unknown_host_is_said_at_once(endless_s):
+    class NoSuchName(socketserver.BaseRequestHandler):
+        def handle(self):
+            query, server = self.request
+            server.sendto(query[:2] + b"\x81\x83" + query[4:], self.client_address)
+
+    with socketserver.UDPServer(("127.0.0.1", 0), NoSuchName) as dns:
+        threading.Thread(target=dns.serve_forever, args=(0.01,), daemon=True).start()
+        endpoint = f"dns://127.0.0.1:{dns.server_address[1]}/typo.test:7421"
+        options = make_options("127.0.0.1", TOKEN, None, None, endless_s, 10, "linearizable")
+        with (
+            quorepo.Client.with_options(replace(options, endpoints=(endpoint,))) as client,
+            pytest.raises(errors.Unavailable, match="unknown host"),
+        ):
+            client.repositories.get("a")
+        dns.shutdown()
+
+
+def test_each_endpoint_has_its_own_cause():
+    with serving() as stub, socket.socket() as refusing:
+        stub.serves(False)
+        refusing.bind(("127.0.0.1", 0))
+        closed = f"127.0.0.1:{refusing.getsockname()[1]}"
+        with (
+            quorepo.Client([stub.address, closed], token=TOKEN, timeout_s=0.9) as client,
+            pytest.raises(errors.Unavailable) as raised,
+        ):
+            client.repositories.get("a")
+    assert f"{stub.address} (not ready)" in str(raised.value)
+    assert f"{closed} (connection refused)" in str(raised.value)
 
 
 def test_the_client_tells_whether_any_node_serves() -> None:
