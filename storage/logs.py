@@ -11,6 +11,7 @@ writes names it. Must not know what is logged.
 from __future__ import annotations
 
 import contextvars
+import io
 import json
 import logging
 import os
@@ -214,6 +215,9 @@ def configure_logging(
 
     Libraries are never heard below `info`: what they say then is theirs, headers of requests too.
     """
+    if form == "json" and isinstance(sys.stderr, io.TextIOWrapper):
+        sys.stderr.reconfigure(encoding="utf-8", errors="backslashreplace")  # in any locale
+
     handler = _Handler(sys.stderr)
     handler.setFormatter((_JsonFormatter if form == "json" else _TextFormatter)(process, node))
     root = logging.getLogger()

@@ -14,7 +14,7 @@ from quorepo import __version__
 from quorepo.rpc.cli.common.command_groups import LazyGroup
 from quorepo.rpc.cli.common.failures import EXIT_CODES, EXIT_INTERRUPTED
 from quorepo.rpc.cli.common.options import OUTPUT_FORMATS
-from quorepo.rpc.cli.common.platforms import use_unix_streams
+from quorepo.rpc.cli.common.platforms import escape_unencodable_output, use_unix_streams
 from quorepo.storage.garbage import collect_seldom
 
 _CODES = "\n".join(f"  {code:<4} {meaning}" for code, meaning in EXIT_CODES.items())
@@ -141,6 +141,7 @@ def main() -> None:
     """Entry point of the console script and of `python -m quorepo`."""
     collect_seldom()
     use_unix_streams()
+    escape_unencodable_output()
     try:
         # click would replace even a quoted pattern of refs with the names of local files.
         code = root.main(prog_name="quorepo", standalone_mode=False, windows_expand_args=False)

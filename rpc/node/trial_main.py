@@ -48,7 +48,7 @@ def _run() -> int:
             log.warning("a trial restore found a fault", extra=details)
         record_report(archive, report)
     except (QuorepoError, OSError) as error:
-        sys.stdout.write(str(error))
+        sys.stdout.buffer.write(str(error).encode(errors="backslashreplace"))
         return 1
     details = fields(passed=report.passed, repositories=report.repositories)
     log.info("a trial restore has ended", extra=details)

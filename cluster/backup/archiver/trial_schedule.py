@@ -47,7 +47,7 @@ class TrialProcess:
                 [sys.executable, "-P", "-m", module, self._config_file, self._scratch],
                 env={**os.environ, PARENT_VARIABLE: str(os.getpid())},
                 stdout=subprocess.PIPE,
-                text=True,
+                encoding="utf-8",
                 check=False,
             )
         finally:

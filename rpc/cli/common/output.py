@@ -9,6 +9,7 @@ passes `visible`. Raw content that the user asked for, such as a file or a patch
 
 from __future__ import annotations
 
+import codecs
 import json
 import re
 import sys
@@ -84,9 +85,14 @@ def warn(*warnings: str) -> None:
         note(f"warning: {warning}")
 
 
+def _prints_utf8() -> bool:
+    """Returns whether standard output is UTF-8. If not, JSON and YAML must use their escapes."""
+    return codecs.lookup(getattr(sys.stdout, "encoding", None) or "utf-8").name == "utf-8"
+
+
 def print_json(value: Any, indent: int | None = 2) -> None:
     """Prints one JSON document; on a single line if `indent` is None."""
-    say(json.dumps(value, indent=indent, ensure_ascii=False))  # its strings stay what they were
+    say(json.dumps(value, indent=indent, ensure_ascii=not _prints_utf8()))
 
 
 def print_yaml(value: Any) -> None:
@@ -105,7 +111,8 @@ def print_yaml(value: Any) -> None:
         return dumper.represent_scalar("tag:yaml.org,2002:str", value, style)
 
     Dumper.add_representer(str, text)
-    click.echo(yaml.dump(value, Dumper=Dumper, sort_keys=False, allow_unicode=True), nl=False)
+    document = yaml.dump(value, Dumper=Dumper, sort_keys=False, allow_unicode=_prints_utf8())
+    click.echo(document, nl=False)
 
 
 def console(*, stderr: bool = False) -> Console:

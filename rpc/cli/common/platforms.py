@@ -1,4 +1,4 @@
-"""What the command does differently on Windows and macOS."""
+"""What the command does differently on Windows and macOS, and in a locale without UTF-8."""
 
 from __future__ import annotations
 
@@ -19,6 +19,12 @@ def require_linux(what: str = "this command", exit_code: int = EXIT_USAGE) -> No
             conclusion="nothing was tried",
             exit_code=exit_code,
         )
+
+
+def escape_unencodable_output() -> None:
+    """Makes standard output escape the characters that the locale lacks, instead of failing."""
+    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
+        sys.stdout.reconfigure(errors="backslashreplace")
 
 
 def use_unix_streams() -> None:

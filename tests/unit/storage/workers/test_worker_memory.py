@@ -82,7 +82,8 @@ async def test_a_large_job_waits_for_a_slot_and_a_small_one_does_not(tmp_path, m
     pool = WorkerPool(1, limits, 1, caller=lambda: "tenant", has_spares=True)
 
     def lock_slot(kind):  # unlike lockf's lock, it stays when `waiting_jobs` closes the file
-        fcntl.fcntl(slots, fcntl.F_OFD_SETLK, struct.pack("hhqqi0q", kind, 0, 1, 1, 0))
+        command = getattr(fcntl, "F_OFD_SETLK", 37)  # older builds of conda-forge lack it
+        fcntl.fcntl(slots, command, struct.pack("hhqqi0q", kind, 0, 1, 1, 0))
 
     def push(count, size):
         writer = PackWriter()
