@@ -548,6 +548,8 @@ class _Core:
             on_connected=self._clients.revive,
         )
         self._tls.subscribers.append(transport.use_credentials)
+        self._clients.route = transport.route
+        self._view.routes = transport.routes
         transport.listen(*settings.raft_listen)
         return transport
 

@@ -595,6 +595,7 @@ def group_status_message(status: GroupStatus, me: str) -> core_pb2.CoreGroupStat
                 match_index=status.last_index if own else replica.match_index,
                 applied_index=status.applied_index if own else replica.applied_index,
                 connected=own or replica.connected,
+                connected_to_leader=leader == me and (own or replica.connected),
                 reachable=own,
                 may_lead=member.may_lead,
                 votes=replica.votes,
@@ -705,6 +706,7 @@ def _take_leaders_word(
     del group.replicas[:]
     group.replicas.extend(leader.replicas)
     for replica in group.replicas:
+        replica.connected_to_leader = replica.connected
         replica.connected = connected.get(replica.replica_id, False)
         replica.reachable = False
     del group.removed_replica_ids[:]

@@ -64,6 +64,7 @@ class NodeReport:
     registered: bool = False
     unheard: Callable[[], Collection[str]] = tuple  # living members that do not reach this node
     unstable: Callable[[], Collection[str]] = tuple  # members whose links keep breaking
+    routes: Callable[[], Iterable[core_pb2.CoreRoute]] = tuple
     _awaits_members_until: float | None = None
 
     def describe(self) -> core_pb2.CoreStatus:
@@ -116,6 +117,7 @@ class NodeReport:
             clock_ms=time.time_ns() // 1_000_000,
             preferred_leaders=self.preferred_leaders,
             unstable_peers=self.unstable(),
+            routes=self.routes(),
             certificates=self.certificates(),
             failed_handshakes={peer: why for peer, why in self.failed_handshakes.items() if why},
         )

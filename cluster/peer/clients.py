@@ -195,7 +195,8 @@ def tls_problem(peer: PeerAddress, details: str) -> str:
 class PeerClients:
     """Makes gRPC calls to other nodes, over channels that open on first use.
 
-    Use it only on the event loop.
+    A call goes where Raft's link to the peer goes. Only without a link is the peer's name looked
+    up. Use it only on the event loop.
     """
 
     def __init__(self, credentials: Credentials, keepalive: Keepalive | None = None) -> None:
@@ -203,10 +204,13 @@ class PeerClients:
         self._keepalive = keepalive or Keepalive()
         self._bulk_keepalive = keepalive or BULK_KEEPALIVE
         self._channels: dict[tuple[PeerAddress, bool], aio.Channel] = {}
+        self._targets: dict[tuple[PeerAddress, bool], str] = {}  # what each channel connects to
         self._closing: dict[asyncio.Task[None], aio.Channel] = {}
         self._last_logged: dict[PeerAddress, str] = {}
         self._outdated: set[aio.Channel] = set()  # they would reconnect with former credentials
         self.failed_handshakes: dict[str, str] = {}  # the cause by node; "": another failure
+        # Returns the gRPC target at which Raft is connected to a peer, or "".
+        self.route: Callable[[PeerAddress], str] = lambda _peer: ""
 
     def use_credentials(self, credentials: Credentials) -> None:
         """Sets the credentials of new connections. A channel stays while it is connected."""
@@ -215,14 +219,25 @@ class PeerClients:
 
     def stub(self, peer: PeerAddress, *, bulk: bool = False) -> peer_pb2_grpc.PeerAsyncStub:
         """The peer API of `peer`. `bulk` takes a second connection, where files delay no call."""
-        channel = self._channels.get((peer, bulk))
-        if channel in self._outdated and channel.get_state() is not grpc.ChannelConnectivity.READY:
-            self._drop(peer, bulk)
-            channel = None
-        if channel is None:
+        key = (peer, bulk)
+        route = self.route(peer)
+        target = route or peer.address
+
+        if (channel := self._channels.get(key)) is not None:
+            goes_elsewhere = self._targets[key] != target
+            if channel.get_state() is grpc.ChannelConnectivity.READY:
+                is_stale = goes_elsewhere and bool(route)
+            else:
+                is_stale = goes_elsewhere or channel in self._outdated
+            if is_stale:
+                self._drop(peer, bulk)
+
+        if key not in self._channels:
             keepalive = self._bulk_keepalive if bulk else self._keepalive
-            channel = self._channels[peer, bulk] = open_channel(peer, self._credentials, keepalive)
-        return peer_pb2_grpc.PeerStub(channel)
+            routed = PeerAddress(peer.node, target)
+            self._channels[key] = open_channel(routed, self._credentials, keepalive)
+            self._targets[key] = target
+        return peer_pb2_grpc.PeerStub(self._channels[key])
 
     def revive(self, node: str) -> None:
         """Drops the failed channels to a node that is back, so that the next call reconnects. A
@@ -235,6 +250,7 @@ class PeerClients:
 
     def _drop(self, peer: PeerAddress, bulk: bool) -> None:
         channel = self._channels.pop((peer, bulk))
+        del self._targets[peer, bulk]
         # Without the grace, a task that waits for a call is cancelled, and its work ends unnoticed.
         closing = asyncio.get_running_loop().create_task(channel.close(TRANSFER_S_MAX))
         self._closing[closing] = channel

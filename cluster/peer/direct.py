@@ -14,7 +14,7 @@ import logging
 import secrets
 import socket
 import ssl
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 from quorepo.cluster.peer.certificates import (
@@ -177,13 +177,13 @@ class DirectConnections:
     # ---- making connections
 
     async def dial(
-        self, node: str, host: str, port: int, token: bytes, timeout_s: float | None = None
+        self, node: str, ips: Sequence[str], port: int, token: bytes, timeout_s: float | None = None
     ) -> ssl.SSLSocket:
         """Opens a TLS connection to `node` and sends the token. Raises OSError or TimeoutError."""
         timeout_s = timeout_s or self._timeout_s
         with contextlib.ExitStack() as undo:
             async with asyncio.timeout(timeout_s):
-                plain = undo.enter_context(await connect(host, port, timeout_s))
+                plain = undo.enter_context(await connect(ips, port, timeout_s))
                 connection = undo.enter_context(
                     self._client.wrap_socket(
                         plain, do_handshake_on_connect=False, server_hostname=node_dns_name(node)

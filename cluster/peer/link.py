@@ -33,6 +33,7 @@ from quorepo.cluster.peer.clients import Keepalive, PeerAddress, open_channel, t
 from quorepo.cluster.peer.direct import DirectConnections
 from quorepo.cluster.peer.frames import FrameWriter
 from quorepo.cluster.peer.incoming import RaftInbox
+from quorepo.cluster.peer.resolver import Resolver, grpc_target, host_of
 from quorepo.cluster.peer.stability import LinkStability
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.logs import fields
@@ -103,6 +104,9 @@ class PeerLink:
         self._address = PeerAddress(replica.node, replica.peer_address)
         self._announced = self._address
         self._called = self._address
+        self._called_ips: Sequence[str] = ()
+        self._source_ip = ""  # of the peer's stream to us
+        self._resolver = Resolver()
         self._try_announced = False
         self.credentials = credentials  # of the next stream
         self._direct = direct
@@ -177,6 +181,20 @@ class PeerLink:
         """Whether the peer may be alive: it is connected, or no attempt to reach it has failed."""
         return self._outgoing or self._is_undecided
 
+    @property
+    def ips(self) -> Sequence[str]:
+        """The IP addresses by which the link has connected; none while it is not connected."""
+        return self._called_ips if self._reported else ()
+
+    def route(self, peer: PeerAddress) -> str:
+        """Returns the link's gRPC target if it is connected to `peer`, else "".
+
+        The node's name alone does not suffice: at another address, its replacement may wait.
+        """
+        if self.ips and peer in (self._address, self._announced, self._called):
+            return grpc_target(self._called.address, self.ips)
+        return ""
+
     def set_address(self, address: str) -> None:
         """Records the peer's address, and cuts the reconnect backoff short."""
         self._announced = PeerAddress(self.replica.node, address)
@@ -205,10 +223,11 @@ class PeerLink:
         if self._overflowed and self._call is not None:
             self._call.cancel()  # also ends a write that waits for the peer to read
 
-    def incoming_opened(self, announced_address: str = "") -> None:
+    def incoming_opened(self, source_ip: str, announced_address: str = "") -> None:
         """Notes that the peer's stream to us is open, and skips the backoff. `announced_address` is
         where the peer says that it listens."""
         self._incoming = True
+        self._source_ip = source_ip
         self.set_address(announced_address or self.replica.peer_address)
         self._update("")
 
@@ -272,8 +291,20 @@ class PeerLink:
         # A peer's new address is known before the configuration changes. If nothing listens at one
         # address, the link tries the other.
         self._called = self._announced if self._try_announced else self._address
-        # A new channel each time: names are resolved again, and no old backoff is inherited.
-        async with open_channel(self._called, self.credentials, keepalive) as channel:
+        host = host_of(self._called.address)
+        self._called_ips = await self._resolver.resolve(
+            host, self._limits.hello_timeout_s, self._seen_at
+        )
+        lookup_failure = self._resolver.failure(host)
+        if not self._called_ips:
+            self._note("unresolved", f"cannot resolve {host}: {lookup_failure or 'no answer'}")
+            self._try_announced = not self._try_announced
+            self._stream_down("unreachable")
+            return False
+
+        # A new channel each time, so that no old backoff is inherited.
+        target = PeerAddress(self.replica.node, grpc_target(self._called.address, self._called_ips))
+        async with open_channel(target, self.credentials, keepalive) as channel:
             method: Any = channel.stream_stream(
                 RAFT_METHOD, response_deserializer=peer_pb2.RaftHello.FromString
             )
@@ -289,10 +320,13 @@ class PeerLink:
             served = self._outgoing
             if served and cause != "retry":
                 self._stability.note_break("outgoing")
-            if not served and cause == "unreachable":
+            if not served and (cause == "unreachable" or lookup_failure):
                 self._try_announced = not self._try_announced
             self._stream_down(cause)  # reported before the channel takes its time to close
         return served
+
+    def _seen_at(self) -> list[str]:
+        return [self._source_ip] if self._incoming else []
 
     async def _converse(self, call: Any) -> str:
         """Does the handshake, then sends frames until the stream ends; returns why it ended."""
@@ -358,13 +392,17 @@ class PeerLink:
 
     async def _connect_directly(self, hello: peer_pb2.RaftHello, call: Any) -> None:
         """Moves Raft frames from gRPC to a direct TLS connection, if the peer accepts one."""
-        host = self._called.address.rpartition(":")[0].strip("[]")
+        host = self._called.address.rpartition(":")[0]
         # No longer than the peer waits: it would close a connection that looks complete here.
         usual_s = self._limits.direct_timeout_s
         timeout_s = min(usual_s + self._hello_s, hello.direct_wait_ms / 1000 or usual_s)
         try:
             connection = await self._direct.dial(
-                self.replica.node, host, hello.direct_port, hello.direct_token, timeout_s
+                self.replica.node,
+                self._called_ips,
+                hello.direct_port,
+                hello.direct_token,
+                timeout_s,
             )
         except (OSError, TimeoutError) as error:
             self._log(

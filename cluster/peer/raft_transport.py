@@ -30,9 +30,10 @@ from quorepo.cluster.peer.direct import DirectConnections
 from quorepo.cluster.peer.incoming import Context, Incoming, RaftInbox
 from quorepo.cluster.peer.known_disks import KnownDisks, Verdict
 from quorepo.cluster.peer.link import TRY_AGAIN_KEY, WRONG_DISK_KEY, PeerLink, TransportLimits
+from quorepo.cluster.peer.resolver import source_ip
 from quorepo.cluster.peer.roster import Roster, node_of_replica
 from quorepo.cluster.peer.stability import LinkStability
-from quorepo.internal.v1 import log_pb2, peer_pb2
+from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.logs import fields
 
@@ -95,6 +96,7 @@ class PeerTransport:
         self._links: dict[str, PeerLink] = {}  # changed on the loop only
         self._members: dict[str, log_pb2.Replica] = {}
         self._incoming: dict[str, Incoming] = {}
+        self._source_ips: dict[str, str] = {}  # of each replica's last admitted stream
         self._stability: dict[str, LinkStability] = defaultdict(LinkStability)  # by replica
         self._stopping: set[asyncio.Task[None]] = set()
         self._refusals_logged: set[tuple[str, str]] = set()
@@ -206,7 +208,7 @@ class PeerTransport:
         )
         self._links = {**self._links, replica.replica_id: link}
         if replica.replica_id in self._incoming:
-            link.incoming_opened()
+            link.incoming_opened(self._source_ips[replica.replica_id])
         link.start()
         return link
 
@@ -254,6 +256,15 @@ class PeerTransport:
             if replica_id in self._incoming
         }
 
+    def route(self, peer: PeerAddress) -> str:
+        """Returns the gRPC target at which a link is connected to `peer`, or ""."""
+        return next(filter(None, (link.route(peer) for link in self._links.values())), "")
+
+    def routes(self) -> list[core_pb2.CoreRoute]:
+        """Returns the IP addresses of the connected peers."""
+        links = (link for link in self._links.values() if link.ips)
+        return [core_pb2.CoreRoute(peer=link.replica.node, ips=link.ips) for link in links]
+
     def unreached(self) -> set[str]:
         """Returns the replica ids of the members to which this node has no open stream."""
         return {r for r, link in self._links.items() if r in self._members and not link.is_up}
@@ -276,6 +287,7 @@ class PeerTransport:
 
     async def serve(self, context: Context, caller: str) -> None:
         """Serves one incoming Raft stream to its end; `caller` is the node of its certificate."""
+        source = source_ip(context.peer())
         first = await self._first_frame(context, caller)
         await self._check_disk(first, context)
         with self._direct.expect(caller) as expected:
@@ -285,7 +297,7 @@ class PeerTransport:
             except BaseException:
                 expected.abandon()  # the peer may have read the hello and connected already
                 raise
-            mine = self._admit(first)
+            mine = self._admit(first, source)
             expected.arrived.add_done_callback(mine.read_directly)
             await self._hear(mine, context)
 
@@ -396,7 +408,7 @@ class PeerTransport:
         trailing = ((WRONG_DISK_KEY, wrong),) if wrong else ()
         await context.abort(grpc.StatusCode.FAILED_PRECONDITION, problem, trailing)
 
-    def _admit(self, first: peer_pb2.RaftFrame) -> Incoming:
+    def _admit(self, first: peer_pb2.RaftFrame, source: str) -> Incoming:
         """Makes the stream that began with `first` its replica's stream, and ensures a link
         back."""
         replica_id = first.from_replica
@@ -407,6 +419,7 @@ class PeerTransport:
             older.cancel()
             self._incoming_ended(replica_id, "superseded", keep=True)
         assert self._inbox is not None
+        self._source_ips[replica_id] = source
         incoming = self._incoming[replica_id] = Incoming(
             first,
             self._inbox,
@@ -418,7 +431,7 @@ class PeerTransport:
         }
         link = self._links.get(replica_id)
         if link is not None:
-            link.incoming_opened(first.from_address)
+            link.incoming_opened(source, first.from_address)
         elif first.from_address:
             guest = log_pb2.Replica(
                 replica_id=replica_id,

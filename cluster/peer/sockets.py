@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import socket
+from collections.abc import Sequence
 
 _NO_SUCH_FAMILY = frozenset((errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL))
 
@@ -48,29 +49,29 @@ def listening_sockets(host: str, port: int) -> list[socket.socket]:
     return sockets
 
 
-async def connect(host: str, port: int, timeout_s: float) -> socket.socket:
-    """A connection to the first address of `host` that answers, each with its share of the time.
+async def connect(ips: Sequence[str], port: int, timeout_s: float) -> socket.socket:
+    """Connects to the first IP address that answers. Each gets its share of the time.
 
     Raises OSError, the last address's. A TimeoutError is one.
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout_s
-    async with asyncio.timeout_at(deadline):
-        found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    for left in range(len(found), 0, -1):
-        family, kind, protocol, _, address = found[-left]
-        made = socket.socket(family, kind, protocol)
+    failure = OSError(errno.EADDRNOTAVAIL, "no address to connect to")
+    for tried, ip in enumerate(ips):
         try:
-            made.setblocking(False)
-            async with asyncio.timeout((deadline - loop.time()) / left):
-                await loop.sock_connect(made, address)
-        except OSError:
-            made.close()
-            if left == 1:
-                raise
-        except BaseException:
-            made.close()
-            raise
-        else:
-            return made
-    raise OSError(errno.EADDRNOTAVAIL, f"{host} has no address")
+            async with asyncio.timeout((deadline - loop.time()) / (len(ips) - tried)):
+                return await _connect_to(ip, port)
+        except OSError as error:
+            failure = error
+    raise failure
+
+
+async def _connect_to(ip: str, port: int) -> socket.socket:
+    made = socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET)
+    try:
+        made.setblocking(False)
+        await asyncio.get_running_loop().sock_connect(made, (ip, port))
+    except BaseException:
+        made.close()
+        raise
+    return made

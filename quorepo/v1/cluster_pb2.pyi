@@ -521,6 +521,7 @@ class NodeStatus(_message.Message):
     SSH_ALGORITHMS_VARIANT_FIELD_NUMBER: _builtins.int
     URL_STATE_FIELD_NUMBER: _builtins.int
     URL_FAILURE_FIELD_NUMBER: _builtins.int
+    UNRESOLVED_HOST_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     level_wait: _builtins.str
     """Why this member keeps the cluster from rising to its level: held (until FinishUpgrade) or
@@ -592,6 +593,8 @@ class NodeStatus(_message.Message):
     """
     url_failure: _builtins.str
     """the cause of down or unconfirmed"""
+    unresolved_host: _builtins.str
+    """A host of `grpc_address` or `peer_address` that the node that answers cannot resolve."""
     @_builtins.property
     def catch_up(self) -> Global___CatchUp:
         """A newcomer's progress, in the group where it lacks most."""
@@ -678,10 +681,11 @@ class NodeStatus(_message.Message):
         ssh_algorithms_variant: _builtins.int = ...,
         url_state: _builtins.str = ...,
         url_failure: _builtins.str = ...,
+        unresolved_host: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_behind_s", b"_behind_s", "behind_s", b"behind_s", "catch_up", b"catch_up", "condition", b"condition", "serving", b"serving"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_behind_s", b"_behind_s", "behind_s", b"behind_s", "catch_up", b"catch_up", "certificates", b"certificates", "condition", b"condition", "differing_settings", b"differing_settings", "draining", b"draining", "failed_handshakes", b"failed_handshakes", "failing_issuers", b"failing_issuers", "failing_jobs", b"failing_jobs", "file_users_only", b"file_users_only", "grpc_address", b"grpc_address", "http_url", b"http_url", "level", b"level", "level_wait", b"level_wait", "member", b"member", "metrics_url", b"metrics_url", "missing_bytes", b"missing_bytes", "name", b"name", "of_other_site", b"of_other_site", "other_cluster_id", b"other_cluster_id", "other_cluster_removed_us", b"other_cluster_removed_us", "overdue_jobs", b"overdue_jobs", "packs_missing", b"packs_missing", "packs_total", b"packs_total", "peer_address", b"peer_address", "phase", b"phase", "problem", b"problem", "reachable", b"reachable", "ready", b"ready", "replica_id", b"replica_id", "serves_without_majority", b"serves_without_majority", "serving", b"serving", "ssh_address", b"ssh_address", "ssh_algorithms_variant", b"ssh_algorithms_variant", "stopped_callbacks", b"stopped_callbacks", "stuck_webhooks", b"stuck_webhooks", "url_failure", b"url_failure", "url_state", b"url_state", "users_file_unusable", b"users_file_unusable", "users_file_variant", b"users_file_variant", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_behind_s", b"_behind_s", "behind_s", b"behind_s", "catch_up", b"catch_up", "certificates", b"certificates", "condition", b"condition", "differing_settings", b"differing_settings", "draining", b"draining", "failed_handshakes", b"failed_handshakes", "failing_issuers", b"failing_issuers", "failing_jobs", b"failing_jobs", "file_users_only", b"file_users_only", "grpc_address", b"grpc_address", "http_url", b"http_url", "level", b"level", "level_wait", b"level_wait", "member", b"member", "metrics_url", b"metrics_url", "missing_bytes", b"missing_bytes", "name", b"name", "of_other_site", b"of_other_site", "other_cluster_id", b"other_cluster_id", "other_cluster_removed_us", b"other_cluster_removed_us", "overdue_jobs", b"overdue_jobs", "packs_missing", b"packs_missing", "packs_total", b"packs_total", "peer_address", b"peer_address", "phase", b"phase", "problem", b"problem", "reachable", b"reachable", "ready", b"ready", "replica_id", b"replica_id", "serves_without_majority", b"serves_without_majority", "serving", b"serving", "ssh_address", b"ssh_address", "ssh_algorithms_variant", b"ssh_algorithms_variant", "stopped_callbacks", b"stopped_callbacks", "stuck_webhooks", b"stuck_webhooks", "unresolved_host", b"unresolved_host", "url_failure", b"url_failure", "url_state", b"url_state", "users_file_unusable", b"users_file_unusable", "users_file_variant", b"users_file_variant", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__behind_s: _TypeAlias = _typing.Literal["behind_s"]  # noqa: Y015
     _WhichOneofArgType__behind_s: _TypeAlias = _typing.Literal["_behind_s", b"_behind_s"]  # noqa: Y015
@@ -1052,6 +1056,7 @@ class ReplicaStatus(_message.Message):
     REACHABLE_FIELD_NUMBER: _builtins.int
     MAY_LEAD_FIELD_NUMBER: _builtins.int
     CATCH_UP_FIELD_NUMBER: _builtins.int
+    CONNECTED_TO_LEADER_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     replica_id: _builtins.str
     role: _builtins.str
@@ -1065,6 +1070,8 @@ class ReplicaStatus(_message.Message):
     reachable: _builtins.bool
     """its node's core answered just now"""
     may_lead: _builtins.bool
+    connected_to_leader: _builtins.bool
+    """as the leader reports; false if the leader did not answer"""
     @_builtins.property
     def catch_up(self) -> Global___CatchUp: ...
     def __init__(
@@ -1080,10 +1087,11 @@ class ReplicaStatus(_message.Message):
         reachable: _builtins.bool = ...,
         may_lead: _builtins.bool = ...,
         catch_up: Global___CatchUp | None = ...,
+        connected_to_leader: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["catch_up", b"catch_up"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "catch_up", b"catch_up", "connected", b"connected", "match_index", b"match_index", "may_lead", b"may_lead", "node", b"node", "reachable", b"reachable", "replica_id", b"replica_id", "role", b"role", "votes", b"votes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "catch_up", b"catch_up", "connected", b"connected", "connected_to_leader", b"connected_to_leader", "match_index", b"match_index", "may_lead", b"may_lead", "node", b"node", "reachable", b"reachable", "replica_id", b"replica_id", "role", b"role", "votes", b"votes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

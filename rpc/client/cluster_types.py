@@ -210,6 +210,7 @@ class NodeStatus:
     ssh_algorithms_variant: int = added(0)  # equal on nodes that offer the same; 0: not known
     url_state: str = added("")  # up, down or unconfirmed; empty: `http_url` was not probed
     url_failure: str = added("")
+    unresolved_host: str = added("")  # an advertised host that the answering node cannot resolve
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -229,6 +230,7 @@ class ReplicaStatus:
     applied_index: int
     match_index: int
     catch_up: CatchUp
+    connected_to_leader: bool = added(False)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

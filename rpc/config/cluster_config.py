@@ -8,7 +8,7 @@ from pathlib import Path
 from pydantic import Field, model_validator
 
 from quorepo.cluster.config_section import AbsolutePath, ReloadedPath, Section, resolve_links
-from quorepo.rpc.config.config_types import NodeName, ReachableAddress
+from quorepo.rpc.config.config_types import NodeName, ReachableAddress, split_address
 
 
 class TlsSection(Section):
@@ -155,6 +155,11 @@ class ClusterSection(Section):
                 f"cluster.peers.{node} is {expected!r}, but this node advertises {peer_address!r} "
                 "to its peers (advertise.peer_address or listen.peer)"
             )
+
+    @property
+    def join_hosts(self) -> list[str]:
+        """The hosts of `join`, in lower case and without a final dot."""
+        return [split_address(address)[0].lower().rstrip(".") for address in self.join]
 
     @property
     def makes_its_certificate(self) -> bool:

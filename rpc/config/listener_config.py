@@ -9,7 +9,7 @@ from pydantic import Field, field_validator, model_validator
 
 from quorepo.cluster.config_section import ReloadedPath, Section
 from quorepo.rpc.common.loopback import is_loopback
-from quorepo.rpc.config.config_types import Address, is_wildcard, machine_host, split_address
+from quorepo.rpc.config.config_types import Address, is_wildcard, split_address
 
 
 class ListenSection(Section):
@@ -146,8 +146,8 @@ class AdvertiseSection(Section):
     host: str = Field(
         "",
         description="Host name or address of this node for the keys below that are not set; "
-        "default: that of the listener, or the machine's host name if the listener has a wildcard "
-        "address.",
+        "default: that of the listener, or the machine's name if the listener has a wildcard "
+        "address (docs/deployment.md).",
     )
     http_url: str = Field(
         "", description="Base URL of git over HTTP; default `http(s)://` and listen.http."
@@ -202,10 +202,10 @@ class AdvertiseSection(Section):
     def _bracketed(host: str) -> str:
         return f"[{host}]" if ":" in host and not host.startswith("[") else host
 
-    def _of(self, listener: str) -> str:
+    def _of(self, listener: str, machine: str) -> str:
         """HOST:PORT that others use for a listener."""
         host, port = split_address(listener)
-        host = self.host or (machine_host() if is_wildcard(host) else host)
+        host = self.host or (machine if is_wildcard(host) else host)
         return f"{self._bracketed(host)}:{port}"
 
     def completed(
@@ -214,17 +214,20 @@ class AdvertiseSection(Section):
         http: HttpSection,
         grpc: GrpcSection,
         metrics: MetricsSection,
+        machine: str,
     ) -> AdvertiseSection:
-        """Returns a copy with every missing value derived from `listen`."""
+        """Returns a copy with every missing value derived from `listen`. `machine` is the host
+        that replaces a wildcard."""
         http_scheme = "http" if http.tls is None else "https"
         metrics_scheme = "http" if metrics.tls is None else "https"
         return AdvertiseSection(
             host=self.host,
-            http_url=self.http_url.rstrip("/") or f"{http_scheme}://{self._of(listen.http)}",
+            http_url=self.http_url.rstrip("/")
+            or f"{http_scheme}://{self._of(listen.http, machine)}",
             public_url=self.public_url.rstrip("/"),
-            grpc_address=self.grpc_address or self._of(listen.grpc),
+            grpc_address=self.grpc_address or self._of(listen.grpc, machine),
             metrics_url=self.metrics_url
-            or f"{metrics_scheme}://{self._of(listen.metrics)}/metrics",
-            peer_address=self.peer_address or self._of(listen.peer),
-            ssh_address=self.ssh_address or (self._of(listen.ssh) if listen.ssh else ""),
+            or f"{metrics_scheme}://{self._of(listen.metrics, machine)}/metrics",
+            peer_address=self.peer_address or self._of(listen.peer, machine),
+            ssh_address=self.ssh_address or (self._of(listen.ssh, machine) if listen.ssh else ""),
         )

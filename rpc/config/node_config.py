@@ -15,6 +15,7 @@ import tomllib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, cast, get_args
+from urllib.parse import urlsplit
 
 from pydantic import BaseModel, Field, ValidationError, model_validator
 
@@ -27,8 +28,9 @@ from quorepo.cluster.tier.tier_config import TierSection
 from quorepo.rpc.common.units import parse_bytes, parse_seconds, refuse_unclear_minutes
 from quorepo.rpc.config.cluster_config import ClusterSection
 from quorepo.rpc.config.config_environment import apply_environment, effective
-from quorepo.rpc.config.config_types import takes_unit
+from quorepo.rpc.config.config_types import machine_host, takes_unit
 from quorepo.rpc.config.git_settings import GitSection
+from quorepo.rpc.config.host_names import default_host
 from quorepo.rpc.config.listener_config import (
     AdvertiseSection,
     GrpcSection,
@@ -90,6 +92,24 @@ class NodeConfig(Section):
     backup: BackupSection = Field(default_factory=lambda: BackupSection())
     tier: TierSection = Field(default_factory=lambda: TierSection())
 
+    def own_join_hosts(self) -> list[str]:
+        """Returns the hosts of cluster.join that may tell this machine's name or domain."""
+        hosts = self.cluster.join_hosts
+        if self.cluster.bootstrap_expect or self.node.name == machine_host():
+            return hosts
+        # A node may have a name of its own because a member in another domain has its host name.
+        return [host for host in hosts if not host.startswith(f"{machine_host()}.")]
+
+    def default_host(self) -> str:
+        """Returns the host that stands for a wildcard listener if advertise.host is not set."""
+        if self.cluster.peers:  # it must list the very address that this node advertises
+            return machine_host()
+
+        sections = (self.http.tls, self.grpc.tls, self.metrics.tls)
+        certificates = [tls.certificate_file for tls in sections if tls and tls.certificate_file]
+        public_host = urlsplit(self.advertise.public_url).hostname or ""
+        return default_host(self.own_join_hosts(), public_host, certificates)
+
     @model_validator(mode="after")
     def _parts_fit(self) -> NodeConfig:
         listeners = (self.http, self.grpc, self.metrics)
@@ -101,7 +121,7 @@ class NodeConfig(Section):
                 "grpc.tls.client_ca_file demands: set api.over_http = false, or set "
                 "http.tls.client_ca_file too, which then applies to git as well"
             )
-        advertise = self.advertise.completed(self.listen, *listeners)
+        advertise = self.advertise.completed(self.listen, *listeners, self.default_host())
         object.__setattr__(self, "advertise", advertise)  # frozen for everyone else
         self.cluster.check_own_address(self.node.name, advertise.peer_address)
         if self.advertise.ssh_address and not self.listen.ssh:

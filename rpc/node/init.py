@@ -169,7 +169,7 @@ def _advertise_toml(plan: InitPlan) -> str:
     own = (
         f'host = "{plan.advertise}"'
         if plan.advertise
-        else '# host = "git1.example.com"  # default: the host name'
+        else '# host = "git1.example.com"  # default: the name of the machine'
     )
     if not plan.public_url:
         return own
@@ -210,13 +210,14 @@ key_file = "tls/node.key"
 over_http = true
 
 [listen]
-http = "0.0.0.0:{port}"
-grpc = "0.0.0.0:{port + 1}"
-metrics = "0.0.0.0:{port + 2}"
-peer = "0.0.0.0:{port + 3}"
-raft = "0.0.0.0:{port + 4}"
+# Every address of the machine, IPv4 too; this also works without IPv6.
+http = "[::]:{port}"
+grpc = "[::]:{port + 1}"
+metrics = "[::]:{port + 2}"
+peer = "[::]:{port + 3}"
+raft = "[::]:{port + 4}"
 # git over SSH. To add a user's key: quorepo user key add USER FILE.pub
-# ssh = "0.0.0.0:{port + 5}"
+# ssh = "[::]:{port + 5}"
 {_LFS_TOML if plan.is_new_cluster else ""}
 [advertise]
 # The host that clients and peers connect to. Prefer a DNS name, so that the IP address can change.

@@ -175,11 +175,13 @@ class Node:
             metrics=self.metrics,
             limits=pack_limits,
         )
+        self.host = "127.0.0.1"  # that it announces
+        self.ip = "127.0.0.1"  # where it listens
         self.port = 0
 
     @property
     def address(self) -> str:
-        return f"127.0.0.1:{self.port}"
+        return f"{self.host}:{self.port}"
 
     @property
     def peer(self) -> PeerAddress:
@@ -197,7 +199,7 @@ class Node:
     async def start(self) -> None:
         roster = Roster(lambda: [self.configuration])
         self.server = PeerServer(credentials=self.credentials, node=Handler(), keepalive=KEEPALIVE)
-        self.port = await self.server.start(f"127.0.0.1:{self.port}")
+        self.port = await self.server.start(f"{self.ip}:{self.port}")
         self.transport = PeerTransport(
             replica_id=self.replica_id,
             node=self.served_as,
@@ -209,9 +211,10 @@ class Node:
             limits=self.limits,
             on_connected=self.clients.revive,
         )
+        self.clients.route = self.transport.route
         self.transport.start(self.inbox)
         if self.direct:
-            self.transport.listen("127.0.0.1", 0)
+            self.transport.listen(self.ip, 0)
         self.server.serve(self.transport, self.receiver, self.sender, roster)
 
     async def stop(self) -> None:

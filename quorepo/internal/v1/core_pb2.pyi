@@ -942,6 +942,7 @@ class CoreReplicaStatus(_message.Message):
     DISK_LOW_FIELD_NUMBER: _builtins.int
     PEER_ADDRESS_FIELD_NUMBER: _builtins.int
     CATCH_UP_FIELD_NUMBER: _builtins.int
+    CONNECTED_TO_LEADER_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     replica_id: _builtins.str
     role: _builtins.str
@@ -955,6 +956,8 @@ class CoreReplicaStatus(_message.Message):
     votes: _builtins.bool
     disk_low: _builtins.bool
     peer_address: _builtins.str
+    connected_to_leader: _builtins.bool
+    """false if the leader did not answer"""
     @_builtins.property
     def catch_up(self) -> Global___CatchUpProgress:
         """as the replica itself says"""
@@ -974,10 +977,11 @@ class CoreReplicaStatus(_message.Message):
         disk_low: _builtins.bool = ...,
         peer_address: _builtins.str = ...,
         catch_up: Global___CatchUpProgress | None = ...,
+        connected_to_leader: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["catch_up", b"catch_up"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "catch_up", b"catch_up", "connected", b"connected", "disk_low", b"disk_low", "match_index", b"match_index", "may_lead", b"may_lead", "node", b"node", "peer_address", b"peer_address", "reachable", b"reachable", "replica_id", b"replica_id", "role", b"role", "votes", b"votes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "catch_up", b"catch_up", "connected", b"connected", "connected_to_leader", b"connected_to_leader", "disk_low", b"disk_low", "match_index", b"match_index", "may_lead", b"may_lead", "node", b"node", "peer_address", b"peer_address", "reachable", b"reachable", "replica_id", b"replica_id", "role", b"role", "votes", b"votes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1177,6 +1181,7 @@ class CoreCondition(_message.Message):
     DELETION_PAUSED_FOR_S_FIELD_NUMBER: _builtins.int
     CERTIFICATES_FIELD_NUMBER: _builtins.int
     FAILED_HANDSHAKES_FIELD_NUMBER: _builtins.int
+    ROUTES_FIELD_NUMBER: _builtins.int
     disk_free_bytes: _builtins.int
     disk_free_inodes: _builtins.int
     """Files that may still be made; not set: the file system makes inodes as it needs them."""
@@ -1218,6 +1223,10 @@ class CoreCondition(_message.Message):
     def failed_handshakes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """the cause, by the node that was called"""
 
+    @_builtins.property
+    def routes(self) -> _containers.RepeatedCompositeFieldContainer[Global___CoreRoute]:
+        """only for the node's own edge"""
+
     def __init__(
         self,
         *,
@@ -1242,16 +1251,42 @@ class CoreCondition(_message.Message):
         deletion_paused_for_s: _builtins.int = ...,
         certificates: _abc.Iterable[Global___CoreCertificate] | None = ...,
         failed_handshakes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        routes: _abc.Iterable[Global___CoreRoute] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "disk_free_inodes", b"disk_free_inodes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "awaits_archive", b"awaits_archive", "certificates", b"certificates", "clock_ms", b"clock_ms", "clock_offset_ms", b"clock_offset_ms", "deletion_pause_s", b"deletion_pause_s", "deletion_paused_for_s", b"deletion_paused_for_s", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "failed_handshakes", b"failed_handshakes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "log_time_ahead_ms", b"log_time_ahead_ms", "preferred_leaders", b"preferred_leaders", "silent_peers", b"silent_peers", "superseded_by", b"superseded_by", "unstable_peers", b"unstable_peers", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "awaits_archive", b"awaits_archive", "certificates", b"certificates", "clock_ms", b"clock_ms", "clock_offset_ms", b"clock_offset_ms", "deletion_pause_s", b"deletion_pause_s", "deletion_paused_for_s", b"deletion_paused_for_s", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "failed_handshakes", b"failed_handshakes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "log_time_ahead_ms", b"log_time_ahead_ms", "preferred_leaders", b"preferred_leaders", "routes", b"routes", "silent_peers", b"silent_peers", "superseded_by", b"superseded_by", "unstable_peers", b"unstable_peers", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_free_inodes: _TypeAlias = _typing.Literal["disk_free_inodes"]  # noqa: Y015
     _WhichOneofArgType__disk_free_inodes: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__disk_free_inodes) -> _WhichOneofReturnType__disk_free_inodes | None: ...
 
 Global___CoreCondition: _TypeAlias = CoreCondition  # noqa: Y015
+
+@_typing.final
+class CoreRoute(_message.Message):
+    """The IP addresses by which Raft is connected to a peer."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PEER_FIELD_NUMBER: _builtins.int
+    IPS_FIELD_NUMBER: _builtins.int
+    peer: _builtins.str
+    @_builtins.property
+    def ips(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        peer: _builtins.str = ...,
+        ips: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ips", b"ips", "peer", b"peer"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CoreRoute: _TypeAlias = CoreRoute  # noqa: Y015
 
 @_typing.final
 class CoreStatus(_message.Message):

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import email.utils
 import http.client
+import ipaddress
 import socket
 import sqlite3
 import ssl
@@ -31,6 +32,7 @@ from quorepo.rpc.common.loopback import stays_here
 from quorepo.rpc.config.config_types import is_wildcard, split_address
 from quorepo.rpc.edge.access.tls import trusted_by
 from quorepo.rpc.edge.health.assessment import assess
+from quorepo.rpc.edge.health.member_problems import name_advice
 from quorepo.rpc.edge.health.url_probe import answered_marker, is_behind_proxy, probe_url
 from quorepo.rpc.edge.health.url_problems import url_problem
 from quorepo.rpc.node.healthcheck import own_endpoint
@@ -110,6 +112,42 @@ def check_addresses(machine: Machine) -> Iterator[Finding]:
         yield Finding(10, "ok", f"{', '.join(good)}: {state}")
     if machine.running and is_behind_proxy(machine.config):
         yield _check_advertised_url(machine)
+    yield from _check_advertised_host(machine)
+
+
+def _check_advertised_host(machine: Machine) -> Iterator[Finding]:
+    """Checks that the host that this node tells its peers can lead them and clients here."""
+    config = machine.config
+    if not is_wildcard(split_address(config.listen.peer)[0]):
+        return
+
+    host, port = split_address(config.advertise.peer_address)
+    advice = name_advice(config.node.name)
+    try:
+        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    except (OSError, UnicodeError) as error:
+        what = f"this node advertises {host}, which does not resolve: {error.args[-1]}"
+        yield Finding(10, "warning", what, advice)
+        return
+
+    ips = [ipaddress.ip_address(entry[4][0]) for entry in found]
+    is_confirmed = (
+        config.advertise.host or config.cluster.peers or host in config.cluster.join_hosts
+    )
+    if "." not in host and not is_confirmed and all(ip.is_loopback for ip in ips):
+        # Only a note, because the others may well find it through a search domain.
+        what = f"this node advertises {host}, a short name that other machines may not know"
+        yield Finding(10, "info", what, f"if they do not, {advice}")
+
+    if all(ip.version == 6 for ip in ips):
+        for name in ("http", "metrics", "raft", "ssh"):  # gRPC always takes both families
+            address = getattr(config.listen, name) or ""
+            if address.startswith("0.0.0.0:"):
+                what = (
+                    f"{host} has only IPv6 addresses, but listen.{name} {address} takes only IPv4"
+                )
+                step = f'set listen.{name} = "[::]:{split_address(address)[1]}", and restart'
+                yield Finding(10, "warning", what, step)
 
 
 def _check_advertised_url(machine: Machine) -> Finding:
@@ -159,6 +197,9 @@ def check_peers(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]:
                 f"{other.name} at {other.peer} refuses our certificate: {error.reason}",
                 "all nodes need certificates from the same CA; see check 7",
             )
+        except socket.gaierror as error:
+            what = f"{other.name} at {other.peer}: the name does not resolve: {error.strerror}"
+            return Finding(11, "error", what, name_advice(other.name))
         except (OSError, ValueError) as error:
             return Finding(
                 11,

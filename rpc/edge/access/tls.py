@@ -36,6 +36,7 @@ from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.common.client_tls import read_ca_file, system_cas
 from quorepo.rpc.config.cluster_config import TlsSection
 from quorepo.rpc.config.config_types import is_wildcard, machine_host, split_address
+from quorepo.rpc.config.host_names import full_names
 from quorepo.rpc.config.listener_config import ListenerTls
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.certificate_checks import PARSE_ERRORS, Authorities, Defect
@@ -407,6 +408,7 @@ def listener_certificates(
         if tls is None:
             continue
         hosts = [_host(advertised[name]), *tls.names, config.node.name, machine_host()]
+        hosts += full_names(config.own_join_hosts())
         listened, _port = split_address(getattr(config.listen, name))
         # Local clients reach the listener by its listening address.
         hosts += ["localhost", "127.0.0.1", "::1"] if is_wildcard(listened) else [listened]

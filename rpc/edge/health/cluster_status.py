@@ -13,6 +13,7 @@ import contextlib
 import functools
 import itertools
 import time
+from collections.abc import Awaitable
 
 from quorepo.cluster.backup.archiver.backup_status import backup_status
 from quorepo.cluster.backup.backup_config import BackupSection
@@ -95,13 +96,14 @@ class ClusterStatus:
         own_name = self._node.name
         rows = [] if this_node_only else await self._registered()
         others = [row for row in rows if row.name != own_name]
-        status, health = await asyncio.gather(
-            self._own_status.core_status(timeout_s),
-            asyncio.gather(*(self._health(row, timeout_s) for row in others)),
+        core_status = asyncio.ensure_future(self._own_status.core_status(timeout_s))
+        status, checked = await asyncio.gather(
+            core_status,
+            asyncio.gather(*(self._check(row, core_status, timeout_s) for row in others)),
         )
         self._round_trips_ms = {link.peer: link.round_trip_ms for link in status.condition.links}
         nodes = [self._own_status.message(status, caught_up=self._readiness.caught_up)]
-        nodes.extend(map(node_message, others, health))
+        nodes.extend(checked)
         for row in others:
             if cause := self._peers.failed_handshakes.get(row.grpc_address):
                 nodes[0].failed_handshakes.add(peer=row.name, port="gRPC", cause=cause)
@@ -128,6 +130,24 @@ class ClusterStatus:
             restored_voters=0 if has_removed else self._restored_voters,
             joins_by="peers" if cluster.peers else "token" if cluster.tls.ca_key_file else "join",
         )
+
+    async def _check(
+        self, row: NodeRow, core_status: Awaitable[core_pb2.CoreStatus], timeout_s: float
+    ) -> cluster_pb2.NodeStatus:
+        """Checks whether another node serves, and whether its names resolve."""
+        ready, unresolved = await asyncio.gather(
+            self._health(row, timeout_s), self._peers.unresolved_host(row)
+        )
+
+        routes = (await core_status).condition.routes
+        ips = [ip for route in routes if route.peer == row.name for ip in route.ips]
+        is_new = self._peers.set_route(row.grpc_address, ips)
+        if ready is None and unresolved and ips and is_new:
+            ready = await self._health(row, timeout_s)
+
+        node = node_message(row, ready)
+        node.unresolved_host = unresolved
+        return node
 
     async def _health(self, row: NodeRow, timeout_s: float) -> bool | None:
         needed_s = _PEER_TIMEOUT_S + 2 * self._round_trips_ms.get(row.name, 0.0) / 1000

@@ -54,7 +54,7 @@ class _Votes:
 def _votes(group: cluster_pb2.GroupStatus, status: cluster_pb2.GetStatusResponse) -> _Votes:
     nodes = {node.name: node for node in status.nodes}
     voters = [replica for replica in group.replicas if replica.votes]
-    silent = [replica.node for replica in voters if not _answers(replica, status)]
+    silent = [replica.node for replica in voters if not is_heard(replica, status)]
     idle = [
         replica.node
         for replica in voters
@@ -82,6 +82,11 @@ def awaited_voters(status: cluster_pb2.GetStatusResponse) -> list[str]:
 def _answers(replica: cluster_pb2.ReplicaStatus, status: cluster_pb2.GetStatusResponse) -> bool:
     """Returns whether a replica's core is reachable. A node whose edge is down still votes."""
     return replica.reachable or replica.node == status.answered_by
+
+
+def is_heard(replica: cluster_pb2.ReplicaStatus, status: cluster_pb2.GetStatusResponse) -> bool:
+    """Returns whether a replica runs. Raft may hear one whose status call has failed."""
+    return _answers(replica, status) or replica.connected or replica.connected_to_leader
 
 
 def group_problems(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
@@ -239,6 +244,9 @@ def next_failure_text(status: cluster_pb2.GetStatusResponse) -> str:
         return "if a node fails, pushes could stop, because a link keeps breaking"
     if any(one.kind == "disconnected" for one in (*group_problems(status), *dead_links(status))):
         return "if a node fails, pushes could stop, because a link is down"
+    voters = [replica for group in status.groups for replica in group.replicas if replica.votes]
+    if any(is_heard(one, status) and not _answers(one, status) for one in voters):
+        return "if a node fails, pushes could stop, because a voter does not report its state"
     outlook = "pushes and clones continue"
     if refusing := refusing_pushes(status.tier):
         outlook = f"clones continue, but pushes are already refused at {', '.join(refusing)}"

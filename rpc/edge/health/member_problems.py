@@ -9,6 +9,7 @@ from quorepo.cluster.backup.site.fence_record import superseded_text
 from quorepo.cluster.members.cluster_record import FIND_THE_CLUSTER, FIX_THE_RECORD
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.rpc.common.loopback import stays_here
+from quorepo.rpc.edge.health.group_problems import is_heard
 from quorepo.rpc.edge.health.problem import Problem, is_member
 from quorepo.rpc.edge.health.procedures import come_back, leave_old_cluster
 from quorepo.rpc.edge.health.services import service_of, why_not_ready
@@ -105,6 +106,14 @@ def node_problems(
             f"periodic jobs are overdue on {node.name}: {', '.join(node.overdue_jobs)}",
             "check its log for errors and restarts; for the scrub, raise storage.scrub_bytes_per_s",
         )
+    if node.unresolved_host and _is_running(node, status):
+        yield Problem(
+            "name_unresolved",
+            "warning",
+            f"{status.answered_by} cannot resolve {node.unresolved_host}, which {node.name} "
+            "advertises: clients may not reach it, and the nodes may not reconnect after a restart",
+            name_advice(node.name),
+        )
     if node.other_cluster_id:
         yield _second_cluster(node, status)
     elif not is_member(node):
@@ -126,10 +135,26 @@ def node_problems(
         yield from _of_part(node, status)
 
 
+def name_advice(node: str) -> str:
+    """Returns the next step for an advertised name that does not resolve."""
+    return (
+        f"check DNS; or on {node}, set advertise.host to a name or address that nodes and clients "
+        "can reach, and restart it"
+    )
+
+
+def _is_running(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> bool:
+    replicas = (one for group in status.groups for one in group.replicas if one.node == node.name)
+    return any(is_heard(replica, status) for replica in replicas)
+
+
 def _for_a_silent_node(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> str:
     if any(one.peer == node.name for other in status.nodes for one in other.failed_handshakes):
         return "fix the TLS handshake with it"
     step = _how_to_start(node)
+    if node.unresolved_host and ".svc." not in node.unresolved_host:  # a stopped pod has no name
+        advice = f"{node.unresolved_host} does not resolve: {name_advice(node.name)}"
+        return advice if _is_running(node, status) else f"{step}. Also, {advice}"
     if heard_by := sorted(one for one, peer in round_trips(status) if peer == node.name):
         step += (
             f". It answered {', '.join(heard_by)} seconds ago: if it is running, check the link "

@@ -194,6 +194,7 @@ def group_message(status: core_pb2.CoreGroupStatus) -> cluster_pb2.GroupStatus:
                 match_index=replica.match_index,
                 votes=replica.votes,
                 connected=replica.connected,
+                connected_to_leader=replica.connected_to_leader,
                 reachable=replica.reachable,
                 may_lead=replica.may_lead,
                 catch_up=catch_up(status, replica),

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
+from collections.abc import Sequence
 from typing import Any, TypeVar
 
 import grpc
@@ -17,6 +18,8 @@ from google.protobuf.message import Message
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from quorepo.cluster.peer.clients import handshake_failure
+from quorepo.cluster.peer.resolver import Resolver, grpc_target, host_of
+from quorepo.cluster.state.rows import NodeRow
 from quorepo.rpc.common.loopback import stays_here
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.tls import api_credentials
@@ -32,6 +35,7 @@ _OPTIONS = [
 ]
 _SILENT = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 _NEW_CHANNEL_S = 5.0  # a far node may need more than one call's timeout for the handshake
+_LOOKUP_S = 0.25  # a slower lookup continues, and a later call gets its result
 _LAST_CALLS_S = 3600.0  # on a channel that was replaced; their own timeouts end them sooner
 
 _PROBLEMS = {
@@ -68,10 +72,28 @@ class PeerChannels:
         self._channels: dict[str, grpc.aio.Channel] = {}
         self._opened_at: dict[str, float] = {}
         self._replaced: dict[asyncio.Task[None], grpc.aio.Channel] = {}
+        self._resolver = Resolver()
+        self._routes: dict[str, Sequence[str]] = {}
+        self._ips: dict[str, set[str]] = {}  # of each channel; empty: gRPC looks the name up
+
+    def set_route(self, address: str, ips: Sequence[str]) -> bool:
+        """Records where Raft reaches the node of `address`, for when its name does not resolve.
+
+        Returns whether that has changed.
+        """
+        before = self._routes.get(address)
+        self._routes[address] = ips
+        return ips != before
+
+    async def unresolved_host(self, node: NodeRow) -> str:
+        """Returns a host that a node advertises and this machine cannot resolve, or ""."""
+        hosts = sorted({host_of(node.grpc_address), host_of(node.peer_address)} - {""})
+        await asyncio.gather(*(self._resolver.resolve(host, _LOOKUP_S) for host in hosts))
+        return next(filter(self._resolver.failure, hosts), "")
 
     async def health(self, address: str, timeout_s: float) -> bool | None:
         """Does the node serve? None when it does not answer in time."""
-        channel = self._channel(address)
+        channel = await self._channel(address)
         stub = health_pb2_grpc.HealthStub(channel)
         try:
             answer = await stub.Check(
@@ -120,7 +142,7 @@ class PeerChannels:
                 grpc.StatusCode.FAILED_PRECONDITION, "tokens are not forwarded without grpc.tls"
             )
         metadata = [(PASSED_ON, "1"), ("authorization", authorization)]
-        channel = self._channel(address)
+        channel = await self._channel(address)
         call: Any = channel.unary_unary(
             method,
             request_serializer=type(request).SerializeToString,
@@ -142,8 +164,7 @@ class PeerChannels:
     def _failed(self, address: str, channel: grpc.aio.Channel, error: grpc.aio.AioRpcError) -> None:
         """Drops the channel to a silent node, which may come back at another IP address.
 
-        The channel would keep a dead connection for minutes, and look the name up only every 30 to
-        120 s; a new one does at once.
+        The channel would keep a dead connection for minutes.
         """
         is_new = time.monotonic() < self._opened_at[address] + _NEW_CHANNEL_S
         if error.code() in _SILENT and self._channels.get(address) is channel and not is_new:
@@ -155,24 +176,40 @@ class PeerChannels:
         self._replaced[closing] = channel
         closing.add_done_callback(self._replaced.pop)
 
-    def _channel(self, address: str) -> grpc.aio.Channel:
-        """Returns the channel to an address. A new connection gets the current certificates."""
-        if self._credentials is not None and (channel := self._channels.get(address)):
-            is_old = time.monotonic() > self._opened_at[address] + _NEW_CHANNEL_S
-            if is_old and channel.get_state() is grpc.ChannelConnectivity.IDLE:
-                self._drop(address)
-        if address not in self._channels:
-            if self._credentials is not None:
-                # The previous ones stay; the watches of these files report the error.
-                with contextlib.suppress(ConfigError, OSError):
-                    self._credentials = api_credentials(self._config)
-            self._opened_at[address] = time.monotonic()
-            self._channels[address] = (
-                grpc.aio.insecure_channel(address, options=_OPTIONS)
-                if self._credentials is None
-                else grpc.aio.secure_channel(address, self._credentials, options=_OPTIONS)
+    async def _channel(self, address: str) -> grpc.aio.Channel:
+        """Returns the channel to an address. A new connection gets the current IP addresses and
+        certificates."""
+        channel = self._channels.get(address)
+        if channel is not None and channel.get_state() is grpc.ChannelConnectivity.READY:
+            return channel
+
+        ips: Sequence[str] = ()
+        if self._credentials is not None:  # only TLS makes an outdated address safe
+            ips = await self._resolver.resolve(
+                host_of(address), _LOOKUP_S, lambda: self._routes.get(address, ())
             )
+            if channel := self._channels.get(address):
+                is_old = time.monotonic() > self._opened_at[address] + _NEW_CHANNEL_S
+                is_idle = channel.get_state() is grpc.ChannelConnectivity.IDLE
+                if (is_old and is_idle) or set(ips) != self._ips[address]:
+                    self._drop(address)
+
+        if address not in self._channels:
+            self._channels[address] = self._open(address, ips)
+            self._opened_at[address] = time.monotonic()
+            self._ips[address] = set(ips)
         return self._channels[address]
+
+    def _open(self, address: str, ips: Sequence[str]) -> grpc.aio.Channel:
+        if self._credentials is None:
+            return grpc.aio.insecure_channel(address, options=_OPTIONS)
+
+        # The previous ones stay; the watches of these files report the error.
+        with contextlib.suppress(ConfigError, OSError):
+            self._credentials = api_credentials(self._config)
+        target = grpc_target(address, ips) if ips else address
+        options = [*_OPTIONS, ("grpc.default_authority", address)]  # the name that TLS verifies
+        return grpc.aio.secure_channel(target, self._credentials, options=options)
 
 
 def authorization_of(context: grpc.aio.ServicerContext[Any, Any]) -> str:

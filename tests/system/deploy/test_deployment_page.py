@@ -1,10 +1,12 @@
 """The deployment guide builds a cluster that survives a lost node, and the other guides operate it.
 
-Each command runs on the machine that its prompt names, and prints what the page shows. The tests
-share the cluster, in this file's order. `pytest -s` prints the transcript and the failover times.
+Each command runs on the machine that its prompt names, and prints what the page shows. The tests of
+names and addresses come first, with machines of their own. The others share one cluster, in this
+file's order. `pytest -s` prints the transcript and the failover times.
 """
 
 import contextlib
+import json
 import shutil
 import tarfile
 import time
@@ -22,6 +24,7 @@ from support.empty_machines import (
     public_address,
     separate_installation,
 )
+from support.empty_machines.networks import Dns, Network
 from support.empty_machines.site import GROUPS, URL, Site, balancer, silent
 from support.nodes.manual_pages import page, run_page, run_steps, section, steps
 from support.waiting import eventually
@@ -36,6 +39,117 @@ pytestmark = pytest.mark.skipif(
 BY_NAME = "quorepo --endpoint git.example.com --ca-file prod/ca.pem --token-file prod/admin-token"
 STATE = "/var/lib/quorepo"
 ARCHIVE, KEY = "file:///run/shared/archive", "/run/shared/key"
+
+
+# ---- names and addresses
+
+NETWORKS = {
+    "search-domain": Network(search="example.com"),
+    "no-full-name": Network(hosts_line="127.0.1.1 {0}", search="example.com"),
+    "ipv6": Network(versions=(6,)),
+    "full-names-dual-stack": Network(hostname="{0}.example.com", hosts_line="", versions=(4, 6)),
+    "silent-ipv6": Network(versions=(4, 6), drops_ipv6=True),
+}
+
+
+@contextlib.contextmanager
+def six_steps(folder, network):
+    """Follows the guide's numbered steps on new machines."""
+    names = [*NODES, "git4", "laptop"]
+    with empty_machines(folder / "m", names) as machines:
+        site = Site(machines)
+        with Dns(site, network).serving() as zone:
+            guide, _rest = page("deployment.md").split("## Names and addresses")
+            run_page(machines, guide, GROUPS | {"all": names})
+            yield site, zone
+
+
+def push_megabytes(site, host):
+    """A pack of this size travels between the nodes outside Raft's messages."""
+    site.laptop("cd hello; head -c 4M /dev/urandom > large; git add large; git commit -m large")
+    site.laptop(f"git -C hello push https://{host}.example.com:7420/team/hello main")
+
+
+def assert_clones(site, host):
+    url = f"https://{host}.example.com:7420/team/hello"
+    site.laptop(f"rm -rf copy; git clone {url} copy; cmp hello/large copy/large")
+
+
+def wait_for_problems(site, *kinds):
+    """Waits until health has only these kinds of problems, and returns its advice."""
+
+    def health():
+        printed = site.laptop("quorepo cluster health -o json 2> /dev/null || true")
+        assert printed
+        assert {one["kind"] for one in json.loads(printed)["problems"]} == set(kinds), printed
+        return printed
+
+    return eventually(health, what=f"the problems {kinds}")
+
+
+@pytest.mark.parametrize(
+    "network",
+    [
+        pytest.param(Network(), id="debian"),
+        *(pytest.param(one, id=name, marks=pytest.mark.slow) for name, one in NETWORKS.items()),
+    ],
+)
+def test_the_guide_works_on_ordinary_hosts(tmp_path, network):
+    with six_steps(tmp_path, network) as (site, _zone):
+        push_megabytes(site, "git")
+
+        leader = site.status()["groups"][-1]["leader"]
+        with refused(site, leader):
+            assert_clones(site, "git")
+            push_megabytes(site, "git")
+        assert_clones(site, leader)
+
+        site.follow("join")
+        assert_clones(site, "git4")
+        push_megabytes(site, "git4")
+        wait_for_problems(site)
+
+        if "." not in network.hostname:  # the certificates also have the short name
+            site.on("git1", f"curl -fsS --cacert {STATE}/tls/ca.pem https://git1:7420/healthz")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", [4, 6])
+def test_nodes_work_through_a_dns_outage_and_follow_a_name(tmp_path, version):
+    with six_steps(tmp_path, Network(versions=(version,))) as (site, zone):
+        with zone.outage():
+            with refused(site, "git3"):
+                push_megabytes(site, "git2")
+            assert_clones(site, "git3")
+            push_megabytes(site, "git3")
+            wait_for_problems(site, "name_unresolved")
+        wait_for_problems(site)
+
+        zone.move("git2")
+        site.laptop("quorepo node wait git2")
+        wait_for_problems(site)
+        push_megabytes(site, "git2")
+        assert_clones(site, "git1")
+
+
+@pytest.mark.slow
+def test_a_node_without_a_usable_name_joins_and_health_names_the_setting(tmp_path):
+    with six_steps(tmp_path, Network(hosts_line="127.0.1.1 {0}")) as (site, _zone):
+        push_megabytes(site, "git")
+        site.follow("join")
+        assert_clones(site, "git4")
+        assert "on git4, set advertise.host" in wait_for_problems(site, "name_unresolved")
+        for name in ("git1", "git4"):
+            doctor = f"runuser -u quorepo -- quorepo doctor --config {STATE}/quorepo.toml -o json"
+            assert "on git4, set advertise.host" in site.on(name, f"cd /; {doctor} || true")
+
+        site.on("git4", f"sed -i 's/^# host = .git1/host = \"git4/' {STATE}/quorepo.toml")
+        site.on("git4", "systemctl restart quorepo")
+        site.laptop("quorepo node wait git4")
+        wait_for_problems(site)
+
+
+# ---- the shared cluster
 
 
 @pytest.fixture(scope="module")
@@ -281,7 +395,7 @@ install -m 0600 /tmp/issued/listener.key /etc/nginx/quorepo.key
 mkdir -p /var/lib/nginx /var/log/nginx
 echo 'daemon off; events {{}} http {{ include {CHECKOUT}/deploy/nginx/quorepo.conf; }}' \
     > /etc/nginx/nginx.conf
-sed -i.direct -e '/^\[http.tls\]/,/^$/d' -e 's/0.0.0.0:7420/127.0.0.1:7426/' \
+sed -i.direct -e '/^\[http.tls\]/,/^$/d' -e 's/\[::\]:7420/127.0.0.1:7426/' \
     -e '/^\[advertise\]/a http_url = "https://git1.example.com:7420"' quorepo.toml
 systemctl restart quorepo
 """

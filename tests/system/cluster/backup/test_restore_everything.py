@@ -143,7 +143,7 @@ def test_an_empty_cluster_takes_a_repository_of_many_parts_and_the_archive(tmp_p
 
 @contextlib.contextmanager
 def serving(node):
-    node.config.write_text(node.config.read_text().replace("0.0.0.0:", "127.0.0.1:"))
+    node.config.write_text(node.config.read_text().replace("[::]:", "127.0.0.1:"))
     with subprocess.Popen([*QUOREPO, "serve", "--config", node.config]) as process:
         try:
             yield

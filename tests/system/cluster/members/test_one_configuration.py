@@ -38,7 +38,7 @@ class Nodes:
                 "init", f"{root}/n{n}", f"--name=n{n}", "--bootstrap-expect=3", *joins, *place
             )
             config = root / f"n{n}/quorepo.toml"
-            text = config.read_text().replace("0.0.0.0:", "127.0.0.1:")
+            text = config.read_text().replace("[::]:", "127.0.0.1:")
             config.write_text(text.replace('"secrets/', f'"{root}/n0/secrets/'))
 
     def start(self, *numbers: int) -> None:

@@ -83,7 +83,7 @@ def site(tmp_path_factory):
     admin, port = Person(tmp_path_factory.mktemp("site") / "admin"), free_base_port(1)
     admin.run(f"quorepo init node --bootstrap --name n1 --advertise localhost --base-port {port}")
     config, ca = admin.home / "node/quorepo.toml", admin.home / "node/tls/ca.pem"
-    local = config.read_text().replace("0.0.0.0", "127.0.0.1")
+    local = config.read_text().replace("[::]", "127.0.0.1")
     config.write_text(f"{local}\n[callbacks]\nallow_http = true\nallow_private = true\n")
     argv = [sys.executable, "-m", "quorepo", "serve", "--config", config]
     with (admin.home / "log").open("w") as log, subprocess.Popen(argv, stderr=log) as node:

@@ -32,7 +32,7 @@ def config(tmp_path, port):
         [*QUOREPO, "init", tmp_path / "n", "--bootstrap-expect=3", *founders, *options], check=True
     )
     path = tmp_path / "n" / "quorepo.toml"
-    path.write_text(path.read_text().replace("0.0.0.0", "127.0.0.1"))
+    path.write_text(path.read_text().replace("[::]", "127.0.0.1"))
     return path
 
 

@@ -27,7 +27,7 @@ def test_every_listener_takes_both_families(tmp_path: Path) -> None:
     with Machines(tmp_path / "m", ["n1"]) as machines, machines.told_on_failure():
         machines.run_on("n1", [str(QUOREPO), "init", STATE, "--bootstrap"])
         config = machines.folder("n1") / "quorepo.toml"
-        text = config.read_text().replace("# ssh = ", "ssh = ").replace('"0.0.0.0:', '"[::]:')
+        text = config.read_text().replace("# ssh = ", "ssh = ")
         config.write_text(text)
         ports = re.findall(r'(?m)^\w+ = "\[::\]:(\d+)"', text)
         assert len(ports) == 6

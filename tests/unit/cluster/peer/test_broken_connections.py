@@ -39,7 +39,7 @@ async def connections(request):
         pairs = []
         for _ in range(2):
             with server.expect("n2") as expected:
-                near = await client.dial("n1", "127.0.0.1", server.port, expected.token)
+                near = await client.dial("n1", ["127.0.0.1"], server.port, expected.token)
                 pairs.append([stack.enter_context(end) for end in (near, await expected.arrived)])
         yield pairs
     await server.close()

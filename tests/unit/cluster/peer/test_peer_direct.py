@@ -87,14 +87,14 @@ async def test_nobody_is_heard_without_the_token_of_his_own_stream(
     port = node.transport._direct.port
     with node.transport._direct.expect("n2") as expected:
         for name, token in (("n2", bytes(16)), ("n3", expected.token), ("n2", b"short")):
-            assert await closed(await caller(name).dial("n1", "127.0.0.1", port, token))
+            assert await closed(await caller(name).dial("n1", ["127.0.0.1"], port, token))
         assert caplog.text.count("peer refused") == 3
     with node.transport._direct.expect("n2") as expected:
-        with await caller("n2").dial("n1", "127.0.0.1", port, expected.token):
+        with await caller("n2").dial("n1", ["127.0.0.1"], port, expected.token):
             (await expected.arrived).close()
-        again = await caller("n2").dial("n1", "127.0.0.1", port, expected.token)
+        again = await caller("n2").dial("n1", ["127.0.0.1"], port, expected.token)
         assert await closed(again)
-    assert await closed(await caller("n2").dial("n1", "127.0.0.1", port, expected.token))
+    assert await closed(await caller("n2").dial("n1", ["127.0.0.1"], port, expected.token))
 
 
 async def test_certificates_are_checked_at_both_ends(lab: Lab) -> None:
@@ -102,10 +102,10 @@ async def test_certificates_are_checked_at_both_ends(lab: Lab) -> None:
     port = node.transport._direct.port
     with node.transport._direct.expect("n2") as expected:
         with pytest.raises(ssl.SSLCertVerificationError):  # somebody else listens there
-            await caller("n2").dial("n3", "127.0.0.1", port, expected.token)
+            await caller("n2").dial("n3", ["127.0.0.1"], port, expected.token)
         outsider = caller("n2", signed_by="other")
         try:
-            connection = await outsider.dial("n1", "127.0.0.1", port, expected.token)
+            connection = await outsider.dial("n1", ["127.0.0.1"], port, expected.token)
         except OSError:
             pass
         else:  # TLS 1.3: the caller hears of the refusal when he reads
@@ -126,7 +126,7 @@ async def test_callers_that_say_nothing_are_few(lab: Lab, monkeypatch: pytest.Mo
         writer.close()
     await wait_until(lambda: len(direct._tasks) == 1)
     with direct.expect("n2") as expected:
-        connection = await caller("n2").dial("n1", "127.0.0.1", direct.port, expected.token)
+        connection = await caller("n2").dial("n1", ["127.0.0.1"], direct.port, expected.token)
         (await expected.arrived).close()
         connection.close()
 
@@ -145,7 +145,7 @@ async def speak(node: Node, data: bytes) -> tuple[str, str]:
         )
         hello: Any = await call.read()
         connection = await caller("n2").dial(
-            node.name, "127.0.0.1", hello.direct_port, hello.direct_token
+            node.name, ["127.0.0.1"], hello.direct_port, hello.direct_token
         )
         connection.setblocking(True)
         await asyncio.to_thread(connection.sendall, data)
@@ -215,7 +215,7 @@ async def test_a_reset_before_the_handshake_leaves_no_socket_open(side, monkeypa
             await caller("n1")._admit(own, "127.0.0.1")
         else:
             with pytest.raises(ConnectionResetError):
-                await caller("n1").dial("n2", "127.0.0.1", 1, b"")
+                await caller("n1").dial("n2", ["127.0.0.1"], 1, b"")
         gc.collect()
     assert not caught
 
@@ -228,7 +228,7 @@ async def test_an_end_right_after_the_hello_leaves_nothing_open(lab, ending):
 
     async def write(hello):
         expected = transport._direct._expected[hello.direct_token]
-        with await caller("n2").dial("n1", "127.0.0.1", hello.direct_port, hello.direct_token):
+        with await caller("n2").dial("n1", ["127.0.0.1"], hello.direct_port, hello.direct_token):
             accepted.append(await expected.arrived)
         if ending == "the stream breaks":
             raise asyncio.CancelledError
@@ -237,7 +237,7 @@ async def test_an_end_right_after_the_hello_leaves_nothing_open(lab, ending):
     first = peer_pb2.RaftFrame(
         from_replica=two.replica_id, cluster_id=CLUSTER, to_node="n1", from_address=two.address
     )
-    context = mock.AsyncMock(write=write)
+    context = mock.AsyncMock(write=write, peer=lambda: "ipv4:127.0.0.1:1")
     context.read.side_effect = [first, aio.EOF]
     context.abort.side_effect = aio.AbortError
     with pytest.raises((asyncio.CancelledError, aio.AbortError)):

@@ -37,6 +37,9 @@ class Stream:
         self._frames: list[object] = [frame]
         self._meanwhile = meanwhile
 
+    def peer(self) -> str:
+        return "ipv4:127.0.0.1:1"
+
     async def read(self) -> object:
         return self._frames.pop() if self._frames else aio.EOF
 

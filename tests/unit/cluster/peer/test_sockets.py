@@ -2,43 +2,27 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import errno
 import socket
-from typing import Any
 
 import pytest
 
 from quorepo.cluster.peer.sockets import connect, listening_sockets
 
 
-def resolves_to(monkeypatch: pytest.MonkeyPatch, *addresses: str) -> None:
-    """Every name has these addresses."""
-
-    async def found(_host: str, port: int, **_: Any) -> list[Any]:
-        return [
-            (socket.AF_INET6 if ":" in a else socket.AF_INET, socket.SOCK_STREAM, 6, "", (a, port))
-            for a in addresses
-        ]
-
-    monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", found)
-
-
-async def test_a_dial_tries_all_addresses_of_a_name(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_dial_tries_all_addresses_of_a_name() -> None:
     """IPv6 first, as most systems do, and the node listens at IPv4 only."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
-        resolves_to(monkeypatch, "::1", "127.0.0.2", "127.0.0.1")
-        with await connect("n2", port, 5) as made:
+        ips = ["::1", "127.0.0.2", "127.0.0.1"]
+        with await connect(ips, port, 5) as made:
             assert made.getpeername() == ("127.0.0.1", port)
     with pytest.raises(ConnectionRefusedError):
-        await connect("n2", port, 5)
+        await connect(ips, port, 5)
 
 
-async def test_an_address_that_is_silent_leaves_time_for_the_next(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_an_address_that_is_silent_leaves_time_for_the_next() -> None:
     with contextlib.ExitStack() as stack:
         listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         port = listener.getsockname()[1]
@@ -48,8 +32,8 @@ async def test_an_address_that_is_silent_leaves_time_for_the_next(
             waiting = stack.enter_context(socket.socket())
             waiting.setblocking(False)
             assert waiting.connect_ex(full.getsockname()) in (0, errno.EINPROGRESS)
-        resolves_to(monkeypatch, "127.0.0.2", "127.0.0.1")
-        made = stack.enter_context(await connect("n2", port, 2))
+        ips = ["127.0.0.2", "127.0.0.1"]
+        made = stack.enter_context(await connect(ips, port, 2))
         assert made.getpeername() == ("127.0.0.1", port)
 
 

@@ -133,6 +133,13 @@ groups:
         annotations:
           summary: "a link between two nodes of {{ $labels.job }} keeps breaking: requests may fail"
           action: "search the nodes' logs for 'the link keeps breaking'; the lines before it give the cause"
+      - alert: QuorepoNameUnresolved
+        expr: max by (job) (quorepo_health_problems{kind="name_unresolved"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "the name of a running node of {{ $labels.job }} does not resolve: clients may not reach it"
+          action: "quorepo cluster health names the node; check DNS, or set advertise.host there"
       - alert: QuorepoNodeSlow
         expr: max by (job) (quorepo_health_problems{kind="node_slow"}) > 0
         for: 10m

@@ -554,3 +554,23 @@ def test_only_a_url_that_has_stopped_working_degrades(changes, verdict, kind):
     assert "https://lb.invalid" in problem.what
     assert ("URL is down" in found.served) == (kind == "url_down")
     assert found.services[0].pushes  # readiness depends on it
+
+
+@pytest.mark.parametrize("link", ["connected", "connected_to_leader"])
+def test_a_voter_that_raft_hears_is_not_lost(link):
+    status = picture()
+    all_of(down(1, 2), replica(1, **{link: True}), replica(2, **{link: True}))(status)
+    found = assess(status)
+    assert found.verdict == "degraded"
+    assert {problem.kind for problem in found.problems} == {"node_silent"}
+    assert "could stop" in found.next_failure
+
+
+@pytest.mark.parametrize(
+    ("change", "kind"), [(all_of(), "name_unresolved"), (down(2), "node_silent")]
+)
+def test_a_name_that_does_not_resolve_leads_to_its_setting(change, kind):
+    status = picture()
+    all_of(change, node(2, unresolved_host="n3"))(status)
+    advised = [one.kind for one in assess(status).problems if "advertise.host" in one.next_step]
+    assert advised == [kind]

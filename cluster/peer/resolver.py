@@ -1,0 +1,136 @@
+"""Finds the IP addresses of other nodes, also while DNS is slow or down.
+
+An outdated address does no harm, because TLS proves which node answers. Must not open connections.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import dataclasses
+import ipaddress
+import socket
+import threading
+import time
+from collections.abc import Callable, Sequence
+from urllib.parse import quote, unquote
+
+_SLOW_S = 0.25  # a lookup that takes longer delays nobody who has an address to try
+
+
+def host_of(address: str) -> str:
+    """Returns the host of HOST:PORT or [HOST]:PORT."""
+    return address.rpartition(":")[0].strip("[]")
+
+
+def source_ip(grpc_peer: str) -> str:
+    """Returns the IP address in gRPC's name of a caller, such as `ipv6:%5B::1%5D:5000`."""
+    return host_of(unquote(grpc_peer).partition(":")[2])
+
+
+def grpc_target(address: str, ips: Sequence[str]) -> str:
+    """Returns a gRPC target for the port of `address` at `ips`, which needs no lookup.
+
+    gRPC tries the next IP address when one is silent for 250 ms (RFC 8305).
+    """
+    if list(ips) == [host_of(address)]:
+        return address
+
+    # A target has one family, so IPv4 addresses are mapped. gRPC unmaps them without IPv6.
+    port = address.rpartition(":")[2]
+    mapped = (quote(ip, safe=":") if ":" in ip else f"::ffff:{ip}" for ip in ips)
+    return "ipv6:" + ",".join(f"[{ip}]:{port}" for ip in mapped)
+
+
+@dataclasses.dataclass(slots=True)
+class _Name:
+    """What is known about a host name."""
+
+    ips: Sequence[str] = ()
+    failure: str = ""  # of the last lookup that has finished
+    lookup: asyncio.Future[None] | None = None
+    lookup_began: float = 0.0
+
+
+class Resolver:
+    """Looks host names up with the system's resolver, and keeps the last answers for an outage.
+
+    Use it only on one event loop.
+    """
+
+    def __init__(self) -> None:
+        self._names: dict[str, _Name] = {}
+
+    def failure(self, host: str) -> str:
+        """Returns why the last lookup of a host failed, or ""."""
+        return self._names[host].failure if host in self._names else ""
+
+    async def resolve(
+        self, host: str, timeout_s: float, seen_at: Callable[[], Sequence[str]] = tuple
+    ) -> Sequence[str]:
+        """Returns the IP addresses to try for a host; none if none is known within `timeout_s`.
+
+        `seen_at` returns the addresses of other live connections with that node. They and the last
+        answer stand in for a lookup that fails or is slow.
+        """
+        if _is_ip(host):
+            return [host]
+
+        name = self._names.setdefault(host, _Name())
+        if name.lookup is None or name.lookup.done():
+            name.lookup = _start_lookup(host, name)
+            name.lookup_began = time.monotonic()
+        lookup = name.lookup
+
+        deadline = time.monotonic() + timeout_s
+        while not lookup.done() and (now := time.monotonic()) < deadline:
+            if now >= name.lookup_began + _SLOW_S and (name.ips or seen_at()):
+                break
+            await asyncio.wait([lookup], timeout=min(_SLOW_S, deadline - now))
+
+        if lookup.done() and not name.failure:
+            return name.ips
+        return list(dict.fromkeys([*seen_at(), *name.ips]))
+
+
+def _is_ip(host: str) -> bool:
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True
+
+
+def _start_lookup(host: str, name: _Name) -> asyncio.Future[None]:
+    """Updates `name` in a thread of its own.
+
+    A silent DNS server blocks it for many seconds. In the loop's executor, it would hold up other
+    work and the process's exit.
+    """
+    finished: concurrent.futures.Future[None] = concurrent.futures.Future()
+
+    def run() -> None:
+        try:
+            _look_up(host, name)
+        finally:
+            finished.set_result(None)
+
+    threading.Thread(target=run, name="resolver", daemon=True).start()
+    return asyncio.wrap_future(finished)
+
+
+def _look_up(host: str, name: _Name) -> None:
+    try:
+        found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    except UnicodeError:
+        name.failure = "not a valid host name"
+    except OSError as error:
+        name.failure = error.strerror or str(error)
+        if error.errno == socket.EAI_NONAME:
+            # A pod's name vanishes with its address. Waiting there would delay the next pod.
+            name.ips = ()
+    else:
+        numeric = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV  # keeps the scope of IPv6
+        ips = (socket.getnameinfo(entry[4], numeric)[0] for entry in found)
+        name.ips = list(dict.fromkeys(ips))
+        name.failure = ""
