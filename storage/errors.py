@@ -15,6 +15,7 @@
     │   ├── DamagedPack          a stored pack on this node is damaged or gone
     │   │   └── AbsentPack       gone; with a tier, evicted
     │   └── Unavailable          try again later: no leader, busy, shutting down
+    │       ├── DamagedState     this node's copy of the rows that the request needs is damaged
     │       └── WorkerBug        a job raised an unexpected exception
     ├── AppliedBefore            it happened when the same request was first sent
     ├── OutcomeUnknown           it may have happened; ask again with the same request id
@@ -193,6 +194,20 @@ class Unavailable(Rejected):
     grpc_code = "UNAVAILABLE"
     http_status = 503
     reason = "UNAVAILABLE"
+
+
+class DamagedState(Unavailable):
+    """Raised when a replica's state fails a check. Other nodes can serve the request.
+
+    `finding` names no row, because a checksum also covers the rows of other tenants.
+    """
+
+    def __init__(self, finding: str) -> None:
+        super().__init__(
+            f"this node's state is damaged: {finding}",
+            next_step="use another node, and tell the operator: quorepo cluster health",
+        )
+        self.finding = finding
 
 
 class WorkerBug(Unavailable):

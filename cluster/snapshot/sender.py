@@ -27,7 +27,7 @@ from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout
-from quorepo.storage.errors import FatalError, NotFound, Unavailable
+from quorepo.storage.errors import DamagedState, FatalError, NotFound, Unavailable
 from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
@@ -138,7 +138,7 @@ class SnapshotSource:
         try:
             position = store.copy_to(path)
             return path, *self._describe(path, position)
-        except FatalError as error:
+        except (FatalError, DamagedState) as error:
             # It only read the state; whatever is wrong with this disk, nothing was lost by it.
             path.unlink(missing_ok=True)
             raise Unavailable(f"the snapshot could not be made: {error}") from error

@@ -16,20 +16,32 @@ the file drops the POSIX locks of this process (reproduced: committed rows vanis
 
 from __future__ import annotations
 
+import contextlib
 import importlib.resources
 import os
+import re
 import sqlite3
+from collections.abc import Iterator
 from pathlib import Path
 
 from quorepo.cluster.state.machine import schema
 from quorepo.cluster.state.machine.schema.formats import TIER_FORMAT
+from quorepo.cluster.state.sums.checks import check_everything
+from quorepo.cluster.state.sums.connection import (
+    StateConnection,
+    damage_of,
+    is_damage,
+    report_suspect,
+)
 from quorepo.storage.disk.disk_space import hides_full_disk
-from quorepo.storage.errors import FatalError, Unavailable
+from quorepo.storage.errors import DamagedState, FatalError, Unavailable
 
 _FORMAT_MIN = 2  # of schema.sql, and the first format that was released
 FORMAT_VERSION = TIER_FORMAT  # the newest; a log entry migrates a group to it
 _APPLICATION_ID = 0x71726570  # "qrep", shown by file(1)
 SQLITE_VERSION_MIN = (3, 37, 0)  # STRICT tables
+
+STATE_NAME = re.compile(r"state\.([1-9][0-9]{0,17})\.sqlite3")  # with the generation
 
 _WRITER_BUSY_TIMEOUT_S = 5.0
 _WAL_BYTES_KEPT = 64 * 1024 * 1024
@@ -94,10 +106,11 @@ def _check_library() -> None:
         )
 
 
-def connect_writer(path: Path) -> sqlite3.Connection:
+def connect_writer(path: Path) -> StateConnection:
     """Opens an existing state file for its one writer; transactions are explicit.
 
-    The connection may be used from several threads, one at a time.
+    The connection may be used from several threads, one at a time. Unless a `SumsWriter` takes it
+    over, its lookups check nothing, and the first entry that it applies deletes the sums.
     """
     _check_library()
     connection = sqlite3.connect(
@@ -106,7 +119,9 @@ def connect_writer(path: Path) -> sqlite3.Connection:
         isolation_level=None,
         check_same_thread=False,
         timeout=_WRITER_BUSY_TIMEOUT_S,
+        factory=StateConnection,
     )
+    connection.is_checking = False
     try:
         mode = connection.execute("PRAGMA journal_mode=WAL").fetchone()[0]
         if mode != "wal":
@@ -126,7 +141,7 @@ def connect_writer(path: Path) -> sqlite3.Connection:
     return connection
 
 
-def connect_reader(path: Path, busy_timeout_s: float) -> sqlite3.Connection:
+def connect_reader(path: Path, busy_timeout_s: float) -> StateConnection:
     """Opens a state file read-only; fails when it does not exist (never creates one)."""
     _check_library()
     connection = sqlite3.connect(
@@ -135,13 +150,52 @@ def connect_reader(path: Path, busy_timeout_s: float) -> sqlite3.Connection:
         isolation_level=None,
         check_same_thread=False,
         timeout=busy_timeout_s,
+        factory=StateConnection,
     )
+    if STATE_NAME.fullmatch(path.name):
+        connection.state_dir = path.parent
     try:
         connection.execute("PRAGMA query_only=ON")
     except BaseException:
         connection.close()
         raise
     return connection
+
+
+@contextlib.contextmanager
+def finding_damage(state_dir: Path | None = None) -> Iterator[None]:
+    """Turns SQLite's errors about a file's content into DamagedState.
+
+    With `state_dir`, any damage is also reported to the core.
+    """
+    try:
+        try:
+            yield
+        except sqlite3.Error as error:
+            if is_damage(error):
+                raise damage_of(error) from error
+            raise
+    except DamagedState:
+        if state_dir is not None:
+            report_suspect(state_dir)
+        raise
+
+
+def check_file(path: Path) -> None:
+    """Checks all of a state file that nobody writes. Raises DamagedState, sqlite3.Error."""
+    with finding_damage(), contextlib.closing(connect_reader(path, 0)) as connection:
+        connection.execute("BEGIN")
+        check_everything(connection)
+
+
+def copy_checked(reader: sqlite3.Connection, target: Path) -> None:
+    """Copies a state, outside a transaction, and checks all of the copy.
+
+    Raises DamagedState, sqlite3.Error.
+    """
+    reader.execute("PRAGMA query_only=OFF")  # VACUUM INTO writes, though not to this file
+    reader.execute("VACUUM INTO ?", (str(target),))
+    check_file(target)
 
 
 def _uri(path: Path, mode: str) -> str:

@@ -17,6 +17,7 @@ import sqlite3
 from pathlib import Path
 
 from quorepo.cluster.state.database import (
+    STATE_NAME,
     check_format,
     connect_reader,
     connect_writer,
@@ -25,11 +26,10 @@ from quorepo.cluster.state.database import (
 )
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, fsync_file, write_durably
 from quorepo.storage.empty_disk_advice import advice_to_empty
-from quorepo.storage.errors import FatalError
+from quorepo.storage.errors import DamagedState, FatalError
 from quorepo.storage.failpoints import failpoint
 
 _CURRENT_PATTERN = re.compile(rb"state\.([1-9][0-9]{0,17})\.sqlite3\n")
-_STATE_PATTERN = re.compile(r"state\.([1-9][0-9]{0,17})\.sqlite3")
 _CURRENT_BYTES_MAX = 4096  # of a damaged one as much as says so
 _SIDE_FILES = ("-wal", "-shm", "-journal")
 _BUSY_TIMEOUT_S = 5.0
@@ -62,6 +62,17 @@ def current_generation(layout: GroupLayout) -> int | None:
             exit_code=FatalError.EXIT_IO_ERROR,
         )
     return int(match.group(1))
+
+
+def out_of_service_file(layout: GroupLayout) -> str:
+    """Returns the path of the file that stops all reads of a group's state during its repair."""
+    return f"{layout.state_dir}/out-of-service"
+
+
+def refuse_out_of_service(layout: GroupLayout) -> None:
+    """Raises DamagedState if no row of the group's state may be used."""
+    if os.access(out_of_service_file(layout), os.F_OK):
+        raise DamagedState("it is out of service until it is repaired")
 
 
 def create_first(layout: GroupLayout, group: int) -> int:
@@ -142,7 +153,7 @@ def _write_current(layout: GroupLayout, generation: int) -> None:
 
 
 def _generations(layout: GroupLayout) -> list[int]:
-    matches = (_STATE_PATTERN.fullmatch(name) for name in os.listdir(layout.state_dir))
+    matches = (STATE_NAME.fullmatch(name) for name in os.listdir(layout.state_dir))
     return sorted(int(match.group(1)) for match in matches if match)
 
 

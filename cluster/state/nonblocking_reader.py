@@ -17,7 +17,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from quorepo.cluster.state.database import check_format, connect_reader
-from quorepo.cluster.state.generations import current_generation, state_path
+from quorepo.cluster.state.generations import current_generation, out_of_service_file, state_path
 from quorepo.cluster.state.lookups.by_key import (
     changes_in,
     lost_races_in,
@@ -34,7 +34,7 @@ from quorepo.cluster.state.rows import (
 )
 from quorepo.cluster.wrong_disk import FILE_NAME
 from quorepo.storage.disk.layout import GroupLayout
-from quorepo.storage.errors import FatalError, QuorepoError
+from quorepo.storage.errors import DamagedState, FatalError, QuorepoError
 
 _Row = TypeVar("_Row")
 
@@ -49,6 +49,7 @@ class NonblockingReader:
     def __init__(self, layout: GroupLayout) -> None:
         self._layout = layout
         self._wrong_disk = f"{layout.data_dir}/{FILE_NAME}"
+        self._out_of_service = out_of_service_file(layout)
         self._connection: sqlite3.Connection | None = None
         self._is_closed = False
         self._generation = self._opened = 0
@@ -68,6 +69,8 @@ class NonblockingReader:
         """Returns the state's current version, or None if it cannot be read now. Reads at equal
         versions give equal results."""
         if self._is_closed or os.access(self._wrong_disk, os.F_OK):
+            return None
+        if os.access(self._out_of_service, os.F_OK):
             return None
         try:
             # CURRENT is never written in place, so the same file has the same content.
@@ -152,7 +155,7 @@ class NonblockingReader:
             return None
         try:
             return function(self._connection)
-        except sqlite3.Error:
+        except (sqlite3.Error, DamagedState):
             self._disconnect()
             return None
 

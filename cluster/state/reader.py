@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection, Iterator
 from typing import TypeVar
 
 from quorepo.cluster.state.database import check_format, connect_reader, reader_error
-from quorepo.cluster.state.generations import current_generation, state_path
+from quorepo.cluster.state.generations import current_generation, refuse_out_of_service, state_path
 from quorepo.cluster.state.lookups.by_key import (
     LIVE,
     REPOSITORY_COLUMNS,
@@ -51,6 +51,7 @@ from quorepo.cluster.state.rows import (
     TransactionRow,
     repository_row,
 )
+from quorepo.cluster.state.sums.connection import damage_of, is_damage, report_suspect
 from quorepo.cluster.wrong_disk import refuse_wrong_disk
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout
@@ -66,7 +67,8 @@ class StateReader:
     """Read access to the state of one group. Thread-safe; every call reads one committed snapshot.
 
     Every method raises Unavailable when this node has no state of the group (yet) or SQLite is
-    busy for longer than the timeout, and FatalError when the file is damaged.
+    busy for longer than the timeout, DamagedState when the rows fail their check, and FatalError
+    after an I/O error.
     """
 
     def __init__(self, layout: GroupLayout, *, busy_timeout_s: float = 5.0) -> None:
@@ -383,6 +385,7 @@ class StateReader:
         connection: sqlite3.Connection | None = None
         try:
             refuse_wrong_disk(self._layout.data_dir)
+            refuse_out_of_service(self._layout)
             generation, connection = self._take()
             connection.execute("BEGIN")
             yield generation, connection
@@ -390,6 +393,9 @@ class StateReader:
         except BaseException as error:
             if connection is not None:
                 connection.close()
+            if isinstance(error, sqlite3.Error) and is_damage(error):
+                report_suspect(self._layout.state_dir)
+                raise damage_of(error) from error
             if isinstance(error, sqlite3.Error):
                 doing = f"reading group {self._layout.group}"
                 raise reader_error(error, doing, self._layout.state_dir) from error

@@ -13,14 +13,15 @@ Owns the one writing connection and the order of the edges between SQLite and th
 
 A crash anywhere leaves the state after some earlier batch, and files that the replay of the journal
 finds done already. A crash between a deletion's commit and its retirement is repaired by the code
-that opens the store, with `deleted_among` and `removed_among`. Any failure ends the process as a
-FatalError; the store refuses to continue afterwards.
+that opens the store, with `deleted_among` and `removed_among`. Damage raises DamagedState. Any
+other failure ends the process as a FatalError; the store refuses to continue afterwards.
 
 apply.py decides what an entry means, and storage/disk/layout.py how files are moved.
 """
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import hashlib
 import itertools
@@ -29,19 +30,22 @@ import sqlite3
 import threading
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.database import (
     check_format,
     connect_reader,
     connect_writer,
+    copy_checked,
     fatal_from_os,
     fatal_from_sqlite,
+    finding_damage,
 )
 from quorepo.cluster.state.generations import (
     create_first,
     current_generation,
+    refuse_out_of_service,
     remove_stale,
     state_path,
 )
@@ -52,18 +56,25 @@ from quorepo.cluster.state.machine.lookups.pack_table import has_pack, is_delete
 from quorepo.cluster.state.machine.lookups.tier import stored_among
 from quorepo.cluster.state.machine.schema import local_indexes
 from quorepo.cluster.state.machine.schema.recovery import repository_cut
+from quorepo.cluster.state.sums.checks import check_everything, check_head, total_of_rows
+from quorepo.cluster.state.sums.connection import StateConnection
+from quorepo.cluster.state.sums.head import Trust
+from quorepo.cluster.state.sums.writer import SumsWriter
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.disk_space import reclaim_space
 from quorepo.storage.disk.fork_folders import Fork
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, fsync_file
 from quorepo.storage.disk.lfs_files import lfs_name
-from quorepo.storage.errors import FatalError
+from quorepo.storage.errors import DamagedState, FatalError
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.objectformat import ObjectFormat
 
 log = logging.getLogger(__name__)
 
 _BUSY_TIMEOUT_S = 5.0
+_TOTALS_KEPT = 4096  # batches: many seconds under full load
+
+_NO_SIGN_OF_DAMAGE = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_BUSY)
 
 T = TypeVar("T")
 
@@ -109,6 +120,14 @@ class FileActions(Protocol):
         """Moves removed packs (repository id, digest) away, after the commit is durable."""
 
 
+class _Committed(NamedTuple):
+    """The effects of a committed batch, and the repositories and packs to retire after it."""
+
+    effects: list[Applied]
+    retired: list[str]
+    packs: list[tuple[str, bytes]]
+
+
 def _fork_of(effect: Applied, evicted: Container[tuple[str, bytes]]) -> Fork:
     repository_id, _, object_format = effect.promote[0]
     digests = tuple(one for _, one, _ in effect.promote if (repository_id, one) not in evicted)
@@ -132,7 +151,7 @@ class StateStore:
     """
 
     def __init__(
-        self, layout: GroupLayout, group: int, generation: int, connection: sqlite3.Connection
+        self, layout: GroupLayout, group: int, generation: int, connection: StateConnection
     ) -> None:
         self._layout = layout
         self._group = group
@@ -148,35 +167,49 @@ class StateStore:
         # Told of the LFS files that a committed entry has added, unless a tier has them.
         self.on_lfs_files: Callable[[Sequence[bytes]], None] = lambda oids: None
         self._position = load_position(connection)
+        self._sums = SumsWriter(connection)
+        self._totals: collections.deque[tuple[int, bytes]] = collections.deque(maxlen=_TOTALS_KEPT)
+        connection.state_dir = layout.state_dir
 
     @classmethod
     def open(cls, layout: GroupLayout) -> StateStore:
         """Opens the state that CURRENT names, or makes the empty state of a new group.
 
-        Everything in it is durable when this returns. Raises FatalError: damage, an I/O error,
-        another writer, a newer format, another group's state.
+        Everything in it is durable when this returns. Raises DamagedState, and FatalError: an I/O
+        error, another writer, a newer format, another group's state.
         """
         group = layout.group
         try:
             # CURRENT may have been renamed into place by a process that died before its sync.
             fsync_dir(layout.state_dir)
             generation = current_generation(layout) or create_first(layout, group)
-            path = state_path(layout, generation)
-            connection = connect_writer(path)
-            try:
-                check_format(connection, path, group)
-                store = cls(layout, group, generation, connection)
-                store.sync()
-                remove_stale(layout, generation)
-                _create_indexes(connection)
-            except BaseException:
-                connection.close()
-                raise
+            with finding_damage():
+                store = cls._open_file(layout, generation)
         except sqlite3.Error as error:
             doing = f"opening the state of group {group}"
             raise fatal_from_sqlite(error, doing, layout.state_dir) from error
         except OSError as error:
             raise fatal_from_os(error, f"opening the state of group {group}") from error
+        return store
+
+    @classmethod
+    def _open_file(cls, layout: GroupLayout, generation: int) -> StateStore:
+        path = state_path(layout, generation)
+        if not path.exists() or not path.stat().st_size:
+            raise DamagedState(f"{path.name} is missing or empty")
+
+        connection = connect_writer(path)
+        try:
+            check_head(connection)  # first, or a flipped bit could look like a newer format
+            check_format(connection, path, layout.group)
+            store = cls(layout, layout.group, generation, connection)
+            store.sync()
+            remove_stale(layout, generation)
+            _create_indexes(connection)
+            store._open_sums()
+        except BaseException:
+            connection.close()
+            raise
         return store
 
     # ---- where it is
@@ -220,14 +253,15 @@ class StateStore:
     ) -> list[log_pb2.Result | None]:
         """Applies contiguous entries in one transaction; one result, or None, per entry.
 
-        Entries at or below the applied index are skipped and have no result. Raises FatalError for
-        everything that is not a typed rejection; the state is then as before the batch.
+        Entries at or below the applied index are skipped and have no result. Raises DamagedState or
+        FatalError for everything that is not a typed rejection; the state is then as before.
         """
         with self._lock:
             with self._ending_on_failure("applying to"):
-                effects = self._retry_if_disk_full(lambda: self._commit(entries, files))
-                retired = self._still_deleted(r for effect in effects for r in effect.retire)
-                packs = self._removed(pack for effect in effects for pack in effect.retire_packs)
+                with self._blaming_damage():
+                    effects, retired, packs = self._retry_if_disk_full(
+                        lambda: self._commit(entries, files)
+                    )
                 if retired or packs:
                     self._sync()
                     failpoint("state.apply.before_retire")
@@ -242,10 +276,14 @@ class StateStore:
                         self.on_lfs_files(self._unstored(effect.lfs_oids))
             return [effect.result for effect in effects]
 
-    def _commit(self, entries: Sequence[Entry], files: FileActions) -> list[Applied]:
+    def _commit(self, entries: Sequence[Entry], files: FileActions) -> _Committed:
         with self._transaction():
             effects = apply_entries(self._connection, entries)
             position = load_position(self._connection)
+            self._sums.finish_batch(position.applied_index)
+            retired = self._still_deleted(r for effect in effects for r in effect.retire)
+            packs = self._removed(pack for effect in effects for pack in effect.retire_packs)
+
             evicted = {pack for effect in effects for pack in self._evicted(effect, files)}
             forks = [_fork_of(one, evicted) for one in effects if one.source and one.promote]
             forked = files.fork(forks) if forks else set()
@@ -264,7 +302,21 @@ class StateStore:
             failpoint("state.apply.before_commit")
         failpoint("state.apply.after_commit")
         self._position = position
-        return effects
+        self._note_total()
+        return _Committed(effects, retired, packs)
+
+    @contextlib.contextmanager
+    def _blaming_damage(self) -> Iterator[None]:
+        """Checks the whole state if apply fails unexpectedly. An unchecked row that does not parse,
+        or a stale one that violates a key, would otherwise end every start like a bug."""
+        try:
+            yield
+        except (DamagedState, OSError):
+            raise
+        except Exception as error:
+            if getattr(error, "sqlite_errorcode", 0) & 0xFF not in _NO_SIGN_OF_DAMAGE:
+                check_everything(self._connection)
+            raise
 
     def _evicted(self, effect: Applied, files: FileActions) -> Iterator[tuple[str, bytes]]:
         """Yields (repository id, digest) for the packs to promote that must come from the tier."""
@@ -338,11 +390,12 @@ class StateStore:
             # After a full disk SQLite has rolled back by itself already.
             if self._connection.in_transaction:
                 self._connection.execute("ROLLBACK")
+            self._sums.reload()
             raise
 
     @contextlib.contextmanager
     def _ending_on_failure(self, doing: str) -> Iterator[None]:
-        """Turns every failure into a FatalError, after which the store does nothing more."""
+        """Turns every failure but damage into a FatalError, which ends all use of the store."""
         what = (
             f"{doing} the state of group {self._group} after index {self._position.applied_index}"
         )
@@ -350,7 +403,11 @@ class StateStore:
             raise FatalError(f"{what}: {self._refusal}")
         self._refusal = "refused, it failed before"
         try:
-            yield
+            with finding_damage(self._layout.state_dir):
+                yield
+        except DamagedState:
+            self._refusal = ""
+            raise
         except sqlite3.Error as error:
             raise fatal_from_sqlite(error, what) from error
         except OSError as error:
@@ -359,23 +416,104 @@ class StateStore:
             raise FatalError(f"{what}: {type(error).__name__}: {error}") from error
         self._refusal = ""
 
+    # ---- the sums
+
+    @property
+    def trust(self) -> int | None:
+        """The `Trust` in the state's sums; None if it has none."""
+        return None if (head := self._sums.head) is None else head.trust
+
+    def totals(self) -> list[tuple[int, bytes]]:
+        """Returns (applied index, total) of the recent batches, oldest first; none without sums."""
+        return list(self._totals)
+
+    def set_trust(self, trust: Trust) -> None:
+        """Records the result of a comparison with the peers."""
+        self._change_sums(lambda: self._sums.set_trust(trust))
+
+    def rebuild_sums(self, trust: Trust) -> None:
+        """Replaces the sums by those of the rows as they are, which hides any damage."""
+        self._change_sums(lambda: self._sums.rebuild(trust))
+
+    def drop_sums(self) -> None:
+        """Turns all checks of rows off, until the store is opened again."""
+        self._change_sums(self._sums.drop)
+
+    def try_entries(self, entries: Callable[[Position], Sequence[Entry]]) -> None:
+        """Raises DamagedState if the entries for the current position would stop apply."""
+        with self._trial():
+            apply_entries(self._connection, entries(self._position))
+            self._sums.finish_batch(self.applied_index)
+
+    def total_after(self, entries: Sequence[Entry]) -> bytes:
+        """Hashes all rows as they would be after more entries, whatever the sums say."""
+        with self._trial():
+            self._sums.detach()
+            self._connection.is_checking = False
+            apply_entries(self._connection, entries)
+            return total_of_rows(self._connection)
+
+    @contextlib.contextmanager
+    def _trial(self) -> Iterator[None]:
+        """Runs a transaction that is always rolled back."""
+        with self._lock, self._ending_on_failure("trying entries on"), self._blaming_damage():
+            self._connection.execute("BEGIN IMMEDIATE")
+            try:
+                yield
+            finally:
+                self._connection.rollback()
+                self._connection.is_checking = True
+                self._sums.reload()
+
+    def _open_sums(self) -> None:
+        self._sums.reload()
+        if self._sums.head is None:
+            # All empty states are equal.
+            self.rebuild_sums(Trust.UNCONFIRMED if self.applied_index else Trust.CONFIRMED)
+        else:
+            self._sums.attach()
+            self._note_total()
+
+    def _change_sums(self, change: Callable[[], None]) -> None:
+        with self._lock, self._ending_on_failure("summing"):
+            try:
+                with self._transaction():
+                    change()
+            except sqlite3.OperationalError as error:
+                if getattr(error, "sqlite_errorcode", 0) != sqlite3.SQLITE_FULL:
+                    raise
+                log.warning("no disk space for the checksums of the state")
+
+            head = self._sums.head
+            if head is None or (head.applied_index, head.total) not in self._totals:
+                self._totals.clear()
+                self._note_total()
+
+    def _note_total(self) -> None:
+        if (head := self._sums.head) is not None:
+            self._totals.append((head.applied_index, head.total))
+
     # ---- reading and copying; on connections of their own, so that apply continues
 
     @contextlib.contextmanager
     def _reading(self, doing: str) -> Iterator[sqlite3.Connection]:
         what = f"{doing} the state of group {self._group}"
+        refuse_out_of_service(self._layout)
         try:
-            connection = connect_reader(self.path, _BUSY_TIMEOUT_S)
-            try:
+            with (
+                finding_damage(self._layout.state_dir),
+                contextlib.closing(connect_reader(self.path, _BUSY_TIMEOUT_S)) as connection,
+            ):
                 connection.execute("BEGIN")
                 yield connection
-            finally:
-                connection.close()
         except sqlite3.Error as error:
             raise fatal_from_sqlite(error, what) from error
 
     def read(self, doing: str, function: Callable[[sqlite3.Connection], T]) -> T:
-        """Runs `function` in one read transaction. Raises FatalError, with `doing` in its text."""
+        """Runs `function` in one read transaction.
+
+        Raises DamagedState, or FatalError with `doing` in its text.
+        """
         with self._reading(doing) as connection:
             return function(connection)
 
@@ -422,21 +560,18 @@ class StateStore:
         return digest.digest()
 
     def copy_to(self, path: Path) -> Position:
-        """Writes a compact, durable copy of the state to `path`, which must not exist.
+        """Writes a compact, checked, durable copy of the state to `path`, which must not exist.
 
         The copy is a complete state file for `generations.install`; its bytes may be hashed and
-        sent, unlike the live file's. Returns the position that it holds. Raises FatalError.
+        sent, unlike the live file's. Returns the position that it holds.
+
+        Raises DamagedState, FatalError.
         """
         what = f"copying the state of group {self._group} to {path}"
         try:
-            source = connect_reader(self.path, _BUSY_TIMEOUT_S)
-            try:
-                source.execute(
-                    "PRAGMA query_only=OFF"
-                )  # VACUUM INTO writes, though not to this file
-                source.execute("VACUUM INTO ?", (str(path),))
-            finally:
-                source.close()
+            with self._reading("copying") as source:
+                source.rollback()
+                copy_checked(source, path)
             copy = connect_reader(path, _BUSY_TIMEOUT_S)
             try:
                 position = load_position(copy)

@@ -7,6 +7,7 @@ import sqlite3
 from quorepo.cluster.state.machine.commands import FIRST_SEEN_AHEAD_MS_MAX
 from quorepo.cluster.state.machine.rewind_records import last_rewind
 from quorepo.cluster.state.machine.schema.recovery import repository_cut
+from quorepo.cluster.state.machine.schema.row_checks import check_rows, check_span
 from quorepo.cluster.state.rows import (
     KnownPacks,
     PackRow,
@@ -35,6 +36,7 @@ REPOSITORY_COLUMNS = (
 
 def path_in(connection: sqlite3.Connection, path: str) -> PathRow | None:
     """Which repository a normalized path names, in the directory."""
+    check_rows(connection, "paths", path)
     row = connection.execute(
         "SELECT path, repository_id, group_id, created_ms FROM paths WHERE path = ?", (path,)
     ).fetchone()
@@ -69,6 +71,7 @@ def _is_start(connection: sqlite3.Connection, start: str) -> bool:
 
 def repository_in(connection: sqlite3.Connection, repository_id: str) -> RepositoryRow | None:
     """A repository's row, also of a deleted one."""
+    check_rows(connection, "repositories", repository_id)
     row = connection.execute(
         f"SELECT {REPOSITORY_COLUMNS} FROM repositories WHERE repository_id = ?",  # noqa: S608
         (repository_id,),
@@ -115,6 +118,7 @@ def packs_in(
     connection: sqlite3.Connection, repository_id: str, after_counter: int = -1
 ) -> list[PackRow]:
     """Returns the packs that a live repository got after a revision counter, oldest first."""
+    check_rows(connection, "packs", repository_id)
     rows = connection.execute(
         f"SELECT {_PACK_COLUMNS} FROM packs"  # noqa: S608
         f" WHERE repository_id = ? AND added_counter > ? AND {LIVE} ORDER BY added_counter, digest",
@@ -225,7 +229,12 @@ def refs_in(
         " ORDER BY name LIMIT ?",
         parameters,
     )
-    return [RefRow._make(row) for row in rows]
+    refs = [RefRow._make(row) for row in rows]
+
+    end = refs[-1].name if refs and len(refs) == limit else _after_prefix(prefix)
+    last = (repository_id, end) if end else (repository_id,)
+    check_span(connection, "refs", (repository_id, max(after, prefix)), last)
+    return refs
 
 
 def _after_prefix(prefix: bytes) -> bytes:

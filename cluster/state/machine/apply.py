@@ -70,12 +70,15 @@ from quorepo.cluster.state.machine.commands import (
 from quorepo.cluster.state.machine.effects import Applied, Context
 from quorepo.cluster.state.machine.packs import pack_problem, prune, replace_packs
 from quorepo.cluster.state.machine.rewind_records import CLOCKS_AGREE_MS
+from quorepo.cluster.state.machine.schema.row_checks import check_rows
 from quorepo.cluster.state.machine.transactions import NO_PACKS, SharedPacks, transact
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import FatalError
 
 # Old answers dropped per request of an entry: bounded work, and more than the entry can add.
 _FORGOTTEN_PER_REQUEST_MAX = 8
+# The answer to a younger request has just been written, so it is read from memory, unchecked.
+_FRESH_REQUEST_MS = 1000
 
 _NOTHING = Applied()
 _NOT_KEPT = (
@@ -132,6 +135,7 @@ def apply_entries(connection: sqlite3.Connection, entries: Iterable[Entry]) -> l
     `Applied`. Raises FatalError on a gap, a term that goes back, another group's entry, or a
     command that this program can't know.
     """
+    check_rows(connection, "position")
     position = load_position(connection)
     batch = Batch(connection)
     effects = []
@@ -275,6 +279,8 @@ def _apply_once(
 ) -> Applied:
     """Applies one request, or gives the answer that was kept for it."""
     scope = command_scope(command)
+    if command.first_seen_ms < position.log_time_ms - _FRESH_REQUEST_MS:
+        check_rows(connection, "requests", command.request_id, scope)
     known = batch.result(command.request_id, scope)
     if known is not None:
         first = log_pb2.Result.FromString(known)

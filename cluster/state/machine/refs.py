@@ -26,6 +26,7 @@ import dataclasses
 import sqlite3
 from collections.abc import Iterator, Sequence
 
+from quorepo.cluster.state.machine.schema.row_checks import check_rows, check_span
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.git.protocol.refnames import check_ref_name
 
@@ -119,6 +120,7 @@ class _Refs:
         return self._known[name]
 
     def _found(self, name: bytes) -> bytes | None:
+        check_rows(self._connection, "refs", self._repository_id, name)
         row = self._connection.execute(
             "SELECT oid FROM refs WHERE repository_id = ? AND name = ?",
             (self._repository_id, name),
@@ -127,13 +129,18 @@ class _Refs:
 
     def below(self, name: bytes) -> Iterator[bytes]:
         """Names of the refs under `name/`, sorted."""
+        checked = (self._repository_id, name + b"/")
         rows = self._connection.execute(
             # '0' is the character after '/'.
             "SELECT name FROM refs WHERE repository_id = ? AND name > ? AND name < ? ORDER BY name",
             (self._repository_id, name + b"/", name + b"0"),
         )
-        for row in rows:
-            yield row[0]
+        # The caller mostly stops at the first name, so the check goes only as far as it reads.
+        for (child,) in rows:
+            check_span(self._connection, "refs", checked, (self._repository_id, child))
+            checked = (self._repository_id, child)
+            yield child
+        check_span(self._connection, "refs", checked, (self._repository_id, name + b"0"))
 
 
 class _Names:

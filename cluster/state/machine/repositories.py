@@ -20,6 +20,7 @@ from quorepo.cluster.state.machine.commands import rejection
 from quorepo.cluster.state.machine.effects import Applied, Context, next_checksum, object_format_of
 from quorepo.cluster.state.machine.repository_row import Repository
 from quorepo.cluster.state.machine.schema.recovery import current_timeline
+from quorepo.cluster.state.machine.schema.row_checks import check_rows
 from quorepo.cluster.state.machine.schema.special_values import EVICTED_MS
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.git.protocol.refnames import check_ref_name
@@ -33,6 +34,7 @@ _COLUMNS = ", ".join(field.name for field in dataclasses.fields(Repository))
 
 def load(connection: sqlite3.Connection, repository_id: str) -> Repository | None:
     """The repository's row, a tombstone too; None when the group has never seen the id."""
+    check_rows(connection, "repositories", repository_id)
     row = connection.execute(
         f"SELECT {_COLUMNS} FROM repositories WHERE repository_id = ?",  # noqa: S608
         (repository_id,),

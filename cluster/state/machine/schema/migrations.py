@@ -24,6 +24,7 @@ _MIGRATIONS = {
     formats.WORK_FORMAT: work.STATEMENTS,
     formats.TIER_FORMAT: tier.STATEMENTS,
 }
+NEWEST_FORMAT = max(_MIGRATIONS)
 
 
 def migrate(connection: sqlite3.Connection, target: int) -> None:

@@ -1,0 +1,113 @@
+"""A connection to a state that checks the rows of lookups, and reports damage to the core."""
+
+from __future__ import annotations
+
+import bisect
+import logging
+import operator
+import sqlite3
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from quorepo.cluster.state.machine.schema.row_checks import CheckingConnection, Key
+from quorepo.cluster.state.sums.checks import Piece, check_table
+from quorepo.cluster.state.sums.head import Trust, read_head, schema_crc
+from quorepo.cluster.state.sums.tables import SummedTable, summed_tables
+from quorepo.storage.errors import DamagedState
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
+
+SUSPECT_FILE = "state-suspect"
+
+# Pages that were read or written this recently come from memory, so the disk cannot spoil them.
+_TRUSTED_S = 1.0
+_START = operator.attrgetter("start")
+_DAMAGE_CODES = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
+
+
+def is_damage(error: sqlite3.Error) -> bool:
+    """Returns whether SQLite failed because of what the file contains."""
+    code: int | None = getattr(error, "sqlite_errorcode", None)
+    if code is None:  # Python raises this one itself, and only its message tells it apart
+        return str(error).startswith("Could not decode to UTF-8")
+    return code & 0xFF in _DAMAGE_CODES
+
+
+def damage_of(error: sqlite3.Error) -> DamagedState:
+    """Converts an error for which `is_damage` holds. Python's message would quote the row."""
+    cause = error if hasattr(error, "sqlite_errorcode") else "a text is not UTF-8"
+    return DamagedState(f"SQLite cannot read it: {cause}")
+
+
+def report_suspect(state_dir: Path) -> None:
+    """Asks the core to check the state in this folder. Never raises: the caller has an error."""
+    try:
+        (state_dir / SUSPECT_FILE).touch()
+    except OSError as error:
+        log.warning("could not report a damaged state", extra=fields(error=str(error)))
+
+
+class StateConnection(CheckingConnection):
+    """A connection whose lookups raise DamagedState instead of returning wrong rows."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self.state_dir: Path | None = None  # where damage is reported; None for a copy
+        self.before_check: Callable[[], None] | None = None
+        self.is_checking = True
+        self._trusted: dict[str, list[Piece]] = {}  # by table, sorted
+        self._trusted_until = 0.0
+
+    def check_span(self, table: str, first: Key, last: Key) -> None:
+        if not self.is_checking:
+            return
+        if (now := time.monotonic()) >= self._trusted_until:
+            self._trusted = {}
+            self._trusted_until = now + _TRUSTED_S
+
+        summed = summed_tables()[table]
+        pieces = self._trusted.setdefault(table, [])
+        if position := bisect.bisect(pieces, summed.first_key(first), key=_START):
+            stop = pieces[position - 1].stop
+            if stop is None or stop[: len(last)] > last:
+                return
+
+        bisect.insort(pieces, self._check(summed, first, last), key=_START)
+
+    def report_damage(self) -> None:
+        """Asks the core to check this state, unless it is a copy."""
+        if self.state_dir is not None:
+            report_suspect(self.state_dir)
+
+    def _check(self, table: SummedTable, first: Key, last: Key) -> Piece:
+        if self.before_check is not None:
+            self.before_check()
+
+        needs_transaction = not self.in_transaction
+        if needs_transaction:
+            self.execute("BEGIN")
+        try:
+            return check_table(self, table, first, last)
+        except (DamagedState, sqlite3.OperationalError) as error:
+            # Most states have sums, so this is asked only after a failure.
+            if not self._has_sums_of(table.name):
+                return Piece(table.lowest_key, None, is_complete=True)
+            if isinstance(error, DamagedState):
+                self.report_damage()
+            raise
+        finally:
+            if needs_transaction:
+                self.rollback()
+
+    def _has_sums_of(self, table: str) -> bool:
+        if (head := read_head(self)) is None or head.trust == Trust.SUSPENDED:
+            return False
+        if self.execute("SELECT 1 FROM local_sums WHERE name = ?", (table,)).fetchone():
+            return True
+
+        # The format may lack the table, or the running batch may have just created it.
+        exists = self.execute("SELECT 1 FROM sqlite_schema WHERE name = ?", (table,)).fetchone()
+        return bool(exists) and head.schema_crc == schema_crc(self)

@@ -1,0 +1,156 @@
+"""Changes the ranges of one table: adds rows to their sums, and splits and joins them."""
+
+from __future__ import annotations
+
+import bisect
+import contextlib
+import dataclasses
+from collections.abc import Iterator
+
+from quorepo.cluster.state.machine.schema.row_checks import Key
+from quorepo.cluster.state.sums.checks import key_condition, ranges_query
+from quorepo.cluster.state.sums.connection import StateConnection
+from quorepo.cluster.state.sums.tables import (
+    HASH_MODULUS,
+    KEY_COLUMNS,
+    STORED_SUM,
+    Sum,
+    SummedTable,
+)
+
+# ruff: noqa: S608 - only names from the schema are put into the queries
+
+SAVE_SUM = "INSERT OR REPLACE INTO local_sums VALUES (?, ?, ?, ?, ?)"
+_CACHED_MAX = 2000  # ranges of one table, between two batches
+
+
+@dataclasses.dataclass(slots=True, eq=False)
+class Range:
+    """A range in memory, whose sum may be newer than the saved one."""
+
+    start: Key
+    stop: Key | None  # the start of the next range; None at the table's end
+    hash: int
+    text_bytes: int
+    has_first_row: bool = True
+    is_failing: bool = False  # then it is not split, because new sums would hide the damage
+
+
+class TableRanges:
+    """The ranges of one table, with a cache of those that the writer has used."""
+
+    def __init__(self, connection: StateConnection, table: SummedTable) -> None:
+        self.table = table
+        self._connection = connection
+        self._unused_key = (0,) * (len(KEY_COLUMNS) - len(table.key))
+        self._starts: list[Key] = []  # sorted, and parallel to `_cached`
+        self._cached: list[Range] = []
+
+    def find(self, key: Key) -> Range:
+        """Returns the range that holds a key."""
+        position = bisect.bisect(self._starts, key)
+        if position:
+            found = self._cached[position - 1]
+            if found.stop is None or key < found.stop:
+                return found
+
+        query = f"{ranges_query(self.table.name, 0)} LIMIT 2"
+        own, *following = self._connection.execute(query, key)
+        found = Range(own[2:], following[0][2:] if following else None, *STORED_SUM.unpack(own[0]))
+        self._starts.insert(position, found.start)
+        self._cached.insert(position, found)
+        return found
+
+    def row_of(self, start: Key, range_hash: int, text_bytes: int) -> Key:
+        """Returns the parameters of SAVE_SUM."""
+        stored = STORED_SUM.pack(range_hash % HASH_MODULUS, text_bytes)
+        return (self.table.name, *start, *self._unused_key, stored)
+
+    def needs_resize(self, one: Range) -> bool:
+        """Returns whether `resize` has work to do after a change of this range."""
+        is_large = one.text_bytes > self.table.range_bytes_max and not one.is_failing
+        return is_large or not one.has_first_row or len(self._cached) > _CACHED_MAX
+
+    def resize(self, changed: list[Range]) -> None:
+        """Joins the ranges that have lost their first row, and splits the large ones.
+
+        The sums of all ranges must have been saved.
+        """
+        for one in sorted(changed, key=lambda one: one.start):
+            if not one.has_first_row:
+                self._join_previous(one)
+
+        for one in {self.find(one.start) for one in changed}:
+            if one.text_bytes > self.table.range_bytes_max and not one.is_failing:
+                self._split(one)
+
+        if len(self._cached) > _CACHED_MAX:
+            self._starts.clear()
+            self._cached.clear()
+
+    def build(self) -> int:
+        """Creates the ranges of a table that has none, and returns the sum of all hashes."""
+        total = 0
+        for start, part in self._cut(self.table.lowest_key, None):
+            self._connection.execute(SAVE_SUM, self.row_of(start, *part))
+            total += part.hash
+        return total
+
+    def _join_previous(self, one: Range) -> None:
+        one.has_first_row = True
+        own_key = (self.table.name, *one.start, *self._unused_key)
+        before = self._connection.execute(
+            "SELECT key1, key2, key3 FROM local_sums"
+            " WHERE name = ? AND (key1, key2, key3) < (?, ?, ?)"
+            " ORDER BY key1 DESC, key2 DESC, key3 DESC LIMIT 1",
+            own_key,
+        ).fetchone()
+        if before is None:
+            return  # the first range starts at the lowest key, whether or not a row has it
+
+        joined = self.find(before[: len(one.start)])
+        joined.stop = one.stop
+        joined.hash += one.hash
+        joined.text_bytes += one.text_bytes
+        self._forget(one)
+
+        execute = self._connection.execute
+        execute("DELETE FROM local_sums WHERE (name, key1, key2, key3) = (?, ?, ?, ?)", own_key)
+        execute(SAVE_SUM, self.row_of(joined.start, joined.hash, joined.text_bytes))
+
+    def _split(self, one: Range) -> None:
+        parts = list(self._cut(one.start, one.stop))
+        if (sum(part.hash for _, part in parts) - one.hash) % HASH_MODULUS:
+            one.is_failing = True
+            self._connection.report_damage()
+            return
+
+        self._forget(one)
+        self._connection.executemany(SAVE_SUM, [self.row_of(start, *part) for start, part in parts])
+
+    def _forget(self, one: Range) -> None:
+        position = bisect.bisect_left(self._starts, one.start)
+        del self._starts[position]
+        del self._cached[position]
+
+    def _cut(self, start: Key, stop: Key | None) -> Iterator[tuple[Key, Sum]]:
+        """Divides the rows between two keys into ranges with space to grow. Yields at least one."""
+        table, key = self.table, ", ".join(self.table.key)
+        rows = self._connection.execute(
+            f"SELECT CAST({table.row_text()} AS BLOB), {key} FROM {table.source}"
+            f" WHERE {key_condition(table, has_stop=stop is not None)} ORDER BY {key}",
+            (*start, *(stop or ())),
+        )
+
+        bytes_max = table.range_bytes_max * 2 // 3
+        texts: list[bytes] = []
+        text_bytes = 0
+        with contextlib.closing(rows):
+            for row in rows:
+                text = row[0]
+                if texts and text_bytes + len(text) > bytes_max:
+                    yield start, Sum.of_rows(texts)
+                    start, texts, text_bytes = row[1:], [], 0
+                texts.append(text)
+                text_bytes += len(text)
+        yield start, Sum.of_rows(texts)

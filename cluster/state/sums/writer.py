@@ -1,0 +1,190 @@
+"""Maintains a state's sums on the writer's connection, in the transactions that change the rows."""
+
+from __future__ import annotations
+
+import sqlite3
+import zlib
+from collections.abc import Iterator
+
+from quorepo.cluster.state.machine.schema.row_checks import Key
+from quorepo.cluster.state.sums.connection import StateConnection
+from quorepo.cluster.state.sums.head import (
+    Head,
+    Trust,
+    create_sums,
+    drop_sums,
+    encode_total,
+    read_head,
+    schema_crc,
+)
+from quorepo.cluster.state.sums.ranges import SAVE_SUM, Range, TableRanges
+from quorepo.cluster.state.sums.tables import SummedTable, summed_tables, tables_in
+from quorepo.storage.errors import DamagedState
+
+# Each push changes these tables. It checks the rows that it reads, and merely adds the others.
+# In any other table, all changed ranges are checked before the commit.
+_PUSH_TABLES = frozenset((
+    "position", "repositories", "refs", "packs", "packs_by_digest", "transactions", "ref_changes",
+    "requests", "backlog", "tier",
+))  # fmt: skip
+
+
+class SumsWriter:
+    """Keeps the sums of a state current. Its methods run in the caller's write transaction."""
+
+    def __init__(self, connection: StateConnection) -> None:
+        self._connection = connection
+        self._tables: dict[str, TableRanges] = {}
+        self._format = 0
+        self._total = 0
+        self._unsaved: dict[Range, TableRanges] = {}
+        self._unchecked: set[tuple[str, Key]] = set()
+        self._error: Exception | None = None  # of this batch
+        self.head: Head | None = None  # None: the state has no sums
+
+        connection.is_checking = True
+        connection.before_check = self._save
+        connection.create_function("sum_row", -1, self._sum_row)
+        # Without this, the row that an INSERT OR REPLACE deletes fires no trigger.
+        connection.execute("PRAGMA recursive_triggers=ON")
+
+    def reload(self) -> None:
+        """Forgets all that is in memory, at the start and after a rollback."""
+        connection = self._connection
+        self._tables = {name: TableRanges(connection, one) for name, one in summed_tables().items()}
+        self._unsaved.clear()
+        self._unchecked.clear()
+        self._error = None
+
+        self.head = read_head(connection)
+        self._total = int.from_bytes(self.head.total) if self.head else 0
+        self._format = connection.execute("PRAGMA user_version").fetchone()[0]
+
+    def attach(self) -> None:
+        """Creates the triggers that maintain the existing sums."""
+        self._connection.execute(
+            "CREATE TEMP TRIGGER IF NOT EXISTS advance_sums BEFORE UPDATE ON position"
+            " BEGIN UPDATE local_sums_head SET applied_index = NEW.applied_index; END"
+        )
+        for table in tables_in(self._connection):
+            for statement in _triggers(table):
+                self._connection.execute(statement)
+
+    def detach(self) -> None:
+        """Removes the triggers that maintain the sums."""
+        query = "SELECT name FROM temp.sqlite_master WHERE type = 'trigger'"
+        for (name,) in self._connection.execute(query).fetchall():
+            self._connection.execute(f"DROP TRIGGER temp.{name}")
+
+    def rebuild(self, trust: Trust) -> None:
+        """Replaces all sums by those of the rows as they are."""
+        self.drop()
+        create_sums(self._connection, trust)
+        self._sum_new_tables()
+
+    def drop(self) -> None:
+        """Removes the sums and their triggers."""
+        self.detach()
+        drop_sums(self._connection)
+        self.reload()
+
+    def set_trust(self, trust: Trust) -> None:
+        """Records the result of a comparison with the peers."""
+        self._connection.execute("UPDATE local_sums_head SET trust = ?", (trust,))
+        self.head = read_head(self._connection)
+
+    def finish_batch(self, applied_index: int) -> None:
+        """Saves the changed sums and their total. Raises DamagedState."""
+        if self.head is None:
+            return
+
+        self._save()
+        self._raise_error()
+        while self._unchecked:
+            name, start = self._unchecked.pop()
+            self._connection.check_span(name, start, start)
+
+        if self._connection.execute("PRAGMA user_version").fetchone()[0] != self._format:
+            self._sum_new_tables()
+        total = encode_total(self._total)
+        self._connection.execute("UPDATE local_sums_head SET total = ?", (total,))
+        self.head = Head(applied_index, total, self.head.schema_crc, self.head.trust)
+
+    def _sum_row(self, name: str, sign: int, text: bytes, *key: str | bytes | int) -> None:
+        """Adds a row to its range and to the total, or subtracts it. The triggers call this."""
+        change = sign * zlib.crc32(text) ** 2  # as in `Sum.of_rows`
+        self._total += change
+
+        ranges = self._tables[name]
+        try:
+            found = ranges.find(key)
+        except Exception as error:  # noqa: BLE001 - SQLite would hide it; see `_raise_error`
+            self._error = error
+            return
+
+        found.hash += change
+        found.text_bytes += sign * len(text)
+        if key == found.start:
+            found.has_first_row = sign > 0
+        self._unsaved[found] = ranges
+
+    def _save(self) -> None:
+        """Writes the changed sums, and resizes their ranges, so that a check stays small."""
+        if not self._unsaved:
+            return
+
+        rows = []
+        to_resize: dict[TableRanges, list[Range]] = {}
+        for one, ranges in self._unsaved.items():
+            rows.append(ranges.row_of(one.start, one.hash, one.text_bytes))
+            if ranges.needs_resize(one):
+                to_resize.setdefault(ranges, []).append(one)
+            if ranges.table.name not in _PUSH_TABLES:
+                self._unchecked.add((ranges.table.name, one.start))
+        self._unsaved.clear()
+        self._connection.executemany(SAVE_SUM, rows)
+
+        try:
+            for ranges, changed in to_resize.items():
+                ranges.resize(changed)
+        except sqlite3.Error:
+            raise  # it may have ended the transaction
+        except Exception as error:  # noqa: BLE001 - see `_raise_error`
+            self._error = error
+
+    def _raise_error(self) -> None:
+        """Raises a failure of this batch's sums as damage. A malformed sum is damage, and a bug
+        must not end every replica's process at the same entry."""
+        error, self._error = self._error, None
+        if isinstance(error, sqlite3.Error):
+            raise error
+        if error is not None and self.head is not None and self.head.trust != Trust.SUSPENDED:
+            raise DamagedState(f"its checksums are malformed ({type(error).__name__})") from error
+
+    def _sum_new_tables(self) -> None:
+        """Builds the ranges of the tables that have none, as after a migration."""
+        execute = self._connection.execute
+        for table in tables_in(self._connection):
+            if not execute("SELECT 1 FROM local_sums WHERE name = ?", (table.name,)).fetchone():
+                self._total += self._tables[table.name].build()
+
+        values = encode_total(self._total), schema_crc(self._connection)
+        execute("UPDATE local_sums_head SET total = ?, schema_crc = ?", values)
+        self.attach()
+        self.reload()
+
+
+def _triggers(table: SummedTable) -> Iterator[str]:
+    """Yields the statements that create a table's triggers."""
+
+    def call(sign: int, row: str) -> str:
+        key = ", ".join(row + column for column in table.key)
+        text = f"CAST({table.row_text(row)} AS BLOB)"
+        return f"SELECT sum_row('{table.name}', {sign}, {text}, {key});"
+
+    add, subtract = call(1, "NEW."), call(-1, "OLD.")
+    for event, body in (("INSERT", add), ("DELETE", subtract), ("UPDATE", subtract + add)):
+        yield (
+            f"CREATE TEMP TRIGGER IF NOT EXISTS sum_{table.name}_{event.lower()}"
+            f" AFTER {event} ON {table.owner} BEGIN {body} END"
+        )
