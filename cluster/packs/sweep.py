@@ -52,11 +52,12 @@ from quorepo.cluster.raft.group import RaftGroup
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import LogExtent
 from quorepo.cluster.raft.journal import LogEntry, index_of
-from quorepo.cluster.state.lookups.eviction import evicted, unshared_files
+from quorepo.cluster.state.lookups.eviction import evicted, is_evicted, unshared_files
 from quorepo.cluster.state.lookups.purges import is_erased, last_erasure_index, purged_among
 from quorepo.cluster.state.machine.commands import decode_command
 from quorepo.cluster.state.machine.lookups.lfs import disposable_lfs_files
 from quorepo.cluster.state.machine.lookups.pack_table import (
+    check_removals,
     disposable_repositories,
     is_needed,
     kept_removed_packs,
@@ -381,6 +382,10 @@ class Sweeper:
         named, scanned = await self.named_by_log(group)
         kept = named.keys() | self._wanted(group) | self._sent(group)
         found = await asyncio.to_thread(_without, found, kept)
+        retired = [one for item in found if item.kind == "retired pack" for one in item.digests]
+        check = functools.partial(check_removals, digests=retired)
+        await asyncio.to_thread(store.read, "checking removals of", check)
+
         elsewhere = await asyncio.to_thread(
             store.read, "looking for other copies in", functools.partial(_staying, layout, found)
         )
@@ -551,6 +556,9 @@ def _of_evicted(
     connection: sqlite3.Connection, layout: GroupLayout, repository_id: str, deleted_ms: int
 ) -> Iterator[_Found]:
     """Yields the remaining files of an evicted repository."""
+    if not is_evicted(connection, repository_id):
+        return  # it was emptied meanwhile, or the index is damaged
+
     if (folder := layout.retired / f"{repository_id}.git").exists():
         digests = _digests_in(folder / "objects" / "pack")
         only_here = (one for one in digests if not _is_in_force(connection, layout, one))

@@ -35,7 +35,15 @@ from quorepo.cluster.state.lookups.by_key import (
 )
 from quorepo.cluster.state.lookups.forks import counter_at
 from quorepo.cluster.state.lookups.history import transactions_after
+from quorepo.cluster.state.lookups.undo import log_time_ms
 from quorepo.cluster.state.machine.schema.recovery import repository_cut
+from quorepo.cluster.state.machine.schema.row_checks import (
+    check_history,
+    check_indexed,
+    check_page,
+    check_rows,
+    check_span,
+)
 from quorepo.cluster.state.rows import (
     KnownPacks,
     NodeRow,
@@ -117,6 +125,9 @@ class StateReader:
     def ref(self, repository_id: str, name: bytes) -> RefRow | None:
         """One ref by its full name."""
         with self._reading() as (_, connection):
+            check_rows(connection, "repositories", repository_id)
+            check_rows(connection, "refs", repository_id, name)
+
             row = connection.execute(
                 f"SELECT name, oid FROM refs WHERE repository_id = ? AND name = ? AND {LIVE}",  # noqa: S608
                 (repository_id, name, repository_id),
@@ -172,6 +183,10 @@ class StateReader:
                 " ORDER BY c.counter, c.position LIMIT ?",
                 (repository_id, after_counter, limit),
             ).fetchall()
+
+            until = rows[-1][:1] if rows and len(rows) == limit else ()
+            check_history(connection, "transactions", repository_id, after_counter, *until)
+            check_history(connection, "ref_changes", repository_id, after_counter, *until)
         return [RefChangeRow._make(row) for row in rows]
 
     def named_since(
@@ -187,19 +202,23 @@ class StateReader:
         if oids is not None:
             wanted = f"IN ({', '.join('?' * len(oids))})"
         with self._reading() as (_, connection):
-            (now_ms,) = connection.execute("SELECT log_time_ms FROM position").fetchone()
+            now_ms = log_time_ms(connection)
             before = counter_at(connection, repository_id, max(now_ms - age_ms, since_ms))
-            return connection.execute(
+            moves = connection.execute(
                 "SELECT DISTINCT name, old_oid FROM ref_changes WHERE repository_id = ?"  # noqa: S608
                 f" AND counter > ? AND old_oid {wanted}",
                 (repository_id, before, *(oids or ())),
             ).fetchall()
+            if moves:  # they let the caller fetch objects that no ref has now
+                check_history(connection, "ref_changes", repository_id, before)
+            return moves
 
     def creator(self, repository_id: str) -> str:
         """The actor of a repository's first transaction; empty for an unknown id."""
         with self._reading() as (_, connection):
             if cut := repository_cut(connection, repository_id):
                 return cut.creator
+            check_span(connection, "transactions", (repository_id,), (repository_id, 1))
             row = connection.execute(
                 "SELECT actor FROM transactions WHERE repository_id = ? ORDER BY counter LIMIT 1",
                 (repository_id,),
@@ -235,6 +254,7 @@ class StateReader:
     def paths_of(self, repository_id: str) -> list[PathRow]:
         """The paths that name a repository (at most one, today)."""
         with self._reading() as (_, connection):
+            check_indexed(connection, "paths_by_repository", repository_id)
             rows = connection.execute(
                 "SELECT path, repository_id, group_id, created_ms FROM paths"
                 " WHERE repository_id = ? ORDER BY path",
@@ -245,6 +265,7 @@ class StateReader:
     def nodes(self) -> list[NodeRow]:
         """The registered nodes by name."""
         with self._reading() as (_, connection):
+            check_rows(connection, "nodes")
             rows = connection.execute(
                 "SELECT name, replica_id, peer_address, http_url, grpc_address, metrics_url,"
                 " version, registered_ms FROM nodes ORDER BY name"
@@ -254,6 +275,7 @@ class StateReader:
     def was_admitted(self, replica_id: str) -> bool:
         """Returns whether the replica joined with a token."""
         with self._reading() as (_, connection):
+            check_rows(connection, "join_tokens_by_replica", replica_id)
             found = connection.execute(
                 "SELECT 1 FROM join_tokens WHERE used_by = ? LIMIT 1", (replica_id,)
             ).fetchone()
@@ -276,8 +298,7 @@ class StateReader:
     def log_time_ms(self) -> int:
         """Log time of the last entry in the state, Unix ms."""
         with self._reading() as (_, connection):
-            time_ms: int = connection.execute("SELECT log_time_ms FROM position").fetchone()[0]
-            return time_ms
+            return log_time_ms(connection)
 
     def applied_index(self) -> int:
         """Index of the last entry in the state."""
@@ -291,6 +312,7 @@ class StateReader:
     def configuration(self) -> log_pb2.Configuration | None:
         """The group's newest applied configuration; None while the founding one is in force."""
         with self._reading() as (_, connection):
+            check_rows(connection, "position")
             row = connection.execute("SELECT configuration FROM position").fetchone()
         return None if row[0] is None else log_pb2.Configuration.FromString(row[0])
 
@@ -318,6 +340,9 @@ class StateReader:
     ) -> list[tuple[int, bytes, bytes | None, bytes | None]]:
         """Returns a page of one transaction's ref changes, as (position, name, old, new)."""
         with self._reading() as (_, connection):
+            first = repository_id, counter, after_position
+            check_page(connection, "ref_changes", "repository_id, counter, position", first, limit)
+
             return connection.execute(
                 "SELECT position, name, old_oid, new_oid FROM ref_changes WHERE repository_id = ?"
                 " AND counter = ? AND position > ? ORDER BY position LIMIT ?",
@@ -334,6 +359,10 @@ class StateReader:
             row = repository_in(connection, repository_id)
             if row is None:
                 return None
+            check_rows(connection, "refs", repository_id)
+            before = counter_at(connection, repository_id, since_ms - 1)
+            check_history(connection, "ref_changes", repository_id, before)
+
             recent = connection.execute(
                 "SELECT DISTINCT c.old_oid FROM transactions AS t"
                 " JOIN ref_changes AS c USING (repository_id, counter)"
@@ -366,6 +395,7 @@ class StateReader:
             row = repository_in(connection, repository_id)
             if row is None:
                 return None
+            check_history(connection, "ref_changes", repository_id, after_counter)
             roots = connection.execute(
                 "SELECT DISTINCT new_oid FROM ref_changes WHERE repository_id = ? AND counter > ?"
                 " AND new_oid IS NOT NULL ORDER BY new_oid",

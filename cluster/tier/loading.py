@@ -25,6 +25,7 @@ from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.raft.interface import PackNeed
 from quorepo.cluster.state.machine.lookups.pack_table import has_pack, pack_holders
 from quorepo.cluster.state.machine.lookups.tier import stored_among, tier_of
+from quorepo.cluster.state.machine.schema.row_checks import check_rows
 from quorepo.cluster.tier.cached_disk import BadCopy, CachedDisk, StoreFails, Unit
 from quorepo.cluster.tier.eviction import Evictor
 from quorepo.internal.v1 import core_pb2, log_pb2
@@ -241,6 +242,7 @@ class Loader:
                 for file in stored_among(connection, map(lfs_name, set(load.lfs_oids)))
                 if not is_lfs_file_there(layout, file.digest[1:], file.pack_bytes)
             ]
+        check_rows(connection, "packs", repository_id)
         query = "SELECT digest FROM packs WHERE repository_id = ?"
         live = {row[0] for row in connection.execute(query, (repository_id,))}
         absent = []
@@ -421,6 +423,7 @@ class Loader:
         layout = self._disk.layout
 
         def place(connection: sqlite3.Connection) -> tuple[int, bool, bool] | None:
+            check_rows(connection, "repositories", repository_id)
             row = connection.execute(
                 "SELECT object_format, deleted_ms FROM repositories WHERE repository_id = ?",
                 (repository_id,),

@@ -19,6 +19,7 @@ from support.demo import Demo
 from support.git import WorkTree
 from support.grpc_api import Api
 
+from quorepo.cluster.state.sums.head import drop_sums
 from quorepo.rpc.common.tokens import token_digest
 from quorepo.v1 import commit_pb2, repository_pb2
 
@@ -46,6 +47,7 @@ def fill(demo, users):
     for node in demo.nodes.values():
         [state] = (node.data_dir / "groups" / "0").glob("state.*.sqlite3")
         with contextlib.closing(sqlite3.connect(state)) as connection, connection:
+            drop_sums(connection)
             write = connection.executemany
             write("INSERT INTO users VALUES (?, 0, 0)", zip(names))
             write("INSERT INTO group_members VALUES (?, '@all')", zip(names))

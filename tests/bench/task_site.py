@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from quorepo.cluster.raft.journal import Journal
+from quorepo.cluster.state.sums.head import drop_sums
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.links import share
 
@@ -119,6 +120,7 @@ def _copy_rows(file: Path, rows: list[tuple], model: OwnPack, last_index: int) -
         "new_oid": f"iif(old.new_oid = x'{model.oid.hex()}', new.oid, old.new_oid)",
     }
     with contextlib.closing(sqlite3.connect(file)) as state:
+        drop_sums(state)
         state.executescript(
             "PRAGMA journal_mode = OFF; PRAGMA cache_size = -2000000; PRAGMA temp_store = MEMORY;"
             "CREATE TEMP TABLE new (id PRIMARY KEY, model, path, first_index, oid, digest,"

@@ -14,6 +14,7 @@ from support.demo import Demo
 
 from quorepo.cluster.backup.archive.blob_copies import Blob
 from quorepo.cluster.backup.archive.tier_store import TierStore
+from quorepo.cluster.state.sums.head import drop_sums
 from quorepo.internal.v1 import log_pb2
 
 _TABLES = {0: ("paths",), 1: ("repositories", "refs", "packs", "transactions", "ref_changes")}
@@ -53,6 +54,7 @@ def _stored_pack(store: TierStore, tier: Path) -> tuple[bytes, bytes, int, int]:
 def _write_rows(state: Path, group: int, rows: list[tuple]) -> None:
     own = ("repository_id", "path", *_OWN_PACK)
     with contextlib.closing(sqlite3.connect(state)) as connection, connection:
+        drop_sums(connection)
         run = connection.execute
         run("PRAGMA cache_size = -200000")
         run(f"CREATE TEMP TABLE copies ({', '.join(own)})")

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from quorepo.cluster.state.lookups.by_key import applied_index_in
 from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.recovery import group_cut
+from quorepo.cluster.state.machine.schema.row_checks import check_span
 
 _ROWS_MAX = 5000
 
@@ -40,6 +41,9 @@ def changes_after(directory: Connection, index: int) -> tuple[int, list[AccessCh
         " ORDER BY log_index LIMIT ?",
         (index, _ROWS_MAX),
     ).fetchall()
+    if len(rows) < _ROWS_MAX:
+        check_span(directory, "access_history", (index,), ())
+
     # The cut is checked last, because the caller may read without a transaction.
     is_whole = len(rows) < _ROWS_MAX and group_cut(directory)[0] <= index
     return applied, [AccessChange._make(row) for row in rows] if is_whole else None

@@ -7,7 +7,12 @@ import sqlite3
 from quorepo.cluster.state.machine.commands import FIRST_SEEN_AHEAD_MS_MAX
 from quorepo.cluster.state.machine.rewind_records import last_rewind
 from quorepo.cluster.state.machine.schema.recovery import repository_cut
-from quorepo.cluster.state.machine.schema.row_checks import check_rows, check_span
+from quorepo.cluster.state.machine.schema.row_checks import (
+    check_each,
+    check_history,
+    check_rows,
+    check_span,
+)
 from quorepo.cluster.state.rows import (
     KnownPacks,
     PackRow,
@@ -83,6 +88,7 @@ def result_in(
     connection: sqlite3.Connection, request_id: bytes, repository_id: str | None
 ) -> log_pb2.Result | None:
     """The kept answer to a request; `repository_id` narrows it down ("": the directory's)."""
+    check_rows(connection, "requests", request_id)
     row = connection.execute(
         "SELECT result FROM requests WHERE request_id = ? AND scope = coalesce(?, scope)"
         " ORDER BY scope LIMIT 1",
@@ -114,11 +120,17 @@ def lost_races_in(
     ]
 
 
-def packs_in(
-    connection: sqlite3.Connection, repository_id: str, after_counter: int = -1
-) -> list[PackRow]:
-    """Returns the packs that a live repository got after a revision counter, oldest first."""
+def packs_in(connection: sqlite3.Connection, repository_id: str) -> list[PackRow]:
+    """Returns the packs of a live repository, oldest first."""
+    check_rows(connection, "repositories", repository_id)
     check_rows(connection, "packs", repository_id)
+    return _packs_after(connection, repository_id, -1)
+
+
+def _packs_after(
+    connection: sqlite3.Connection, repository_id: str, after_counter: int
+) -> list[PackRow]:
+    """Returns the packs that a live repository got after a revision counter, unchecked."""
     rows = connection.execute(
         f"SELECT {_PACK_COLUMNS} FROM packs"  # noqa: S608
         f" WHERE repository_id = ? AND added_counter > ? AND {LIVE} ORDER BY added_counter, digest",
@@ -136,7 +148,14 @@ def packs_now(
         return packs_in(connection, row.repository_id)
     if not _only_pushed_to(connection, known.repository, row):
         return packs_in(connection, row.repository_id)
-    return [*known.packs, *packs_in(connection, row.repository_id, known.repository.counter)]
+
+    # New packs lie between the old ones. All are hashed only if a push seems to have brought none.
+    added = _packs_after(connection, row.repository_id, known.repository.counter)
+    if len({pack.added_counter for pack in added}) == row.counter - known.repository.counter:
+        check_each(connection, "packs", (pack.digest for pack in added), row.repository_id)
+    else:
+        check_rows(connection, "packs", row.repository_id)
+    return [*known.packs, *added]
 
 
 def _only_pushed_to(connection: sqlite3.Connection, old: RepositoryRow, new: RepositoryRow) -> bool:
@@ -175,6 +194,7 @@ def changes_in(
     ).fetchall()
     if len(changes) > changes_max:
         return None
+    check_history(connection, "ref_changes", repository_id, counter)
     refs = dict(changes)
     refs.pop(b"HEAD", None)  # the history has a detached HEAD too, which is no ref
     return RepositoryChanges(row, refs, packs_now(connection, row, generation, known))
@@ -224,6 +244,7 @@ def refs_in(
             parameters.append(value)
             conditions.append(condition)
     parameters.append(-1 if limit is None else limit)
+    check_rows(connection, "repositories", repository_id)
     rows = connection.execute(
         f"SELECT name, oid FROM refs WHERE {' AND '.join(conditions)}"  # noqa: S608
         " ORDER BY name LIMIT ?",
@@ -245,5 +266,6 @@ def _after_prefix(prefix: bytes) -> bytes:
 
 def applied_index_in(connection: sqlite3.Connection) -> int:
     """Index of the last entry in the state."""
+    check_rows(connection, "position")
     index: int = connection.execute("SELECT applied_index FROM position").fetchone()[0]
     return index

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
 from quorepo.cluster.state.machine.lookups.access import GrantRow
 from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.row_checks import check_each, check_rows
 from quorepo.internal.v1 import log_pb2
 
 
@@ -28,6 +29,7 @@ class StoredResult(NamedTuple):
 
 def stored_at_ms(connection: Connection, request_id: bytes, scope: str) -> int | None:
     """Returns when a command was applied or first seen, whichever is later, or None."""
+    check_rows(connection, "requests", request_id, scope)
     query = "SELECT age_ms FROM requests WHERE request_id = ? AND scope = ?"
     row = connection.execute(query, (request_id, scope)).fetchone()
     return None if row is None else int(row[0])
@@ -37,6 +39,9 @@ def ended_grants(
     connection: Connection, subjects: tuple[str, ...], repository_id: str
 ) -> list[GrantRow]:
     """The grants that these subjects had on a repository when it was deleted."""
+    for subject in subjects:
+        check_rows(connection, "ended_grants", subject, repository_id)
+
     rows = connection.execute(
         "SELECT subject, scope, role FROM json_each(?) CROSS JOIN ended_grants"
         " ON subject = value AND scope = ?",
@@ -50,15 +55,17 @@ def granted_since(
 ) -> list[str]:
     """Returns the subjects that got a grant on the repository after a log entry."""
     rows = connection.execute(
-        "SELECT DISTINCT subject FROM access_history WHERE scope = ? AND log_index > ?"
+        "SELECT log_index, subject FROM access_history WHERE scope = ? AND log_index > ?"
         " AND action = 'grant' AND subject IN (SELECT value FROM json_each(?))",
         (repository_id, log_index, json.dumps(subjects)),
-    )
-    return [subject for (subject,) in rows]
+    ).fetchall()
+    check_each(connection, "access_history", (index for index, _ in rows))
+    return list(dict.fromkeys(subject for _, subject in rows))
 
 
 def stored_results(connection: Connection, request_ids: Collection[bytes]) -> list[StoredResult]:
     """Returns the results that a group stores under these request ids, the oldest first."""
+    check_each(connection, "requests", request_ids)
     (group,) = connection.execute("SELECT group_id FROM position").fetchone()
     # A storage group of format 4 has the access tables too, but they stay empty.
     has_access = group == DIRECTORY_GROUP and has_format(connection, ACCESS_FORMAT)

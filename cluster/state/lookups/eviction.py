@@ -6,6 +6,7 @@ from sqlite3 import Connection
 
 from quorepo.cluster.state.machine.schema.formats import LFS_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.policy_kinds import MIRROR_STATE
+from quorepo.cluster.state.machine.schema.row_checks import check_holders, check_rows
 from quorepo.cluster.state.machine.schema.special_values import IS_EVICTED
 
 
@@ -30,16 +31,28 @@ def evicted(storage: Connection) -> list[tuple[str, int, int]]:
     ).fetchall()
 
 
+def is_evicted(storage: Connection, repository_id: str) -> bool:
+    """Confirms a result of `evicted`, which reads an index and checks nothing."""
+    check_rows(storage, "repositories", repository_id)
+    query = f"SELECT {IS_EVICTED} FROM repositories WHERE repository_id = ?"  # noqa: S608
+    row = storage.execute(query, (repository_id,)).fetchone()
+    return bool(row and row[0])
+
+
 def unshared_files(
     storage: Connection, repository_id: str, deleted_ms: int
 ) -> tuple[set[bytes], set[bytes]]:
     """Returns an evicted repository's present and former packs, and its LFS files.
 
     Leaves out those that another repository has or had, unless that was evicted no later.
+    Call `check_removals` before deleting the packs.
     """
 
     def unshared(table: str, key: str) -> set[bytes]:
         both = table, f"removed_{table}"
+        for each in both:
+            check_rows(storage, each, repository_id)
+
         own = " UNION ".join(f"SELECT {key} FROM {t} WHERE repository_id = ?1" for t in both)  # noqa: S608
         shared = " OR ".join(
             f"EXISTS (SELECT 1 FROM {t} CROSS JOIN repositories USING (repository_id)"  # noqa: S608
@@ -49,5 +62,12 @@ def unshared_files(
         query = f"SELECT {key} FROM ({own}) AS own WHERE NOT ({shared})"  # noqa: S608
         return {row[0] for row in storage.execute(query, (repository_id, deleted_ms))}
 
-    has_lfs = has_format(storage, LFS_FORMAT)
-    return unshared("packs", "digest"), unshared("lfs_files", "oid") if has_lfs else set()
+    packs = unshared("packs", "digest")
+    for digest in packs:
+        check_holders(storage, "packs_by_digest", digest)
+
+    oids = unshared("lfs_files", "oid") if has_format(storage, LFS_FORMAT) else set()
+    for oid in oids:
+        check_holders(storage, "lfs_files_by_oid", oid)
+        check_holders(storage, "removed_lfs_files_by_oid", oid)
+    return packs, oids

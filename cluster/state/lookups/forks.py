@@ -5,6 +5,7 @@ from __future__ import annotations
 from sqlite3 import Connection
 
 from quorepo.cluster.state.machine.schema.recovery import repository_cut
+from quorepo.cluster.state.machine.schema.row_checks import check_history, check_rows
 
 
 def counter_at(connection: Connection, repository_id: str, time_ms: int) -> int:
@@ -14,7 +15,9 @@ def counter_at(connection: Connection, repository_id: str, time_ms: int) -> int:
         " ORDER BY counter DESC LIMIT 1",
         (repository_id, time_ms),
     ).fetchone()
-    return 0 if row is None else int(row[0])
+    counter = 0 if row is None else int(row[0])
+    check_history(connection, "transactions", repository_id, counter - 1)
+    return counter
 
 
 def ref_values(
@@ -27,12 +30,16 @@ def ref_values(
     query = "SELECT old_oid, new_oid FROM ref_changes WHERE repository_id = ?1 AND counter > ?2"
     cut = repository_cut(connection, repository_id)
     if after is None or (cut is not None and cut.counter > after):
+        check_rows(connection, "repositories", repository_id)
+        check_rows(connection, "refs", repository_id)
+
         # A fork's first refs have no row in the history until they move.
         query += (
             " UNION ALL SELECT oid, NULL FROM refs WHERE repository_id = ?1"
             " UNION ALL SELECT detached_head, NULL FROM repositories WHERE repository_id = ?1"
         )
     first = counter_at(connection, repository_id, since_ms) if since_ms else 0
+    check_history(connection, "ref_changes", repository_id, max(after or 0, first))
     rows = connection.execute(query, (repository_id, max(after or 0, first)))
     return {oid for row in rows for oid in row if oid}
 
@@ -40,6 +47,7 @@ def ref_values(
 def pushed_packs(connection: Connection, repository_id: str) -> set[bytes]:
     """The digests of the packs that a writer of this repository sent and no maintenance
     replaced."""
+    check_rows(connection, "packs", repository_id)
     rows = connection.execute(
         "SELECT digest FROM packs AS p JOIN transactions AS t USING (repository_id)"
         " WHERE repository_id = ? AND t.counter = p.added_counter AND kind = 'update'",

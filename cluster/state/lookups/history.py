@@ -16,6 +16,7 @@ from quorepo.cluster.state.machine.actor_labels import label_at
 from quorepo.cluster.state.machine.history_details import FORMER_PATH_PREFIX, former_path
 from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.recovery import HistoryTable, whole_entries
+from quorepo.cluster.state.machine.schema.row_checks import check_rows
 from quorepo.cluster.state.rows import TransactionRow
 
 _INDEX_MAX = 2**48
@@ -47,6 +48,7 @@ def transactions_after(
         entry, timeline = list(of_entry), timeline_of_entry(starts, index)
         for place, row in enumerate(entry):
             repository_id, counter, kind, _, time_ms, actor, request_id = row
+            check_rows(connection, "transactions", repository_id, counter)
             values = (index, repository_id, timeline, counter, kind, time_ms, actor, request_id)
             label = label_at(connection, index, actor)
             found.append(TransactionRow(*values, place, place == len(entry) - 1, label))
@@ -141,6 +143,7 @@ def ref_changes(
     connection: Connection, repository_id: str, counter: int
 ) -> list[tuple[bytes, bytes | None, bytes | None]]:
     """(name, old, new) of one transaction."""
+    check_rows(connection, "ref_changes", repository_id, counter)
     return connection.execute(
         "SELECT name, old_oid, new_oid FROM ref_changes WHERE repository_id = ? AND counter = ?"
         " ORDER BY position",
@@ -152,6 +155,7 @@ def former_values(
     connection: Connection, repository_id: str, names: set[bytes]
 ) -> dict[bytes, set[bytes]]:
     """The values that these refs had, as far as the history goes back."""
+    check_rows(connection, "ref_changes", repository_id)
     found: dict[bytes, set[bytes]] = {}
     query = "SELECT name, old_oid FROM ref_changes WHERE repository_id = ? AND old_oid IS NOT NULL"
     for name, old in connection.execute(query, (repository_id,)):

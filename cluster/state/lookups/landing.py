@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from quorepo.cluster.state.machine.schema.formats import WORK_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.row_checks import check_rows
 
 _REFS_PER_REVISION_MAX = 4
 
@@ -23,6 +24,7 @@ def turns_of(connection: sqlite3.Connection, repository_id: str, branch: bytes) 
     """Returns the queue of nodes that wait to land on a branch. The first node has the turn."""
     if not has_format(connection, WORK_FORMAT):
         return []
+    check_rows(connection, "landing_turns", repository_id, branch)
     rows = connection.execute(
         "SELECT node, asked_index, turn_ms FROM landing_turns"
         " WHERE repository_id = ? AND branch = ? ORDER BY asked_index, node",
@@ -46,13 +48,16 @@ def landed_among(
         " WHERE repository_id = ? AND branch = ? AND pushed_oid = ?"
     )
     for oid in oids if has_format(connection, WORK_FORMAT) else ():
+        check_rows(connection, "landed_commits", *key, oid)
         found.update(connection.execute(query, (*key, oid)).fetchall())
+    check_rows(connection, "refs", *key)
     now = connection.execute("SELECT oid FROM refs WHERE repository_id = ? AND name = ?", key)
     return found if [row[0] for row in now] == [tip] else None
 
 
 def left_by(connection: sqlite3.Connection, repository_id: str, branch: bytes) -> Iterator[bytes]:
     """The commits that the branch has pointed to and left. Reads the repository's history."""
+    check_rows(connection, "ref_changes", repository_id)
     query = "SELECT old_oid FROM ref_changes WHERE repository_id = ? AND name = ?"
     return (oid for (oid,) in connection.execute(query, (repository_id, branch)) if oid)
 

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from quorepo.cluster.state.levels import LEVEL_MIN, cluster_level
 from quorepo.cluster.state.machine.join import LEARNER_MARK
 from quorepo.cluster.state.machine.membership import CANCELLING, RUNNING
+from quorepo.cluster.state.machine.schema.row_checks import check_rows, check_span
 from quorepo.internal.v1 import log_pb2
 
 _COLUMNS = (
@@ -88,6 +89,9 @@ class DesiredMembers(NamedTuple):
 
 def desired_members(connection: sqlite3.Connection) -> DesiredMembers:
     """The running change and the marks of all nodes."""
+    check_rows(connection, "nodes")
+    check_rows(connection, "node_marks")
+
     nodes = connection.execute("SELECT name, replica_id, version FROM nodes").fetchall()
     registered, level = tuple(nodes), cluster_level(connection)
     marks = connection.execute("SELECT name, draining, keep_learner FROM node_marks").fetchall()
@@ -102,6 +106,7 @@ def desired_members(connection: sqlite3.Connection) -> DesiredMembers:
 
 def running_change(connection: sqlite3.Connection) -> ChangeRow | None:
     """The change that is under way."""
+    check_rows(connection, "membership_changes")
     row = connection.execute(
         f"SELECT {_COLUMNS} FROM membership_changes WHERE state IN (?, ?)",  # noqa: S608
         (RUNNING, CANCELLING),
@@ -111,6 +116,7 @@ def running_change(connection: sqlite3.Connection) -> ChangeRow | None:
 
 def change_by_id(connection: sqlite3.Connection, change_id: bytes) -> ChangeRow | None:
     """A change that is remembered."""
+    check_rows(connection, "membership_changes", change_id)
     row = connection.execute(
         f"SELECT {_COLUMNS} FROM membership_changes WHERE change_id = ?",  # noqa: S608
         (change_id,),
@@ -120,6 +126,7 @@ def change_by_id(connection: sqlite3.Connection, change_id: bytes) -> ChangeRow 
 
 def changes(connection: sqlite3.Connection, limit: int) -> list[ChangeRow]:
     """The newest changes, the newest first."""
+    check_rows(connection, "membership_changes")
     rows = connection.execute(
         f"SELECT {_COLUMNS} FROM membership_changes"  # noqa: S608
         " ORDER BY begun_index DESC LIMIT ?",
@@ -135,6 +142,9 @@ def configurations(connection: sqlite3.Connection, limit: int) -> list[Configura
         " ORDER BY log_index DESC LIMIT ?",
         (limit,),
     ).fetchall()
+    first = rows[-1][:1] if rows and len(rows) == limit else ()
+    check_span(connection, "configurations", first, ())
+
     return [
         ConfigurationRow(index, time_ms, log_pb2.Configuration.FromString(data))
         for index, time_ms, data in rows
@@ -143,6 +153,7 @@ def configurations(connection: sqlite3.Connection, limit: int) -> list[Configura
 
 def join_tokens(connection: sqlite3.Connection) -> list[JoinTokenRow]:
     """The tokens that are remembered, the newest first."""
+    check_rows(connection, "join_tokens")
     rows = connection.execute(
         "SELECT token_digest, node, expires_ms, actor, created_ms, used_by, used_ms"
         " FROM join_tokens ORDER BY created_ms DESC, token_digest"

@@ -12,8 +12,17 @@ from quorepo.cluster.state.machine.schema.local_indexes import (
     SEALED_MIRRORS,
     TROUBLED_MIRRORS,
 )
-from quorepo.cluster.state.machine.schema.policy_kinds import MIRROR, MIRROR_ASKED, MIRROR_STATE
+from quorepo.cluster.state.machine.schema.policy_kinds import (
+    CALLBACK,
+    MIRROR,
+    MIRROR_ASKED,
+    MIRROR_STATE,
+    PAST,
+    RULE,
+    WEBHOOK,
+)
 from quorepo.cluster.state.machine.schema.recovery import group_cut
+from quorepo.cluster.state.machine.schema.row_checks import check_each, check_indexed, check_rows
 from quorepo.cluster.state.machine.schema.special_values import RETENTION_END_MS
 
 # ruff: noqa: S608 - only constants are put into the queries
@@ -45,14 +54,29 @@ _SELECT = f"{_SELECT_ALL} AND shown != ''"
 
 def mirrors_of(connection: Connection, repository_id: str) -> list[MirrorRow]:
     """The mirrors of one repository."""
+    _check_mirrors(connection, repository_id)
     rows = connection.execute(f"{_SELECT} AND m.scope = ? ORDER BY m.name", (repository_id,))
     return [MirrorRow._make(row) for row in rows]
 
 
 def mirrors_in(connection: Connection, scopes: list[str]) -> list[MirrorRow]:
     """Returns the mirrors of these scopes. Those of a deleted repository have an empty path."""
+    for scope in scopes:
+        _check_mirrors(connection, scope)
+
     rows = connection.execute(f"{_SELECT_ALL} {_IN_SCOPES}", (json.dumps(scopes),))
     return [MirrorRow._make(row) for row in rows]
+
+
+def _check_mirrors(connection: Connection, scope: str) -> None:
+    check_rows(connection, "policies", MIRROR, scope)
+
+    # Every push asks, and most repositories have no mirror.
+    query = "SELECT 1 FROM policies WHERE kind = ? AND scope = ? LIMIT 1"
+    if connection.execute(query, (MIRROR, scope)).fetchall():
+        check_rows(connection, "policies", MIRROR_STATE, scope)
+        check_rows(connection, "policies", MIRROR_ASKED, scope)
+        check_indexed(connection, "paths_by_repository", scope)
 
 
 def mirrors_below(
@@ -81,6 +105,10 @@ def any_sealed(connection: Connection) -> list[int]:
 
 def other_settings(connection: Connection, repository_id: str, name: str) -> list[str]:
     """The kinds of grants and policies on a repository, apart from the mirror of this name."""
+    check_rows(connection, "grants_by_scope", repository_id)
+    for kind in (RULE, CALLBACK, PAST, MIRROR, WEBHOOK):
+        check_rows(connection, "policies", kind, repository_id)
+
     query = (
         "SELECT 'grant' FROM grants WHERE scope = ?1 UNION SELECT kind FROM policies"
         " WHERE scope = ?1 AND NOT (kind GLOB ?2 || '*' AND name = ?3)"
@@ -130,6 +158,7 @@ def permanently_deleted(
     connection: Connection, repository_ids: list[str], now_ms: int
 ) -> list[str]:
     """Returns those of the repositories that nobody can undelete at log time `now_ms`."""
+    check_each(connection, "repositories", repository_ids)
     query = (
         "SELECT repository_id FROM json_each(?) CROSS JOIN repositories ON repository_id = value"
         f" WHERE deleted_ms IS NOT NULL AND {RETENTION_END_MS} <= ?"

@@ -13,6 +13,7 @@ from quorepo.cluster.state.machine.schema.formats import (
     has_format,
 )
 from quorepo.cluster.state.machine.schema.recovery import FIRST_TIMELINE, group_cut
+from quorepo.cluster.state.machine.schema.row_checks import check_history, check_rows
 
 
 class Step(NamedTuple):
@@ -41,6 +42,7 @@ def step_at(connection: Connection, repository_id: str, counter: int) -> Step | 
         " ORDER BY counter DESC LIMIT 1",
         (repository_id, counter),
     ).fetchone()
+    check_history(connection, "transactions", repository_id, row[0] - 1 if row else -1, counter)
     return None if row is None else Step._make(row)
 
 
@@ -51,6 +53,7 @@ def step_after(connection: Connection, repository_id: str, counter: int) -> Step
         " ORDER BY counter LIMIT 1",
         (repository_id, counter),
     ).fetchone()
+    check_history(connection, "transactions", repository_id, counter, *(row or ())[:1])
     return None if row is None else Step._make(row)
 
 
@@ -61,8 +64,10 @@ def former_branches(
 
     None: the change came before level 9, which began to record the branch.
     """
+    check_history(connection, "transactions", repository_id, then, now)
     branch = "NULL"
     if has_format(connection, WORK_FORMAT):
+        check_history(connection, "former_heads", repository_id, then, now)
         branch = "(SELECT head FROM former_heads WHERE repository_id = ?1 AND counter = t.counter)"
     return connection.execute(
         f"SELECT counter, {branch} FROM transactions AS t WHERE repository_id = ?1"  # noqa: S608
@@ -73,6 +78,7 @@ def former_branches(
 
 def left_values(connection: Connection, repository_id: str, then: int, now: int) -> Cursor:
     """(counter, id) of the values that refs left between two counters, the newest first."""
+    check_history(connection, "ref_changes", repository_id, then, now)
     return connection.execute(
         "SELECT counter, old_oid FROM ref_changes WHERE repository_id = ? AND counter > ?"
         " AND counter <= ? AND old_oid IS NOT NULL ORDER BY counter DESC",
@@ -84,6 +90,7 @@ def timeline_at(connection: Connection, time_ms: int) -> tuple[int, Timeline | N
     """The number of the timeline at a log time, and the timeline that followed it."""
     number = FIRST_TIMELINE
     if has_format(connection, RECOVERY_FORMAT):
+        check_rows(connection, "timelines")
         rows = connection.execute(
             "SELECT number, coalesce((SELECT time_ms FROM transactions"
             "  WHERE log_index < timelines.log_index ORDER BY log_index DESC LIMIT 1), ?), time_ms"

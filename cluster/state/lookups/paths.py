@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from quorepo.cluster.state.machine.actor_labels import label_at
 from quorepo.cluster.state.machine.schema.formats import PATH_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.row_checks import check_each, check_indexed, check_rows
 
 
 class PathChange(NamedTuple):
@@ -29,6 +30,11 @@ def renamed_from(connection: Connection, path: str) -> tuple[str, str] | None:
     """(present path, id) of the repository that a rename took from `path`."""
     if not has_format(connection, PATH_FORMAT):
         return None
+    check_rows(connection, "old_paths", path)
+    query = "SELECT repository_id FROM old_paths WHERE path = ?"
+    for (repository_id,) in connection.execute(query, (path,)).fetchall():
+        check_indexed(connection, "paths_by_repository", repository_id)
+
     found: tuple[str, str] | None = connection.execute(
         "SELECT paths.path, repository_id FROM old_paths JOIN paths USING (repository_id)"
         " WHERE old_paths.path = ?1 AND paths.path != ?1",
@@ -91,6 +97,7 @@ def renames_cut(connection: Connection) -> int:
     """The log index of the newest rename that was cut from the history; 0 if none was."""
     if not has_format(connection, PATH_FORMAT):
         return 0
+    check_rows(connection, "renames_cut")
     return connection.execute("SELECT max(log_index) FROM renames_cut").fetchone()[0] or 0
 
 
@@ -114,6 +121,7 @@ def _changes(
         return []
     query = f"SELECT * FROM path_changes WHERE {wanted} ORDER BY log_index LIMIT ?"  # noqa: S608
     rows = [PathChange(*row) for row in connection.execute(query, (*values, limit))]
+    check_each(connection, "path_changes", (row.log_index for row in rows))
     return [
         row._replace(actor_label=label_at(connection, row.log_index, row.actor)) for row in rows
     ]

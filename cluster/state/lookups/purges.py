@@ -5,9 +5,12 @@ from __future__ import annotations
 import json
 from sqlite3 import Connection
 
+from quorepo.cluster.state.lookups.by_key import repository_in
 from quorepo.cluster.state.machine.lookups.pack_table import has_pack
 from quorepo.cluster.state.machine.schema.formats import LFS_FORMAT, RECOVERY_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.row_checks import check_each, check_rows
 from quorepo.cluster.state.machine.schema.special_values import IS_ERASED
+from quorepo.storage.errors import DamagedState
 
 _WITH_LFS_FILES = """UNION SELECT repository_id FROM lfs_files WHERE oid IN (
     SELECT oid FROM lfs_files WHERE repository_id = ?1
@@ -19,6 +22,7 @@ def is_purged(connection: Connection, repository_id: str) -> bool:
     """Returns whether a repository was removed permanently."""
     if not has_format(connection, RECOVERY_FORMAT):
         return False
+    check_rows(connection, "purged", repository_id)
     query = "SELECT 1 FROM purged WHERE repository_id = ?"
     return connection.execute(query, (repository_id,)).fetchone() is not None
 
@@ -31,6 +35,11 @@ def deleted_at_path(connection: Connection, path: str) -> list[str]:
         (path,),
     )
     found = [row[0] for row in rows]
+    for repository_id in found:
+        row = repository_in(connection, repository_id)
+        if row is None or row.deleted_path != path:
+            raise DamagedState("table repositories does not match its index of deleted paths")
+
     return [each for each in found if not is_purged(connection, each)] or found[-1:]
 
 
@@ -77,13 +86,17 @@ def purged_after(connection: Connection, log_index: int) -> dict[str, int]:
     if not has_format(connection, RECOVERY_FORMAT):
         return {}
     query = "SELECT repository_id, log_index FROM purged WHERE log_index > ?"
-    return dict(connection.execute(query, (log_index,)))
+    indexed = dict(connection.execute(query, (log_index,)))
+    if purged_among(connection, list(indexed)) != indexed:
+        raise DamagedState("table purged does not match its index")
+    return indexed
 
 
 def purged_among(connection: Connection, repository_ids: list[str]) -> dict[str, int]:
     """Returns the log indexes of these repositories' purges, by repository id."""
     if not has_format(connection, RECOVERY_FORMAT):
         return {}
+    check_each(connection, "purged", repository_ids)
     query = "SELECT value, log_index FROM json_each(?) CROSS JOIN purged ON repository_id = value"
     return dict(connection.execute(query, (json.dumps(repository_ids),)))
 
@@ -103,6 +116,7 @@ def retention_ended_at(connection: Connection, after_index: int = 0) -> int:
 
 def is_erased(connection: Connection, repository_id: str, digest: bytes) -> bool:
     """Tells whether the repository has lost the pack, and its retention was ended."""
+    check_rows(connection, "removed_packs", repository_id, digest)
     query = f"SELECT min({IS_ERASED}) FROM removed_packs WHERE repository_id = ? AND digest = ?"  # noqa: S608
     has_ended = connection.execute(query, (repository_id, digest)).fetchone()[0]
     return bool(has_ended) and not has_pack(connection, repository_id, digest)
@@ -110,5 +124,6 @@ def is_erased(connection: Connection, repository_id: str, digest: bytes) -> bool
 
 def former_tips(connection: Connection, repository_id: str) -> list[tuple[bytes, bytes]]:
     """Returns (name, object id) of the earlier values of a repository's refs."""
+    check_rows(connection, "ref_changes", repository_id)
     query = "SELECT name, old_oid FROM ref_changes WHERE repository_id = ? AND old_oid IS NOT NULL"
     return connection.execute(query, (repository_id,)).fetchall()

@@ -15,6 +15,7 @@ from quorepo.cluster.state.machine.rewind_records import (
 )
 from quorepo.cluster.state.machine.schema.paths import is_temporary
 from quorepo.cluster.state.machine.schema.recovery import purged_repositories
+from quorepo.cluster.state.machine.schema.row_checks import check_rows
 from quorepo.internal.v1.log_pb2 import Rewind
 
 _JUMP_MS = 86_400_000  # a gap of this length may be one of several jumps
@@ -54,6 +55,7 @@ def expired_early(
 
 def tombstone_packs(connection: Connection, repository_id: str) -> list[bytes]:
     """Returns the digests of a deleted repository's packs, also after its retention."""
+    check_rows(connection, "packs", repository_id)
     query = "SELECT digest FROM packs WHERE repository_id = ?"
     return [digest for (digest,) in connection.execute(query, (repository_id,))]
 

@@ -5,16 +5,20 @@ Their cost grows with the distance from the present, not with the repository's a
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from sqlite3 import Connection, Cursor
+import contextlib
+from collections.abc import Generator, Sequence
+from sqlite3 import Connection
+from typing import Any
 
 from quorepo.cluster.state.machine.schema.recovery import repository_cut
+from quorepo.cluster.state.machine.schema.row_checks import check_history, check_rows, check_span
 
 _OIDS_AT_ONCE = 10_000  # variables of one statement
 
 
 def log_time_ms(connection: Connection) -> int:
     """The log time of the last applied entry."""
+    check_rows(connection, "position")
     return int(connection.execute("SELECT log_time_ms FROM position").fetchone()[0])
 
 
@@ -22,6 +26,7 @@ def first_counter(connection: Connection, repository_id: str) -> int:
     """The counter of the oldest revision that the history leads back to."""
     if cut := repository_cut(connection, repository_id):
         return cut.counter
+    check_history(connection, "transactions", repository_id, -1, 1)
     row = connection.execute(
         "SELECT min(counter) FROM transactions WHERE repository_id = ?", (repository_id,)
     ).fetchone()
@@ -35,6 +40,7 @@ def counter_at(connection: Connection, repository_id: str, time_ms: int) -> int 
         " ORDER BY counter DESC LIMIT 1",
         (repository_id, time_ms),
     ).fetchone()
+    check_history(connection, "transactions", repository_id, row[0] - 1 if row else -1)
     if row is not None:
         return int(row[0])
     cut = repository_cut(connection, repository_id)
@@ -45,6 +51,7 @@ def former_values(
     connection: Connection, repository_id: str, then: int, now: int
 ) -> dict[bytes, bytes | None]:
     """The values at counter `then` of the refs that changed up to counter `now`, by name."""
+    check_history(connection, "ref_changes", repository_id, then, now)
     rows = connection.execute(
         # SQLite takes old_oid from the row that has the minimum.
         "SELECT name, old_oid, min(counter) FROM ref_changes WHERE repository_id = ?"
@@ -75,17 +82,33 @@ def tips_since_prune(
             (repository_id, pruned, *some),
         )
         found.update(oid for (oid,) in rows)
+    if found:  # the caller skips its own checks for these
+        check_history(connection, "transactions", repository_id, pruned - 1)
+        check_history(connection, "ref_changes", repository_id, pruned)
+
     return found
 
 
 def changes_before(
     connection: Connection, repository_id: str, counter: int, position: int
-) -> Cursor:
+) -> Generator[Any, None, None]:
     """Rows of (counter, position, name, old, new, time_ms, actor, log index), the newest first."""
-    return connection.execute(
+    rows = connection.execute(
         "SELECT c.counter, position, name, old_oid, new_oid, time_ms, actor, log_index"
         " FROM ref_changes AS c CROSS JOIN transactions USING (repository_id, counter)"
         " WHERE c.repository_id = ? AND (c.counter, position) < (?, ?)"
         " ORDER BY c.counter DESC, position DESC",
         (repository_id, counter, position),
     )
+
+    # Callers stop early, so the checks go only as far back as they read.
+    checked = repository_id, counter, position
+    with contextlib.closing(rows):
+        for row in rows:
+            key = repository_id, row[0], row[1]
+            check_span(connection, "ref_changes", key, checked)
+            check_span(connection, "transactions", key[:2], checked[:2])
+            checked = key
+            yield row
+    check_span(connection, "ref_changes", (repository_id,), checked)
+    check_span(connection, "transactions", (repository_id,), checked[:2])

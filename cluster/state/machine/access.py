@@ -37,6 +37,7 @@ from quorepo.cluster.state.machine.schema.policy_kinds import (
     WEBHOOK_SKIP,
     WEBHOOK_STATE,
 )
+from quorepo.cluster.state.machine.schema.row_checks import check_each, check_indexed, check_rows
 from quorepo.cluster.state.machine.schema.special_values import NEVER_EXPIRES, NOT_YET
 from quorepo.internal.v1 import access_pb2, log_pb2, webhook_pb2
 from quorepo.storage.errors import FatalError
@@ -49,6 +50,7 @@ def change_access(context: Context, command: access_pb2.ChangeAccess) -> Applied
         raise FatalError("log entry has a change of access of no known kind")
     migrate(context.connection, ACCESS_FORMAT)
     if has_format(context.connection, RECOVERY_FORMAT):
+        check_rows(context.connection, "access_unused")
         _write(context, "DELETE FROM access_unused")
     policy = command.set_policy
     is_setting = policy.record and policy.kind != MIRROR_STATE
@@ -60,6 +62,9 @@ def change_access(context: Context, command: access_pb2.ChangeAccess) -> Applied
 
 def _is_being_evicted(context: Context, repository_id: str) -> bool:
     """Whether a cache has marked the repository, and has not yet released its path."""
+    check_rows(context.connection, "policies", MIRROR_STATE, repository_id)
+    check_indexed(context.connection, "paths_by_repository", repository_id)
+
     query = (
         "SELECT 1 FROM policies JOIN paths ON repository_id = scope"
         " WHERE kind = ? AND scope = ? AND instr(record, ?)"
@@ -71,6 +76,9 @@ def _is_being_evicted(context: Context, repository_id: str) -> bool:
 def end_grants(context: Context, repository_id: str) -> None:
     """Removes the grants on a deleted repository. Its rules stay, in case it is undeleted."""
     if has_format(context.connection, ACCESS_FORMAT):
+        check_indexed(context.connection, "grants_by_scope", repository_id)
+        check_indexed(context.connection, "ended_grants_by_scope", repository_id)
+
         for statement in (
             # An undeletion that fails comes here too, and must not uncover the events.
             "DELETE FROM ended_grants WHERE scope = ? AND role != 'none'",
@@ -109,12 +117,18 @@ def _add_user(context: Context, command: access_pb2.AddUser) -> Applied:
 
 def _disable_user(context: Context, command: access_pb2.DisableUser) -> Applied:
     name = command.user
+    check_rows(context.connection, "users", name)
     if not _write(context, "UPDATE users SET disabled = ? WHERE name = ?", command.disabled, name):
         return _no_user(name)
     return _done(context, "user disable" if command.disabled else "user enable", name)
 
 
 def _remove_user(context: Context, command: access_pb2.RemoveUser) -> Applied:
+    for table in ("users", "group_members", "grants", "ended_grants"):
+        check_rows(context.connection, table, command.user)
+    check_indexed(context.connection, "credentials_by_user", command.user)
+    check_rows(context.connection, "policies", VALID_SINCE, "/", command.user)
+
     if not _write(context, "DELETE FROM users WHERE name = ?", command.user):
         return _no_user(command.user)
     _write(context, "DELETE FROM credentials WHERE user = ?", command.user)
@@ -167,6 +181,7 @@ def _renew(context: Context, key: access_pb2.AddCredential) -> bool:
 
 
 def _store(context: Context, credential: access_pb2.AddCredential) -> bool:
+    check_rows(context.connection, "credentials", credential.digest)
     return _write(
         context,
         f"INSERT OR IGNORE INTO credentials VALUES (?, ?, ?, ?, ?, ?, {NOT_YET})",  # noqa: S608
@@ -176,6 +191,7 @@ def _store(context: Context, credential: access_pb2.AddCredential) -> bool:
 
 
 def _remove_credential(context: Context, command: access_pb2.RemoveCredential) -> Applied:
+    check_indexed(context.connection, "credentials_by_user", command.user)
     if not _write(
         context,
         "DELETE FROM credentials WHERE user = ? AND kind = ? AND substr(digest, 1, ?) = ?",
@@ -187,6 +203,9 @@ def _remove_credential(context: Context, command: access_pb2.RemoveCredential) -
 
 
 def _drop_unowned_certificates(context: Context) -> None:
+    for key in access.policies_on(context.connection, OPENPGP_KEY, ("/",)):
+        check_rows(context.connection, "credentials", key.record)
+
     query = "DELETE FROM policies WHERE kind = ? AND record NOT IN (SELECT digest FROM credentials)"
     if _write(context, query, OPENPGP_KEY):
         _write(
@@ -198,6 +217,7 @@ def _drop_unowned_certificates(context: Context) -> None:
 
 
 def _note_use(context: Context, command: access_pb2.NoteUse) -> Applied:
+    check_each(context.connection, "credentials", command.digests)
     context.connection.executemany(
         "UPDATE credentials SET used_ms = ? WHERE digest = ?",
         [(context.time_ms, digest) for digest in command.digests],
@@ -209,6 +229,7 @@ def _set_group_member(context: Context, command: access_pb2.SetGroupMember) -> A
     user, group = command.user, command.group
     if not _has_user(context, user):
         return _no_user(user)
+    check_rows(context.connection, "group_members", user, group)
     if command.is_member:
         _write(context, "INSERT OR IGNORE INTO group_members VALUES (?, ?)", user, group)
         return _done(context, "group add", user, "", group)
@@ -222,6 +243,7 @@ def _set_grant(context: Context, command: access_pb2.SetGrant) -> Applied:
     path = _path(context, scope)
     if not path:
         return _missing("the repository was deleted")
+    check_rows(context.connection, "grants", subject, scope)
     if not command.role:
         if _write(context, "DELETE FROM grants WHERE subject = ? AND scope = ?", subject, scope):
             return _done(context, "revoke", subject, scope)
@@ -236,6 +258,7 @@ def _revoke_below(context: Context, command: access_pb2.RevokeBelow) -> Applied:
     subject, top = command.subject, _path(context, command.scope)
     if not top:
         return _missing("the repository was deleted")
+    check_rows(context.connection, "grants", subject)
     rows = context.connection.execute(
         "SELECT coalesce(path, scope) AS shown, scope, role"
         " FROM grants LEFT JOIN paths ON repository_id = scope"
@@ -245,6 +268,7 @@ def _revoke_below(context: Context, command: access_pb2.RevokeBelow) -> Applied:
     staying: dict[str, str] = {}  # roles by scope
     seen = revoked = 0
     for path, scope, role in rows:
+        check_indexed(context.connection, "paths_by_repository", scope)
         is_below = top == "/" or (path.startswith(top) if top.endswith("/") else path == top)
         seen += is_below
         # A grant hides the grants above it, so its removal can widen a right.
@@ -314,6 +338,7 @@ def _note_deliveries(context: Context, command: access_pb2.NoteDeliveries) -> Ap
         " WHERE kind = ? AND scope = ? AND name = ?"
     )
     for note in command.notes:
+        check_rows(context.connection, "policies", WEBHOOK, note.scope, note.name)
         _write(context, statement, WEBHOOK_CURSOR, note.cursor, WEBHOOK, note.scope, note.name)
         if note.HasField("state"):
             _write(context, statement, WEBHOOK_STATE, note.state, WEBHOOK, note.scope, note.name)
@@ -346,6 +371,7 @@ def _of_mirror(context: Context, command: access_pb2.SetPolicy, path: str) -> Ap
 
 def _set_issuer(context: Context, command: access_pb2.SetIssuer) -> Applied:
     name = command.name
+    check_rows(context.connection, "issuers", name)
     if command.refreshes:
         stored = b"".join(access.issuer(context.connection, name))
         if hashlib.sha256(stored).digest() != command.refreshes:
@@ -354,6 +380,7 @@ def _set_issuer(context: Context, command: access_pb2.SetIssuer) -> Applied:
         return _done(context, "issuer keys", name, "", command.summary)
     if not command.record:
         if _write(context, "DELETE FROM issuers WHERE name = ?", name):
+            check_rows(context.connection, "policies", BINDING)
             _write(
                 context, "DELETE FROM policies WHERE kind = ? AND name GLOB ?", BINDING, f"{name}/*"
             )
@@ -381,6 +408,7 @@ def _revoke_issued(context: Context, command: access_pb2.RevokeIssued) -> Applie
 
 
 def _set_signing_key(context: Context, command: access_pb2.SetSigningKey) -> Applied:
+    check_rows(context.connection, "signing_key")
     if command.replace:
         _write(context, "INSERT OR REPLACE INTO signing_key VALUES (1, ?)", command.key)
         return _done(context, "signing key rotate", "")
@@ -413,17 +441,20 @@ def _write(context: Context, statement: str, *values: object) -> bool:
 
 def _record(context: Context, kind: str, scope: str, name: str) -> bytes:
     """The record of a policy; empty if there is none."""
+    check_rows(context.connection, "policies", kind, scope, name)
     query = "SELECT record FROM policies WHERE kind = ? AND scope = ? AND name = ?"
     row = context.connection.execute(query, (kind, scope, name)).fetchone()
     return bytes(row[0]) if row else b""
 
 
 def _has_user(context: Context, name: str) -> bool:
+    check_rows(context.connection, "users", name)
     query = "SELECT 1 FROM users WHERE name = ?"
     return context.connection.execute(query, (name,)).fetchone() is not None
 
 
 def _has_issuer(context: Context, name: str) -> bool:
+    check_rows(context.connection, "issuers", name)
     query = "SELECT 1 FROM issuers WHERE name = ?"
     return context.connection.execute(query, (name,)).fetchone() is not None
 
@@ -432,8 +463,7 @@ def _path(context: Context, scope: str) -> str:
     """Returns the path of a scope's folder or repository; empty if the repository has none."""
     if scope.endswith("/"):
         return scope
-    query = "SELECT min(path) FROM paths WHERE repository_id = ?"
-    return context.connection.execute(query, (scope,)).fetchone()[0] or ""
+    return min(access.paths_of(context.connection, scope), default="")
 
 
 def _done(

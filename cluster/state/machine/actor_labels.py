@@ -9,6 +9,7 @@ from quorepo.cluster.state.machine.schema.formats import RECOVERY_FORMAT, has_fo
 from quorepo.cluster.state.machine.schema.migrations import migrate
 from quorepo.cluster.state.machine.schema.policy_kinds import ACTOR_LABEL
 from quorepo.cluster.state.machine.schema.recovery import group_cut
+from quorepo.cluster.state.machine.schema.row_checks import check_page
 
 
 def record_label(context: Context) -> None:
@@ -30,6 +31,7 @@ def label_at(connection: Connection, log_index: int, actor: str) -> str:
 
 def cut_labels(context: Context, _before_ms: int, rows_max: int) -> int:
     """Deletes labels of entries that have left the history, and returns their number."""
+    check_page(context.connection, "policies", "kind, scope", (ACTOR_LABEL,), rows_max)
     return context.connection.execute(
         "DELETE FROM policies WHERE (kind, scope, name) IN (SELECT kind, scope, name FROM policies"
         " WHERE kind = ? AND scope <= ? ORDER BY scope, name LIMIT ?)",

@@ -7,6 +7,7 @@ import re
 import sqlite3
 from collections.abc import Iterator
 
+from quorepo.cluster.state.machine.schema.row_checks import check_span
 from quorepo.internal.v1 import log_pb2
 
 _REFS_AT_ONCE = 10_000
@@ -37,6 +38,7 @@ def _beginning_with(
     first = start
     # UTF-8 has no byte 0xff, and every name begins with `refs/`.
     end = start[:-1] + bytes([start[-1] + 1]) if start else b"\xff"
+    check_span(connection, "refs", (repository_id, start), (repository_id, end))
     while rows := connection.execute(
         "SELECT name, oid FROM refs WHERE repository_id = ? AND name >= ? AND name < ?"
         " ORDER BY name LIMIT ?",

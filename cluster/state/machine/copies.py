@@ -21,6 +21,7 @@ from quorepo.cluster.state.machine import chosen_refs, expiries, lfs, repositori
 from quorepo.cluster.state.machine.commands import rejection
 from quorepo.cluster.state.machine.effects import Applied, Context, next_checksum, object_format_of
 from quorepo.cluster.state.machine.repository_row import Repository
+from quorepo.cluster.state.machine.schema.row_checks import check_rows
 from quorepo.cluster.state.machine.schema.special_values import INHERITED_COUNTER
 from quorepo.internal.v1 import log_pb2
 
@@ -53,6 +54,7 @@ def undelete(context: Context, command: log_pb2.UndeleteRepository) -> Applied:
                 f"repository {command.repository_id!a} can't be taken back any more",
             )
         )
+    check_rows(context.connection, "packs", command.repository_id)
     living = dataclasses.replace(repository, deleted_ms=None, purge_ms=None, deleted_path=None)
     living = repositories.advance(context, living, "undelete", [])
     expiries.follow(context, command.repository_id, is_living=True)
@@ -105,11 +107,13 @@ def fork(context: Context, command: log_pb2.ForkRepository) -> Applied:
     )
     repositories.insert(connection, made)
     if chosen is None:
+        check_rows(connection, "refs", source.repository_id)
         _copy_refs(connection, source.repository_id, fork_id)
     else:
         connection.executemany(
             "INSERT INTO refs (repository_id, name, oid) VALUES (?, ?, ?)", chosen
         )
+    check_rows(connection, "packs", source.repository_id)
     connection.execute(
         "INSERT INTO packs (repository_id, digest, index_digest, pack_bytes, index_bytes,"  # noqa: S608
         " object_count, thin_bytes, thin_object_count, added_counter, arrived_ms)"

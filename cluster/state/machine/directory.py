@@ -13,6 +13,7 @@ from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP, rejection
 from quorepo.cluster.state.machine.effects import Applied, Context
 from quorepo.cluster.state.machine.schema.formats import PATH_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.paths import is_temporary
+from quorepo.cluster.state.machine.schema.row_checks import check_indexed, check_rows
 from quorepo.internal.v1 import log_pb2
 
 
@@ -31,6 +32,7 @@ def reserve_path(context: Context, command: log_pb2.ReservePath) -> Applied:
             "INSERT OR REPLACE INTO buried (repository_id, tombstone) VALUES (?, ?)",
             (command.repository_id, command.tombstone),
         )
+        check_indexed(context.connection, "paths_by_repository", command.repository_id)
         # A deletion or an earlier attempt may have left a path; a revived repository would have
         # two.
         left = context.connection.execute(
@@ -119,6 +121,7 @@ def _record_release(
     repository's old paths lead nowhere any more, and neither does this path."""
     if has_format(context.connection, PATH_FORMAT):
         _record(context, command.repository_id, command.tombstone, 0, path, "")
+        check_indexed(context.connection, "old_paths_by_repository", command.repository_id)
         context.connection.execute(
             "DELETE FROM old_paths WHERE repository_id = ? OR path = ?",
             (command.repository_id, path),
@@ -134,6 +137,7 @@ def _record(context: Context, *change: str | int) -> None:
 
 
 def _holder(context: Context, path: str) -> tuple[str, int] | None:
+    check_rows(context.connection, "paths", path)
     row: tuple[str, int] | None = context.connection.execute(
         "SELECT repository_id, group_id FROM paths WHERE path = ?", (path,)
     ).fetchone()
@@ -159,6 +163,7 @@ def _held(
 
 def _newest(context: Context, repository_id: str) -> int:
     """Returns the newest tombstone counter with which the repository reserved a path, or 0."""
+    check_rows(context.connection, "buried", repository_id)
     row = context.connection.execute(
         "SELECT tombstone FROM buried WHERE repository_id = ?", (repository_id,)
     ).fetchone()

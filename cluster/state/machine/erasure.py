@@ -22,6 +22,7 @@ from quorepo.cluster.state.machine.schema.recovery import (
     retention_horizon_ms,
     whole_entries,
 )
+from quorepo.cluster.state.machine.schema.row_checks import check_page, check_rows
 from quorepo.cluster.state.machine.schema.special_values import (
     HAS_RETENTION,
     PURGED_MS,
@@ -46,6 +47,9 @@ def purge(context: Context, command: log_pb2.PurgeRepository) -> Applied:
         message = f"repository {command.repository_id!a} is not deleted"
         return Applied(rejection(log_pb2.REJECTION_REASON_NOT_DELETED, message))
     migrate(connection, RECOVERY_FORMAT)
+    for table in ("purged", "refs", "ref_changes", "packs", "removed_packs"):
+        check_rows(connection, table, *key)
+
     connection.execute(
         "INSERT OR IGNORE INTO purged VALUES (?, ?, ?, ?)",
         (*key, context.log_index, context.time_ms, context.actor),
@@ -82,6 +86,7 @@ def end_retention(context: Context, command: log_pb2.EndRetention) -> Applied:
     if not command.only_time:
         migrate(connection, RECOVERY_FORMAT)
         for files in ("packs", "lfs_files") if has_format(connection, LFS_FORMAT) else ("packs",):
+            check_rows(connection, f"removed_{files}", key)
             connection.execute(
                 f"UPDATE removed_{files} SET removed_ms = ?"  # noqa: S608
                 f" WHERE repository_id = ? AND {HAS_RETENTION}",
@@ -143,6 +148,7 @@ def _delete_oldest(
 ) -> list[tuple[int, int, Any]]:
     """Deletes up to `rows_max` of the oldest rows before `before_ms`. Returns the log index, the
     time and `column` of each, in log order."""
+    check_page(context.connection, table, "log_index", (), rows_max)
     execute = context.connection.execute
     oldest = execute(
         f"SELECT log_index, time_ms, {column} FROM {table} ORDER BY log_index LIMIT ?",  # noqa: S608
@@ -159,9 +165,11 @@ def _cut_transactions(context: Context, before_ms: int, rows_max: int) -> int:
     execute, rows, last_index = context.connection.execute, 0, 0
     oldest = whole_entries(context.connection, "transactions", 0, rows_max)
     for repository_id, counter, kind, index, time_ms, actor, request_id in oldest.fetchall():
+        check_rows(context.connection, "transactions", repository_id, counter)
         if time_ms >= before_ms or (rows >= rows_max and index != last_index):
             break
         last_index = index
+        check_rows(context.connection, "ref_changes", repository_id, counter)
         for statement in (
             "DELETE FROM ref_changes WHERE repository_id = ? AND counter = ?",
             "DELETE FROM transactions WHERE repository_id = ? AND counter = ?",
@@ -210,7 +218,11 @@ def _empty_tombstones(context: Context, before_ms: int, rows_max: int) -> int:
         (before_ms, context.time_ms, rows_max),
     )
     for (repository_id,) in expired.fetchall():
+        check_rows(context.connection, "repositories", repository_id)
+        check_rows(context.connection, "cut_repositories", repository_id)
         for table, key in (("refs", "name"), ("packs", "digest")):
+            columns = f"repository_id, {key}"
+            check_page(context.connection, table, columns, (repository_id,), rows_max - rows)
             rows += execute(
                 f"DELETE FROM {table} WHERE repository_id = ?1 AND {key} IN"  # noqa: S608
                 f" (SELECT {key} FROM {table} WHERE repository_id = ?1 ORDER BY {key} LIMIT ?2)",

@@ -10,6 +10,7 @@ from quorepo.cluster.state.machine.effects import Context
 from quorepo.cluster.state.machine.lookups.expiries import expiries_of
 from quorepo.cluster.state.machine.schema.formats import WORK_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.migrations import migrate
+from quorepo.cluster.state.machine.schema.row_checks import check_rows
 from quorepo.internal.v1 import log_pb2
 
 LIFE_MS_MAX = 100 * 366 * 86_400_000
@@ -48,6 +49,7 @@ def problem_with_expiry(context: Context, repository_id: str, end_ms: int) -> lo
 def follow(context: Context, repository_id: str, *, is_living: bool) -> None:
     """Updates the expiry after a deletion or undeletion. A past expiry must not delete again."""
     if has_format(context.connection, WORK_FORMAT):
+        check_rows(context.connection, "ends", repository_id)
         execute = context.connection.execute
         query = "DELETE FROM ends WHERE repository_id = ? AND end_ms <= ?"
         execute(query, (repository_id, context.time_ms))

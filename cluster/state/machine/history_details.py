@@ -12,6 +12,7 @@ from google.protobuf import text_format
 
 from quorepo.cluster.state.machine.effects import Context
 from quorepo.cluster.state.machine.schema.policy_kinds import RULE_VERSION
+from quorepo.cluster.state.machine.schema.row_checks import check_rows
 from quorepo.v1.rule_pb2 import Rule
 
 RULE_VERSION_LEVEL = 14
@@ -49,6 +50,9 @@ def rule_versions(connection: Connection, scope: str, pattern: str) -> Iterator[
     ).fetchall()
     query = f"SELECT record FROM policies WHERE {_KEY}"
     for index, time_ms, action, detail in rows:
+        check_rows(connection, "access_history", index)
+        check_rows(connection, "policies", *_key(index))
+
         if action == "rule remove":
             yield time_ms, Rule()
         elif stored := connection.execute(query, _key(index)).fetchone():

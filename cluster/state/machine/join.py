@@ -5,6 +5,7 @@ from __future__ import annotations
 from quorepo.cluster.state.machine.commands import rejection
 from quorepo.cluster.state.machine.effects import Applied, Context
 from quorepo.cluster.state.machine.membership import keep_learner
+from quorepo.cluster.state.machine.schema.row_checks import check_indexed, check_rows
 from quorepo.cluster.state.machine.schema.special_values import NOT_YET
 from quorepo.internal.v1 import log_pb2
 
@@ -18,6 +19,9 @@ def add_join_token(context: Context, command: log_pb2.AddJoinToken) -> Applied:
     """Records a token, and forgets unused tokens that expired long ago."""
     if len(command.token_digest) != _DIGEST_BYTES:
         return _refused(log_pb2.REJECTION_REASON_INVALID, "a token digest has 32 bytes")
+    check_rows(context.connection, "join_tokens", command.token_digest)
+    check_indexed(context.connection, "join_tokens_by_replica", "")
+
     context.connection.execute(
         "DELETE FROM join_tokens WHERE used_by = '' AND expires_ms < ?",
         (context.time_ms - _REMEMBERED_MS,),
@@ -38,6 +42,7 @@ def add_join_token(context: Context, command: log_pb2.AddJoinToken) -> Applied:
 
 def use_join_token(context: Context, command: log_pb2.UseJoinToken) -> Applied:
     """Redeems a join token, or rejects it. A retry by the same replica gets the same answer."""
+    check_rows(context.connection, "join_tokens", command.token_digest)
     row = context.connection.execute(
         "SELECT node, expires_ms, used_by, used_key FROM join_tokens WHERE token_digest = ?",
         (command.token_digest,),
@@ -81,6 +86,7 @@ def use_join_token(context: Context, command: log_pb2.UseJoinToken) -> Applied:
 
 def revoke_join_token(context: Context, command: log_pb2.RevokeJoinToken) -> Applied:
     """Forgets a token. A used token stays, because it records which replica joined with it."""
+    check_rows(context.connection, "join_tokens", command.token_digest)
     row = context.connection.execute(
         "SELECT used_by FROM join_tokens WHERE token_digest = ?", (command.token_digest,)
     ).fetchone()

@@ -9,11 +9,13 @@ from quorepo.cluster.state.machine.schema.formats import PATH_FORMAT
 from quorepo.cluster.state.machine.schema.migrations import migrate
 from quorepo.cluster.state.machine.schema.paths import PATH_LEVEL
 from quorepo.cluster.state.machine.schema.policy_kinds import VALID_SINCE
+from quorepo.cluster.state.machine.schema.row_checks import check_rows
 from quorepo.internal.v1 import log_pb2
 
 
 def level_reached(context: Context) -> int:
     """The cluster's level before this entry."""
+    check_rows(context.connection, "cluster_level")
     row = context.connection.execute("SELECT level FROM cluster_level").fetchone()
     return 1 if row is None else int(row[0])
 
@@ -35,6 +37,7 @@ def raise_level(context: Context, command: log_pb2.RaiseLevel) -> Applied:
     if reached >= PATH_LEVEL:
         migrate(context.connection, PATH_FORMAT)
     if before < RENEWAL_LEVEL <= reached:  # so webhooks and mirrors that have expired stay stopped
+        check_rows(context.connection, "users")
         context.connection.execute(
             "INSERT OR IGNORE INTO policies SELECT ?, '/', name, ? FROM users",
             (VALID_SINCE, b"%d" % context.time_ms),

@@ -14,6 +14,7 @@ from quorepo.cluster.state.machine.effects import Applied, Context
 from quorepo.cluster.state.machine.lookups.lfs import lfs_files_among, lfs_files_page, lfs_totals
 from quorepo.cluster.state.machine.schema.formats import LFS_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.migrations import migrate
+from quorepo.cluster.state.machine.schema.row_checks import check_rows
 from quorepo.cluster.state.machine.schema.special_values import REMOVAL_OR_ERASURE_MS
 from quorepo.internal.v1 import log_pb2
 
@@ -77,6 +78,9 @@ def copy_files(context: Context, source_id: str, fork_id: str) -> None:
     """Gives a fork the files of its source. In pieces, because SQLite holds all rows in memory that
     a table copies from itself."""
     totals = lfs_totals(context.connection, source_id)
+    if totals.files:
+        check_rows(context.connection, "lfs_files", source_id)
+
     for _ in range(0, totals.files, _ROWS_AT_ONCE):
         context.connection.execute(
             "INSERT INTO lfs_files SELECT ?1, oid, size, arrived_ms FROM lfs_files"

@@ -9,6 +9,7 @@ from __future__ import annotations
 from quorepo.cluster.state.machine.commands import rejection
 from quorepo.cluster.state.machine.effects import Applied, Context
 from quorepo.cluster.state.machine.level import level_reached
+from quorepo.cluster.state.machine.schema.row_checks import check_rows
 from quorepo.cluster.state.machine.schema.special_values import NOT_YET
 from quorepo.internal.v1 import log_pb2
 
@@ -41,6 +42,7 @@ def begin_change(context: Context, command: log_pb2.BeginMembershipChange) -> Ap
                 f" level {reached}",
             )
         )
+    check_rows(context.connection, "membership_changes")
     running = context.connection.execute(
         "SELECT node, change_id FROM membership_changes WHERE state IN (?, ?)",
         (RUNNING, CANCELLING),
@@ -84,6 +86,7 @@ def begin_change(context: Context, command: log_pb2.BeginMembershipChange) -> Ap
 
 def end_change(context: Context, command: log_pb2.EndMembershipChange) -> Applied:
     """Marks a membership change as cancelling, cancelled or done."""
+    check_rows(context.connection, "membership_changes", command.change_id)
     row = context.connection.execute(
         "SELECT state, kind, node, replica_id FROM membership_changes WHERE change_id = ?",
         (command.change_id,),
@@ -121,6 +124,7 @@ def end_change(context: Context, command: log_pb2.EndMembershipChange) -> Applie
 
 def set_draining(context: Context, command: log_pb2.SetNodeDraining) -> Applied:
     """Sets or clears the drain mark of a registered node."""
+    check_rows(context.connection, "nodes", command.node)
     known = context.connection.execute(
         "SELECT 1 FROM nodes WHERE name = ?", (command.node,)
     ).fetchone()

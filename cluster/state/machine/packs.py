@@ -30,6 +30,7 @@ from quorepo.cluster.state.machine.effects import Applied, Context, object_forma
 from quorepo.cluster.state.machine.lookups.lfs import lfs_files_among
 from quorepo.cluster.state.machine.repository_row import Repository
 from quorepo.cluster.state.machine.schema.recovery import repository_cut
+from quorepo.cluster.state.machine.schema.row_checks import check_each, check_rows
 from quorepo.internal.v1 import log_pb2
 
 _DIGEST_BYTES = 32
@@ -227,6 +228,7 @@ def _changed(message: str) -> log_pb2.Result:
 
 def _arrived_ms(context: Context, repository_id: str, digest: bytes) -> int | None:
     """Returns the log time at which a pack's objects arrived; None if there is no such pack."""
+    check_rows(context.connection, "packs", repository_id, digest)
     row = context.connection.execute(
         "SELECT arrived_ms FROM packs WHERE repository_id = ? AND digest = ?",
         (repository_id, digest),
@@ -256,6 +258,7 @@ def _replace(context: Context, repository: Repository, kind: str, command: _Repl
         context.connection.execute(
             "DELETE FROM packs WHERE repository_id = ? AND digest = ?", (repository_id, digest)
         )
+    check_each(context.connection, "packs", (pack.digest for pack in command.added), repository_id)
     add_packs(context.connection, repository_id, counter, max(arrivals, default=0), command.added)
     effect = [b"%d" % repository.prune_epoch, b"%d" % len(command.removed), *command.removed]
     effect += [pack.digest for pack in command.added]

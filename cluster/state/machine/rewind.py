@@ -17,6 +17,7 @@ from quorepo.cluster.state.machine.rewind_records import CLOCKS_AGREE_MS, histor
 from quorepo.cluster.state.machine.schema.formats import RECOVERY_FORMAT, WORK_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.migrations import migrate
 from quorepo.cluster.state.machine.schema.policy_kinds import REWIND, VALID_SINCE
+from quorepo.cluster.state.machine.schema.row_checks import check_rows
 from quorepo.internal.v1 import log_pb2
 
 # The columns that say when something happened. `users.created_ms` is left out, because the owner
@@ -57,6 +58,9 @@ def rewind(context: Context, command: log_pb2.RewindTime, entry_ms: int) -> tupl
     if abs(entry_ms - to_ms) > CLOCKS_AGREE_MS:
         message = f"the clocks of a majority show {entry_ms} ms, not {to_ms} ms"
         return context.time_ms, Applied(rejection(log_pb2.REJECTION_REASON_NOT_DUE, message))
+    for table in (*_PAST, "ends", "policies", "requests", "revocations", "transactions"):
+        check_rows(connection, table)
+
     migrate(connection, RECOVERY_FORMAT)
     has_changes = _last_index(context, command.trusted_ms) < _last_index(context, context.time_ms)
     forgotten_ms = max(last.forgotten_ms, context.time_ms - REQUEST_WINDOW_MS)

@@ -11,6 +11,7 @@ from quorepo.cluster.state.machine.schema.formats import (
     has_format,
 )
 from quorepo.cluster.state.machine.schema.policy_kinds import REWIND
+from quorepo.cluster.state.machine.schema.row_checks import check_rows
 from quorepo.internal.v1 import log_pb2
 
 CLOCKS_AGREE_MS = 60_000
@@ -20,6 +21,7 @@ def rewinds(connection: Connection) -> list[log_pb2.Rewind]:
     """Returns the group's rewinds, oldest first."""
     if not has_format(connection, RECOVERY_FORMAT):
         return []
+    check_rows(connection, "policies", REWIND)
     query = "SELECT record FROM policies WHERE kind = ? ORDER BY scope, name"
     return [log_pb2.Rewind.FromString(record) for (record,) in connection.execute(query, (REWIND,))]
 

@@ -8,6 +8,7 @@ from quorepo.cluster.state.machine.lookups.tier import holder_of, may_release, t
 from quorepo.cluster.state.machine.schema.formats import TIER_FORMAT
 from quorepo.cluster.state.machine.schema.migrations import migrate
 from quorepo.cluster.state.machine.schema.recovery import retention_horizon_ms
+from quorepo.cluster.state.machine.schema.row_checks import check_each, check_rows
 from quorepo.cluster.state.machine.schema.tier import LFS_NAME
 from quorepo.internal.v1 import log_pb2
 
@@ -19,6 +20,9 @@ def enable(context: Context, command: log_pb2.EnableTier) -> Applied:
         return Applied(rejection(log_pb2.REJECTION_REASON_INVALID, "the tier has no id"))
     if tier := tier_of(connection):
         return _result(tier.epoch) if tier.tier_id == command.tier_id else _other_tier()
+    for table in ("packs", "packs_by_digest", "lfs_files", "lfs_files_by_oid"):
+        check_rows(connection, table)
+
     migrate(connection, TIER_FORMAT)
     connection.execute(
         "INSERT INTO tier VALUES (1, ?, 1, ?, 0, 0, 0, 0, 0)", (command.tier_id, context.time_ms)
@@ -41,6 +45,7 @@ def note_stored(context: Context, command: log_pb2.Stored) -> Applied:
     if tier.epoch != command.epoch:
         message = f"the copies were seen in epoch {command.epoch}, the tier is at {tier.epoch}"
         return Applied(rejection(log_pb2.REJECTION_REASON_REVERIFY, message))
+    check_each(context.connection, "backlog", (*command.names, *command.unneeded))
     files = 0
     for name in command.names:
         files += execute(
@@ -61,6 +66,7 @@ def release(context: Context, command: log_pb2.Release) -> Applied:
     if tier is None or tier.tier_id != command.tier_id:
         return _other_tier()
     horizon_ms = retention_horizon_ms(connection, context.time_ms, max(command.files_kept_ms, 0))
+    check_each(connection, "stored", command.names)
     files = sum(
         connection.execute("DELETE FROM stored WHERE name = ?", (name,)).rowcount
         for name in command.names

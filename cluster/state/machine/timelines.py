@@ -8,6 +8,7 @@ from quorepo.cluster.state.machine.effects import Applied, Context
 from quorepo.cluster.state.machine.schema.formats import RECOVERY_FORMAT
 from quorepo.cluster.state.machine.schema.migrations import migrate
 from quorepo.cluster.state.machine.schema.recovery import current_timeline
+from quorepo.cluster.state.machine.schema.row_checks import check_rows
 from quorepo.internal.v1 import log_pb2
 
 
@@ -18,6 +19,7 @@ def begin_timeline(context: Context, command: log_pb2.BeginTimeline) -> Applied:
     if command.number <= current_timeline(connection):
         message = f"timeline {command.number} is not after the current timeline"
         return Applied(rejection(log_pb2.REJECTION_REASON_INVALID, message))
+    check_rows(connection, "repositories")
     migrate(connection, RECOVERY_FORMAT)
     connection.execute(
         "INSERT INTO timelines VALUES (?, ?, ?, ?, ?)",

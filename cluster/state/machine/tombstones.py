@@ -16,6 +16,7 @@ from quorepo.cluster.state.machine.schema.formats import (
     has_format,
 )
 from quorepo.cluster.state.machine.schema.recovery import group_cut, retention_horizon_ms
+from quorepo.cluster.state.machine.schema.row_checks import Key, check_rows, check_span
 from quorepo.cluster.state.machine.schema.special_values import RETENTION_END_MS
 from quorepo.internal.v1 import log_pb2
 
@@ -86,11 +87,13 @@ def empty(context: Context, command: log_pb2.EmptyTombstones) -> Applied:
     execute, tables, rows = context.connection.execute, _tables(context.connection), 0
     horizon_ms = retention_horizon_ms(context.connection, context.time_ms, max(command.kept_ms, 0))
     for repository_id in command.repository_ids[:_ROWS_MAX]:
+        check_rows(context.connection, "repositories", repository_id)
         # Without `purge_ms` it can never be undeleted, even if log time is set back.
         retire = f"UPDATE repositories SET purge_ms = NULL WHERE {_EXPIRED} AND repository_id = ?"
         if not execute(retire, (horizon_ms, context.time_ms, repository_id)).rowcount:
             continue
         for table, key in tables:
+            _check_first(context.connection, table, key, repository_id, _ROWS_MAX - rows)
             rows += execute(
                 f"DELETE FROM {table} WHERE (repository_id, {key}) IN (SELECT repository_id, {key}"
                 f" FROM {table} WHERE repository_id = ? ORDER BY {key} LIMIT ?)",
@@ -99,3 +102,14 @@ def empty(context: Context, command: log_pb2.EmptyTombstones) -> Applied:
         if rows == _ROWS_MAX:
             break
     return Applied(log_pb2.Result(cut=log_pb2.CutResult(rows=rows, more=rows == _ROWS_MAX)))
+
+
+def _check_first(
+    connection: Connection, table: str, key: str, repository_id: str, count: int
+) -> None:
+    """Checks a repository's first `count` rows in one of `_TABLES`."""
+    last: Key = (repository_id,)
+    if key != "repository_id":
+        query = f"SELECT {key} FROM {table} WHERE repository_id = ? ORDER BY {key} LIMIT 1 OFFSET ?"
+        last += connection.execute(query, (repository_id, count)).fetchone() or ()
+    check_span(connection, table, (repository_id,), last)

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from quorepo.cluster.state.machine import schema
 from quorepo.cluster.state.machine.schema.migrations import NEWEST_FORMAT, migrate
-from quorepo.cluster.state.machine.schema.row_checks import Key
+from quorepo.cluster.state.machine.schema.row_checks import CHECKED_INDEXES, Key
 
 # Raise it with any change to the hash or to the summed tables and indexes of an existing format.
 # Sums of another version are rebuilt, and their totals are not compared.
@@ -28,8 +28,8 @@ KEY_COLUMNS = ("key1", "key2", "key3")  # of `local_sums`; a shorter key leaves 
 ROW_SEPARATOR = b"\xff"  # UTF-8 never has it
 HASH_MODULUS = 1 << 64
 
-# The sweep deletes a file if these indexes name no repository for it.
-_SUMMED_INDEXES = ("packs_by_digest", "lfs_files_by_oid", "removed_lfs_files_by_oid")
+# Apply, authorization or deletion takes a missing entry of these for a missing row.
+_SUMMED_INDEXES = tuple(CHECKED_INDEXES)
 _RANGE_BYTES_MAX = 4096
 # Every push and clone looks up a single row of these.
 _SMALL_RANGE_TABLES = ("repositories", "paths", "requests")

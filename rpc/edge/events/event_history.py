@@ -14,6 +14,7 @@ from sqlite3 import Connection
 from quorepo.cluster.state.lookups.paths import PathChange
 from quorepo.cluster.state.lookups.undo import former_values
 from quorepo.cluster.state.machine.schema.recovery import repository_cut
+from quorepo.cluster.state.machine.schema.row_checks import check_history, check_rows
 from quorepo.cluster.state.rows import TransactionRow
 from quorepo.rpc.edge.events.event_cursors import Mark
 
@@ -63,6 +64,9 @@ def filled_with(rename: PathChange, storage: Connection) -> tuple[list[tuple[byt
     The result also has the id of the last request that wrote at the temporary path.
     """
     key, counter = rename.repository_id, rename.tombstone - 1
+    check_rows(storage, "refs", key)
+    check_history(storage, "ref_changes", key, -1, counter)
+
     refs = dict(storage.execute("SELECT name, oid FROM refs WHERE repository_id = ?", (key,)))
     # A deleted repository loses its refs after the retention, but keeps its history.
     query = "SELECT name, new_oid FROM ref_changes WHERE repository_id = ? AND counter <= ?"

@@ -16,6 +16,7 @@ from quorepo.cluster.state.machine.schema.policy_kinds import (
     WEBHOOK_SKIP,
     WEBHOOK_STATE,
 )
+from quorepo.cluster.state.machine.schema.row_checks import check_page, check_rows
 from quorepo.internal.v1.webhook_pb2 import StoredWebhook, WebhookState
 
 STUCK_MS = 300_000
@@ -43,6 +44,7 @@ def shown_url(stored: StoredWebhook) -> str:
 
 def stored_keys(connection: Connection, limit: int = -1) -> list[Key]:
     """Returns the scope and id of every webhook."""
+    check_page(connection, "policies", "kind, scope", (WEBHOOK,), limit)
     query = "SELECT scope, name FROM policies WHERE kind = ? LIMIT ?"
     return connection.execute(query, (WEBHOOK, limit)).fetchall()
 
@@ -70,6 +72,7 @@ def listed(
 
 def skipped(connection: Connection) -> list[str]:
     """The ids of the deliveries that admins gave up."""
+    check_rows(connection, "policies", WEBHOOK_SKIP)
     rows = connection.execute("SELECT name FROM policies WHERE kind = ?", (WEBHOOK_SKIP,))
     return [name.partition("/")[2] for (name,) in rows]
 
@@ -81,6 +84,9 @@ def saved(
     query = "SELECT record FROM policies WHERE kind = ? AND scope = ? AND name = ?"
     found = []
     for key in keys:
+        for kind in (WEBHOOK, WEBHOOK_CURSOR, WEBHOOK_STATE):
+            check_rows(connection, "policies", kind, *key)
+
         record, cursor, state = (
             (connection.execute(query, (kind, *key)).fetchone() or (b"",))[0]
             for kind in (WEBHOOK, WEBHOOK_CURSOR, WEBHOOK_STATE)
@@ -109,9 +115,12 @@ def waiting_since(connection: Connection) -> list[int]:
     """The time of the oldest undelivered event of each webhook that has one."""
     if not has_format(connection, ACCESS_FORMAT):
         return []
-    return [
-        state.waiting_since_ms for *_, state in notable_states(connection) if state.waiting_since_ms
-    ]
+
+    # These hold back a cut of the history, so they are not taken from an index.
+    check_rows(connection, "policies", WEBHOOK_STATE)
+    rows = connection.execute("SELECT record FROM policies WHERE kind = ?", (WEBHOOK_STATE,))
+    states = (WebhookState.FromString(record) for (record,) in rows)
+    return [state.waiting_since_ms for state in states if state.waiting_since_ms]
 
 
 def stuck(connection: Connection, now_ms: int) -> list[str]:

@@ -31,7 +31,7 @@ def test_a_push_reads_one_row_of_packs_and_parses_no_other_ref(
     server, reads = api.under_test, api.under_test.edge.reads
     pack_rows, slow = [], []
 
-    def packs_in(*arguments, read=by_key.packs_in):
+    def packs_in(*arguments, read=by_key._packs_after):
         pack_rows.extend(rows := read(*arguments))
         return rows
 
@@ -40,7 +40,7 @@ def test_a_push_reads_one_row_of_packs_and_parses_no_other_ref(
         patch.setattr(owner, name, lambda *a, **k: slow.append(name) or function(*a, **k))
 
     with monkeypatch.context() as patch:
-        patch.setattr(by_key, "packs_in", packs_in)
+        patch.setattr(by_key, "_packs_after", packs_in)
         note(by_key, "refs_in")
         note(Block, "rows")
         note(reads.states, "in_thread")

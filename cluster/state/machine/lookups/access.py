@@ -17,6 +17,12 @@ from quorepo.cluster.state.machine.schema.policy_kinds import (
     OPENPGP_CERTIFICATE,
     OPENPGP_KEY,
 )
+from quorepo.cluster.state.machine.schema.row_checks import (
+    check_each,
+    check_indexed,
+    check_rows,
+    check_span,
+)
 from quorepo.cluster.state.machine.schema.special_values import NEVER_EXPIRES
 
 _SCOPES_MAX = 5000
@@ -68,12 +74,17 @@ class PolicyRow(NamedTuple):
 
 def usable_credentials(connection: Connection, kind: str, start: bytes) -> list[CredentialRow]:
     """The credentials of enabled users whose digest begins with `start`."""
+    end = start.ljust(32, b"\xff")
+    check_span(connection, "credentials", (start,), (end,))
     rows = connection.execute(
-        "SELECT credentials.* FROM credentials JOIN users ON name = user"
-        " WHERE digest BETWEEN ? AND ? AND kind = ? AND NOT disabled",
-        (start, start.ljust(32, b"\xff"), kind),
+        "SELECT disabled, credentials.* FROM credentials LEFT JOIN users ON name = user"
+        " WHERE digest BETWEEN ? AND ? AND kind = ?",
+        (start, end, kind),
     )
-    return [CredentialRow._make(row) for row in rows]
+    found = [(disabled, CredentialRow._make(row)) for disabled, *row in rows]
+
+    check_each(connection, "users", (row.user for _, row in found))
+    return [row for disabled, row in found if disabled == 0]
 
 
 def commit_keys(
@@ -88,6 +99,7 @@ def commit_keys(
     )
     found = []
     for key_id in key_ids:
+        _check_certificates(connection, key_id)
         values = OPENPGP_CERTIFICATE, OPENPGP_KEY, f"{key_id}/", f"{key_id}/~"
         for digest, content in [(bytes.fromhex(key_id), b""), *connection.execute(query, values)]:
             for row in usable_credentials(connection, "key", digest):
@@ -96,8 +108,22 @@ def commit_keys(
     return found
 
 
+def _check_certificates(connection: Connection, key_id: str) -> None:
+    first, last = f"{key_id}/", f"{key_id}/~"
+    check_span(connection, "policies", (OPENPGP_KEY, "/", first), (OPENPGP_KEY, "/", last))
+
+    query = (
+        "SELECT hex(record) FROM policies WHERE kind = ? AND scope = '/' AND name BETWEEN ? AND ?"
+    )
+    for (name,) in connection.execute(query, (OPENPGP_KEY, first, last)).fetchall():
+        check_rows(connection, "policies", OPENPGP_CERTIFICATE, "/", name)
+
+
 def certificate_of(connection: Connection, name: str, digest: bytes) -> list[tuple[bytes, int]]:
     """A user's OpenPGP certificate with this fingerprint, and the credential's `expires_ms`."""
+    check_rows(connection, "credentials", digest)
+    check_rows(connection, "policies", OPENPGP_CERTIFICATE, "/", digest.hex().upper())
+
     return connection.execute(
         "SELECT record, expires_ms FROM credentials CROSS JOIN policies p"
         " ON p.kind = ? AND scope = '/' AND name = hex(digest) WHERE user = ? AND digest = ?",
@@ -107,6 +133,7 @@ def certificate_of(connection: Connection, name: str, digest: bytes) -> list[tup
 
 def owner_of(connection: Connection, digest: bytes) -> list[str]:
     """The user that has this credential, usable or not."""
+    check_rows(connection, "credentials", digest)
     query = "SELECT user FROM credentials WHERE digest = ?"
     return [name for (name,) in connection.execute(query, (digest,))]
 
@@ -114,24 +141,29 @@ def owner_of(connection: Connection, digest: bytes) -> list[str]:
 def publications(connection: Connection, scopes: tuple[str, ...], since_ms: int) -> list[int]:
     """The times after `since_ms` of the changes that may have made a repository with these scopes
     public. Reads as much history as that time has."""
+    query = "SELECT log_index FROM access_history WHERE time_ms <= ? ORDER BY 1 DESC LIMIT 1"
+    (before,) = connection.execute(query, (since_ms,)).fetchone() or (0,)
+    check_span(connection, "access_history", (before,), ())
+
     rows = connection.execute(
-        "SELECT time_ms FROM access_history WHERE log_index > coalesce((SELECT log_index"
-        " FROM access_history WHERE time_ms <= ? ORDER BY log_index DESC LIMIT 1), 0)"
+        "SELECT time_ms FROM access_history NOT INDEXED WHERE log_index > ?"
         " AND scope IN (SELECT value FROM json_each(?))"
         " AND (subject = '@anyone' OR action IN ('rename', 'release'))",
-        (since_ms, json.dumps(scopes)),
+        (before, json.dumps(scopes)),
     )
     return [time_ms for (time_ms,) in rows]
 
 
 def credentials_of(connection: Connection, name: str) -> list[CredentialRow]:
     """A user's tokens and keys, the oldest first."""
+    check_indexed(connection, "credentials_by_user", name)
     query = "SELECT * FROM credentials WHERE user = ? ORDER BY created_ms, digest"
     return [CredentialRow._make(row) for row in connection.execute(query, (name,))]
 
 
 def user(connection: Connection, name: str) -> list[UserRow]:
     """The user of this name."""
+    check_rows(connection, "users", name)
     rows = connection.execute("SELECT * FROM users WHERE name = ?", (name,))
     return [UserRow._make(row) for row in rows]
 
@@ -159,6 +191,7 @@ def groups(connection: Connection, after: str, limit: int) -> list[tuple[str, in
 
 def groups_of(connection: Connection, name: str) -> list[str]:
     """The groups that a user is in."""
+    check_rows(connection, "group_members", name)
     query = "SELECT group_name FROM group_members WHERE user = ? ORDER BY group_name"
     return [group for (group,) in connection.execute(query, (name,))]
 
@@ -167,6 +200,9 @@ def grants_on(
     connection: Connection, subjects: tuple[str, ...], scopes: tuple[str, ...]
 ) -> list[GrantRow]:
     """The grants of these subjects on exactly these scopes."""
+    for subject in subjects:
+        check_each(connection, "grants", scopes, subject)
+
     rows = connection.execute(
         "SELECT subject, scope, role FROM json_each(?) AS a CROSS JOIN json_each(?) AS b"
         " CROSS JOIN grants ON subject = a.value AND scope = b.value",
@@ -239,6 +275,9 @@ def grantees_around(
 
 def admins_on(connection: Connection, scopes: tuple[str, ...]) -> list[str]:
     """Returns the users and groups that are granted `admin` on exactly these scopes."""
+    for scope in scopes:
+        check_indexed(connection, "grants_by_scope", scope)
+
     grants, only = _source("grants", scopes)
     query = f"SELECT subject FROM {grants} WHERE role = 'admin'"
     return [subject for (subject,) in connection.execute(query, only)]
@@ -246,6 +285,7 @@ def admins_on(connection: Connection, scopes: tuple[str, ...]) -> list[str]:
 
 def related_names(connection: Connection, subject: str) -> list[str]:
     """Returns a user with its groups, or a group's members with all of their groups."""
+    check_indexed(connection, "group_members_by_group", subject)
     members = [row.name for row in users(connection, subject, "", -1)] or [subject]
     return [name for member in members for name in (member, *groups_of(connection, member))]
 
@@ -260,12 +300,14 @@ def folder_policies_around(
     if path.endswith("/"):
         query = "SELECT scope FROM policies WHERE kind = ? AND scope > ? AND scope < ?"
         end = f"{path[:-1]}0"  # "0" follows "/"
+        check_span(connection, "policies", (kind, path), (kind, end))
         folders.update(scope for (scope,) in connection.execute(query, (kind, path, end)))
     return policies_on(connection, kind, tuple(sorted(folders)))
 
 
 def paths_of(connection: Connection, repository_id: str) -> list[str]:
     """The path that a repository has now."""
+    check_indexed(connection, "paths_by_repository", repository_id)
     query = "SELECT path FROM paths WHERE repository_id = ?"
     return [path for (path,) in connection.execute(query, (repository_id,))]
 
@@ -279,6 +321,7 @@ def policies_on_folders(connection: Connection, kind: str) -> list[PolicyRow]:
 
 def policies_on(connection: Connection, kind: str, scopes: tuple[str, ...]) -> list[PolicyRow]:
     """The rules or callbacks on exactly these scopes."""
+    check_each(connection, "policies", scopes, kind)
     rows = connection.execute(
         "SELECT scope, name, record FROM json_each(?) CROSS JOIN policies"
         " ON kind = ? AND scope = value",
@@ -300,7 +343,11 @@ def bindings_containing(connection: Connection, texts: tuple[str, ...]) -> list[
 def policy_scopes(connection: Connection, kind: str, after: str, limit: int) -> list[str]:
     """Returns a page of the scopes that have a policy of this kind."""
     query = "SELECT DISTINCT scope FROM policies WHERE kind = ? AND scope > ? ORDER BY 1 LIMIT ?"
-    return [scope for (scope,) in connection.execute(query, (kind, after, limit))]
+    scopes = [scope for (scope,) in connection.execute(query, (kind, after, limit))]
+
+    last = (kind, max(scopes)) if scopes and len(scopes) == limit else (kind,)
+    check_span(connection, "policies", (kind, after), last)
+    return scopes
 
 
 def policy_scope_pages(connection: Connection, kind: str) -> Iterator[list[str]]:
@@ -317,6 +364,10 @@ def policies_with_paths(
 
     A deleted repository's path is empty.
     """
+    for scope in scopes:
+        check_rows(connection, "policies", kind, scope)
+        check_indexed(connection, "paths_by_repository", scope)
+
     policies, only = _source("policies", scopes)
     rows = connection.execute(
         "SELECT coalesce(path, iif(scope LIKE '%/', scope, '')), scope, name, record"
@@ -328,12 +379,14 @@ def policies_with_paths(
 
 def issuer(connection: Connection, name: str) -> list[bytes]:
     """Returns a list with the named issuer's record; empty if there is no such issuer."""
+    check_rows(connection, "issuers", name)
     query = "SELECT record FROM issuers WHERE name = ?"
     return [record for (record,) in connection.execute(query, (name,))]
 
 
 def issuers(connection: Connection) -> list[bytes]:
     """The records of all issuers, by name."""
+    check_rows(connection, "issuers")
     return [record for (record,) in connection.execute("SELECT record FROM issuers ORDER BY name")]
 
 
@@ -361,6 +414,7 @@ def policies_around(
 
 def revocations(connection: Connection, name: str, sub: str) -> list[int]:
     """The times at which an issuer's tokens for `sub` were revoked."""
+    check_each(connection, "revocations", ("", sub), name)
     query = "SELECT revoked_ms FROM revocations WHERE issuer = ? AND sub IN ('', ?)"
     return [revoked_ms for (revoked_ms,) in connection.execute(query, (name, sub))]
 
@@ -368,10 +422,12 @@ def revocations(connection: Connection, name: str, sub: str) -> list[int]:
 def revocations_ahead(connection: Connection, name: str, sub: str) -> list[int]:
     """The times that such revocations had before log time was set back. They still cover the
     tokens that were valid at those times, which an issuer with the same wrong clock has signed."""
+    check_span(connection, "revocations", (f"{name} ",), (f"{name}!",))
     query = "SELECT revoked_ms FROM revocations WHERE issuer > ? AND issuer < ? AND sub IN ('', ?)"
     return [row[0] for row in connection.execute(query, (f"{name} ", f"{name}!", sub))]
 
 
 def signing_key(connection: Connection) -> list[bytes]:
     """The cluster's key for tokens and bundle URLs."""
+    check_rows(connection, "signing_key")
     return [key for (key,) in connection.execute("SELECT key FROM signing_key")]

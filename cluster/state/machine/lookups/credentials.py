@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from quorepo.cluster.state.machine.lookups.access import UserRow, credentials_of
 from quorepo.cluster.state.machine.schema.policy_kinds import VALID_SINCE
+from quorepo.cluster.state.machine.schema.row_checks import check_rows
 from quorepo.cluster.state.machine.schema.special_values import NEVER_EXPIRES
 
 _EXPIRING = (
@@ -30,6 +31,7 @@ def login_period(connection: Connection, user: str) -> list[LoginPeriod]:
     until_ms = max(expiries, default=0)
     # This is read last, because the caller may have no transaction, and must not miss a gap.
     query = "SELECT record FROM policies WHERE kind = ? AND scope = '/' AND name = ?"
+    check_rows(connection, "policies", VALID_SINCE, "/", user)
     since = connection.execute(query, (VALID_SINCE, user)).fetchone()
     return [LoginPeriod(int(since[0]) if since else 0, until_ms)]
 

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from quorepo.cluster.state.machine.schema.formats import WORK_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.row_checks import check_each
 
 _ROWS = "SELECT end_ms, repository_id, actor, admin_of FROM ends WHERE is_living"
 
@@ -27,6 +28,7 @@ def expiries_of(
     """Returns the expiries of those repositories that have one."""
     if not has_format(connection, WORK_FORMAT):
         return {}
+    check_each(connection, "ends", repository_ids)
     query = f"{_ROWS} AND repository_id IN (SELECT value FROM json_each(?))"  # noqa: S608
     rows = map(ExpiryRow._make, connection.execute(query, (json.dumps(repository_ids),)))
     return {row.repository_id: row for row in rows}
@@ -42,4 +44,6 @@ def expiries_until(
         f"{_ROWS} AND (end_ms, repository_id) > (?, ?) AND end_ms <= ?"
         " ORDER BY end_ms, repository_id LIMIT ?"
     )
-    return [*map(ExpiryRow._make, connection.execute(query, (*after, until_ms, limit)))]
+    rows = [*map(ExpiryRow._make, connection.execute(query, (*after, until_ms, limit)))]
+    check_each(connection, "ends", (row.repository_id for row in rows))
+    return rows

@@ -9,6 +9,12 @@ from typing import NamedTuple
 
 from quorepo.cluster.state.machine.lookups.pack_table import PackLocation
 from quorepo.cluster.state.machine.schema.formats import LFS_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.row_checks import (
+    check_each,
+    check_holders,
+    check_rows,
+    check_span,
+)
 from quorepo.cluster.state.machine.schema.special_values import ERASURE_MS
 from quorepo.storage.disk.lfs_files import lfs_name
 from quorepo.storage.objectformat import ObjectFormat
@@ -44,9 +50,12 @@ def lfs_files_among(
     """Those of the files that the repository has, by oid."""
     if not has_format(connection, LFS_FORMAT):
         return {}
+    wanted = list(oids)
+    check_each(connection, "lfs_files", wanted, repository_id)
+
     return {
         row[0]: LfsRow._make(row)
-        for some in _in_pieces(list(oids))
+        for some in _in_pieces(wanted)
         for row in connection.execute(
             f"{_ROWS} AND oid IN ({', '.join('?' * len(some))})", (repository_id, *some)
         )
@@ -64,7 +73,11 @@ def lfs_files_page(
     if not has_format(connection, LFS_FORMAT):
         return []
     query = f"{_ROWS} AND oid > ? AND arrived_ms >= ? ORDER BY oid LIMIT ?"
-    rows = connection.execute(query, (repository_id, after, since_ms, limit))
+    rows = connection.execute(query, (repository_id, after, since_ms, limit)).fetchall()
+
+    last = (repository_id, rows[-1][0]) if rows and len(rows) == limit else (repository_id,)
+    if limit:
+        check_span(connection, "lfs_files", (repository_id, after), last)
     return list(map(LfsRow._make, rows))
 
 
@@ -72,6 +85,7 @@ def lfs_totals(connection: Connection, repository_id: str) -> LfsTotals:
     """Returns the count and bytes of a repository's LFS files. Reads one row."""
     if not has_format(connection, LFS_FORMAT):
         return LfsTotals()
+    check_rows(connection, "lfs_totals", repository_id)
     query = "SELECT counter, files, bytes, forked_bytes FROM lfs_totals WHERE repository_id = ?"
     return LfsTotals(*connection.execute(query, (repository_id,)).fetchone() or ())
 
@@ -98,6 +112,9 @@ def live_lfs_page(
     Each comes once, with one of its repositories. Empty at the end."""
     if not has_format(connection, LFS_FORMAT):
         return []
+    if only is not None:
+        check_holders(connection, "lfs_files_by_oid", only)
+
     rows = connection.execute(
         f"SELECT min(repository_id), r.object_format, oid, size {_HOLDERS} WHERE {_LIVE}"
         f" AND oid > ? {'' if only is None else 'AND oid = ?'} GROUP BY oid ORDER BY oid LIMIT ?",
@@ -154,7 +171,7 @@ def disposable_lfs_files(
     if not has_format(connection, LFS_FORMAT):
         return dict.fromkeys(among, 0)
     removed = "FROM removed_lfs_files LEFT JOIN purged USING (repository_id) WHERE oid = column1"
-    return {
+    disposable = {
         oid: purged_ms or 0
         for some in _in_pieces(among)
         for oid, purged_ms in connection.execute(
@@ -166,6 +183,11 @@ def disposable_lfs_files(
             (*some, horizon_ms, horizon_ms, first_index),
         )
     }
+
+    for oid in disposable:
+        check_holders(connection, "lfs_files_by_oid", oid)
+        check_holders(connection, "removed_lfs_files_by_oid", oid)
+    return disposable
 
 
 def _in_pieces(oids: Sequence[bytes]) -> Iterator[Sequence[bytes]]:

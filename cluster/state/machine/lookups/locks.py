@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from quorepo.cluster.state.machine.schema.formats import LFS_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.recovery import group_cut
+from quorepo.cluster.state.machine.schema.row_checks import check_indexed, check_page, check_rows
 
 _ROWS = "SELECT lock_id, path, owner, locked_ms FROM lfs_locks WHERE repository_id = ?"
 
@@ -28,6 +29,11 @@ def find_lock(
     """The lock that has this id, or this path; both if both are given."""
     if not has_format(connection, LFS_FORMAT):
         return None
+    if lock_id:
+        check_indexed(connection, "lfs_locks_by_id", repository_id, lock_id)
+    else:
+        check_rows(connection, "lfs_locks", repository_id, path)
+
     query = f"{_ROWS} AND {'lock_id' if lock_id else 'path'} = ?"
     row = connection.execute(query, (repository_id, lock_id or path)).fetchone()
     return LockRow._make(row) if row and path in ("", row[1]) else None
@@ -39,6 +45,7 @@ def locks_from(
     """The repository's locks in the order of their paths."""
     if not has_format(connection, LFS_FORMAT):
         return []
+    check_page(connection, "lfs_locks", "repository_id, path", (repository_id, first_path), limit)
     query = f"{_ROWS} AND path >= ? ORDER BY path LIMIT ?"
     return list(map(LockRow._make, connection.execute(query, (repository_id, first_path, limit))))
 
@@ -78,4 +85,9 @@ def uses_lfs(connection: Connection, repository_id: str) -> bool:
         "SELECT 1 FROM lfs_totals WHERE repository_id = ?1"
         " UNION ALL SELECT 1 FROM lfs_locks WHERE repository_id = ?1 LIMIT 1"
     )
-    return connection.execute(query, (repository_id,)).fetchone() is not None
+    if connection.execute(query, (repository_id,)).fetchone():
+        return True  # the caller then reads the rows, and checks them
+
+    for table in ("lfs_totals", "lfs_locks_by_id", "lfs_locks"):
+        check_rows(connection, table, repository_id)
+    return False

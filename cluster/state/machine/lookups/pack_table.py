@@ -10,7 +10,9 @@ import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
+from quorepo.cluster.state.machine.schema.row_checks import check_each, check_holders, check_rows
 from quorepo.internal.v1 import log_pb2
+from quorepo.storage.errors import DamagedState
 from quorepo.storage.objectformat import ObjectFormat
 
 
@@ -68,17 +70,22 @@ def live_packs_page(
 def is_live(connection: sqlite3.Connection, location: PackLocation) -> bool:
     """Whether `live_packs` gives this pack of this repository."""
     key = (location.repository_id, location.digest)
+    check_rows(connection, "packs", *key)
+    check_rows(connection, "repositories", location.repository_id)
+
     return location in list(_locations(connection, "AND p.repository_id = ? AND p.digest = ?", key))
 
 
 def has_pack(connection: sqlite3.Connection, repository_id: str, digest: bytes) -> bool:
     """Whether the pack is in the set of the repository, which may be deleted."""
+    check_rows(connection, "packs", repository_id, digest)
     query = "SELECT 1 FROM packs WHERE repository_id = ? AND digest = ?"
     return connection.execute(query, (repository_id, digest)).fetchone() is not None
 
 
 def is_deleted(connection: sqlite3.Connection, repository_id: str) -> bool:
     """Whether the repository is deleted, so that its folder belongs in retired/."""
+    check_rows(connection, "repositories", repository_id)
     query = "SELECT 1 FROM repositories WHERE repository_id = ? AND deleted_ms IS NOT NULL"
     return connection.execute(query, (repository_id,)).fetchone() is not None
 
@@ -91,6 +98,9 @@ def is_needed(connection: sqlite3.Connection, digest: bytes, horizon_ms: int) ->
         f" WHERE p.digest = ? AND (r.deleted_ms IS NULL OR r.deleted_ms > ? OR {_KEPT}) LIMIT 1",
         (digest, horizon_ms),
     ).fetchone()
+    if row is None:
+        check_holders(connection, "packs_by_digest", digest)
+
     return row is not None
 
 
@@ -147,6 +157,10 @@ def disposable_repositories(
     """The repositories `among` these that an entry before `first_index` permanently deleted, at or
     before log time `horizon_ms`. A deletion that was cut from the history counts as such an entry.
     """
+    check_rows(connection, "position")
+    check_each(connection, "repositories", among)
+    check_each(connection, "transactions", among)
+
     rows = connection.execute(
         "SELECT r.repository_id FROM repositories AS r LEFT JOIN transactions AS t"  # noqa: S608
         " ON t.repository_id = r.repository_id AND t.kind = 'delete'"
@@ -170,7 +184,8 @@ def kept_removed_packs(
     """Returns the digests of the removed packs whose files must stay: those removed after log time
     `horizon_ms`, or by an entry from `first_index` on."""
     rows = connection.execute(
-        "SELECT DISTINCT digest FROM removed_packs WHERE removed_ms > ? OR removed_index >= ?",
+        # The `+` keeps SQLite from trusting an index; see `check_removals`.
+        "SELECT DISTINCT +digest FROM removed_packs WHERE removed_ms > ? OR removed_index >= ?",
         (horizon_ms, first_index),
     )
     return {row[0] for row in rows}
@@ -193,4 +208,38 @@ def merged_packs(
         " GROUP BY digest HAVING min(kind IS 'replace')",
         (json.dumps([digest.hex().upper() for digest in among]),),
     )
-    return {digest: json.loads(merges) for digest, merges in rows}
+    merged = {digest: json.loads(merges) for digest, merges in rows}
+
+    check_each(connection, "packs_by_digest", merged)
+    check_removals(connection, list(merged))
+    for merges in merged.values():
+        for repository_id, counter, _ in merges:
+            check_rows(connection, "transactions", repository_id, counter)
+    return merged
+
+
+def check_removals(connection: sqlite3.Connection, digests: Sequence[bytes]) -> None:
+    """Checks the rows of `removed_packs` that may keep these files. Raises DamagedState.
+
+    The local index by digest has no sums, so it is compared with one scan of the table. That costs
+    far less than hashing the whole table.
+    """
+    if not digests:
+        return
+
+    rows = "SELECT repository_id, digest, removed_index FROM removed_packs"
+    names = json.dumps([digest.hex().upper() for digest in digests])
+    query = f"{rows} WHERE hex(digest) IN (SELECT value FROM json_each(?))"  # noqa: S608
+    scanned = set(connection.execute(query, (names,)))
+
+    indexed: set[tuple[str, bytes, int]] = set()
+    for start in range(0, len(digests), _PAGE_PACKS):
+        some = digests[start : start + _PAGE_PACKS]
+        marks = ", ".join("?" * len(some))
+        indexed.update(connection.execute(f"{rows} WHERE digest IN ({marks})", some))
+    if indexed != scanned:
+        raise DamagedState("table removed_packs does not match its index")
+
+    for repository_id, digest, _ in indexed:
+        check_rows(connection, "removed_packs", repository_id, digest)
+        check_rows(connection, "repositories", repository_id)

@@ -7,6 +7,12 @@ from sqlite3 import Connection
 from typing import NamedTuple
 
 from quorepo.cluster.state.machine.schema.formats import TIER_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.row_checks import (
+    check_each,
+    check_holders,
+    check_page,
+    check_rows,
+)
 from quorepo.cluster.state.machine.schema.tier import LFS_NAME
 from quorepo.internal.v1 import log_pb2
 
@@ -39,6 +45,7 @@ def tier_of(connection: Connection) -> Tier | None:
     """Returns the tier's record, or None until the tier is enabled. Reads one row."""
     if not has_format(connection, TIER_FORMAT):
         return None
+    check_rows(connection, "tier")
     row = connection.execute("SELECT * FROM tier").fetchone()
     return None if row is None else Tier(row[1], *map(int, row[2:]))
 
@@ -47,6 +54,9 @@ def stored_among(connection: Connection, names: Iterable[bytes]) -> list[log_pb2
     """Those of the packs and LFS files that are stored."""
     if not has_format(connection, TIER_FORMAT):
         return []
+    names = list(names)
+    check_each(connection, "stored", names)
+
     query = f"SELECT {_FILE} FROM stored WHERE name = ?"  # noqa: S608
     return [_file(*row) for name in names for row in connection.execute(query, (name,))]
 
@@ -57,6 +67,7 @@ def stored_after(
     """The next stored files, by name. Empty at the end."""
     if not has_format(connection, TIER_FORMAT):
         return []
+    check_page(connection, "stored", "name", (after,), limit)
     query = f"SELECT {_FILE} FROM stored WHERE name > ? ORDER BY name LIMIT ?"  # noqa: S608
     return [_file(*row) for row in connection.execute(query, (after, limit))]
 
@@ -71,7 +82,8 @@ def backlog_after(
         f"SELECT {_FILE}, arrived_ms, is_new FROM backlog"  # noqa: S608
         " WHERE (arrived_ms, name) > (?, ?) ORDER BY arrived_ms, name LIMIT ?",
         (*((after.arrived_ms, after.file.digest) if after else (-1, b"")), limit),
-    )
+    ).fetchall()
+    check_each(connection, "backlog", (row[0] for row in rows))
     return [Waiting(_file(*file), arrived_ms, bool(is_new)) for *file, arrived_ms, is_new in rows]
 
 
@@ -79,9 +91,13 @@ def backlog_of(connection: Connection, repository_id: str) -> Iterator[log_pb2.P
     """The repository's files that are not stored."""
     if has_format(connection, TIER_FORMAT):
         for table, name in (("packs", "digest"), ("lfs_files", LFS_NAME.format(""))):
+            check_rows(connection, table, repository_id)
+            own = f"SELECT {name} FROM {table} WHERE repository_id = ?"  # noqa: S608
+            for row in connection.execute(own, (repository_id,)).fetchall():
+                check_rows(connection, "backlog", *row)
+
             rows = connection.execute(
-                f"SELECT {_FILE} FROM backlog"  # noqa: S608
-                f" WHERE name IN (SELECT {name} FROM {table} WHERE repository_id = ?)",
+                f"SELECT {_FILE} FROM backlog WHERE name IN ({own})",  # noqa: S608
                 (repository_id,),
             )
             yield from (_file(*row) for row in rows)
@@ -91,12 +107,16 @@ def stored_names(connection: Connection) -> list[bytes]:
     """Returns the names of all stored files at once, for a command on a stopped node."""
     if not has_format(connection, TIER_FORMAT):
         return []
+    check_rows(connection, "stored")
     return [name for (name,) in connection.execute("SELECT name FROM stored ORDER BY name")]
 
 
 def rows_after(connection: Connection, after: bytes, limit: int) -> list[tuple[bytes, int]]:
     """The next names of both tables, each with whether the file is stored. One order serves both,
     so the pages miss no file that is stored meanwhile. Needs a tier."""
+    for table in ("stored", "backlog"):
+        check_page(connection, table, "name", (after,), limit)
+
     return connection.execute(
         "SELECT name, 1 FROM stored WHERE name > ?1"
         " UNION ALL SELECT name, 0 FROM backlog WHERE name > ?1 ORDER BY 1 LIMIT ?2",
@@ -106,6 +126,9 @@ def rows_after(connection: Connection, after: bytes, limit: int) -> list[tuple[b
 
 def has_row(connection: Connection, name: bytes) -> bool:
     """Whether the file is in the tier or in its backlog. The tier must be enabled."""
+    check_rows(connection, "stored", name)
+    check_rows(connection, "backlog", name)
+
     query = "SELECT 1 FROM stored WHERE name = ?1 UNION ALL SELECT 1 FROM backlog WHERE name = ?1"
     return connection.execute(query, (name,)).fetchone() is not None
 
@@ -124,17 +147,31 @@ def holders_of(connection: Connection, name: bytes, now_ms: int, limit: int) -> 
         f" WHERE {key} = ? AND (deleted_ms IS NULL OR purge_ms > ?) LIMIT ?",
         (value, now_ms, limit),
     )
-    return [row[0] for row in rows]
+    holders = [row[0] for row in rows]
+
+    if len(holders) != limit:
+        check_holders(connection, f"{table}_by_{key}", value)
+    for holder in holders:
+        check_rows(connection, f"{table}_by_{key}", value, holder)
+        check_rows(connection, "repositories", holder)
+    return holders
 
 
 def may_release(connection: Connection, name: bytes, now_ms: int, horizon_ms: int) -> bool:
     """Whether no repository has the file, and none was deleted with it or has lost it after log
     time `horizon_ms`. A purged repository keeps nothing."""
+    if holder_of(connection, name, now_ms) is not None:
+        return False
+
     table, key, value = _table_and_key(name)
+    index = f"removed_{table}_by_{key}"
+    check_holders(connection, index, value)
+
     existing = connection.execute(
         f"SELECT 1 FROM {table} CROSS JOIN repositories USING (repository_id)"  # noqa: S608
         f" WHERE {key} = ?1 AND (deleted_ms IS NULL OR purge_ms > ?2 OR deleted_ms > ?3)"
-        f" UNION ALL SELECT 1 FROM removed_{table} WHERE {key} = ?1 AND removed_ms > ?3"
+        f" UNION ALL SELECT 1 FROM removed_{table} INDEXED BY {index}"
+        f" WHERE {key} = ?1 AND removed_ms > ?3"
         " AND repository_id NOT IN (SELECT repository_id FROM purged) LIMIT 1",
         (value, now_ms, horizon_ms),
     )

@@ -8,7 +8,8 @@ from __future__ import annotations
 import sqlite3
 from typing import Literal, NamedTuple
 
-from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, RECOVERY_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.formats import RECOVERY_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.row_checks import check_rows
 
 FIRST_TIMELINE = 1
 
@@ -68,7 +69,9 @@ class RepositoryCut(NamedTuple):
 def uses_access(connection: sqlite3.Connection) -> bool:
     """Whether this state has applied a `ChangeAccess`. Format 4 has the tables in any case."""
     if not has_format(connection, RECOVERY_FORMAT):
-        return has_format(connection, ACCESS_FORMAT)
+        # Not by the format's number, in which one wrong bit would turn all rules off.
+        return bool(connection.execute("PRAGMA table_info(users)").fetchall())
+    check_rows(connection, "access_unused")
     return connection.execute("SELECT 1 FROM access_unused").fetchone() is None
 
 
@@ -76,6 +79,7 @@ def current_timeline(connection: sqlite3.Connection) -> int:
     """The number of the state's timeline. It is also the incarnation of every repository."""
     if not has_format(connection, RECOVERY_FORMAT):
         return FIRST_TIMELINE
+    check_rows(connection, "timelines")
     return connection.execute("SELECT max(number) FROM timelines").fetchone()[0] or FIRST_TIMELINE
 
 
@@ -83,12 +87,14 @@ def purged_repositories(connection: sqlite3.Connection) -> list[str]:
     """The ids of the repositories that were permanently removed."""
     if not has_format(connection, RECOVERY_FORMAT):
         return []
+    check_rows(connection, "purged")
     rows = connection.execute("SELECT repository_id FROM purged ORDER BY repository_id")
     return [row[0] for row in rows]
 
 
 def retention_horizon_ms(connection: sqlite3.Connection, now_ms: int, retention_ms: int) -> int:
     """The log time up to which a retention is over. A restore starts every retention again."""
+    check_rows(connection, "timelines")
     horizon_ms = max(0, now_ms - retention_ms)
     query = "SELECT 1 FROM timelines WHERE cause = 'restore' AND time_ms > ?"
     if (
@@ -117,6 +123,7 @@ def group_cut(connection: sqlite3.Connection) -> tuple[int, int]:
     """(log index, log time) of the newest row that was cut from the history; zeros if none was."""
     if not has_format(connection, RECOVERY_FORMAT):
         return 0, 0
+    check_rows(connection, "history_cut")
     return connection.execute("SELECT log_index, time_ms FROM history_cut").fetchone() or (0, 0)
 
 
@@ -124,6 +131,7 @@ def repository_cut(connection: sqlite3.Connection, repository_id: str) -> Reposi
     """Where a repository's history was cut; None if it is whole."""
     if not has_format(connection, RECOVERY_FORMAT):
         return None
+    check_rows(connection, "cut_repositories", repository_id)
     query = "SELECT counter, time_ms, creator FROM cut_repositories WHERE repository_id = ?"
     row = connection.execute(query, (repository_id,)).fetchone()
     return None if row is None else RepositoryCut._make(row)

@@ -13,6 +13,7 @@ from support.waiting import eventually
 
 from quorepo import Client
 from quorepo.cluster.state.machine.schema.policy_kinds import MIRROR, MIRROR_STATE
+from quorepo.cluster.state.sums.head import drop_sums
 from quorepo.rpc.edge.mirrors.records import State, inheriting_record
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.types import MirrorFolder
@@ -30,6 +31,8 @@ def prefill(data_dir, source, now_ms):
         directory, storage = (
             stack.enter_context(contextlib.closing(sqlite3.connect(file))) for file in files
         )
+        drop_sums(directory)
+        drop_sums(storage)
         _, *model = storage.execute("SELECT * FROM repositories ORDER BY created_ms").fetchone()
         insert = f"INSERT INTO repositories VALUES (?{', ?' * len(model)})"
         for number in range(10_000):

@@ -14,6 +14,7 @@ from support.waiting import eventually
 from support.webhook_receiver import SECRET, receiving
 
 import quorepo
+from quorepo.cluster.state.sums.head import drop_sums
 from quorepo.v1.event_pb2 import WatchRequest
 from quorepo.v1.event_pb2_grpc import EventServiceStub
 
@@ -110,6 +111,7 @@ def test_10000_idle_webhooks_add_little_to_a_creation(sites):
         sites[1].kill("n1")
         [file] = sites[1].directory.glob("**/groups/0/**/*.sqlite3")
         with contextlib.closing(sqlite3.connect(file)) as state, state:
+            drop_sums(state)
             state.executemany(
                 "INSERT INTO policies SELECT kind, ?, ?, record FROM policies"
                 " WHERE kind = 'webhook' AND scope = 'team0/'",
