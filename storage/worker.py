@@ -26,6 +26,7 @@ from typing import IO, Final, cast
 
 from msgspec import Raw
 
+from quorepo.storage.disk.mapped_files import report_bus_errors
 from quorepo.storage.errors import CorruptPack, FatalError, QuorepoError
 from quorepo.storage.garbage import collect_seldom, freeze_imports, release_memory
 from quorepo.storage.git.builder.fetch_jobs import forget_visible
@@ -67,6 +68,7 @@ _known_packs: PackLists = {}
 def main() -> int:
     """Serves until standard input ends; returns the exit code."""
     die_with_parent(int(sys.argv[1]))
+    report_bus_errors()
     collect_seldom()
     offer_samples("worker")
     configure_logging("worker", level=cast(LogLevel, sys.argv[2]))

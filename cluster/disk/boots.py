@@ -11,11 +11,11 @@ upgrade therefore does not look like a wrong disk.
 from __future__ import annotations
 
 import dataclasses
-import json
 import secrets
 from pathlib import Path
 
 from quorepo.internal.v1 import peer_pb2
+from quorepo.storage.disk.checked_json import decode_checked, encode_checked
 from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import FatalError
@@ -64,7 +64,7 @@ def begin_boot(data_dir: Path, replica_id: str, *, new: bool = False) -> Boot:
         "nonces": [one.hex() for one in (*boot.former, boot.nonce)],
     }
     failpoint("boots.before_write")
-    write_durably(path, (json.dumps(content) + "\n").encode())
+    write_durably(path, encode_checked(content))
     failpoint("boots.after_write")
     return boot
 
@@ -75,7 +75,7 @@ def _read(path: Path, replica_id: str) -> Boot | None:
     except FileNotFoundError:
         return None
     try:
-        stored = json.loads(raw)
+        stored = decode_checked(raw)
         version, owner = int(stored["format_version"]), str(stored["replica_id"])
         nonces = [bytes.fromhex(one) for one in stored["nonces"]]
         boot = Boot(int(stored["counter"]), nonces[-1], tuple(nonces[:-1]))

@@ -18,6 +18,7 @@ from google.protobuf.message import DecodeError
 
 from quorepo.cluster.disk.boots import Boot, begin_boot
 from quorepo.internal.v1 import log_pb2
+from quorepo.storage.disk.checked_json import decode_checked, encode_checked, has_checksum
 from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import FatalError
@@ -73,7 +74,7 @@ class NodeIdentity:
             identity.save(data_dir)
             return identity._started(data_dir, new=True)
         try:
-            stored = json.loads(raw)
+            stored = decode_checked(raw)
             version = int(stored["format_version"])
             identity = cls(
                 node=str(stored["node"]),
@@ -100,7 +101,13 @@ class NodeIdentity:
                 f"{node!r}; nothing was changed; correct node.name or node.data_dir",
                 exit_code=FatalError.EXIT_CONFIG,
             )
-        return identity._started(data_dir) if start else identity
+        if not start:
+            return identity
+
+        identity = identity._started(data_dir)
+        if not has_checksum(raw):  # an older release has written it
+            identity.save(data_dir)
+        return identity
 
     def _started(self, data_dir: Path, *, new: bool = False) -> NodeIdentity:
         """Records one more start durably, and returns this identity with the new boot record."""
@@ -120,7 +127,7 @@ class NodeIdentity:
             "cluster_id": self.cluster_id,
             "founding": founding,
         }
-        write_durably(data_dir / "node.json", (json.dumps(content, indent=2) + "\n").encode())
+        write_durably(data_dir / "node.json", encode_checked(content, indent=2))
 
 
 def restored_voters(data_dir: Path) -> int:

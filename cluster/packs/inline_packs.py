@@ -126,8 +126,10 @@ def _record(layout: GroupLayout) -> Path:
 
 def _synced_index(layout: GroupLayout) -> int:
     """Returns the log index up to which inline packs are synced; 0 if unknown, to rewrite all."""
-    path = _record(layout)
-    text = path.read_bytes().strip() if path.exists() else b""
+    try:
+        text = _record(layout).read_bytes().strip()
+    except OSError:  # missing or unreadable
+        return 0
     return int(text) if text.isdigit() else 0
 
 

@@ -19,7 +19,6 @@ import functools
 import hashlib
 import itertools
 import logging
-import math
 import os
 import sqlite3
 import time
@@ -47,7 +46,11 @@ from quorepo.storage.disk.layout import GroupLayout, fsync_dir, write_durably
 from quorepo.storage.disk.lfs_files import lfs_oid
 from quorepo.storage.disk.links import CopyFailed, share
 from quorepo.storage.disk.schedules import Schedule
-from quorepo.storage.disk.unreadable_packs import take_unreadable
+from quorepo.storage.disk.unreadable_packs import (
+    expire_open_files,
+    take_unreadable,
+    unmapped_marker,
+)
 from quorepo.storage.errors import QuorepoError, Unavailable
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.logs import fields
@@ -59,7 +62,9 @@ _READ_BYTES = 4 * 1024 * 1024
 _BATCH_PACKS = 64  # in one call to a thread
 _FAULTS_MAX = 1000  # in a report
 _SUSPECTS_INTERVAL_S = 5.0  # between two checks for packs that could not be read
-_SUSPECT_AGAIN_S = 600.0  # before a pack is checked again
+# A suspect is checked again after twenty times as long as its check took, within these limits.
+_SUSPECT_AGAIN_S_MIN, _SUSPECT_AGAIN_S_MAX = 10.0, 600.0
+_SUSPECT_PAUSE_FACTOR = 20
 _SAVE_INTERVAL_S = 2.0  # of the position of a pass
 _HEALED = ".healed.tmp"
 _HEALING = "healing"  # in damaged/: a pack is known to be damaged and was not healed yet
@@ -103,7 +108,8 @@ class Scrubber:
             metrics.scrub_faults.labels(group, kind)  # an alert sees no increase from nothing
         self._asked = asyncio.Event()
         self._suspects_checked_s = 0.0  # all of the monotonic clock
-        self._suspected_s: dict[bytes, float] = {}
+        self._suspects: dict[tuple[int, bytes], float] = {}  # by group and digest: the last pause
+        self._not_before_s: dict[tuple[int, bytes], float] = {}
         # By inode and time of change. A pass reads a file that forks share only once.
         self._shared_digests: dict[tuple[int, int], bytes] = {}
         self._sound: set[PackLocation] = set()  # of the batch that was read ahead
@@ -185,7 +191,11 @@ class Scrubber:
                 await self._check_group(report, group, start, packs_left, bytes_left)
         if report is not self._report:
             return
-        left = await self._repair_missing(report)
+        await self._fetch_missing(report)
+        left = await self._count_faults_left(report)
+        if self._is_awaited:  # the pass has read neither cached answers nor derived files
+            for layout in self._layouts.values():
+                await self._in_thread(_expire_if_possible, layout)
         await self._in_thread(self._schedule.finish)
         self._metrics.scrub_finished.set(time.time())
         report.passes += 1
@@ -232,27 +242,49 @@ class Scrubber:
         if now_s < self._suspects_checked_s + _SUSPECTS_INTERVAL_S:
             return
         self._suspects_checked_s = now_s
-        last_s = self._suspected_s
+        self._not_before_s = {key: at for key, at in self._not_before_s.items() if at > now_s}
         for group, layout in self._layouts.items():
-            taken = await self._in_thread(take_unreadable, layout)
-            due = {one for one in taken if now_s > last_s.get(one, -math.inf) + _SUSPECT_AGAIN_S}
-            if not due:
-                continue
-            last_s.update(dict.fromkeys(due, now_s))
-            self._shared_digests.clear()
-            checked = set()
-            with _skipping("could not check suspect packs", group):
-                for digest in sorted(due):
-                    async for location in self._locations(group, digest):
-                        checked.add(digest)
-                        await self._check(group, location, self._report)
-            for digest in due - checked:  # an eviction must not hide damage that comes later
-                del last_s[digest]
-            if checked:
-                await self._repair_missing(self._report)
+            for digest in await self._in_thread(take_unreadable, layout):
+                self._suspects.setdefault((group, digest), 0.0)
 
-    async def _repair_missing(self, report: core_pb2.CoreNodeVerification) -> int:
-        """Fetches the missing packs after a check; returns how many faults are left."""
+        due = sorted(self._suspects.keys() - self._not_before_s.keys())
+        if not due:
+            return
+        self._shared_digests.clear()
+        for group, digest in due:
+            with _skipping("could not check suspect packs", group):
+                await self._check_suspect(group, digest)
+
+        # The search reads the whole pack table, which would delay the next suspect at a large site.
+        if any(one.kind == "missing" and not one.healed for one in self._report.faults):
+            await self._fetch_missing(self._report)
+        await self._count_faults_left(self._report)
+
+    async def _check_suspect(self, group: int, digest: bytes) -> None:
+        """Checks and heals all copies of a pack. It stays a suspect while it is damaged, because
+        the node with a good copy may be down only for a moment."""
+        key = group, digest
+        began_s = time.monotonic()
+        report = self._report
+        is_here = is_damaged = False
+        async for location in self._locations(group, digest):
+            is_here = True
+            is_damaged |= await self._check(group, location, report)
+
+        now_s = time.monotonic()
+        pause_s = max(_SUSPECT_AGAIN_S_MIN, _SUSPECT_PAUSE_FACTOR * (now_s - began_s))
+        last_pause_s = self._suspects.pop(key)
+        if is_damaged:
+            pause_s = self._suspects[key] = max(
+                pause_s, min(2 * last_pause_s, _SUSPECT_AGAIN_S_MAX)
+            )
+        else:
+            await self._in_thread(_allow_mapping, self._layouts[group], digest)
+        if is_here:  # an eviction must not hide damage that comes later
+            self._not_before_s[key] = now_s + min(pause_s, _SUSPECT_AGAIN_S_MAX)
+
+    async def _fetch_missing(self, report: core_pb2.CoreNodeVerification) -> None:
+        """Fetches the missing packs after a check, and updates their faults."""
         for group in self._layouts:
             await self._repair.scan(group, is_urgent=self._is_awaited or bool(report.faults))
         for fault in report.faults:
@@ -262,6 +294,9 @@ class Scrubber:
                 fault.healed = all(path.exists() for path in paths)
                 with _skipping("could not look up whether the tier has a pack", fault.group):
                     fault.healed = fault.healed or await self._is_stored(fault.group, fault.digest)
+
+    async def _count_faults_left(self, report: core_pb2.CoreNodeVerification) -> int:
+        """Records and returns how many faults are not healed."""
         unhealed = {fault.group for fault in report.faults if not fault.healed}
         for group, layout in self._layouts.items():
             if group not in unhealed:
@@ -272,19 +307,20 @@ class Scrubber:
 
     async def _check(
         self, group: int, location: PackLocation, report: core_pb2.CoreNodeVerification
-    ) -> None:
+    ) -> bool:
+        """Checks a pack, and heals it if needed. Returns whether damaged files are left."""
         self._metrics.scrubbed_bytes.inc(location.pack_bytes + location.index_bytes)
         if location in self._sound:
-            return
+            return False
         paths = _paths(self._layouts[group], location.repository_id, location.digest)
         kind = await self._fault_of(paths, location)
         read = self._readers[group].read
         if not kind or not await self._in_thread(
             read, functools.partial(must_hold, location=location)
         ):
-            return  # it is right, or a transaction took it out meanwhile
+            return False  # it is right, or a transaction took it out meanwhile
         if kind == "missing" and await self._is_stored(group, location.digest):
-            return  # evicted meanwhile
+            return False  # evicted meanwhile
         self._metrics.scrub_faults.labels(group, kind).inc()
         log.error(
             f"a stored pack is {kind}",
@@ -311,6 +347,7 @@ class Scrubber:
             report.faults[known.index(name)].CopyFrom(fault)
         elif len(known) < _FAULTS_MAX:
             report.faults.append(fault)
+        return kind == "damaged" and not fault.healed
 
     async def _is_stored(self, group: int, digest: bytes) -> bool:
         lookup = functools.partial(stored_among, names=[digest])
@@ -499,7 +536,23 @@ def _hash_block(descriptor: int, hasher: Any) -> int:
     return len(block)
 
 
+def _expire_if_possible(layout: GroupLayout) -> None:
+    try:
+        expire_open_files(layout)
+    except OSError as error:  # a full disk must not end the scrub
+        log.warning("could not expire the cached answers", extra=fields(error=str(error)))
+
+
+def _allow_mapping(layout: GroupLayout, digest: bytes) -> None:
+    """Lets readers map a pack again, after an unreadable block."""
+    with contextlib.suppress(FileNotFoundError):
+        unmapped_marker(layout, digest).unlink()
+        expire_open_files(layout)
+
+
 def _mark(layout: GroupLayout) -> None:
+    if (layout.damaged / _HEALING).exists():
+        return  # each change of the folder empties the node's caches
     layout.damaged.mkdir(mode=0o700, exist_ok=True)
     fsync_dir(layout.state_dir)
     write_durably(layout.damaged / _HEALING, b"")
@@ -529,8 +582,7 @@ def _replace(layout: GroupLayout, location: PackLocation) -> None:
             raise Unavailable(str(error)) from error
         finally:
             healed.unlink(missing_ok=True)  # a rename between two links of one file does nothing
-    # A process that has the damaged files open checks this timestamp (storage/packs/pack_set.py).
-    os.utime(layout.damaged)
+    expire_open_files(layout)
     fsync_dir(layout.damaged)
     failpoint("scrub.heal.before_dir_fsync")
     if targets[0].parent.is_dir():

@@ -29,7 +29,6 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import json
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
@@ -38,9 +37,10 @@ from typing import Any
 from quorepo.cluster.peer.roster import node_of_replica
 from quorepo.cluster.raft.promises import Promised
 from quorepo.internal.v1 import peer_pb2
+from quorepo.storage.disk.checked_json import decode_checked, encode_checked
 from quorepo.storage.disk.disk_space import reclaim_space
 from quorepo.storage.disk.layout import write_durably
-from quorepo.storage.errors import NO_SPACE, FatalError, StorageFull
+from quorepo.storage.errors import BAD_BLOCK, NO_SPACE, FatalError, StorageFull
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.logs import fields
 
@@ -104,13 +104,13 @@ class KnownDisks:
             answers_as: (replica id, address) -> the boot nonce of the process that answers there as
                 that replica now; empty when none does.
 
-        Raises FatalError when the file is damaged or newer.
+        Raises FatalError when the file is newer.
         """
         self._path = path
         self._promises = promises
         self._answers_as = answers_as
         self._disks = _read(path)
-        self._saved = dict(self._disks)
+        self._saved: dict[str, _Disk] = {}  # so the first save gives an older file its checksum
         self._one_at_a_time: dict[str, asyncio.Lock] = {}
         self._writing = asyncio.Lock()
 
@@ -223,7 +223,7 @@ class KnownDisks:
             disks = {**self._disks, **(starts or {})}
             if disks == self._saved:
                 return
-            data = (json.dumps(_document(disks)) + "\n").encode()
+            data = encode_checked(_document(disks))
             await asyncio.to_thread(_write, self._path, data, needed=bool(starts))
             self._saved = disks
             for replica_id, disk in (starts or {}).items():
@@ -268,13 +268,17 @@ def _document(disks: Mapping[str, _Disk]) -> dict[str, Any]:
 
 
 def _read(path: Path) -> dict[str, _Disk]:
+    """Returns the known disks. A damaged file counts as empty, because a wrong record would take
+    another node's good disk out of service, and the other peers keep their own records."""
     try:
-        raw = path.read_bytes()
-    except FileNotFoundError:
-        return {}
-    try:
-        stored = json.loads(raw)
+        stored = decode_checked(path.read_bytes())
         version = int(stored["format_version"])
+        if version > FORMAT_VERSION:
+            raise FatalError(
+                f"{path} has format version {version}, this program knows up to {FORMAT_VERSION}; "
+                "nothing was changed; start the newer quorepo again",
+                exit_code=FatalError.EXIT_CONFIG,
+            )
         disks = {
             replica_id: _Disk(
                 int(disk["counter"]),
@@ -288,17 +292,15 @@ def _read(path: Path) -> dict[str, _Disk]:
             for replica_id, disk in stored["disks"].items()
             if node_of_replica(replica_id)
         }
-    except (ValueError, KeyError, TypeError, AttributeError) as error:
-        raise FatalError(
-            f"{path} is damaged ({error}); nothing was changed; without it a copy of another "
-            "node's disk is not recognised here: look at this disk, then remove the file",
-            exit_code=FatalError.EXIT_CONFIG,
-        ) from error
-    if version > FORMAT_VERSION:
-        raise FatalError(
-            f"{path} has format version {version}, this program knows up to {FORMAT_VERSION}; "
-            "nothing was changed; start the newer quorepo again",
-            exit_code=FatalError.EXIT_CONFIG,
+    except FileNotFoundError:
+        return {}
+    except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
+        if isinstance(error, OSError) and error.errno not in BAD_BLOCK:
+            raise
+        log.error(
+            "the record of the peers' disks is damaged, and begins again; check this node's disk",
+            extra=fields(path=str(path), error=str(error)),
         )
+        return {}
     log.debug("known disks", extra=fields(replicas=",".join(sorted(disks))))
     return disks

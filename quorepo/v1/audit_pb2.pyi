@@ -264,7 +264,9 @@ class AuditNode(_message.Message):
     answered: _builtins.bool
     """false: its refusals and reads are missing, on later pages too"""
     problem: _builtins.str
-    """why the node cannot write or read its files now; empty: it can"""
+    """why the node cannot write its files now, or could not read all records for this page; empty: no
+    problem
+    """
     @_builtins.property
     def kept_since(self) -> _containers.MessageMap[_builtins.str, _timestamp_pb2.Timestamp]:
         """the time of the oldest record in each set of files that has any: refusals, reads, logins,

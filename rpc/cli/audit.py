@@ -58,19 +58,22 @@ def command(
       quorepo audit --user alice --kind refusal --since yesterday -o json
     """
     records = []
+    problems: dict[str, str] = {}  # by node; only the page that meets damage reports it
     with api_client(settings) as client:
         for page in client.audit.pages(path, user=user, since=since, kinds=kinds):
+            problems |= {node.name: node.problem for node in page.nodes if node.problem}
             for record in page.records:
                 if settings.output in ("json", "yaml"):
                     records.append(_plain(dataclasses.asdict(record)))
                 else:
                     say(_line(record))
-    nodes = [_plain(dataclasses.asdict(node)) for node in page.nodes]
+    covered = [dataclasses.replace(one, problem=problems.get(one.name, "")) for one in page.nodes]
+    nodes = [_plain(dataclasses.asdict(node)) for node in covered]
     cut_time = _plain(page.cut_time)
     emit({"records": records, "nodes": nodes, "cut_time": cut_time}, settings.output, lambda: None)
     if cut_time:
         note(f"warning: the history was cut; changes up to {cut_time} are missing")
-    for node in page.nodes:
+    for node in covered:
         note(_coverage(node))
 
 

@@ -149,8 +149,10 @@ def _run() -> int:
     import uvloop  # here for the same reason
 
     from quorepo.cluster.state.changes import Changes
+    from quorepo.storage.disk.mapped_files import report_bus_errors
 
     changes = None if arguments.changes_fd is None else Changes(arguments.changes_fd)
+    report_bus_errors()
     return uvloop.run(_serve(arguments.config, arguments.runtime_dir, changes, arguments.fronts))
 
 

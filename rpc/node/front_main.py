@@ -85,6 +85,9 @@ def main() -> int:
     def run() -> int:
         import uvloop
 
+        from quorepo.storage.disk.mapped_files import report_bus_errors
+
+        report_bus_errors()
         return uvloop.run(_serve(arguments))
 
     return run_child(f"quorepo {arguments.name}", run)

@@ -14,7 +14,7 @@
       lfs/<two digits>/<sha256>                the files of Git LFS (lfs_files.py)
       copies/pack-<sha256>.pack, .idx          of files that have no free links (links.py)
       damaged/                                 what the disk made of packs (cluster/packs/scrub.py)
-      damaged/suspects/<sha256>                packs that could not be read (unreadable_packs.py)
+      damaged/suspects/<sha256>, .unmapped     packs that could not be read (unreadable_packs.py)
 
 Owns where a file lies and that a move is durable when the call returns. Must not know what a pack
 holds, nor why it moves. Every function is idempotent: apply repeats them after a crash.

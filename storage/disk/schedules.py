@@ -19,6 +19,7 @@ from pathlib import Path
 
 import msgspec
 
+from quorepo.storage.disk.checked_json import decode_checked, encode_checked
 from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
@@ -28,7 +29,7 @@ _POLL_S_MAX = 5.0
 _START_DELAY_S_MAX = 30.0
 _CLOCK_SLACK_S = 600.0  # a smaller step back of the clock starts no run
 _RUN_S_MIN = 6 * 3600.0  # a run may take one interval, or this long, before it is overdue
-_UNREADABLE = (OSError, UnicodeDecodeError, msgspec.DecodeError)
+_UNREADABLE = (OSError, ValueError, msgspec.DecodeError)
 _RANDOM = random.SystemRandom()
 
 
@@ -73,7 +74,7 @@ class Schedule:
     def record(self) -> Record:
         """Returns the current state. The first access reads or creates the file."""
         try:
-            return msgspec.json.decode(self._file.read_bytes(), type=Record)
+            return _read(self._file)
         except FileNotFoundError:
             self._write(new := Record(self._clock() + self._first_s - self._interval_s))
             return new
@@ -136,7 +137,7 @@ class Schedule:
             with self._writing:
                 self._file.parent.mkdir(mode=0o700, exist_ok=True)
                 temporary.touch(mode=0o600)
-                temporary.write_bytes(msgspec.json.encode(record))
+                temporary.write_bytes(encode_checked(msgspec.structs.asdict(record)))
                 temporary.replace(self._file)
         except OSError as error:
             if not self._is_unsaved:
@@ -147,11 +148,15 @@ class Schedule:
             self._is_unsaved = False
 
 
+def _read(file: Path) -> Record:
+    return msgspec.convert(decode_checked(file.read_bytes()), Record)
+
+
 def overdue_jobs(data_dir: Path, now_s: float) -> list[str]:
     """Returns the names of the jobs, of any process, whose run has missed its deadline. Blocks."""
     names = []
     for file in sorted((data_dir / SCHEDULES).glob("*.json")):
         with contextlib.suppress(*_UNREADABLE):  # the job logs it, and runs
-            if 0 < msgspec.json.decode(file.read_bytes(), type=Record).deadline_s < now_s:
+            if 0 < _read(file).deadline_s < now_s:
                 names.append(file.stem)
     return names

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
+from pathlib import Path
 
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.logs import fields
@@ -35,6 +37,21 @@ def take_unreadable(layout: GroupLayout) -> set[bytes]:
     taken = set()
     for path in layout.suspects.iterdir():
         with contextlib.suppress(ValueError):  # not a file of quorepo
-            taken.add(bytes.fromhex(path.name))
-            path.unlink()
+            taken.add(bytes.fromhex(path.stem))
+            if not path.suffix:  # an `unmapped_marker` stays until its pack is sound
+                path.unlink()
     return taken
+
+
+def unmapped_marker(layout: GroupLayout, digest: bytes) -> Path:
+    """Returns the file that forbids mapping a pack, because reading it has killed a process."""
+    return layout.suspects / f"{digest.hex()}.unmapped"
+
+
+def expire_open_files(layout: GroupLayout) -> None:
+    """Makes all processes reopen their packs and derived files, and rebuild their cached answers.
+
+    They compare the folder's timestamp (`pack_set.healed_ns`). Raises OSError.
+    """
+    layout.damaged.mkdir(mode=0o700, exist_ok=True)
+    os.utime(layout.damaged)

@@ -85,7 +85,7 @@ class NewObjects:
             return self._new[oid]
         if oid not in self._packs:
             raise NotFound(f"object {oid.hex()} is not in the repository")
-        return self._packs.get(oid)
+        return self._packs.get_checked(oid)
 
     def size(self, oid: bytes) -> int:
         """The bytes of an object's content. Raises NotFound."""

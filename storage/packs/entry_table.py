@@ -58,3 +58,8 @@ def decode_entries(contents: Contents, digest: bytes, count: int) -> EntryTable 
         return None
     offsets = body[:positions].cast("Q")
     return EntryTable(offsets[:-1], offsets[1:], body[positions:types].cast("I"), body[types:])
+
+
+def entries_checksum(head: bytes) -> tuple[int, int]:
+    """Returns where the body of a table's file starts, and the CRC-32 that it must have."""
+    return _HEADER.size, _HEADER.unpack_from(head)[-1]

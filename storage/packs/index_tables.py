@@ -61,6 +61,10 @@ class PackIndex:
         contents, width = self._contents, self._name_bytes
         return [contents[(at := _NAMES_START + one * width) : at + width] for one in positions]
 
+    def crc32_at(self, position: int) -> int:
+        start = self._offsets - (self.count - position) * 4
+        return int.from_bytes(self._contents[start : start + 4], "big")
+
     def offset_at(self, position: int) -> int:
         start = self._offsets + position * 4
         offset = int.from_bytes(self._contents[start : start + 4], "big")

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
-import json
 from pathlib import Path
 
+from quorepo.storage.disk.checked_json import decode_checked, encode_checked
 from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.errors import FatalError
 
@@ -35,7 +35,7 @@ class FenceRecord:
     def read(cls, data_dir: Path, cluster_id: str) -> FenceRecord:
         """Reads this cluster's record, or a blank one. Raises FatalError (EXIT_CONFIG)."""
         try:
-            stored = json.loads((data_dir / _FILE).read_bytes())
+            stored = decode_checked((data_dir / _FILE).read_bytes())
             found = cls(*(stored[field.name] for field in dataclasses.fields(cls)))
         except FileNotFoundError:
             return cls(cluster_id)
@@ -48,4 +48,4 @@ class FenceRecord:
         return found if found.cluster_id == cluster_id else cls(cluster_id)
 
     def save(self, data_dir: Path) -> None:
-        write_durably(data_dir / _FILE, json.dumps(dataclasses.asdict(self)).encode() + b"\n")
+        write_durably(data_dir / _FILE, encode_checked(dataclasses.asdict(self)))

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
 from urllib.parse import urlencode
@@ -172,8 +173,9 @@ class Bundles:
 
         async with self._builds.claim(key, b"", view.pack_digests) as claim:
             answer = claim.answer or await claim.build(PackSource.of(view), prepare, lambda _: None)
+            note_use = functools.partial(answer.note_use, view)
             try:
-                with answer.open() as parts:
+                with self._reads.used_files.sending(note_use), answer.open() as parts:
                     yield BundleFile(bundle.header, answer, parts)
             except (DamagedPack, Unavailable):
                 await claim.drop()

@@ -63,6 +63,7 @@ from quorepo.storage.errors import (
     QuorepoError,
     Unauthenticated,
     Unavailable,
+    WorkerBug,
 )
 from quorepo.storage.git.builder.base_bundle import bundle_uri_answer
 from quorepo.storage.git.builder.fetch_jobs import BuildPack, Negotiate, ObjectSizes
@@ -107,6 +108,7 @@ from quorepo.storage.git.tables.commit_reader import existing
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import fields
 from quorepo.storage.moments import path_of
+from quorepo.storage.packs.pack_set import healed_ns
 from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, at_once
 
 log = logging.getLogger(__name__)
@@ -267,9 +269,9 @@ class Fetches:
                 self.limits.fetch_request_bytes_max, "limits.fetch_request_bytes_max"
             )
             # A cached reply, which other clients share, contains no warning.
-            asked = None if warning or notice or cache else (version, body)
+            asked = None if warning or notice or cache else (healed_ns(view.layout), version, body)
             if asked and has_digest(view):
-                known = self.small_replies.get((view_digest(view), version, body))
+                known = self.small_replies.get((view_digest(view), *asked))
             request = known.request if known else await self._parse(view, version, body)
             wants_refs = isinstance(request, FetchRequest) and request.want_refs
             if not cache:  # a cache's refs are the forge's
@@ -412,11 +414,10 @@ class _Fetch:
         view: RepositoryView,
         request: FetchRequest,
         reply: Reply,
-        asked: tuple[int, bytes] | None,
+        asked: tuple[int, int, bytes] | None,
         warning: str,
     ) -> None:
-        """`asked` is the protocol version and the request's bytes; None if the reply must not be
-        cached under them."""
+        """`asked` is the rest of the reply's key in `SmallReplies`; None if it is not cached."""
         self._asked = asked
         self._fetches = fetches
         self._open_current = open_current
@@ -443,10 +444,13 @@ class _Fetch:
             result = "failed" if error is caught else "cancelled"
             note_failure(error)
             self._fetches.metrics.errors.labels(error.reason).inc()
+            if isinstance(error, WorkerBug) or (self._answering and isinstance(error, NotFound)):
+                self._suspect_packs()
             await self._notify(str(error))
         except Exception as fault:  # the client gets an answer  # noqa: BLE001
             result = "failed"
             note_failure(fault)
+            self._suspect_packs()
             await self._notify(
                 self._fetches.failures.report(log, "fetch failed", self._view.path, fault)
             )
@@ -470,6 +474,11 @@ class _Fetch:
                     ),
                 )
         return self._view
+
+    def _suspect_packs(self) -> None:
+        """Asks for a check of all packs, because wrong bytes can break a build in any way."""
+        packs = ((row.digest, row.pack_bytes) for row in self._view.pack_rows)
+        self._fetches.reads.used_files.failed.note_packs(self._view, packs)
 
     def _phase(self, name: str) -> Phase:
         return Phase(name, self._fetches.metrics.fetch_phase(name))
@@ -554,15 +563,17 @@ class _Fetch:
                         await claim.narrow()
                         answer = await self._build(claim, negotiation)
             preamble = self._take_preamble()
+            used_files = self._fetches.reads.used_files
             try:
                 small = small_reply(request, answer, preamble)
                 if small is not None:
+                    used_files.sent.note_packs(view, answer.unchecked)
                     reply = self._small_reply(
                         seen, small, answer.pack_bytes, is_whole=bool(preamble)
                     )
                     return await self._send_small(reply, source)
                 self._fetches.metrics.answers.labels(source).inc()
-                with self._phase("send"):
+                with self._phase("send"), used_files.sending(partial(answer.note_use, view)):
                     await send_pack(self._reply, request, answer, preamble)
                 self._fetches.metrics.answer_bytes.labels(source).inc(answer.pack_bytes)
             except DamagedPack:

@@ -23,7 +23,9 @@ from io import FileIO
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
-from quorepo.rpc.edge.request.reply import FilePart
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.reads.used_files import CheckQueue
+from quorepo.rpc.edge.request.reply import FilePart, unreadable
 from quorepo.rpc.edge.shared_calls import Notify, SharedCalls
 from quorepo.storage.caches import sized_cache
 from quorepo.storage.disk.disk_space import DiskReserve
@@ -32,6 +34,7 @@ from quorepo.storage.git.builder.fetch_jobs import (
     BuiltPack,
 )
 from quorepo.storage.git.protocol.fetch_request import Negotiation
+from quorepo.storage.git.tables.file_check import StoredFile
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.tasks import log_failure, shielded
 
@@ -64,6 +67,8 @@ class CachedPack:
     is_sealed: bool
     packs: frozenset[bytes] = frozenset()  # the digests of the stored packs among the parts
     only_for: bytes | None = None  # a `view_digest`, if it has more objects than its key names
+    file_crc32: int = 0
+    unchecked: tuple[tuple[bytes, int], ...] = ()  # as in `BuiltPack`
 
 
 @dataclass
@@ -90,6 +95,13 @@ class Answer(CachedPack):
                 ) from error
             yield [FilePart(files[path], start, end) for path, start, end in self.parts]
 
+    def note_use(self, view: RepositoryView, queue: CheckQueue) -> None:
+        """Asks for a check of the files that this answer's bytes come from."""
+        queue.note_packs(view, self.unchecked)
+        if self.file_bytes:
+            own = StoredFile(self.file, self.file_bytes, self.file_crc32)
+            queue.note(self.file, view.layout, self.file_bytes, lambda: [own])
+
     def start_trailer(self) -> None:
         """Begins to compute what `trailer` waits for, once for all requests that send this
         answer."""
@@ -113,6 +125,8 @@ class Answer(CachedPack):
         except DamagedPack as error:
             # The parts are on their way already: the answer cannot be restarted after this error.
             raise Unavailable(error.message, next_step="try again") from error
+        except OSError as error:
+            raise unreadable(error) from error
         result: bytes = digest.digest()
         return result
 
@@ -280,6 +294,8 @@ class FetchCache:
                 result.is_sealed,
                 result.packs,
                 view if result.exceeds_wants else None,
+                result.file_crc32,
+                result.unchecked,
             )
         except BaseException:
             file.unlink(missing_ok=True)

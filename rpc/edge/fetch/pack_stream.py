@@ -12,11 +12,12 @@ import os
 
 from quorepo.rpc.edge.fetch.fetch_cache import Answer
 from quorepo.rpc.edge.fetch.read_ahead import read_ahead
-from quorepo.rpc.edge.request.reply import Bytes, FilePart, FileReply, Reply, too_short
+from quorepo.rpc.edge.request.reply import Bytes, FilePart, FileReply, Reply, too_short, unreadable
 from quorepo.storage.errors import DamagedPack, Unavailable
 from quorepo.storage.git.protocol.fetch_answer import BAND_PACK, fetch_epilogue, pack_frames
 from quorepo.storage.git.protocol.fetch_request import FetchRequest
 from quorepo.storage.git.protocol.pktline import PACKET_BYTES_MAX
+from quorepo.storage.packs.fast_zlib import zlib
 
 _HEADER_BYTES = 5
 _PAYLOAD_BYTES = PACKET_BYTES_MAX - _HEADER_BYTES
@@ -36,7 +37,7 @@ def small_reply(request: FetchRequest, answer: Answer, before: bytes) -> bytes |
     """Returns all that `send_pack` would write, if the pack is small and sealed; else None.
 
     A single write saves more than copying the bytes costs.
-    Raises DamagedPack: a file is not there any more, or too short.
+    Raises DamagedPack: a file is not there any more, or is damaged.
     """
     if not answer.is_sealed or answer.pack_bytes > _BATCH_BYTES:
         return None
@@ -45,7 +46,12 @@ def small_reply(request: FetchRequest, answer: Answer, before: bytes) -> bytes |
             parts = [part.read() for part in files]
     except Unavailable as error:
         raise DamagedPack(error.message, next_step="try again") from error
-    return before + pack_frames(request, b"".join(parts)) + fetch_epilogue(request)
+
+    pack = b"".join(parts)
+    # The reply may stay in memory, where no later check of the file would reach it.
+    if not answer.packs and zlib.crc32(pack) != answer.file_crc32:
+        raise DamagedPack("a cached answer is damaged", next_step="try again")
+    return before + pack_frames(request, pack) + fetch_epilogue(request)
 
 
 async def send_pack(reply: Reply, request: FetchRequest, answer: Answer, before: bytes) -> None:
@@ -134,6 +140,10 @@ def _read_framed(descriptor: int, size: int, offset: int) -> Bytes:
         start = count * PACKET_BYTES_MAX
         view[start : start + 4] = b"%04x" % (rest + _HEADER_BYTES)
         payloads[-1] = payloads[-1][:rest]
-    if os.preadv(descriptor, payloads, offset) < size:
+    try:
+        found = os.preadv(descriptor, payloads, offset)
+    except OSError as error:
+        raise unreadable(error) from error
+    if found < size:
         raise too_short()
     return view[: start + _HEADER_BYTES + rest] if rest else buffer

@@ -12,7 +12,8 @@ import dataclasses
 from quorepo.storage.caches import BytesCache
 from quorepo.storage.git.protocol.fetch_request import FetchRequest
 
-Key = tuple[bytes, int, bytes]  # digest of what may be seen, version of the protocol, request
+# The digest of what may be seen, the last repair of a file, the protocol version, and the request.
+Key = tuple[bytes, int, int, bytes]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -29,4 +30,4 @@ class SmallReplies(BytesCache[Key, SmallReply]):
 
     def put(self, key: Key, reply: SmallReply) -> None:
         """Keeps a reply, and drops old ones to make room."""
-        self.keep(key, reply, len(key[2]) + len(reply.data))
+        self.keep(key, reply, len(key[-1]) + len(reply.data))

@@ -94,18 +94,21 @@ class AuditService(audit_pb2_grpc.AuditServiceServicer):
     async def _add_files(self, page: Page, query: Query) -> None:
         trail = self._trail
         await trail.write()
-        node = AuditNode(name=self._node.name, problem=trail.problem)
+        node = AuditNode(name=self._node.name)
+        problems = [trail.problem]
         node.answered = node.name not in page.silent
         for name, tally in trail.tallies.items():
             if tally.kind in page.kinds:
                 try:
-                    scan, oldest_ms = await asyncio.to_thread(tally.files.scan, node.name, query)
+                    found = await asyncio.to_thread(tally.files.scan, node.name, query)
                 except OSError as error:
-                    node.problem = f"its {name} cannot be read: {error.strerror}"
+                    problems.append(f"its {name} cannot be read: {error.strerror}")
                     continue
-                page.add(scan, tally.kind, node.name)
-                if oldest_ms is not None:
-                    node.kept_since[name].FromMilliseconds(oldest_ms)
+                page.add(found.page, tally.kind, node.name)
+                if found.oldest_ms is not None:
+                    node.kept_since[name].FromMilliseconds(found.oldest_ms)
+                problems += [f"audit/{file} has unreadable records" for file in found.unreadable]
+        node.problem = "; ".join(filter(None, problems))
         page.nodes.append(node)
 
     async def _ask(

@@ -10,10 +10,12 @@ import threading
 from collections.abc import AsyncIterator
 from typing import NamedTuple
 
+from quorepo.rpc.edge.reads.used_files import CheckQueue
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.lfs_files import WrongContent, lfs_name
 from quorepo.storage.disk.unreadable_packs import note_unreadable
 from quorepo.storage.errors import DamagedPack
+from quorepo.storage.git.tables.file_check import StoredFile
 
 _OID = re.compile(r"[0-9a-f]{64}")
 _SIZE_MAX = 2**63 - 1
@@ -73,6 +75,12 @@ class OpenFile:
         """Closes the file, after any read that is under way."""
         with self._lock:
             self._file.close()
+
+    def note_use(self, queue: CheckQueue) -> None:
+        """Asks for a check of the file, because only the client hashes what is sent."""
+        layout, oid, size = self._layout, self._oid, self.size
+        name = lfs_name(oid)
+        queue.note(name, layout, size, lambda: [StoredFile(layout.lfs_path(oid), size, oid, name)])
 
     async def pieces(self, start: int = 0, end: int | None = None) -> AsyncIterator[bytes]:
         """The bytes from `start` to before `end`. Raises DamagedPack."""

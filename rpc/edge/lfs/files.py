@@ -227,7 +227,7 @@ class LfsFiles:
                 cache = await self.reads.sources.cache(path)
                 if cache and await cache.lfs_files([] if is_confirmed else [(oid, file.size)]):
                     raise _no_such_file(path, oid)
-                with Phase("send"):
+                with Phase("send"), self.reads.used_files.sending(file.note_use):
                     yield file
 
     @contextlib.asynccontextmanager
@@ -235,7 +235,7 @@ class LfsFiles:
         """Opens an LFS file; checks no right and takes no slot. Raises NotFound, DamagedPack."""
         if (file := await self._opened(view, oid)) is None:
             raise _no_such_file(view.path, oid)
-        with contextlib.closing(file):
+        with contextlib.closing(file), self.reads.used_files.sending(file.note_use):
             yield file
 
     async def _opened(self, view: RepositoryView, oid: bytes) -> OpenFile | None:

@@ -27,6 +27,7 @@ from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.sources import Sources
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, States
 from quorepo.rpc.edge.reads.stored_results import StoredResults
+from quorepo.rpc.edge.reads.used_files import UsedFiles
 from quorepo.rpc.edge.reads.view_cache import ViewCache
 from quorepo.rpc.edge.request.request_context import note_repository
 from quorepo.rpc.edge.request.tasks import Tasks
@@ -88,6 +89,7 @@ class Reads:
         }
         held_open_max = _HELD_OPEN * pack_cache.open_packs_max
         self._views = ViewCache(memory.limit(_VIEW_COST_MAX), held_open_max)
+        self.used_files = UsedFiles(self._views.take_used)
         self._finding: dict[str, asyncio.Task[RepositoryView | None]] = {}  # by path
         # A reader thread calls this with every new view.
         self.on_new_view: Callable[[RepositoryView], None] = lambda view: None

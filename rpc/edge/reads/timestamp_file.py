@@ -13,6 +13,9 @@ log = logging.getLogger(__name__)
 
 MAJORITY_SEEN = "majority-seen"  # in the data directory: the node has all writes from before
 _DIGITS = 16  # the file is overwritten in place and never cut
+# A time that begins with a plus sign is rounded down to a multiple of this, which reveals any one
+# wrong digit. Releases before 0.12.0 read that as a plain number, and write no sign.
+_STEP_MS = 11
 
 
 class TimestampFile:
@@ -25,11 +28,13 @@ class TimestampFile:
         self._file = file
 
     def read(self) -> int:
-        """Unix ms; 0 if nothing was noted. Blocks."""
+        """Unix ms; 0 if nothing was noted, or the file is damaged. Blocks."""
         try:
-            return int(self._file.read_bytes())
+            text = self._file.read_bytes()
+            time_ms = int(text)
         except (OSError, ValueError):
             return 0
+        return 0 if text.startswith(b"+") and time_ms % _STEP_MS else time_ms
 
     async def write(self, time_ms: int) -> None:
         """Writes in place, which works on a full disk. A failure is only logged."""
@@ -44,6 +49,6 @@ class TimestampFile:
     def _write(self, time_ms: int) -> None:
         file = os.open(self._file, os.O_WRONLY | os.O_CREAT, 0o600)
         try:
-            os.pwrite(file, b"%0*d\n" % (_DIGITS, time_ms), 0)
+            os.pwrite(file, b"%+0*d\n" % (_DIGITS, time_ms - time_ms % _STEP_MS), 0)
         finally:
             os.close(file)

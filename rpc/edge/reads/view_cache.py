@@ -31,6 +31,7 @@ class ViewCache:
         self._open: collections.OrderedDict[str, int] = collections.OrderedDict()
         self._open_packs = 0
         self._open_packs_max = open_packs_max
+        self._used: set[str] = set()  # since `take_used`
         self._lock = threading.Lock()
 
     def get(self, repository_id: str) -> RepositoryView | None:
@@ -38,6 +39,7 @@ class ViewCache:
         with self._lock:
             view = self._views.get(repository_id)
             if view is not None:
+                self._used.add(repository_id)
                 self._views.move_to_end(repository_id)
                 if repository_id in self._open:
                     self._open.move_to_end(repository_id)
@@ -48,11 +50,19 @@ class ViewCache:
         with self._lock:
             self._drop(view.repository_id)
             self._views[view.repository_id] = view
+            self._used.add(view.repository_id)
             self._cost += _cost(view)
             while self._cost > self._cost_max and len(self._views) > 1:
                 self._drop(next(iter(self._views)))
             if view.held_packs:
                 self._hold(view)
+
+    def take_used(self) -> list[RepositoryView]:
+        """Returns the cached views that were used since the last call."""
+        with self._lock:
+            used = [self._views[repository_id] for repository_id in self._used]
+            self._used.clear()
+        return used
 
     def opened(self, view: RepositoryView) -> None:
         """Notes that `view` holds packs open, and closes the least recently used packs."""
@@ -67,6 +77,7 @@ class ViewCache:
                 self._close(repository_id)
 
     def _drop(self, repository_id: str) -> None:
+        self._used.discard(repository_id)
         view = self._views.pop(repository_id, None)
         if view is not None:
             self._cost -= _cost(view)

@@ -63,8 +63,11 @@ class FilePart(NamedTuple):
         return self.end - self.start
 
     def read(self) -> bytes:
-        """Reads the part's bytes. Raises Unavailable if the file ends before them."""
-        data = os.pread(self.file.fileno(), self.size, self.start)
+        """Reads the part's bytes. Raises Unavailable if they are missing or unreadable."""
+        try:
+            data = os.pread(self.file.fileno(), self.size, self.start)
+        except OSError as error:
+            raise unreadable(error) from error
         if len(data) < self.size:
             raise too_short()
         return data
@@ -73,6 +76,14 @@ class FilePart(NamedTuple):
 def too_short() -> Unavailable:
     """The error for a file that ends before its part does."""
     return Unavailable("a file is shorter than it was", next_step="try again")
+
+
+def unreadable(error: OSError) -> Unavailable:
+    """Returns the error for a failed read of a file that is being sent."""
+    return Unavailable(
+        f"this node cannot read a file: {error.strerror}",
+        next_step="try again in a minute, or use another node",
+    )
 
 
 class FileReply(abc.ABC):

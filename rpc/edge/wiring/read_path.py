@@ -286,7 +286,13 @@ class ReadPath:
 
     def jobs(self) -> list[BackgroundJob]:
         """Returns the background jobs that are not vital."""
-        return [self.reads.job(), self.fetches.job(), self.users_file.job(), self.stale_reads.job()]
+        return [
+            self.reads.job(),
+            self.reads.used_files.job(),
+            self.fetches.job(),
+            self.users_file.job(),
+            self.stale_reads.job(),
+        ]
 
     def vital_jobs(self) -> list[BackgroundJob]:
         """Returns the jobs without which no request may be served."""

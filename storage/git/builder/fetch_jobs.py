@@ -76,6 +76,8 @@ class BuiltPack(Struct):
     is_sealed: bool
     packs: frozenset[bytes] = frozenset()
     exceeds_wants: bool = False
+    file_crc32: int = 0
+    unchecked: tuple[tuple[bytes, int], ...] = ()  # the digest and the size of each pack
 
 
 class BuildPack(Job[BuiltPack]):
@@ -113,7 +115,14 @@ class BuildPack(Job[BuiltPack]):
         )
         packs = frozenset(part.pack.digest for part in result.parts if part.pack)
         return BuiltPack(
-            result.pack_bytes, result.objects, parts, result.is_sealed, packs, result.exceeds_wants
+            result.pack_bytes,
+            result.objects,
+            parts,
+            result.is_sealed,
+            packs,
+            result.exceeds_wants,
+            result.file_crc32,
+            tuple((pack.digest, pack.pack_bytes) for pack in result.unchecked),
         )
 
     def abandoned_files(self) -> list[Path]:

@@ -11,6 +11,7 @@ from typing import BinaryIO, NamedTuple
 from quorepo.storage.git.builder.pack_result import PackResult, Part
 from quorepo.storage.git.objects.pack_entries import encode_distance
 from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.packs.fast_zlib import zlib
 from quorepo.storage.packs.packfile import OFS_DELTA, REF_DELTA, PackFile
 
 HEADER_BYTES = 12
@@ -57,6 +58,7 @@ class PackOutput:
         self._parts: list[Part] = []
         self._file_position = 0
         self._filed = 0
+        self._file_crc32 = 0
 
     def emit(self, data: bytes) -> None:
         """Appends bytes to the pack."""
@@ -89,7 +91,7 @@ class PackOutput:
         self._parts.append(self._named)
         self.position += end - start
 
-    def finish(self, encoded: int) -> PackResult:
+    def finish(self, encoded: int, unchecked: tuple[PackFile, ...]) -> PackResult:
         """Ends the pack and returns its parts, with the trailing hash if that is known."""
         if self.passed != self.total:
             raise AssertionError(f"wrote {self.passed} objects of {self.total}")
@@ -100,14 +102,24 @@ class PackOutput:
         if pack and is_all and pack.pack_bytes == pack_bytes:
             # A header and one whole pack: that pack, as it is stored.
             parts = (Part(pack, 0, pack_bytes),)
-            return PackResult(pack_bytes, objects, reused, parts, is_sealed=True)
+            return PackResult(
+                pack_bytes, objects, reused, parts, is_sealed=True, unchecked=unchecked
+            )
         self._flush()
         self._hash_named()
         if self._is_hashed:
             self.emit(self._hash.digest())
             self._flush()
         self._end_part()
-        return PackResult(pack_bytes, objects, reused, tuple(self._parts), self._is_hashed)
+        return PackResult(
+            pack_bytes,
+            objects,
+            reused,
+            tuple(self._parts),
+            self._is_hashed,
+            file_crc32=self._file_crc32,
+            unchecked=unchecked,
+        )
 
     def _end_part(self) -> None:
         if self._file_position > self._filed:
@@ -120,6 +132,7 @@ class PackOutput:
             self._hash_named()
         if self._is_hashed:
             self._hash.update(data)
+        self._file_crc32 = zlib.crc32(data, self._file_crc32)
         view = memoryview(data)
         while view:
             # An unbuffered file may write less than it was given.

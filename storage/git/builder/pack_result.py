@@ -26,6 +26,8 @@ class PackResult:
     The pack is the concatenation of `parts`. Unless `is_sealed`, the sender must append their hash.
     `reused` counts the entries that were copied without compressing them again. `exceeds_wants` is
     set if the pack has objects that visible refs reach but the client's wants do not.
+    `file_crc32` is of all that was written to the file. `unchecked` are the stored packs whose
+    bytes it has without a check.
     """
 
     pack_bytes: int
@@ -34,3 +36,5 @@ class PackResult:
     parts: tuple[Part, ...]
     is_sealed: bool
     exceeds_wants: bool = False
+    file_crc32: int = 0
+    unchecked: tuple[PackFile, ...] = ()

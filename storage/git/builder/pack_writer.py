@@ -15,9 +15,12 @@ from quorepo.storage.git.builder.delta_plan import plan_deltas
 from quorepo.storage.git.builder.encoder import Encoder
 from quorepo.storage.git.builder.pack_output import PackForm, PackOutput
 from quorepo.storage.git.builder.pack_result import PackResult
-from quorepo.storage.git.builder.selection import Place, Selection
+from quorepo.storage.git.builder.selection import PackPart, Place, Selection
 from quorepo.storage.git.objects.pack_entries import with_base
 from quorepo.storage.git.tables.pack_changes import NOTHING
+
+_CHECKED_ENTRIES_MAX = 256  # of one stored pack; each takes about a microsecond
+_CHECKED_BYTES_MAX = 1 << 18  # `PackOutput` refers to longer ranges, and they are read later
 
 
 def write_pack(
@@ -29,6 +32,14 @@ def write_pack(
     """Writes `selection` as a pack. After each megabyte, `written` gets the number of objects that
     are written, and their total."""
     return _PackWriter(file, selection, form, written).write()
+
+
+def _is_small(part: PackPart) -> bool:
+    """Whether a part is cheap to check. Such a part is always copied, and never referred to."""
+    if part.count > _CHECKED_ENTRIES_MAX:
+        return False
+    offsets, ends, _, _ = part.pack.entry_table()
+    return sum(ends[number] - offsets[number] for number in part.numbers()) <= _CHECKED_BYTES_MAX
 
 
 class _PackWriter:
@@ -55,6 +66,13 @@ class _PackWriter:
         self._planned = plan_deltas(selection, form.is_thin)
 
     def write(self) -> PackResult:
+        unchecked = []
+        for part in self._copiers:
+            if _is_small(part):
+                part.pack.check_entries(part.numbers())
+            else:
+                unchecked.append(part.pack)
+
         self._out.emit(b"PACK" + struct.pack(">LL", 2, self._out.total))
         for part, number in self._planned:
             self._copiers[part].skipped[number] = 0
@@ -62,7 +80,7 @@ class _PackWriter:
             for number in copier.copy():
                 if not copier.skipped.get(number):  # else it was needed earlier, as a base
                     self._write_with_bases((part, number))
-        return self._out.finish(self._encoder.count)
+        return self._out.finish(self._encoder.count, tuple(unchecked))
 
     def _write_with_bases(self, place: Place) -> None:
         """Writes an entry, after the chain of its bases that are sent but not written yet.

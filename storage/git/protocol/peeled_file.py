@@ -86,7 +86,7 @@ def _path(repository: PackSetDescription, repository_id: str) -> Path:
 def _read(path: Path, hash_bytes: int) -> Peeled:
     try:
         content = path.read_bytes()
-    except FileNotFoundError:
+    except OSError:  # missing or unreadable; a load of the packs gives the same values
         return {}
     body = content[_DIGEST_BYTES:]
     if hashlib.sha256(body).digest() != content[:_DIGEST_BYTES]:

@@ -31,7 +31,12 @@ from weakref import WeakKeyDictionary
 
 from quorepo.storage.disk.layout import COMMITS_KIND
 from quorepo.storage.errors import CorruptPack
-from quorepo.storage.git.tables.derived import has_derived, read_derived, write_derived
+from quorepo.storage.git.tables.derived import (
+    has_derived,
+    read_derived,
+    remove_derived,
+    write_derived,
+)
 from quorepo.storage.git.tables.entry_types import entry_types
 from quorepo.storage.logs import fields
 from quorepo.storage.packs.pack_set import PackSet
@@ -345,6 +350,7 @@ def _read(pack: PackFile) -> CommitGraph | None:
     graph = CommitGraph.from_file(contents, pack)
     if graph is None:
         log.warning("commit graph is damaged; rebuilding it", extra=fields(pack=pack.path.name))
+        remove_derived(pack, COMMITS_KIND)
     return graph
 
 
@@ -381,3 +387,8 @@ def _cumulated(oids: Iterable[bytes]) -> Iterable[int]:
     for count in counts:
         total += count
         yield total
+
+
+def graph_checksum(head: bytes) -> tuple[int, bytes]:
+    """Returns where the body of a graph's file starts, and the SHA-256 that it must have."""
+    return _HEADER.size, _HEADER.unpack_from(head)[-1]

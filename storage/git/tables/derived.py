@@ -16,6 +16,7 @@ import uuid
 from pathlib import Path
 
 from quorepo.storage.disk.layout import DERIVED_PREFIX, FORMER_KINDS, GroupLayout, derived_path
+from quorepo.storage.disk.mapped_files import discard_derived, map_derived
 from quorepo.storage.logs import fields
 from quorepo.storage.packs.packfile import PackFile
 
@@ -27,18 +28,7 @@ _ABANDONED_S = 3600
 
 def read_derived(pack: PackFile, kind: str) -> mmap.mmap | None:
     """The file of this kind, mapped; None when there is none."""
-    path = _path(pack, kind)
-    try:
-        with path.open("rb") as file:
-            return mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
-    except FileNotFoundError:
-        return None
-    except ValueError:  # mmap refuses an empty file, which is what a power cut often leaves
-        remove_derived(pack, kind)
-        return None
-    except OSError as error:
-        log.warning("derived file can't be read", extra=fields(path=path, error=error))
-        return None
+    return map_derived(_path(pack, kind))
 
 
 def has_derived(pack: PackFile, kind: str) -> bool:
@@ -78,8 +68,7 @@ def stage_derived(
 
 def remove_derived(pack: PackFile, kind: str) -> None:
     """Removes a damaged file, so that it is derived again."""
-    with contextlib.suppress(OSError):  # another process was quicker
-        _path(pack, kind).unlink()
+    discard_derived(_path(pack, kind))
 
 
 def _not_stored(new: Path, path: Path, error: OSError) -> None:

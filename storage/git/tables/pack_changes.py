@@ -30,7 +30,7 @@ from weakref import WeakKeyDictionary
 
 from quorepo.storage.disk.layout import CHANGES_KIND
 from quorepo.storage.git.tables.commit_graph import CommitGraph, commit_graph_of
-from quorepo.storage.git.tables.derived import read_derived, remove_derived
+from quorepo.storage.git.tables.derived import has_derived, read_derived, remove_derived
 from quorepo.storage.logs import fields
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import PackFile
@@ -272,10 +272,12 @@ def pack_changes(objects: PackSet, pack: PackFile) -> PackChanges | None:
     """The table of a pack of `objects`; None until its file exists."""
     changes = _changes.get(pack)
     if changes is None and pack.object_count >= min(CHANGES_OBJECTS_MIN, SMALL_CHANGES_OBJECTS_MIN):
+        if not has_derived(pack, CHANGES_KIND):
+            return None
+        give_up()
         contents = read_derived(pack, CHANGES_KIND)
         if contents is None:
             return None
-        give_up()
         graph = commit_graph_of(objects, pack)
         if not _checked(contents, pack, graph):
             log.warning(
@@ -285,6 +287,11 @@ def pack_changes(objects: PackSet, pack: PackFile) -> PackChanges | None:
             return None
         changes = _changes[pack] = PackChanges(contents, graph)
     return changes
+
+
+def changes_checksum(head: bytes) -> tuple[int, bytes]:
+    """Returns where the body of a table's file starts, and the SHA-256 that it must have."""
+    return _HEADER.size, _HEADER.unpack_from(head)[2]
 
 
 def _checked(contents: mmap.mmap, pack: PackFile, graph: CommitGraph) -> bool:

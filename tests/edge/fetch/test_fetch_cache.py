@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import threading
+import zlib
 from collections.abc import Callable, Coroutine, Sequence
 from pathlib import Path
 from typing import Any
@@ -291,7 +292,7 @@ def test_frames_carry_every_byte_in_order(
 
     async def scenario() -> None:
         size = len(sent) + (0 if sealed else 20)
-        answer = Answer(size, 1, parts, second, 9, SHA1, sealed)
+        answer = Answer(size, 1, parts, second, 9, SHA1, sealed, file_crc32=zlib.crc32(sent))
         request = FetchRequest(2, (b"x" * 20,), side_band=side_band)
         await send(sink, request, answer, b"0008NAK\n")
 

@@ -28,6 +28,7 @@ from quorepo.cluster.raft.votes import VoteFile
 from quorepo.cluster.raft.wire import WireError, decode_message
 from quorepo.cluster.state.machine.commands import decode_command
 from quorepo.internal.v1 import log_pb2, peer_pb2
+from quorepo.storage.disk.checked_json import decode_checked
 from quorepo.storage.errors import ConfigError, FatalError
 
 PROTOCOLS = range(pickle.HIGHEST_PROTOCOL + 1)
@@ -97,7 +98,7 @@ def test_node_json(hostile: bytes, tmp_path: Path) -> None:
 
 def test_configuration_in_node_json(hostile: bytes, tmp_path: Path) -> None:
     NodeIdentity.open(tmp_path, "n1")
-    content = json.loads((tmp_path / "node.json").read_text())
+    content = decode_checked((tmp_path / "node.json").read_bytes())
     content["founding"] = base64.b64encode(hostile).decode()
     (tmp_path / "node.json").write_text(json.dumps(content))
     # Protobuf takes some pickles for fields that it does not know, and ignores them.

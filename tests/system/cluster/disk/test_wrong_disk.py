@@ -23,6 +23,8 @@ from support.load.pusher import Pusher
 from support.nodes.membership import lead
 from support.waiting import eventually
 
+from quorepo.storage.disk.checked_json import decode_checked, encode_checked
+
 pytestmark = pytest.mark.system
 
 PATH = "kept/repo"
@@ -204,7 +206,7 @@ def test_disk_of_a_newer_format_is_refused_at_start(reused_cluster: Demo, work: 
     for name in ("node.json", "boots.json"):
         path = demo.nodes["n3"].data_dir / name
         content = path.read_text()
-        newer = json.dumps({**json.loads(content), "format_version": 99})
+        newer = encode_checked(decode_checked(content.encode()) | {"format_version": 99}).decode()
         path.write_text(newer)
         demo.restart("n3")
         assert demo.process_of("n3").wait(timeout=60) == 78
@@ -222,8 +224,8 @@ def test_disk_of_another_cluster_meets_nobody(reused_cluster: Demo, work: WorkTr
     push(demo, work, "n1")
     demo.kill("n3")
     path = demo.nodes["n3"].data_dir / "node.json"
-    content = json.loads(path.read_text())
-    path.write_text(json.dumps({**content, "cluster_id": "another-cluster"}))
+    content = decode_checked(path.read_bytes())
+    path.write_bytes(encode_checked({**content, "cluster_id": "another-cluster"}))
     demo.restart("n3")
     log = demo.directory.parent / "n3.restart.log"
     eventually(

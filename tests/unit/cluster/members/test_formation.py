@@ -12,6 +12,7 @@ from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.members.formation import Formation, FormationPlan, voter
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.internal.v1 import log_pb2, peer_pb2
+from quorepo.storage.disk.checked_json import decode_checked, encode_checked
 from quorepo.storage.errors import FatalError
 
 PEERS = {"n1": "a:1", "n2": "a:2", "n3": "a:3"}
@@ -238,7 +239,7 @@ def test_damaged_identity_is_refused(tmp_path: Path, content: str) -> None:
 def test_newer_format_is_refused(tmp_path: Path) -> None:
     NodeIdentity.open(tmp_path, "n1")
     path = tmp_path / "node.json"
-    path.write_text(path.read_text().replace('"format_version": 1', '"format_version": 99'))
+    path.write_bytes(encode_checked(decode_checked(path.read_bytes()) | {"format_version": 99}))
     with pytest.raises(FatalError, match="format version 99"):
         NodeIdentity.open(tmp_path, "n1")
 

@@ -35,7 +35,7 @@ from quorepo.rpc.node import core_main
 from quorepo.storage import garbage, logs
 from quorepo.storage.disk.layout import GroupLayout, ensure_repository, retire_repository
 from quorepo.storage.disk.schedules import Schedule
-from quorepo.storage.disk.unreadable_packs import take_unreadable
+from quorepo.storage.disk.unreadable_packs import note_unreadable, take_unreadable
 from quorepo.storage.errors import DamagedPack, Unavailable
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import PackCache
@@ -333,6 +333,24 @@ def test_damage_that_nobody_can_heal_stays_and_is_taken_up_after_a_restart(node:
     started = node.another_start(ClusterMetrics(CollectorRegistry()))
     report = asyncio.run(one_pass(started, asked=False))
     assert [f.healed for f in report.faults] == [True]
+    assert node.paths(digest)[0].read_bytes() == CONTENTS[0]
+
+
+async def test_a_suspect_is_healed_once_a_good_copy_can_be_reached(node: Node, monkeypatch) -> None:
+    monkeypatch.setattr(scrub, "_SUSPECTS_INTERVAL_S", 0.01)
+    monkeypatch.setattr(scrub, "_SUSPECT_AGAIN_S_MAX", 0.01)
+    digest = node.digests[0]
+    flip(node.paths(digest)[0])
+    note_unreadable(node.layout, digest)
+    running = asyncio.create_task(node.scrubber.run())
+    async with asyncio.timeout(60):
+        while not node.metric("quorepo_scrub_faults_left"):
+            await asyncio.sleep(0.01)
+        node.others.copies[digest] = (CONTENTS[0], index_of(CONTENTS[0]))
+        while node.metric("quorepo_scrub_faults_left"):
+            await asyncio.sleep(0.01)
+    running.cancel()
+    await asyncio.wait([running])
     assert node.paths(digest)[0].read_bytes() == CONTENTS[0]
 
 

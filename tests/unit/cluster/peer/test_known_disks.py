@@ -223,10 +223,20 @@ async def test_more_missed_starts_than_a_record_holds_are_no_alarm(
 
 
 @pytest.mark.parametrize("content", ["", "[]", '{"format_version": 1, "disks": {"n1@d": {}}}'])
-def test_damaged_memory_is_refused(tmp_path: Path, content: str) -> None:
+async def test_damaged_memory_begins_again(tmp_path: Path, content: str, caplog) -> None:
     (tmp_path / "known-disks.json").write_text(content)
-    with pytest.raises(FatalError, match="nothing was changed"):
-        Peer(tmp_path)
+    assert await Peer(tmp_path).hear(start(tmp_path / "disk")) == ""
+    assert "check this node's disk" in caplog.text
+
+
+async def test_no_wrong_byte_in_the_memory_condemns_a_good_disk(tmp_path: Path) -> None:
+    boot = start(tmp_path / "disk")
+    await Peer(tmp_path).hear(boot)
+    file = tmp_path / "known-disks.json"
+    sound = file.read_bytes()
+    for at, byte in enumerate(sound):
+        file.write_bytes(sound[:at] + bytes([byte ^ 2]) + sound[at + 1 :])
+        assert await Peer(tmp_path).hear(boot) == "", file.read_bytes()
 
 
 def test_directory_put_together_of_parts_is_refused(tmp_path: Path) -> None:

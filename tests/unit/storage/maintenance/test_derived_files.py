@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+from unittest import mock
 
 import pytest
 from support.repositories.histories import random_repository
@@ -18,6 +19,7 @@ from quorepo.storage.history.history_jobs import cached_history
 from quorepo.storage.maintenance import consolidate
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs import packfile
+from quorepo.storage.packs.index_tables import PackIndex
 from quorepo.storage.packs.pack_set import PackCache, PackSet
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
 from quorepo.storage.verify import ingest
@@ -167,7 +169,9 @@ def damaged(store, oid, mistaken_for=None):
     else:
         wrong[pack.find(oid)] = wrong[pack.find(oid)] & 0x8F | TREE << 4
     path.write_bytes(wrong)
-    yield
+    # As if the index had gone bad after the check at its opening.
+    with mock.patch.object(PackIndex, "is_sound", return_value=True):
+        yield
     path.write_bytes(sound)
     store.layout.damaged.mkdir(exist_ok=True)
     os.utime(store.layout.damaged, (1, 1))

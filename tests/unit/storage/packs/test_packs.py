@@ -292,7 +292,7 @@ def test_damage_on_disk_is_reported_as_such(tmp_path: Path) -> None:
                 assert "damaged" in error.message  # noqa: PT017
     index_path.write_bytes(b"\xfftOc\0\0\0\2" + b"\xff" * 1024)
     store.cache = PackCache()
-    with pytest.raises(DamagedPack, match="shorter than"):
+    with pytest.raises(DamagedPack, match=r"index .* is damaged"):
         store.packs.get(bytes(20))
 
 

@@ -10,7 +10,7 @@ from quorepo.storage.disk.disk_space import DiskReserve
 
 
 def kept(file_set, since_ms=0):
-    scan, _oldest_ms = file_set.scan("n1", Query(Key(since_ms), 10_000))
+    scan = file_set.scan("n1", Query(Key(since_ms), 10_000)).page
     return [entry for _key, entry in scan.found]
 
 
@@ -26,11 +26,39 @@ def test_a_line_torn_anywhere_costs_only_that_line(tmp_path):
     FileSet(tmp_path, "a", 10_000).append(at(1, 2))
     (file,) = tmp_path.iterdir()
     whole = file.read_bytes()
-    for size in range(len(whole) // 2, len(whole)):
+    for size in range(whole.rindex(b"\n"), len(whole)):
         file.write_bytes(whole[:size])
         restarted = FileSet(tmp_path, "a", 10_000)
         restarted.append(at(3))
         assert (kept(restarted), kept(restarted, 2)) == (at(1, 3), at(3))
+
+
+def test_a_wrong_bit_never_changes_or_hides_a_record_silently(tmp_path):
+    file_set = FileSet(tmp_path, "a", 10_000)
+    file_set.append(at(1, 2, 3))
+    (file,) = tmp_path.iterdir()
+    sound = file.read_bytes()
+    for place, byte in enumerate(sound):
+        file.write_bytes(sound[:place] + bytes([byte ^ 1]) + sound[place + 1 :])
+        found = set(kept(file_set))
+        assert found <= set(at(1, 2, 3))
+        assert file_set.scan("n1", Query(Key(0), 10)).unreadable == [file.name] * (len(found) < 3)
+
+
+def test_a_lost_file_is_named(tmp_path):
+    file_set = FileSet(tmp_path, "a", 10_000)
+    file_set.append(at(*range(500)))
+    assert not file_set.scan("n1", Query(Key(0), 1000)).unreadable
+    lost = sorted(tmp_path.iterdir())[2]
+    lost.unlink()
+    assert file_set.scan("n1", Query(Key(0), 1000)).unreadable == [lost.name]
+
+
+def test_lines_of_an_older_release_need_no_checksum(tmp_path):
+    (tmp_path / "a-00000001.jsonl").write_text('\n{"time_ms":1,"action":"fetch"}')
+    file_set = FileSet(tmp_path, "a", 10_000)
+    file_set.append(at(2))
+    assert kept(file_set) == [Entry(time_ms=1, action="fetch"), *at(2)]
 
 
 def test_entries_come_in_order_after_the_clock_went_back(tmp_path):
@@ -45,7 +73,7 @@ def test_the_newest_entries_are_kept_and_found_without_reading_the_others(tmp_pa
     for start in range(0, 10_000, 1000):
         file_set.append(at(*range(start, start + 1000)))
     assert 170_000 < sum(file.stat().st_size for file in tmp_path.iterdir()) <= 200_000
-    _scan, oldest_ms = file_set.scan("n1", Query(Key(0), 1))
+    oldest_ms = file_set.scan("n1", Query(Key(0), 1)).oldest_ms
     assert kept(file_set) == at(*range(oldest_ms, 10_000))
     lines, decode = [], trail_files._decode
     monkeypatch.setattr(trail_files, "_decode", lambda line: lines.append(line) or decode(line))

@@ -1,0 +1,38 @@
+"""Small JSON files with a checksum, in the member `crc32`.
+
+Releases before 0.12.0 ignore that member, and drop it when they write the file. So a file without
+it is accepted, and a rollback never leaves an outdated checksum behind.
+"""
+
+from __future__ import annotations
+
+import json
+import zlib
+from collections.abc import Mapping
+from typing import Any
+
+_MEMBER = "crc32"
+
+
+def encode_checked(document: Mapping[str, Any], indent: int | None = None) -> bytes:
+    """Returns the content of a file. All keys in `document` must be strings."""
+    return json.dumps({**document, _MEMBER: _checksum(document)}, indent=indent).encode() + b"\n"
+
+
+def decode_checked(content: bytes) -> dict[str, Any]:
+    """Returns a file's document without its checksum. Raises ValueError if it is damaged."""
+    document = json.loads(content)
+    if not isinstance(document, dict):
+        raise ValueError("it is no JSON object")
+    if _MEMBER in document and document.pop(_MEMBER) != _checksum(document):
+        raise ValueError("its checksum is wrong")
+    return document
+
+
+def has_checksum(content: bytes) -> bool:
+    """Returns whether a file that `decode_checked` accepts has a checksum."""
+    return _MEMBER in json.loads(content)
+
+
+def _checksum(document: Mapping[str, Any]) -> int:
+    return zlib.crc32(json.dumps(document, sort_keys=True).encode())
