@@ -28,6 +28,7 @@ from quorepo.cluster.state.reader import StateReader
 from quorepo.rpc.cli.doctor.findings import Finding, Machine, Severity
 from quorepo.rpc.client.options import ClientOptions
 from quorepo.rpc.common.client_tls import client_context, read_ca_file
+from quorepo.rpc.common.connecting import connect_to_first, resolve
 from quorepo.rpc.common.loopback import stays_here
 from quorepo.rpc.config.config_types import is_wildcard, split_address
 from quorepo.rpc.edge.access.tls import trusted_by
@@ -86,7 +87,7 @@ def check_addresses(machine: Machine) -> Iterator[Finding]:
         try:
             if machine.running:
                 target = "localhost" if is_wildcard(host) else host
-                socket.create_connection((target, port), machine.timeout_s).close()
+                _connect((target, port), machine.timeout_s).close()
             else:
                 _bind(host, port)
         except OSError as error:
@@ -162,6 +163,11 @@ def _check_advertised_url(machine: Machine) -> Finding:
     return Finding(10, "warning", f"{problem.what}, and never has", problem.next_step)
 
 
+def _connect(address: tuple[str, int], timeout_s: float, *_: object) -> socket.socket:
+    """Like `socket.create_connection`, but does not wait for a silent address."""
+    return connect_to_first(resolve(*address), timeout_s)
+
+
 def _bind(host: str, port: int) -> None:
     for listener in listening_sockets(host, port):
         listener.close()
@@ -219,7 +225,7 @@ def check_peers(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]:
 def _handshake(other: Other, context: ssl.SSLContext, timeout_s: float) -> None:
     host, port = split_address(other.peer)
     with (
-        socket.create_connection((host, port), timeout_s) as plain,
+        _connect((host, port), timeout_s) as plain,
         context.wrap_socket(plain, server_hostname=node_dns_name(other.name)) as secure,
     ):
         # In TLS 1.3 the other side checks our certificate after the handshake; its first message
@@ -387,7 +393,10 @@ def _skew_s(machine: Machine, url: str) -> float:
         )
     else:
         connection = http.client.HTTPConnection(host, port, timeout=machine.timeout_s)
+    connection._create_connection = _connect  # type: ignore[attr-defined]
+
     with contextlib.closing(connection):
+        connection.connect()  # first, or a slow lookup would count as skew
         before = time.time()
         connection.request("GET", "/")
         date = connection.getresponse().getheader("Date")

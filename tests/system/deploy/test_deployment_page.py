@@ -98,6 +98,8 @@ def test_the_guide_works_on_ordinary_hosts(tmp_path, network):
     with six_steps(tmp_path, network) as (site, _zone):
         push_megabytes(site, "git")
 
+        # After a refusal, an old curl waits two minutes for the silent IPv6 address.
+        site.laptop("sysctl net.ipv4.tcp_syn_retries=1")
         leader = site.status()["groups"][-1]["leader"]
         with refused(site, leader):
             assert_clones(site, "git")

@@ -1,7 +1,9 @@
 """The name that a node with a short host name advertises, and what `doctor` says about it."""
 
 import datetime
+import http.server
 import socket
+import threading
 
 import pytest
 from support.peer_certificates import authority
@@ -102,3 +104,21 @@ def test_doctor_names_the_setting(configure, monkeypatch, ip, wildcard, severity
     else:
         assert findings[0].severity == severity
         assert setting in findings[0].next_step
+
+
+def test_doctor_does_not_take_a_silent_address_for_a_wrong_clock(configure, monkeypatch):
+    path = configure()
+    machine = Machine(load_config(path), path, None, timeout_s=10)
+    with http.server.HTTPServer(("127.0.0.1", 0), http.server.BaseHTTPRequestHandler) as server:
+        threading.Thread(target=server.handle_request, daemon=True).start()
+        other = network_checks.Other("git2", "")
+        other.http = f"http://git2:{server.server_port}"
+
+        # Linux drops the packets of further callers once the queue is full.
+        silent = ("127.0.0.2", server.server_port)
+        with socket.create_server(silent, backlog=0), socket.create_connection(silent):
+            addresses = (silent, server.server_address)
+            found = [(socket.AF_INET, socket.SOCK_STREAM, 0, "", one) for one in addresses]
+            monkeypatch.setattr(socket, "getaddrinfo", lambda *_: found)
+            (finding,) = network_checks.check_clocks(machine, [other])
+    assert finding.severity == "ok", finding
