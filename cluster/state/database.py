@@ -175,6 +175,11 @@ def finding_damage(state_dir: Path | None = None) -> Iterator[None]:
             if is_damage(error):
                 raise damage_of(error) from error
             raise
+        except UnicodeDecodeError as error:
+            # Python fails to decode SQLite's message if that quotes a damaged name.
+            if error.object.startswith(b"malformed database schema"):
+                raise DamagedState("SQLite cannot read its schema") from error
+            raise
     except DamagedState:
         if state_dir is not None:
             report_suspect(state_dir)

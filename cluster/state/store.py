@@ -195,7 +195,7 @@ class StateStore:
     @classmethod
     def _open_file(cls, layout: GroupLayout, generation: int) -> StateStore:
         path = state_path(layout, generation)
-        if not path.exists() or not path.stat().st_size:
+        if not path.exists() or path.stat().st_size <= 1:  # SQLite takes one byte for none
             raise DamagedState(f"{path.name} is missing or empty")
 
         connection = connect_writer(path)

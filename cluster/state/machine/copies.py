@@ -21,7 +21,7 @@ from quorepo.cluster.state.machine import chosen_refs, expiries, lfs, repositori
 from quorepo.cluster.state.machine.commands import rejection
 from quorepo.cluster.state.machine.effects import Applied, Context, next_checksum, object_format_of
 from quorepo.cluster.state.machine.repository_row import Repository
-from quorepo.cluster.state.machine.schema.row_checks import check_rows
+from quorepo.cluster.state.machine.schema.row_checks import check_rows, copying_refs
 from quorepo.cluster.state.machine.schema.special_values import INHERITED_COUNTER
 from quorepo.internal.v1 import log_pb2
 
@@ -131,14 +131,15 @@ def fork(context: Context, command: log_pb2.ForkRepository) -> Applied:
 def _copy_refs(connection: sqlite3.Connection, source_id: str, fork_id: str) -> None:
     """Copies the refs to a fork, in pages: SQLite buffers all rows of a copy within one table."""
     copied = _REFS_AT_ONCE
-    while copied == _REFS_AT_ONCE:
-        copied = connection.execute(
-            "INSERT INTO refs (repository_id, name, oid) SELECT ?1, name, oid FROM refs"
-            " WHERE repository_id = ?2"
-            " AND name > coalesce((SELECT max(name) FROM refs WHERE repository_id = ?1), x'')"
-            " ORDER BY name LIMIT ?3",
-            (fork_id, source_id, _REFS_AT_ONCE),
-        ).rowcount
+    with copying_refs(connection, source_id, fork_id):
+        while copied == _REFS_AT_ONCE:
+            copied = connection.execute(
+                "INSERT INTO refs (repository_id, name, oid) SELECT ?1, name, oid FROM refs"
+                " WHERE repository_id = ?2"
+                " AND name > coalesce((SELECT max(name) FROM refs WHERE repository_id = ?1), x'')"
+                " ORDER BY name LIMIT ?3",
+                (fork_id, source_id, _REFS_AT_ONCE),
+            ).rowcount
 
 
 def _with_packs(context: Context, repository: Repository, result: log_pb2.Result) -> Applied:

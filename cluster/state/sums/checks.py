@@ -9,17 +9,17 @@ import contextlib
 import functools
 import sqlite3
 import struct
-from collections.abc import Iterator
 from typing import NamedTuple
 
 from quorepo.cluster.state.machine.schema.row_checks import Key
 from quorepo.cluster.state.sums.head import encode_total, read_head, schema_crc
 from quorepo.cluster.state.sums.tables import (
     KEY_COLUMNS,
-    ROW_SEPARATOR,
     STORED_SUM,
+    Row,
     Sum,
     SummedTable,
+    encode_row,
     summed_tables,
     tables_in,
 )
@@ -27,7 +27,7 @@ from quorepo.storage.errors import DamagedState
 
 # ruff: noqa: S608 - only names from the schema are put into the queries
 
-_PIECE_BYTES = 256 * 1024  # of text that is hashed at a time
+_PIECE_BYTES = 128 * 1024  # of encoded rows
 _ROWS_AT_ONCE = 100
 
 
@@ -47,22 +47,21 @@ def check_piece(connection: sqlite3.Connection, table: SummedTable, first: Key, 
     first = table.first_key(first)
     start = stop = None
     is_complete = True
-    stored, text_bytes = [], 0
+    expected = Sum()
 
     query = ranges_query(table.name, len(last))
     with contextlib.closing(connection.execute(query, (*last, *first))) as ranges:
         for row in ranges:
             range_sum, is_beyond, key = row[0], row[1], row[2:]
-            if stored and (is_beyond or text_bytes >= _PIECE_BYTES):
-                stop, is_complete = key, is_beyond
+            if start and (is_beyond or expected.row_bytes >= _PIECE_BYTES):
+                stop, is_complete = key, bool(is_beyond)
                 break
             start = start or key
-            stored.append(range_sum)
-            text_bytes += _unpack(table.name, range_sum)[1]
+            expected = expected.plus(_unpack(table.name, range_sum))
 
-    if start is None:
+    if start is None or not _holds_key(table, start, stop, first):
         raise DamagedState(f"table {table.name} has lost its sums")
-    if _sum_between(connection, table, start, stop) != Sum.of_stored(stored):
+    if not _rows_match(connection, table, start, stop, expected):
         raise DamagedState(f"rows of table {table.name} do not match their checksum")
     return Piece(start, stop, is_complete)
 
@@ -94,7 +93,7 @@ def check_total(connection: sqlite3.Connection) -> None:
     if (head := read_head(connection)) is None:
         return
     stored = connection.execute("SELECT name, sum FROM local_sums")
-    total = sum(_unpack(name, range_sum)[0] for name, range_sum in stored)
+    total = sum(_unpack(name, range_sum).hash for name, range_sum in stored)
     if encode_total(total) != head.total:
         raise DamagedState("the sums do not match their total")
 
@@ -120,8 +119,18 @@ def check_everything(connection: sqlite3.Connection) -> None:
 
 def total_of_rows(connection: sqlite3.Connection) -> bytes:
     """Returns the total that the rows have now, without reading any sum."""
-    total = sum(Sum.of_rows(texts).hash for texts in _all_texts(connection))
+    total = 0
+    for table in tables_in(connection):
+        rows = read_rows(connection, table, table.lowest_key, None)
+        total += sum(map(table.hash_of, map(encode_row, rows)))
     return encode_total(total)
+
+
+def read_rows(
+    connection: sqlite3.Connection, table: SummedTable, start: Key, stop: Key | None
+) -> sqlite3.Cursor:
+    """Returns the hashed values of the rows from `start` on and before `stop`, in order."""
+    return connection.execute(_rows_query(table.name, stop is not None), start + (stop or ()))
 
 
 def key_condition(table: SummedTable, *, has_stop: bool) -> str:
@@ -130,34 +139,56 @@ def key_condition(table: SummedTable, *, has_stop: bool) -> str:
     return f"({key}) >= ({marks})" + (f" AND ({key}) < ({marks})" if has_stop else "")
 
 
-def _unpack(name: str, stored: bytes) -> tuple[int, ...]:
+def _holds_key(table: SummedTable, start: Key, stop: Key | None, key: Key) -> bool:
+    """Returns whether two stored boundaries are well-formed, and enclose a key."""
+    if not (table.is_key(start) and start <= key):
+        return False
+    return stop is None or (table.is_key(stop) and key < stop)
+
+
+def _unpack(name: str, stored: bytes) -> Sum:
+    """Decodes a value of `local_sums.sum`."""
     try:
-        return STORED_SUM.unpack(stored)
+        return Sum(*STORED_SUM.unpack(stored))
     except (struct.error, TypeError) as error:
         raise DamagedState(f"a checksum of table {name} is malformed") from error
 
 
-def _all_texts(connection: sqlite3.Connection) -> Iterator[list[bytes]]:
-    for table in tables_in(connection):
-        rows = connection.execute(f"SELECT CAST({table.row_text()} AS BLOB) FROM {table.source}")
-        while page := rows.fetchmany(_ROWS_AT_ONCE):
-            yield [text for (text,) in page]
+def _rows_match(
+    connection: sqlite3.Connection, table: SummedTable, start: Key, stop: Key | None, expected: Sum
+) -> bool:
+    """Returns whether the rows between two keys have a sum, and a search finds each of them."""
+    found = Sum()
+    last_row: Row | None = None
+    with contextlib.closing(read_rows(connection, table, start, stop)) as rows:
+        while found.row_bytes <= expected.row_bytes and (page := rows.fetchmany(_ROWS_AT_ONCE)):
+            found = found.plus(table.sum_of(list(map(encode_row, page))))
+            last_row = page[-1]
+    if found != expected:
+        return False
 
-
-def _sum_between(
-    connection: sqlite3.Connection, table: SummedTable, start: Key, stop: Key | None
-) -> Sum:
-    query = _texts_query(table.name, stop is not None)
-    (texts,) = connection.execute(query, (*start, *(stop or ()))).fetchone()
-    return Sum.of_rows(texts.split(ROW_SEPARATOR)) if texts else Sum()
+    # A damaged key of a later range can misdirect the B-tree's search for rows of this one. If the
+    # searches for both ends arrive at the right rows, so do all searches between them.
+    query = _row_before_query(table.name)
+    return stop is None or connection.execute(query, stop).fetchone() == last_row
 
 
 @functools.cache
-def _texts_query(name: str, has_stop: bool) -> str:
+def _rows_query(name: str, has_stop: bool) -> str:
     table = summed_tables()[name]
     return (
-        f"SELECT CAST(group_concat({table.row_text()}, x'{ROW_SEPARATOR.hex()}') AS BLOB)"
-        f" FROM {table.source} WHERE {key_condition(table, has_stop=has_stop)}"
+        f"SELECT {', '.join(table.values())} FROM {table.source}"
+        f" WHERE {key_condition(table, has_stop=has_stop)} ORDER BY {', '.join(table.key)}"
+    )
+
+
+@functools.cache
+def _row_before_query(name: str) -> str:
+    table = summed_tables()[name]
+    return (
+        f"SELECT {', '.join(table.values())} FROM {table.source}"
+        f" WHERE ({', '.join(table.key)}) < ({', '.join('?' * len(table.key))})"
+        f" ORDER BY {' DESC, '.join(table.key)} DESC LIMIT 1"
     )
 
 

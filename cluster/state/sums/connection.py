@@ -7,9 +7,9 @@ import logging
 import operator
 import sqlite3
 import time
-from collections.abc import Callable
+from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 from quorepo.cluster.state.machine.schema.row_checks import CheckingConnection, Key
 from quorepo.cluster.state.sums.checks import Piece, check_table
@@ -24,6 +24,7 @@ SUSPECT_FILE = "state-suspect"
 
 # Pages that were read or written this recently come from memory, so the disk cannot spoil them.
 _TRUSTED_S = 1.0
+_SPANS_REMEMBERED_MAX = 1000
 _START = operator.attrgetter("start")
 _DAMAGE_CODES = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 
@@ -33,7 +34,8 @@ def is_damage(error: sqlite3.Error) -> bool:
     code: int | None = getattr(error, "sqlite_errorcode", None)
     if code is None:  # Python raises this one itself, and only its message tells it apart
         return str(error).startswith("Could not decode to UTF-8")
-    return code & 0xFF in _DAMAGE_CODES
+    # The second is about a byte of the header, and has no code of its own.
+    return code & 0xFF in _DAMAGE_CODES or str(error) == "unsupported file format"
 
 
 def damage_of(error: sqlite3.Error) -> DamagedState:
@@ -50,41 +52,67 @@ def report_suspect(state_dir: Path) -> None:
         log.warning("could not report a damaged state", extra=fields(error=str(error)))
 
 
+class Writer(Protocol):
+    """Maintains the sums on the connection that writes; see writer.py."""
+
+    def save(self) -> None:
+        """Writes the sums that have changed in memory."""
+
+    def copying_refs(self, source_id: str, fork_id: str) -> AbstractContextManager[None]:
+        """See `row_checks.copying_refs`."""
+
+
 class StateConnection(CheckingConnection):
     """A connection whose lookups raise DamagedState instead of returning wrong rows."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self.state_dir: Path | None = None  # where damage is reported; None for a copy
-        self.before_check: Callable[[], None] | None = None
+        self.writer: Writer | None = None
         self.is_checking = True
         self._trusted: dict[str, list[Piece]] = {}  # by table, sorted
+        self._trusted_spans: set[tuple[str, Key, Key]] = set()  # a shortcut for repeated lookups
         self._trusted_until = 0.0
 
     def check_span(self, table: str, first: Key, last: Key) -> None:
         if not self.is_checking:
             return
         if (now := time.monotonic()) >= self._trusted_until:
-            self._trusted = {}
+            self._trusted.clear()
+            self._trusted_spans.clear()
             self._trusted_until = now + _TRUSTED_S
 
-        summed = summed_tables()[table]
-        pieces = self._trusted.setdefault(table, [])
-        if position := bisect.bisect(pieces, summed.first_key(first), key=_START):
-            stop = pieces[position - 1].stop
-            if stop is None or stop[: len(last)] > last:
-                return
+        if (span := (table, first, last)) not in self._trusted_spans:
+            self._check_unless_trusted(summed_tables()[table], first, last)
+            if len(self._trusted_spans) < _SPANS_REMEMBERED_MAX:
+                self._trusted_spans.add(span)
 
-        bisect.insort(pieces, self._check(summed, first, last), key=_START)
+    def copying_refs(self, source_id: str, fork_id: str) -> AbstractContextManager[None]:
+        return (self.writer or super()).copying_refs(source_id, fork_id)
 
     def report_damage(self) -> None:
         """Asks the core to check this state, unless it is a copy."""
         if self.state_dir is not None:
             report_suspect(self.state_dir)
 
+    def _check_unless_trusted(self, table: SummedTable, first: Key, last: Key) -> None:
+        # A key from a damaged row may have a wrong type. Then a wider span is checked.
+        while not table.is_key(first):
+            first = first[:-1]
+        while not table.is_key(last):
+            last = last[:-1]
+
+        pieces = self._trusted.setdefault(table.name, [])
+        if position := bisect.bisect(pieces, table.first_key(first), key=_START):
+            stop = pieces[position - 1].stop
+            if stop is None or stop[: len(last)] > last:
+                return
+
+        bisect.insort(pieces, self._check(table, first, last), key=_START)
+
     def _check(self, table: SummedTable, first: Key, last: Key) -> Piece:
-        if self.before_check is not None:
-            self.before_check()
+        if self.writer is not None:
+            self.writer.save()
 
         needs_transaction = not self.in_transaction
         if needs_transaction:

@@ -8,6 +8,7 @@ import zlib
 from typing import NamedTuple
 
 from quorepo.cluster.state.sums.tables import HASH_MODULUS, SUMS_VERSION
+from quorepo.storage.errors import DamagedState
 
 _STATEMENTS = (
     """CREATE TABLE local_sums (
@@ -52,8 +53,12 @@ class Head(NamedTuple):
 
 def read_head(connection: sqlite3.Connection) -> Head | None:
     """Returns the description of the state's sums; None if it has none that this program knows."""
-    if not connection.execute("PRAGMA table_info(local_sums_head)").fetchall():
+    columns = {row[1] for row in connection.execute("PRAGMA table_info(local_sums_head)")}
+    if not columns:
         return None
+    if not columns.issuperset(("version", *Head._fields)):  # every later version must keep these
+        raise DamagedState("the schema of the sums is malformed")
+
     row = connection.execute(
         "SELECT applied_index, CAST(total AS BLOB), schema_crc, trust FROM local_sums_head"
         " WHERE version = ?",
@@ -80,8 +85,9 @@ def drop_sums(connection: sqlite3.Connection) -> None:
 
 
 def schema_crc(connection: sqlite3.Connection) -> int:
-    """Returns a checksum of the state's format number and schema, without the local indexes."""
+    """Returns a checksum of the state's format and schema, without the local indexes."""
     crc: int = connection.execute("PRAGMA user_version").fetchone()[0]
+    crc ^= connection.execute("PRAGMA application_id").fetchone()[0]
     for (statement,) in connection.execute(
         "SELECT CAST(quote(sql) AS BLOB) FROM sqlite_schema"
         " WHERE type != 'index' OR name NOT GLOB 'local_*' ORDER BY name"

@@ -5,20 +5,20 @@ from __future__ import annotations
 import bisect
 import contextlib
 import dataclasses
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from quorepo.cluster.state.machine.schema.row_checks import Key
-from quorepo.cluster.state.sums.checks import key_condition, ranges_query
+from quorepo.cluster.state.sums.checks import ranges_query, read_rows
 from quorepo.cluster.state.sums.connection import StateConnection
 from quorepo.cluster.state.sums.tables import (
     HASH_MODULUS,
     KEY_COLUMNS,
     STORED_SUM,
+    Row,
     Sum,
     SummedTable,
+    encode_row,
 )
-
-# ruff: noqa: S608 - only names from the schema are put into the queries
 
 SAVE_SUM = "INSERT OR REPLACE INTO local_sums VALUES (?, ?, ?, ?, ?)"
 _CACHED_MAX = 2000  # ranges of one table, between two batches
@@ -31,7 +31,7 @@ class Range:
     start: Key
     stop: Key | None  # the start of the next range; None at the table's end
     hash: int
-    text_bytes: int
+    row_bytes: int
     has_first_row: bool = True
     is_failing: bool = False  # then it is not split, because new sums would hide the damage
 
@@ -61,14 +61,14 @@ class TableRanges:
         self._cached.insert(position, found)
         return found
 
-    def row_of(self, start: Key, range_hash: int, text_bytes: int) -> Key:
+    def row_of(self, start: Key, range_hash: int, row_bytes: int) -> Key:
         """Returns the parameters of SAVE_SUM."""
-        stored = STORED_SUM.pack(range_hash % HASH_MODULUS, text_bytes)
+        stored = STORED_SUM.pack(range_hash % HASH_MODULUS, row_bytes)
         return (self.table.name, *start, *self._unused_key, stored)
 
     def needs_resize(self, one: Range) -> bool:
         """Returns whether `resize` has work to do after a change of this range."""
-        is_large = one.text_bytes > self.table.range_bytes_max and not one.is_failing
+        is_large = one.row_bytes > self.table.range_bytes_max and not one.is_failing
         return is_large or not one.has_first_row or len(self._cached) > _CACHED_MAX
 
     def resize(self, changed: list[Range]) -> None:
@@ -81,7 +81,7 @@ class TableRanges:
                 self._join_previous(one)
 
         for one in {self.find(one.start) for one in changed}:
-            if one.text_bytes > self.table.range_bytes_max and not one.is_failing:
+            if one.row_bytes > self.table.range_bytes_max and not one.is_failing:
                 self._split(one)
 
         if len(self._cached) > _CACHED_MAX:
@@ -90,8 +90,16 @@ class TableRanges:
 
     def build(self) -> int:
         """Creates the ranges of a table that has none, and returns the sum of all hashes."""
+        return self._save_parts(self._cut(self.table.lowest_key, None))
+
+    def rebuild(self, one: Range) -> int:
+        """Replaces a saved range by ranges of its present rows; returns the change of the total."""
+        self._forget(one)
+        return self._save_parts(self._cut(one.start, one.stop)) - one.hash
+
+    def _save_parts(self, parts: Iterable[tuple[Key, Sum]]) -> int:
         total = 0
-        for start, part in self._cut(self.table.lowest_key, None):
+        for start, part in parts:
             self._connection.execute(SAVE_SUM, self.row_of(start, *part))
             total += part.hash
         return total
@@ -111,12 +119,12 @@ class TableRanges:
         joined = self.find(before[: len(one.start)])
         joined.stop = one.stop
         joined.hash += one.hash
-        joined.text_bytes += one.text_bytes
+        joined.row_bytes += one.row_bytes
         self._forget(one)
 
         execute = self._connection.execute
         execute("DELETE FROM local_sums WHERE (name, key1, key2, key3) = (?, ?, ?, ?)", own_key)
-        execute(SAVE_SUM, self.row_of(joined.start, joined.hash, joined.text_bytes))
+        execute(SAVE_SUM, self.row_of(joined.start, joined.hash, joined.row_bytes))
 
     def _split(self, one: Range) -> None:
         parts = list(self._cut(one.start, one.stop))
@@ -126,7 +134,7 @@ class TableRanges:
             return
 
         self._forget(one)
-        self._connection.executemany(SAVE_SUM, [self.row_of(start, *part) for start, part in parts])
+        self._save_parts(parts)
 
     def _forget(self, one: Range) -> None:
         position = bisect.bisect_left(self._starts, one.start)
@@ -135,22 +143,22 @@ class TableRanges:
 
     def _cut(self, start: Key, stop: Key | None) -> Iterator[tuple[Key, Sum]]:
         """Divides the rows between two keys into ranges with space to grow. Yields at least one."""
-        table, key = self.table, ", ".join(self.table.key)
-        rows = self._connection.execute(
-            f"SELECT CAST({table.row_text()} AS BLOB), {key} FROM {table.source}"
-            f" WHERE {key_condition(table, has_stop=stop is not None)} ORDER BY {key}",
-            (*start, *(stop or ())),
-        )
+        table, bytes_max = self.table, self.table.range_bytes_max
+        rows: list[Row] = []
+        encoded: list[bytes] = []
+        row_bytes = 0
 
-        bytes_max = table.range_bytes_max * 2 // 3
-        texts: list[bytes] = []
-        text_bytes = 0
-        with contextlib.closing(rows):
-            for row in rows:
-                text = row[0]
-                if texts and text_bytes + len(text) > bytes_max:
-                    yield start, Sum.of_rows(texts)
-                    start, texts, text_bytes = row[1:], [], 0
-                texts.append(text)
-                text_bytes += len(text)
-        yield start, Sum.of_rows(texts)
+        with contextlib.closing(read_rows(self._connection, table, start, stop)) as cursor:
+            for row in cursor:
+                rows.append(row)
+                encoded.append(data := encode_row(row))
+                row_bytes += len(data)
+
+                while row_bytes > bytes_max and len(rows) > 1:
+                    count = len(rows) * 2 // 3
+                    part = table.sum_of(encoded[:count])
+                    yield start, part
+                    start = rows[count][: len(table.key)]
+                    row_bytes -= part.row_bytes
+                    del rows[:count], encoded[:count]
+        yield start, table.sum_of(encoded)

@@ -1,6 +1,7 @@
 """Describes the tables that have sums, and how their rows are hashed.
 
-SQLite turns rows into text, and joins many of them, so that Python does little for each row.
+A row is encoded as MessagePack, which keeps the types of its values. That is faster than SQLite's
+`quote`, which also ends a text at a NUL.
 """
 
 from __future__ import annotations
@@ -9,54 +10,59 @@ import contextlib
 import dataclasses
 import functools
 import importlib.resources
+import itertools
 import operator
 import sqlite3
 import struct
-import zlib
-from collections.abc import Iterable, Sequence
-from typing import NamedTuple
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import msgspec
 
 from quorepo.cluster.state.machine import schema
 from quorepo.cluster.state.machine.schema.migrations import NEWEST_FORMAT, migrate
 from quorepo.cluster.state.machine.schema.row_checks import CHECKED_INDEXES, Key
+from quorepo.storage.packs.fast_zlib import zlib
 
 # Raise it with any change to the hash or to the summed tables and indexes of an existing format.
 # Sums of another version are rebuilt, and their totals are not compared.
 SUMS_VERSION = 1
 
 KEY_COLUMNS = ("key1", "key2", "key3")  # of `local_sums`; a shorter key leaves the rest 0
-ROW_SEPARATOR = b"\xff"  # UTF-8 never has it
 HASH_MODULUS = 1 << 64
 
 # Apply, authorization or deletion takes a missing entry of these for a missing row.
 _SUMMED_INDEXES = tuple(CHECKED_INDEXES)
-_RANGE_BYTES_MAX = 4096
-# Every push and clone looks up a single row of these.
-_SMALL_RANGE_TABLES = ("repositories", "paths", "requests")
-_SMALL_RANGE_BYTES_MAX = 2048
+# A small range is cheaper to check, and a large one is split less often.
+_RANGE_BYTES_MAX = 2048
+_RANGE_BYTES_MAX_BY_TABLE = {
+    # Every push and clone looks up a single row of these.
+    "repositories": 1024,
+    "paths": 1024,
+    # Every push adds a row to these.
+    "packs": 4096,
+    "packs_by_digest": 4096,
+    "ref_changes": 4096,
+    "requests": 4096,
+    "transactions": 4096,
+}
 _LOWEST: dict[str, str | bytes | int] = {"TEXT": "", "BLOB": b"", "INTEGER": -(1 << 63)}
 
 STORED_SUM = struct.Struct("<Qq")
 
+Row = tuple[Any, ...]
+encode_row = msgspec.msgpack.Encoder().encode
+
 
 class Sum(NamedTuple):
-    """The sum of the hashes of some rows, and the length of their texts."""
+    """The sum of the hashes of some rows, and their encoded size."""
 
     hash: int = 0
-    text_bytes: int = 0
+    row_bytes: int = 0
 
-    @classmethod
-    def of_rows(cls, texts: Sequence[bytes]) -> Sum:
-        """Returns the sum of rows. A row's hash is the square of its CRC-32: the same change to
-        two rows flips the same bits of both CRCs, which could cancel out in a plain sum."""
-        crcs = list(map(zlib.crc32, texts))
-        return cls(sum(map(operator.mul, crcs, crcs)) % HASH_MODULUS, sum(map(len, texts)))
-
-    @classmethod
-    def of_stored(cls, stored: Iterable[bytes]) -> Sum:
-        """Adds values of `local_sums.sum`. Raises struct.error or TypeError for a damaged one."""
-        hashes, sizes = zip(*map(STORED_SUM.unpack, stored), strict=True)
-        return cls(sum(hashes) % HASH_MODULUS, sum(sizes))
+    def plus(self, other: Sum) -> Sum:
+        """Returns the sum of the rows of both."""
+        return Sum((self.hash + other.hash) % HASH_MODULUS, self.row_bytes + other.row_bytes)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -66,7 +72,7 @@ class SummedTable:
     name: str
     owner: str  # the table whose changes also change it; for a table, itself
     key: tuple[str, ...]
-    types: dict[str, str]  # of all columns, by name
+    types: dict[str, str]  # of all columns, by name; those of the key come first
 
     @functools.cached_property
     def source(self) -> str:
@@ -80,21 +86,44 @@ class SummedTable:
 
     @functools.cached_property
     def range_bytes_max(self) -> int:
-        """The length of text above which a range is split."""
-        return _SMALL_RANGE_BYTES_MAX if self.name in _SMALL_RANGE_TABLES else _RANGE_BYTES_MAX
+        """The encoded size above which a range is split."""
+        return _RANGE_BYTES_MAX_BY_TABLE.get(self.name, _RANGE_BYTES_MAX)
+
+    @functools.cached_property
+    def _key_types(self) -> tuple[type, ...]:
+        return tuple(map(type, self.lowest_key))
+
+    @functools.cached_property
+    def _crc_start(self) -> int:
+        """Gives equal rows of two tables different hashes."""
+        return zlib.crc32(self.name.encode())
+
+    def is_key(self, prefix: Row) -> bool:
+        """Returns whether values have the types of the key's first columns."""
+        return all(map(isinstance, prefix, self._key_types))
 
     def first_key(self, prefix: Key) -> Key:
         """Returns the lowest key that begins with `prefix`."""
         return prefix + self.lowest_key[len(prefix) :]
 
-    def row_text(self, row: str = "") -> str:
-        """Returns the SQL for a row's text. In a trigger, `row` is `NEW.` or `OLD.`."""
-        values = [
-            # Versions of SQLite print a float differently.
-            f"CAST({row}{column} AS INTEGER)" if kind == "ANY" else f"quote({row}{column})"
+    def values(self, row: str = "") -> list[str]:
+        """Returns the SQL for each hashed value. In a trigger, `row` is `NEW.` or `OLD.`."""
+        return [
+            # Such a total of sizes may be a float, and versions of SQLite round sums differently.
+            f"CAST({row}{column} AS INTEGER)" if kind == "ANY" else row + column
             for column, kind in self.types.items()
         ]
-        return f"printf('{self.name}{' %s' * len(values)}', {', '.join(values)})"
+
+    def hash_of(self, encoded: bytes) -> int:
+        """Returns a row's hash, which is the square of its CRC-32. The same change to two rows
+        flips the same bits of both CRCs, which could cancel out in a plain sum."""
+        crc = zlib.crc32(encoded, self._crc_start)
+        return crc * crc
+
+    def sum_of(self, encoded: Sequence[bytes]) -> Sum:
+        """Returns the sum of `hash_of` over rows, without a Python call for each."""
+        crcs = list(map(zlib.crc32, encoded, itertools.repeat(self._crc_start)))
+        return Sum(sum(map(operator.mul, crcs, crcs)) % HASH_MODULUS, sum(map(len, encoded)))
 
 
 @functools.cache
@@ -105,7 +134,7 @@ def summed_tables() -> dict[str, SummedTable]:
     """
     script = importlib.resources.files(schema).joinpath("schema.sql").read_text("utf-8")
     with contextlib.closing(sqlite3.connect(":memory:")) as model:
-        model.executescript(script)
+        model.executescript(f"BEGIN; {script}")
         migrate(model, NEWEST_FORMAT)
         objects = model.execute("SELECT type, name, tbl_name FROM sqlite_schema ORDER BY name")
         return {
@@ -129,6 +158,5 @@ def _describe(model: sqlite3.Connection, name: str, owner: str) -> SummedTable:
         query = "SELECT name FROM pragma_index_xinfo(?) ORDER BY seqno"
     key = tuple(column for (column,) in model.execute(query, (name,)))
 
-    if name != owner:
-        types = {column: types[column] for column in key}
-    return SummedTable(name, owner, key, types)
+    columns = (*key, *types) if name == owner else key
+    return SummedTable(name, owner, key, {column: types[column] for column in columns})

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import sqlite3
-import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from typing import Any
 
 from quorepo.cluster.state.machine.schema.row_checks import Key
+from quorepo.cluster.state.sums.checks import check_table
 from quorepo.cluster.state.sums.connection import StateConnection
 from quorepo.cluster.state.sums.head import (
     Head,
@@ -18,7 +20,7 @@ from quorepo.cluster.state.sums.head import (
     schema_crc,
 )
 from quorepo.cluster.state.sums.ranges import SAVE_SUM, Range, TableRanges
-from quorepo.cluster.state.sums.tables import SummedTable, summed_tables, tables_in
+from quorepo.cluster.state.sums.tables import SummedTable, encode_row, summed_tables, tables_in
 from quorepo.storage.errors import DamagedState
 
 # Each push changes these tables. It checks the rows that it reads, and merely adds the others.
@@ -27,6 +29,7 @@ _PUSH_TABLES = frozenset((
     "position", "repositories", "refs", "packs", "packs_by_digest", "transactions", "ref_changes",
     "requests", "backlog", "tier",
 ))  # fmt: skip
+_FEW_REFS = 50
 
 
 class SumsWriter:
@@ -43,8 +46,10 @@ class SumsWriter:
         self.head: Head | None = None  # None: the state has no sums
 
         connection.is_checking = True
-        connection.before_check = self._save
-        connection.create_function("sum_row", -1, self._sum_row)
+        connection.writer = self
+        for table in summed_tables().values():
+            connection.create_function(f"sum_{table.name}", -1, self._row_counter(table))
+        connection.execute("CREATE TEMP TABLE sums_paused (singleton)")  # see `copying_refs`
         # Without this, the row that an INSERT OR REPLACE deletes fires no trigger.
         connection.execute("PRAGMA recursive_triggers=ON")
 
@@ -98,7 +103,7 @@ class SumsWriter:
         if self.head is None:
             return
 
-        self._save()
+        self.save()
         self._raise_error()
         while self._unchecked:
             name, start = self._unchecked.pop()
@@ -110,25 +115,27 @@ class SumsWriter:
         self._connection.execute("UPDATE local_sums_head SET total = ?", (total,))
         self.head = Head(applied_index, total, self.head.schema_crc, self.head.trust)
 
-    def _sum_row(self, name: str, sign: int, text: bytes, *key: str | bytes | int) -> None:
-        """Adds a row to its range and to the total, or subtracts it. The triggers call this."""
-        change = sign * zlib.crc32(text) ** 2  # as in `Sum.of_rows`
-        self._total += change
-
-        ranges = self._tables[name]
-        try:
-            found = ranges.find(key)
-        except Exception as error:  # noqa: BLE001 - SQLite would hide it; see `_raise_error`
-            self._error = error
+    @contextlib.contextmanager
+    def copying_refs(self, source_id: str, fork_id: str) -> Iterator[None]:
+        """Sums the refs that the block gives to a fork in one scan, if that beats the triggers."""
+        connection, ranges, prefix = self._connection, self._tables["refs"], (fork_id,)
+        query = "SELECT 1 FROM refs WHERE repository_id = ? LIMIT 1 OFFSET ?"
+        is_large = connection.execute(query, (source_id, _FEW_REFS)).fetchone()
+        is_checked = self.head and self.head.trust != Trust.SUSPENDED and connection.is_checking
+        if not is_large or not is_checked or connection.execute(query, (fork_id, 0)).fetchone():
+            yield
             return
 
-        found.hash += change
-        found.text_bytes += sign * len(text)
-        if key == found.start:
-            found.has_first_row = sign > 0
-        self._unsaved[found] = ranges
+        # The new refs all fall into one range. Its new sums must not hide damage of its old rows.
+        self.save()
+        check_table(connection, ranges.table, prefix, prefix)
 
-    def _save(self) -> None:
+        connection.execute("INSERT INTO sums_paused VALUES (1)")
+        yield  # after a failure, the rollback ends the pause
+        connection.execute("DELETE FROM sums_paused")
+        self._total += ranges.rebuild(ranges.find(ranges.table.first_key(prefix)))
+
+    def save(self) -> None:
         """Writes the changed sums, and resizes their ranges, so that a check stays small."""
         if not self._unsaved:
             return
@@ -136,7 +143,7 @@ class SumsWriter:
         rows = []
         to_resize: dict[TableRanges, list[Range]] = {}
         for one, ranges in self._unsaved.items():
-            rows.append(ranges.row_of(one.start, one.hash, one.text_bytes))
+            rows.append(ranges.row_of(one.start, one.hash, one.row_bytes))
             if ranges.needs_resize(one):
                 to_resize.setdefault(ranges, []).append(one)
             if ranges.table.name not in _PUSH_TABLES:
@@ -151,6 +158,38 @@ class SumsWriter:
             raise  # it may have ended the transaction
         except Exception as error:  # noqa: BLE001 - see `_raise_error`
             self._error = error
+
+    def _row_counter(self, table: SummedTable) -> Callable[..., None]:
+        """Returns the function with which a table's triggers add a row to its range and to the
+        total, or subtract it."""
+        key_length = len(table.key)
+        texts = [number for number, kind in enumerate(table.types.values()) if kind == "TEXT"]
+
+        def count(sign: int, *values: Any) -> None:
+            row = list(values)
+            for number in texts:
+                if row[number] is not None:
+                    row[number] = row[number].decode("utf-8", "replace")
+
+            encoded = encode_row(row)
+            change = sign * table.hash_of(encoded)
+            self._total += change
+
+            key = tuple(row[:key_length])
+            ranges = self._tables[table.name]
+            try:
+                found = ranges.find(key)
+            except Exception as error:  # noqa: BLE001 - SQLite would hide it; see `_raise_error`
+                self._error = error
+                return
+
+            found.hash += change
+            found.row_bytes += sign * len(encoded)
+            if key == found.start:
+                found.has_first_row = sign > 0
+            self._unsaved[found] = ranges
+
+        return count
 
     def _raise_error(self) -> None:
         """Raises a failure of this batch's sums as damage. A malformed sum is damage, and a bug
@@ -178,13 +217,18 @@ def _triggers(table: SummedTable) -> Iterator[str]:
     """Yields the statements that create a table's triggers."""
 
     def call(sign: int, row: str) -> str:
-        key = ", ".join(row + column for column in table.key)
-        text = f"CAST({table.row_text(row)} AS BLOB)"
-        return f"SELECT sum_row('{table.name}', {sign}, {text}, {key});"
+        values = [
+            # Python's sqlite3 would end a function's text argument at a NUL.
+            f"CAST({value} AS BLOB)" if kind == "TEXT" else value
+            for value, kind in zip(table.values(row), table.types.values(), strict=True)
+        ]
+        return f"SELECT sum_{table.name}({sign}, {', '.join(values)});"
 
     add, subtract = call(1, "NEW."), call(-1, "OLD.")
     for event, body in (("INSERT", add), ("DELETE", subtract), ("UPDATE", subtract + add)):
+        may_pause = (table.name, event) == ("refs", "INSERT")
+        condition = "WHEN NOT EXISTS (SELECT 1 FROM sums_paused)" if may_pause else ""
         yield (
             f"CREATE TEMP TRIGGER IF NOT EXISTS sum_{table.name}_{event.lower()}"
-            f" AFTER {event} ON {table.owner} BEGIN {body} END"
+            f" AFTER {event} ON {table.owner} {condition} BEGIN {body} END"
         )

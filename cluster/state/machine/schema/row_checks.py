@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterable
+from contextlib import AbstractContextManager, nullcontext
 
 # The leading values of a primary key.
 Key = tuple[str | bytes | int, ...]
@@ -38,6 +39,22 @@ class CheckingConnection(sqlite3.Connection):
 
     def check_span(self, table: str, first: Key, last: Key) -> None:
         """Checks the rows from `first` to `last`. Raises DamagedState."""
+
+    def copying_refs(self, source_id: str, fork_id: str) -> AbstractContextManager[None]:
+        """See the function of this name."""
+        return nullcontext()
+
+
+def copying_refs(
+    connection: sqlite3.Connection, source_id: str, fork_id: str
+) -> AbstractContextManager[None]:
+    """Makes it cheaper to copy a repository's refs to a new fork. Raises DamagedState.
+
+    The block must change nothing else, and check no refs.
+    """
+    if isinstance(connection, CheckingConnection):
+        return connection.copying_refs(source_id, fork_id)
+    return nullcontext()
 
 
 def check_rows(connection: sqlite3.Connection, table: str, *key: str | bytes | int) -> None:

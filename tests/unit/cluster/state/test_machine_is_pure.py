@@ -14,6 +14,7 @@ ROOTS = ("machine.apply", "machine.export", "levels")
 IMPORTS = {
     "__future__",
     "collections",
+    "contextlib",
     "dataclasses",
     "enum",
     "fnmatch",
