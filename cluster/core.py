@@ -33,7 +33,7 @@ from quorepo.cluster.disk.disk_handshake import DiskHandshake
 from quorepo.cluster.disk.disk_probe import DiskProbe
 from quorepo.cluster.disk.divergence import watch_divergence
 from quorepo.cluster.disk.identity import NodeIdentity
-from quorepo.cluster.disk.opening import NodeDisk, founding_configuration, open_disk
+from quorepo.cluster.disk.opening import NodeDisk, UnusableState, founding_configuration, open_disk
 from quorepo.cluster.lfs_copies import LfsCopies
 from quorepo.cluster.members.addresses import (
     announce_address,
@@ -69,6 +69,12 @@ from quorepo.cluster.proposals import ProposalDriver
 from quorepo.cluster.raft.durable import DirectoryLock
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import Outcome
+from quorepo.cluster.repair.peers import Peers
+from quorepo.cluster.repair.replica import Replica
+from quorepo.cluster.repair.switch import finish_repair
+from quorepo.cluster.repair.verdicts import Peer
+from quorepo.cluster.repair.watch import StateWatch
+from quorepo.cluster.repair.without_raft import RepairWithoutRaft
 from quorepo.cluster.replica_maintenance import ReplicaMaintenance
 from quorepo.cluster.state.levels import Wait
 from quorepo.cluster.state.member_levels import Levels, refuse_older_program
@@ -80,8 +86,9 @@ from quorepo.cluster.tier.tier_state import TierState
 from quorepo.cluster.wrong_disk import read_wrong_disk
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.disk.disk_space import DiskReserve, keep_spare
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.schedules import Schedule
-from quorepo.storage.errors import FatalError, Unavailable
+from quorepo.storage.errors import DamagedState, FatalError, Unavailable
 from quorepo.storage.logs import fields
 from quorepo.storage.process import report_io_error, report_listening
 
@@ -94,6 +101,7 @@ GROUPS = (GROUP_DIRECTORY, GROUP_STORAGE)
 _LOCK_WAIT_S = 5.0  # a starting node waits this long for the previous process
 _STOP_GRACE_S = 1.0
 _REGISTER_TIMEOUT_S = 10.0
+_DAMAGED_RETRY_S = 30.0
 
 
 class Background:
@@ -112,6 +120,21 @@ class Background:
         task = asyncio.create_task(work, name=name)
         self._tasks.append(task)
         task.add_done_callback(self._ended)
+
+    def keep(self, work: Callable[[], Coroutine[Any, Any, None]], name: str) -> None:
+        """Runs work that reads a state, and starts it again whenever damage has interrupted it."""
+
+        async def run_past_damage() -> None:
+            while True:
+                try:
+                    return await work()
+                except DamagedState as error:
+                    log.info(
+                        "a task waits for a repair", extra=fields(task=name, why=error.finding)
+                    )
+                await asyncio.sleep(_DAMAGED_RETRY_S)
+
+        self.spawn(run_past_damage(), name)
 
     async def cancel(self) -> None:
         """Cancels all tasks, and waits until they have ended."""
@@ -213,11 +236,12 @@ class _Core:
         self._host: RaftHost | None = None
         self._transport: PeerTransport | None = None
         self._background = Background(_end_process)
+        self._stopping = asyncio.Event()
 
     # ---- life
 
     async def run(self) -> None:
-        stopping = asyncio.Event()
+        stopping = self._stopping
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, stopping.set)
@@ -238,12 +262,14 @@ class _Core:
                 self._metrics.wrong_disk.set(1)
                 log.critical("wrong disk", extra=fields(why=wrong.text(settings.node)))
                 await stopping.wait()
-            elif await form_before(self._formation.run(), stopping):
+            elif await form_before(self._formation.run(), stopping) and (
+                disk := await self._open_disk(stack, peers)
+            ):
                 cluster_id = self._formation.identity.cluster_id
                 fence_record = await asyncio.to_thread(
                     FenceRecord.read, settings.data_dir, cluster_id
                 )
-                await self._start_groups(stack, peers)
+                self._start_groups(stack, peers, disk)
                 self._raise_fence(
                     fence_record
                 )  # no await in between, or a write could slip through
@@ -253,11 +279,46 @@ class _Core:
                 await self._members.hand_over_all(2 * settings.raft.election_timeout_s_max)
             log.info("stopping")
 
-    async def _start_groups(self, stack: contextlib.AsyncExitStack, peers: PeerServer) -> None:
+    async def _open_disk(
+        self, stack: contextlib.AsyncExitStack, peers: PeerServer
+    ) -> NodeDisk | None:
+        """Opens the disk, after repairing the states that need it; None if the node stops first."""
+        settings = self._settings
+        layouts = {group: GroupLayout(settings.data_dir, group) for group in GROUPS}
+        while True:
+            for layout in layouts.values():
+                await asyncio.to_thread(finish_repair, layout)
+            settings.on_change()
+
+            try:
+                async with contextlib.AsyncExitStack() as opened:
+                    disk = await open_disk(
+                        settings.data_dir, GROUPS, self._space, self._metrics, opened
+                    )
+                    stack.push_async_exit(opened.pop_all())
+                return disk
+            except UnusableState as failure:
+                repair = self._view.states = RepairWithoutRaft(
+                    failure,
+                    identity=self._formation.identity,
+                    layouts=layouts,
+                    places=self._formation.places(),
+                    clients=self._clients,
+                    space=self._space,
+                    config=settings.raft,
+                    metrics=self._metrics,
+                    on_fatal=_end_process,
+                )
+            if not await form_before(repair.run(peers, settings.on_change), self._stopping):
+                return None
+
+    def _start_groups(
+        self, stack: contextlib.AsyncExitStack, peers: PeerServer, disk: NodeDisk
+    ) -> None:
         settings, identity = self._settings, self._formation.identity
         founding = founding_configuration(identity)
-        disk = await open_disk(settings.data_dir, GROUPS, self._space, self._metrics, stack)
-        refuse_older_program(disk.stores, self._levels.own)
+        with contextlib.suppress(DamagedState):  # the start after the repair asks again
+            refuse_older_program(disk.stores, self._levels.own)
         self._disk = disk
         roster = Roster(self._configurations)
         handshake = DiskHandshake(settings.data_dir, identity, GROUPS, self._clients, _end_process)
@@ -296,6 +357,7 @@ class _Core:
         self._members.verify_here = maintenance.verify
         self._open_admission(stack, disk, driver)
         self._open_membership(stack, host, disk, driver)
+        self._watch_states(host, disk, apply, maintenance)
         boot = handshake.begin(host)
         transport.start(host, boot)
         apply.start(host.applied)
@@ -316,6 +378,34 @@ class _Core:
         self._rely_on(
             self._open_tier(stack, disk, apply, receiver, maintenance), checks, gate, maintenance
         )
+
+    def _watch_states(
+        self, host: RaftHost, disk: NodeDisk, apply: ApplyThread, maintenance: ReplicaMaintenance
+    ) -> None:
+        """Starts the checks and the repair of the states, and tells the parts that they affect."""
+        identity, members = self._formation.identity, self._view.members
+        assert members is not None
+
+        def heard() -> list[Peer]:
+            others = (one for one in self._members.others() if one.node in members.answers)
+            return [Peer(one, members.answers[one.node].status) for one in others]
+
+        states = StateWatch(
+            identity.node,
+            [Replica(group, disk, maintenance.locks[group], host, apply) for group in GROUPS],
+            Peers(identity.cluster_id, self._clients, self._members.others),
+            heard,
+            maintenance.receiver,
+            self._settings.retention.scrub_interval_s,
+            restart=self._stopping.set,
+        )
+        self._view.states = self._service.states = states
+        self._members.states = maintenance.states = states
+        maintenance.receiver.is_damaged = states.is_damaged
+        maintenance.source.is_in_doubt = states.is_in_doubt
+        self._pause.is_state_in_doubt = lambda: any(map(states.is_in_doubt, GROUPS))
+        for name, work in states.work().items():
+            self._background.keep(work, name)
 
     def _log_time_ms(self) -> int:
         return max(store.log_time_ms for store in self._disk.stores.values()) if self._disk else 0
@@ -357,7 +447,7 @@ class _Core:
                 GROUP_STORAGE, self._host, maintenance.sweeper, disk.space, archived
             )
             self._service.merged, packs.reclaim_space = merged, merged.reclaim_space
-            self._background.spawn(merged.run(), "free merged packs")
+            self._background.keep(merged.run, "free merged packs")
         stack.push_async_callback(loader.close)
         self._background.spawn(evictor.run(), "evict")
         return loader
@@ -433,7 +523,7 @@ class _Core:
             maintenance.archive_bytes_max = settings.backup.journal_bytes_max
             self._background.spawn(feed.run(), "measure the backup")
         for name, work in maintenance.work(host).items():
-            self._background.spawn(work, name)
+            self._background.keep(work, name)
         assert maintenance.sweeper is not None
         maintenance.sweeper.pause = self._pause
         if self._service.feed is not None:
@@ -462,7 +552,7 @@ class _Core:
             levels=self._levels,
         )
         self._members.serve(host, GROUPS, identity.replica_id)
-        self._background.spawn(self._membership.run(), "membership")
+        self._background.keep(self._membership.run, "membership")
         self._watch_members(host, driver)
 
     def _watch_members(self, host: RaftHost, driver: ProposalDriver) -> None:

@@ -99,6 +99,13 @@ class ClusterMetrics:
             "state_differences_total",
             "Changes of a repository whose checksum here was not that of the proposer's node.",
             "group")
+        self.state_damaged = new.gauge(
+            "state_damaged", "1 while this node's state is damaged, and waits for its repair.",
+            "group")
+        self.state_repaired = new.gauge(
+            "state_repaired_timestamp_seconds",
+            "When this node last replaced its damaged state with another node's; 0: never.",
+            "group")
         self.journal_fsync_seconds = new.histogram(
             "journal_fsync_seconds", "One sync of the journal, all groups together.")
         self.request_errors = new.counter(

@@ -36,6 +36,7 @@ from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import ELECTIONS_KEPT, GroupStatus, Outcome, PackNeed
 from quorepo.cluster.raft.lacked_changes import Lag
 from quorepo.cluster.raft.read_index import Read
+from quorepo.cluster.repair.watch import StateWatch
 from quorepo.cluster.state.levels import FINISH_UPGRADE
 from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP, check_command
 from quorepo.cluster.state.store import StateStore
@@ -46,6 +47,7 @@ from quorepo.cluster.tier.tier_state import TierState
 from quorepo.internal.v1 import archiver_pb2, core_pb2, core_pb2_grpc, log_pb2
 from quorepo.storage.errors import (
     CorruptPack,
+    DamagedState,
     InvalidArgument,
     QuorepoError,
     Rejected,
@@ -138,6 +140,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
         self._checks: ReplacementChecks | None = None
         self._stores: Mapping[int, StateStore] = {}
         self.fence: Fence | None = None
+        self.states: StateWatch | None = None
         self.is_disk_full: Callable[[], bool] = lambda: False
         self._reported = core_pb2.ReportAccessRequest()
         self.has_served = asyncio.Event()  # the edge was ready for clients
@@ -194,6 +197,11 @@ class CoreService(core_pb2_grpc.CoreServicer):
         # A malformed command must never get into a log: every replica would exit on it.
         payload = request.encoded_command
         command = check_command(payload, request.group)
+        try:
+            if self.states is not None:
+                await self.states.admit(request.group, payload)
+        except DamagedState as error:
+            return _not_applied(error.message, error.next_step)
         if command.HasField("prune") and (why := await self._why_wrong(request.group, command)):
             return _not_applied(why, "", core_pb2.OBSTACLE_NEEDED_AGAIN)
         timeout_s = min(request.timeout_ms / 1000, self._deadline_s_max)
@@ -231,12 +239,16 @@ class CoreService(core_pb2_grpc.CoreServicer):
             g for g in request.groups if g != DIRECTORY_GROUP and request.partial and not is_full
         ]
         try:
+            if self.states is not None:
+                self.states.require_service(request.groups)
             asked = self._ask_together(request.groups, timeout_s, partial)
             # The storage group first: it mostly answers last, and then this task wakes only once.
             positions = [
                 await self._read_index(group, deadline, asked.get(group))
                 for group in reversed(request.groups)
             ]
+        except DamagedState as error:
+            await context.abort(grpc.StatusCode.OUT_OF_RANGE, str(error))  # waiting does not help
         except Unavailable as error:
             if is_full and self._has_leaders_elsewhere():
                 await context.abort(grpc.StatusCode.OUT_OF_RANGE, _FULL_DISK)
@@ -499,6 +511,9 @@ class CoreService(core_pb2_grpc.CoreServicer):
         # A learner never campaigns, so it keeps naming a leader that has lost its majority.
         if 0 < status.access.fresh_ms < status.condition.clock_ms - _LEARNER_PATIENCE_MS:
             status.serves_without_majority = status.may_serve_old
+        if request.all_totals and self.states is not None:
+            del status.condition.states[:]
+            status.condition.states.extend(self.states.describe(all_totals=True))
         if request.file_user:
             status.access.has_file_user = request.file_user in self._reported.file_users
         if self.feed is not None:
@@ -534,6 +549,8 @@ class CoreService(core_pb2_grpc.CoreServicer):
         return core_pb2.CoreMetrics(text=self._metrics_text())
 
     def _not_serving(self, group: int) -> str:
+        if self._describe().phase == NodePhase.DAMAGED:
+            return "this node's state is damaged, and waits for its repair"
         if self._host is None:
             return f"this node does not belong to a cluster yet ({self._describe().phase})"
         return f"this node has no replica of group {group}"

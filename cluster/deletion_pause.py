@@ -41,6 +41,7 @@ class DeletionPause:
         self._file = data_dir / "clock-seen"
         self._log_time_ms, self._clock, self._monotonic = log_time_ms, clock, monotonic
         self._pause_s = _pause_s()
+        self.is_state_in_doubt: Callable[[], bool] = lambda: False  # that pauses deletion too
         seen_s, left_s = clock(), 0.0
         try:
             seen_s, left_s = map(float, self._file.read_text().split())
@@ -56,6 +57,10 @@ class DeletionPause:
 
     def left_s(self) -> float:
         """Returns the rest of the pause, or 0. Ask after reading the time that a deletion uses."""
+        after_jump_s = self._left_after_jump_s()
+        return _PAUSE_S if self.is_state_in_doubt() else after_jump_s
+
+    def _left_after_jump_s(self) -> float:
         now = self._monotonic()
         before_s, self._offset_s = self._offset_s, self._clock() - now
         jump_s = max(self._offset_s - before_s, self.log_time_ahead_ms() / 1000)
@@ -70,11 +75,11 @@ class DeletionPause:
 
     def lasted_s(self) -> float:
         """Returns the uptime since the last jump, up to the length of the pause."""
-        return self._pause_s - self.left_s()
+        return max(0.0, self._pause_s - self.left_s())
 
     async def save(self) -> None:
         """Saves the time and the rest of the pause. A failure can only lengthen the next pause."""
-        record = f"{self._clock():.0f} {math.ceil(self.left_s())}\n"
+        record = f"{self._clock():.0f} {math.ceil(self._left_after_jump_s())}\n"
         try:
             await asyncio.to_thread(write_durably, self._file, record.encode())
         except OSError as error:

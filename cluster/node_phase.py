@@ -29,6 +29,7 @@ class NodePhase(enum.StrEnum):
     REMOVED = "removed"
     SUPERSEDED = "superseded"
     WRONG_DISK = "wrong disk"
+    DAMAGED = "damaged state"  # it serves nothing until its repair; see cluster/repair/
     # An edge reports these for a node whose core did not answer.
     NOT_SERVING = "not serving"
     NO_CORE = "core is not running"

@@ -22,6 +22,8 @@ from quorepo.cluster.members.membership import Membership
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.peer.narrow_links import NarrowLinks
 from quorepo.cluster.raft.host import RaftHost
+from quorepo.cluster.repair.watch import StateWatch
+from quorepo.cluster.repair.without_raft import RepairWithoutRaft
 from quorepo.cluster.replica_maintenance import ReplicaMaintenance
 from quorepo.cluster.state.member_levels import Levels
 from quorepo.cluster.wrong_disk import WrongDisk
@@ -57,6 +59,7 @@ class NodeReport:
     host: RaftHost | None = None
     membership: Membership | None = None
     maintenance: ReplicaMaintenance | None = None
+    states: StateWatch | RepairWithoutRaft | None = None
     fence: Fence | None = None
     pause: DeletionPause | None = None
     certificates: Callable[[], Iterable[core_pb2.CoreCertificate]] = tuple
@@ -97,7 +100,7 @@ class NodeReport:
         """Whether this node may serve stale reads. A replica known to be incomplete must not."""
         if not self.serve_without_majority or self.wrong_disk is not None or self.host is None:
             return False
-        if self._is_removed() or not self._is_settled():
+        if self._is_removed() or self._awaits_repair() or not self._is_settled():
             return False
         if self.maintenance is not None and self.maintenance.installs_snapshot():
             return False
@@ -132,6 +135,8 @@ class NodeReport:
                     slow=answer.round_trip_s > self.slow_round_trip_s or bool(narrow),
                     narrow_bytes_per_s=narrow,
                 )
+        if self.states is not None:
+            condition.states.extend(self.states.describe())
         if self.fence is not None:
             self.fence.describe(condition)
         if self.pause is not None:
@@ -143,6 +148,8 @@ class NodeReport:
     def _phase(self) -> NodePhase:
         if self.wrong_disk is not None:
             return NodePhase.WRONG_DISK
+        if self._awaits_repair():
+            return NodePhase.DAMAGED
         if self.host is None:
             return self.formation.phase
         if self.fence is not None and self.fence.superseded_by:
@@ -183,7 +190,13 @@ class NodeReport:
         if self.host is not None:
             for group in self.groups:
                 self.metrics.observe_group(self.host.status(group))
+        for state in self.states.describe() if self.states is not None else ():
+            self.metrics.state_damaged.labels(state.group).set(bool(state.damage))
+            self.metrics.state_repaired.labels(state.group).set(state.repaired_ms / 1000)
         return generate_latest(self.registry)
+
+    def _awaits_repair(self) -> bool:
+        return self.states is not None and not self.states.serves
 
     def _is_draining(self) -> bool:
         if self.membership is None:

@@ -4,6 +4,7 @@ the sweep of unused files, and the disk watch. Each part has its own module."""
 from __future__ import annotations
 
 import asyncio
+import functools
 import logging
 import math
 from collections.abc import Callable, Coroutine, Sequence
@@ -26,6 +27,7 @@ from quorepo.cluster.packs.sweep import Retention, Sweeper
 from quorepo.cluster.peer.clients import PeerAddress, PeerClients
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import RaftConfig
+from quorepo.cluster.repair.watch import StateWatch
 from quorepo.cluster.snapshot.receiver import SnapshotReceiver
 from quorepo.cluster.snapshot.sender import SnapshotSource
 from quorepo.internal.v1 import core_pb2, log_pb2
@@ -74,6 +76,7 @@ class ReplicaMaintenance:
         self._files = files
         self.scrub: Scrubber | None = None  # both: once `work` was called
         self.sweeper: Sweeper | None = None
+        self.states: StateWatch | None = None  # once the engine exists
         self.archive_pin: ArchivePin | None = None  # set both before `work`
         self.archive_bytes_max = math.inf
         self.compare_now = ComparisonRequests()  # a pass was asked for: the states are compared too
@@ -124,7 +127,7 @@ class ReplicaMaintenance:
         if group.group in self._packs.lacks_space:
             group.catch_up.doing = "disk full"
 
-    def work(self, host: RaftHost) -> dict[str, Coroutine[Any, Any, None]]:
+    def work(self, host: RaftHost) -> dict[str, Callable[[], Coroutine[Any, Any, None]]]:
         """The tasks that run as long as the node does, by name."""
         self.receiver.host = host
         compactor = Compactor(
@@ -181,13 +184,15 @@ class ReplicaMaintenance:
             metrics=self._metrics,
         )
         return {
-            "scrub": self.scrub.run(),
-            "compact": compactor.run(),
-            "watch the disk": watch.run(),
-            "sweep": sweeper.run(Schedule(data_dir, "sweep", self._retention.interval_s)),
-            "tidy": self._tidy(),
-            "repair packs": self._repair.run(),
-            "measure what is stored": StoredSizes(self._layouts, self._metrics).run(),
+            "scrub": self.scrub.run,
+            "compact": compactor.run,
+            "watch the disk": watch.run,
+            "sweep": functools.partial(
+                sweeper.run, Schedule(data_dir, "sweep", self._retention.interval_s)
+            ),
+            "tidy": self._tidy,
+            "repair packs": self._repair.run,
+            "measure what is stored": StoredSizes(self._layouts, self._metrics).run,
         }
 
     async def _tidy(self) -> None:
@@ -217,14 +222,22 @@ class ReplicaMaintenance:
             self._comparing = self._loop.call_later(_APPLIED_EVERYWHERE_S, self.compare_now.set)
 
     async def verify(self, request: core_pb2.CoreVerifyRequest) -> core_pb2.CoreNodeVerification:
-        """Starts a pass over the packs, or reports its progress. Raises Unavailable."""
+        """Starts a pass over packs and states, or reports its progress. Raises Unavailable."""
         if self.scrub is None:
             raise Unavailable("this node is still starting")
+        if self.states is not None and request.HasField("recount"):
+            return core_pb2.CoreNodeVerification(recount=await self.states.recount(request.recount))
+
         # A pass over a state that is empty, or about to be replaced, would prove nothing.
         is_empty = any(not store.applied_index for store in self._stores.values())
         if is_empty or self.installs_snapshot():
             raise Unavailable("this node is still catching up, so it cannot be verified")
         answer = await self.scrub.verify(request)
+        if self.states is not None:
+            if request.start:
+                self.states.start_verification()
+            self.states.report_verification(answer)
+
         if request.fingerprints:
             found = await asyncio.to_thread(fingerprints, self._layouts, request)
             answer.fingerprints.extend(found)

@@ -32,6 +32,7 @@ PARENT_VARIABLE = "QUOREPO_PARENT_PID"
 REPORTS_VARIABLE = "QUOREPO_REPORTS_FD"  # a pipe to the supervisor
 LISTENING_VARIABLE = "QUOREPO_LISTENING_FD"  # another one, for `report_listening`
 DAMAGE = "damage"  # the cause of an I/O error that no call reported: the disk gave wrong data
+RESTART_OTHERS_SIGNAL = signal.SIGUSR1  # from the core to the supervisor
 _REPORT_CHARACTERS = 330  # as JSON, at most 12 bytes each: a pipe takes 4096 bytes in one piece
 _PR_SET_PDEATHSIG = 1
 _ALLOW_WRITES = "check the mount; under systemd, add the folder to ReadWritePaths= of the unit"
@@ -140,6 +141,12 @@ def report_listening() -> None:
     if pipe := os.environ.pop(LISTENING_VARIABLE, ""):
         os.write(int(pipe), b"1")
         os.close(int(pipe))
+
+
+def restart_other_processes() -> None:
+    """Has the supervisor, if there is one, restart all processes of the node except the core."""
+    if _reports:
+        os.kill(os.getppid(), RESTART_OTHERS_SIGNAL)
 
 
 def report_io_error(error: BaseException) -> None:

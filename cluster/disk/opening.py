@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import dataclasses
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from quorepo.cluster.core_metrics import ClusterMetrics
@@ -23,15 +23,25 @@ from quorepo.cluster.raft.interface import GroupStart
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.snapshot.sender import remove_copies
 from quorepo.cluster.snapshot.staging import finish_interrupted
+from quorepo.cluster.state.generations import refuse_out_of_service
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir
+from quorepo.storage.errors import DamagedState
 from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
 
 _UPLOAD_AGE_S_MIN = 3600.0
+
+
+class UnusableState(DamagedState):
+    """Raised when a group's state is too damaged for the node to start with it."""
+
+    def __init__(self, group: int, finding: str) -> None:
+        super().__init__(finding)
+        self.group = group
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -52,10 +62,6 @@ class NodeDisk:
         """Returns the point from which the Raft engine starts each group."""
         return {group: _start(store, founding) for group, store in self.stores.items()}
 
-    def close_store(self, group: int) -> None:
-        """Closes the group's current state store."""
-        self.stores[group].close()
-
 
 async def open_disk(
     data_dir: Path,
@@ -64,22 +70,32 @@ async def open_disk(
     metrics: ClusterMetrics,
     stack: contextlib.AsyncExitStack,
 ) -> NodeDisk:
-    """Opens everything; `stack` closes it. Raises FatalError."""
+    """Opens everything; `stack` closes it, even after errors. Raises UnusableState, FatalError."""
     layouts = {group: GroupLayout(data_dir, group) for group in groups}
     for group, layout in layouts.items():
         layout.create()
         sweep_temporary(layout)
         sweep_uploads(layout, group, _UPLOAD_AGE_S_MIN)
         remove_copies(layout)
-    stores = {group: StateStore.open(layout) for group, layout in layouts.items()}
+
+    stores: dict[int, StateStore] = {}
+    stack.callback(_close_stores, stores)
+    for group, layout in layouts.items():
+        with _using_state(group):
+            refuse_out_of_service(layout)
+            # In a thread: the first start of a large site takes a while to sum all rows.
+            stores[group] = await asyncio.to_thread(StateStore.open, layout)
+
     loop = asyncio.get_running_loop()
     journal = Journal.open(data_dir / "journal", on_sync=metrics.journal_synced)
+    stack.callback(journal.close)
     for folder in (layouts[groups[0]].state_dir, data_dir / "journal"):
         _make_private(folder)
-    coming = {
-        group: await loop.run_in_executor(None, restore_packs, layout, stores[group], journal)
-        for group, layout in layouts.items()
-    }
+
+    coming = {}
+    for group, layout in layouts.items():
+        with _using_state(group):
+            coming[group] = await asyncio.to_thread(restore_packs, layout, stores[group], journal)
     held = await loop.run_in_executor(None, DurablePacks.scan, layouts)
     for group, digests in coming.items():
         for digest in digests:
@@ -87,13 +103,25 @@ async def open_disk(
     votes_dir = data_dir / "votes"
     votes_dir.mkdir(mode=0o700, exist_ok=True)
     fsync_dir(data_dir)
-    disk = NodeDisk(layouts, stores, held, journal, votes_dir, space)
-    for group in groups:
-        stack.callback(disk.close_store, group)
-    stack.callback(journal.close)
+
     for group, layout in layouts.items():
         finish_interrupted(layout, stores[group], journal)
-    return disk
+        if journal.first_index(group) > stores[group].applied_index + 1:
+            raise UnusableState(group, "it has lost entries that the journal no longer has")
+    return NodeDisk(layouts, stores, held, journal, votes_dir, space)
+
+
+@contextlib.contextmanager
+def _using_state(group: int) -> Iterator[None]:
+    try:
+        yield
+    except DamagedState as error:
+        raise UnusableState(group, error.finding) from error
+
+
+def _close_stores(stores: dict[int, StateStore]) -> None:
+    for store in stores.values():
+        store.close()
 
 
 def _make_private(folder: Path) -> None:

@@ -122,6 +122,7 @@ class LeaderPlacement:
             or condition.disk_lacks
             or condition.write_stalled_ms
             or condition.lag_ms > INTERVAL_S * 1000
+            or any(state.damage for state in condition.states)
             or any(group.packs_missing for group in status.groups)
         )
 

@@ -7,6 +7,7 @@ Owns the calls to other nodes that this takes. Must not know what a change of th
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
@@ -18,9 +19,10 @@ from quorepo.cluster.disk.divergence import RepositoryKey, diverged
 from quorepo.cluster.peer.clients import PeerAddress, PeerClients
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import GroupStatus
+from quorepo.cluster.repair.watch import StateWatch
 from quorepo.cluster.state.levels import LEVEL_MIN
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
-from quorepo.storage.errors import Unavailable
+from quorepo.storage.errors import DamagedState, Unavailable
 from quorepo.storage.logs import fields
 from quorepo.storage.tasks import log_failure
 
@@ -55,11 +57,14 @@ class MemberCalls:
         self._callers: LRUCache[str, str] = LRUCache(_CALLERS_MAX)
         self._replica_id = ""
         self.verify_here: VerifyHere | None = None  # once there is something to verify
+        self.states: StateWatch | None = None
         self.round_trip_s: Callable[[str], float] = lambda node: 0.0
         # The result of the last requested comparison: the differences, and the nodes that were left
         # out.
         self._diverged: dict[str, list[core_pb2.CorePackFault]] = {}
         self._missed: set[str] = set()
+        # The damaged states that it has found, by node and group.
+        self._damaged: dict[tuple[str, int], core_pb2.CorePackFault] = {}
         self._starting: asyncio.Task[None] | None = None
 
     def serve(self, host: RaftHost, groups: Sequence[int], replica_id: str) -> None:
@@ -156,6 +161,7 @@ class MemberCalls:
         own.running |= starting
         answer = await self._ask(core_pb2.CoreVerifyRequest(), self.others())
         answer.nodes.append(own)
+        self._add_earlier_damage(answer)
         silent = self._diverged.keys() - {node.node for node in answer.nodes}
         answer.nodes.extend(core_pb2.CoreNodeVerification(node=name) for name in sorted(silent))
         for node in answer.nodes:
@@ -164,12 +170,37 @@ class MemberCalls:
             answer.unreachable.extend(self._missed.difference(answer.unreachable))
         return answer
 
+    def _add_earlier_damage(self, answer: core_pb2.CoreVerifyResponse) -> None:
+        """Adds the damaged states that were reported earlier in this pass. A node restarts for its
+        repair, and the pass would otherwise end as if it had found nothing."""
+        nodes = {node.node: node for node in answer.nodes}
+        present = {
+            (name, fault.group): fault
+            for name, node in nodes.items()
+            for fault in node.faults
+            if fault.kind == "diverged"
+        }
+        self._damaged |= present
+
+        for (name, group), fault in self._damaged.items():
+            if (name, group) not in present:
+                if name not in nodes:
+                    nodes[name] = answer.nodes.add(node=name)
+                nodes[name].faults.append(fault)
+                nodes[name].faults[-1].healed = name not in answer.unreachable
+
     async def _compare_and_start(self) -> None:
         """Compares the repositories across nodes, then starts every node's scrub. The comparison
         comes first, because a node may exit over what it finds once its scrub has started."""
         assert self.verify_here is not None
         self._diverged, self._missed = {}, {self._node}  # unless it comes to an end
-        found, missed = await self._compare()
+        self._damaged = {}
+        found, missed = self._diverged, set[str]()
+        with contextlib.suppress(DamagedState):  # this node's own pass reports it
+            found, missed = await self._compare()
+        if self.states is not None:
+            missed |= await self.states.compare()
+
         request = core_pb2.CoreVerifyRequest(start=True)
         await self.verify_here(request)
         started = await self._ask(request, self.others())
@@ -194,6 +225,9 @@ class MemberCalls:
         """Compares this node's repositories page by page. Returns (differences from a majority,
         nodes that did not answer to the end). Raises Unavailable."""
         assert self.verify_here is not None
+        if self.states is not None and await self.states.covers_all_members():
+            return {}, set()
+
         others = self.others()
         members = len(others) + 1
         found: dict[str, list[core_pb2.CorePackFault]] = {}

@@ -8,9 +8,10 @@ TLS refuses a caller without a valid certificate of the cluster's CA, before a m
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import Any, NoReturn, Protocol
 
 import grpc
@@ -163,6 +164,19 @@ class PeerServer:
         self._service.fetches = fetches
         self._service.snapshots = snapshots
         self._service.verify = verify
+
+    @contextlib.contextmanager
+    def serving_copies(
+        self, fetches: FetchHandler, snapshots: SnapshotHandler, roster: Roster
+    ) -> Iterator[None]:
+        """Serves only packs and snapshots during the block, before this node can start Raft."""
+        self._service.roster = roster
+        self._service.fetches = fetches
+        self._service.snapshots = snapshots
+        try:
+            yield
+        finally:
+            self._service.fetches = self._service.snapshots = None
 
     async def stop(self, grace_s: float | None = None) -> None:
         """Stops listening; calls under way get `grace_s` seconds."""

@@ -60,6 +60,7 @@ class Elections:
         self._fast_attempts = 0
         self._may_extend_deadline = False
         self._met_a_peer = False
+        self.is_reluctant = False  # its state is damaged, so it should not lead
 
     # ---- what a tick does
 
@@ -85,18 +86,18 @@ class Elections:
 
     def _may_lead(self) -> bool:
         own = self.own_replica()
-        return own is not None and own.votes and own.may_lead
+        return own is not None and own.votes and own.may_lead and not self.is_reluctant
 
     def _campaigns_at(self) -> float:
         """When this replica asks for votes unless a leader is heard; never, for a learner.
 
-        A voter on a drained node should not lead, so it lets the others try first. It campaigns in
+        A drained or damaged voter should not lead, so it lets the others try first. It campaigns in
         the end, because its log may be the only log that can win. It then transfers the leadership.
         """
         own = self.own_replica()
         if own is None or not own.votes or not self._may_vote():
             return math.inf
-        if own.may_lead:
+        if self._may_lead():
             return self._election_deadline
         silent_since = max(self._contact_at, self._began_at)
         patience_s = _LAST_RESORT_TIMEOUTS * self._engine.config.election_timeout_s_max

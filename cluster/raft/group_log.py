@@ -178,3 +178,21 @@ class GroupLog:
 
     def onOneSecondTimer(self) -> None:
         """Does nothing: this log defers no writes to a timer."""
+
+
+def prepare_for_repair(
+    journal: Journal, group: int, votes: VoteFile, index: int, term: int
+) -> bool:
+    """Prepares a stopped replica for a snapshot after the committed entry (index, term).
+
+    Returns False if the snapshot is too old: the log could not continue it, and restarting the log
+    would drop entries that this replica has acknowledged. Raises FatalError as `GroupLog` does.
+    """
+    # Checked before the term rises, which would hide a lost vote.
+    if index < GroupLog(journal, group, votes).first_index:
+        return False
+
+    # If the log lacks that entry, it restarts there, and no log may be ahead of its vote file.
+    if votes.exists and term > votes.term:
+        votes.store(term, None)
+    return True

@@ -81,6 +81,7 @@ class SnapshotSource:
         # A kept copy stops evictions. A sender that fills up would fall behind and need a snapshot
         # itself, and so would the next one.
         self.is_cramped: Callable[[], bool] = lambda: False
+        self.is_in_doubt: Callable[[int], bool] = lambda group: False  # then no copy may spread
 
     def pinned_index(self, group: int) -> int | None:
         """Returns the index of the oldest kept snapshot, whose receiver needs the log after it."""
@@ -98,6 +99,8 @@ class SnapshotSource:
         group = request.group
         if group not in self._stores:
             raise NotFound(f"group {group} is not on this node")
+        if self.is_in_doubt(group):
+            raise Unavailable(f"the state of group {group} is damaged here, or differs from others")
         async with self._locks[group]:
             self._expire(group)
             for copy in self._copies[group]:

@@ -30,7 +30,7 @@ from pathlib import Path
 from google.protobuf.message import DecodeError
 
 from quorepo.cluster.raft.journal import Journal
-from quorepo.cluster.state.database import check_format, connect_reader
+from quorepo.cluster.state.database import check_file, check_format, connect_reader
 from quorepo.cluster.state.generations import install
 from quorepo.cluster.state.lookups.stored_files import outside_tier, stored_files
 from quorepo.cluster.state.machine.apply import load_position
@@ -45,7 +45,7 @@ from quorepo.storage.disk.layout import (
 )
 from quorepo.storage.disk.placing import RepositoryPacks, place_packs
 from quorepo.storage.empty_disk_advice import advice_to_empty
-from quorepo.storage.errors import CorruptPack, FatalError, InvalidArgument
+from quorepo.storage.errors import CorruptPack, DamagedState, FatalError, InvalidArgument
 from quorepo.storage.failpoints import failpoint
 
 # The format of the manifest and of the files that it describes; a newer format is refused.
@@ -66,7 +66,7 @@ class StagedSnapshot:
         self._layout = layout
         self._folder = _folder(layout)
         self._part = self._folder / "database.part"
-        self._database = self._folder / "database.sqlite3"
+        self.database = self._folder / "database.sqlite3"
         self.manifest = manifest
 
     @classmethod
@@ -81,17 +81,33 @@ class StagedSnapshot:
             write_durably(staged._folder / "manifest", manifest.SerializeToString())
         return staged
 
+    @classmethod
+    def resume(cls, layout: GroupLayout) -> StagedSnapshot | None:
+        """Returns the snapshot that an earlier process received, if it is complete and intact."""
+        if (manifest := _read_manifest(_folder(layout) / "manifest")) is None:
+            return None
+        staged = cls(layout, manifest)
+        if not staged.complete:
+            return None
+
+        with open(staged.database, "rb") as file:
+            is_intact = hashlib.file_digest(file, "sha256").digest() == manifest.database_digest
+        if is_intact and staged._position() == (manifest.index, manifest.term):
+            return staged
+        staged.discard()
+        return None
+
     @property
     def received_bytes(self) -> int:
         """How much of the database is here."""
-        if self._database.exists():
+        if self.database.exists():
             return self.manifest.database_bytes
         return self._part.stat().st_size if self._part.exists() else 0
 
     @property
     def complete(self) -> bool:
         """Whether the database is here and was verified."""
-        return self._database.exists()
+        return self.database.exists()
 
     def write(self, chunks: Sequence[bytes]) -> None:
         """Appends to the database. Raises OSError."""
@@ -124,10 +140,14 @@ class StagedSnapshot:
             )
         fsync_file(self._part)
         failpoint("snapshot.stage.before_rename")
-        os.rename(self._part, self._database)
+        os.rename(self._part, self.database)
         fsync_dir(self._folder)
         try:
             position = self._position()
+            check_file(self.database)  # an older release sends its state unchecked
+        except DamagedState as error:
+            self.discard()
+            raise CorruptPack(f"the sender's state is damaged: {error.finding}") from error
         except sqlite3.Error as error:
             self.discard()
             raise CorruptPack(f"the snapshot is not a valid state file: {error}") from error
@@ -145,9 +165,9 @@ class StagedSnapshot:
         A newer one stays staged, so that it is not fetched again and again while it waits for the
         newer program. Once in force it would keep this node from starting.
         """
-        connection = connect_reader(self._database, _BUSY_TIMEOUT_S)
+        connection = connect_reader(self.database, _BUSY_TIMEOUT_S)
         try:
-            check_format(connection, self._database, self._layout.group)
+            check_format(connection, self.database, self._layout.group)
             yield connection
         except FatalError as error:
             raise InvalidArgument(
@@ -195,7 +215,7 @@ class StagedSnapshot:
         write_durably(self._folder / "SWITCH", self.manifest.SerializeToString())
         self._promote(self.packs(), lost)
         failpoint("snapshot.switch.before_install")
-        install(self._layout, self._layout.group, self._database)
+        install(self._layout, self._layout.group, self.database)
         failpoint("snapshot.switch.after_install")
 
     def _promote(self, packs: Iterable[PackLocation], lost: Container[bytes]) -> None:

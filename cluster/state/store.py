@@ -65,7 +65,7 @@ from quorepo.storage.disk.disk_space import reclaim_space
 from quorepo.storage.disk.fork_folders import Fork
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, fsync_file
 from quorepo.storage.disk.lfs_files import lfs_name
-from quorepo.storage.errors import DamagedState, FatalError
+from quorepo.storage.errors import DamagedState, FatalError, Unavailable
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.objectformat import ObjectFormat
 
@@ -445,13 +445,17 @@ class StateStore:
             apply_entries(self._connection, entries(self._position))
             self._sums.finish_batch(self.applied_index)
 
-    def total_after(self, entries: Sequence[Entry]) -> bytes:
-        """Hashes all rows as they would be after more entries, whatever the sums say."""
+    def total_at(self, index: int, batches: Iterable[Sequence[Entry]]) -> bytes:
+        """Hashes all rows as they would be at `index`, after the entries in `batches`, whatever the
+        sums say. Raises Unavailable if the state is beyond that index."""
         with self._trial():
             self._sums.detach()
             self._connection.is_checking = False
-            apply_entries(self._connection, entries)
-            return total_of_rows(self._connection)
+            for entries in batches:
+                apply_entries(self._connection, entries)
+            if load_position(self._connection).applied_index == index:
+                return total_of_rows(self._connection)
+        raise Unavailable(f"the state of group {self._group} is not at index {index}")
 
     @contextlib.contextmanager
     def _trial(self) -> Iterator[None]:

@@ -357,7 +357,7 @@ class PackFault(_message.Message):
     digest: _builtins.bytes
     """SHA-256 of the pack file, or of the LFS file"""
     kind: _builtins.str
-    """damaged or missing"""
+    """damaged, missing, or diverged: the repository, or without one the group's state"""
     healed: _builtins.bool
     """a good copy from another node replaced it"""
     problem: _builtins.str
@@ -742,6 +742,7 @@ class NodeCondition(_message.Message):
     UNSTABLE_PEERS_FIELD_NUMBER: _builtins.int
     LOG_TIME_AHEAD_MS_FIELD_NUMBER: _builtins.int
     DELETION_PAUSE_S_FIELD_NUMBER: _builtins.int
+    STATE_PROBLEMS_FIELD_NUMBER: _builtins.int
     disk_free_bytes: _builtins.int
     disk_free_inodes: _builtins.int
     """Files that may still be made; not set: the file system makes inodes as it needs them."""
@@ -783,6 +784,8 @@ class NodeCondition(_message.Message):
     def unstable_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """the members whose Raft connections with it keep breaking"""
 
+    @_builtins.property
+    def state_problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___StateProblem]: ...
     def __init__(
         self,
         *,
@@ -803,16 +806,49 @@ class NodeCondition(_message.Message):
         unstable_peers: _abc.Iterable[_builtins.str] | None = ...,
         log_time_ahead_ms: _builtins.int = ...,
         deletion_pause_s: _builtins.int = ...,
+        state_problems: _abc.Iterable[Global___StateProblem] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "disk_free_inodes", b"disk_free_inodes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "clock_offset_ms", b"clock_offset_ms", "copying", b"copying", "deletion_pause_s", b"deletion_pause_s", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "log_time_ahead_ms", b"log_time_ahead_ms", "preferred_leaders", b"preferred_leaders", "silent_peers", b"silent_peers", "superseded_by", b"superseded_by", "unstable_peers", b"unstable_peers", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "clock_offset_ms", b"clock_offset_ms", "copying", b"copying", "deletion_pause_s", b"deletion_pause_s", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "log_time_ahead_ms", b"log_time_ahead_ms", "preferred_leaders", b"preferred_leaders", "silent_peers", b"silent_peers", "state_problems", b"state_problems", "superseded_by", b"superseded_by", "unstable_peers", b"unstable_peers", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_free_inodes: _TypeAlias = _typing.Literal["disk_free_inodes"]  # noqa: Y015
     _WhichOneofArgType__disk_free_inodes: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__disk_free_inodes) -> _WhichOneofReturnType__disk_free_inodes | None: ...
 
 Global___NodeCondition: _TypeAlias = NodeCondition  # noqa: Y015
+
+@_typing.final
+class StateProblem(_message.Message):
+    """Damage of a node's database of refs, users and settings, or its recent repair."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    SEVERITY_FIELD_NUMBER: _builtins.int
+    WHAT_FIELD_NUMBER: _builtins.int
+    NEXT_STEP_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
+    """as in `quorepo cluster health`"""
+    severity: _builtins.str
+    """critical, warning or info"""
+    what: _builtins.str
+    next_step: _builtins.str
+    def __init__(
+        self,
+        *,
+        kind: _builtins.str = ...,
+        severity: _builtins.str = ...,
+        what: _builtins.str = ...,
+        next_step: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "next_step", b"next_step", "severity", b"severity", "what", b"what"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StateProblem: _TypeAlias = StateProblem  # noqa: Y015
 
 @_typing.final
 class NodeLink(_message.Message):

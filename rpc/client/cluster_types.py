@@ -47,6 +47,7 @@ __all__ = [
     "ReplicaStatus",
     "ServingStatus",
     "SettingVariant",
+    "StateProblem",
     "Verification",
 ]
 
@@ -99,6 +100,16 @@ class NodeLink:
     narrow_bytes_per_s: int  # the rate of recent copies, if below 1 MB/s; otherwise 0
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class StateProblem:
+    """Damage of a node's database, or its recent repair, as `quorepo cluster health` reports it."""
+
+    kind: str
+    severity: str
+    what: str
+    next_step: str
+
+
 @with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class NodeCondition:
@@ -121,6 +132,7 @@ class NodeCondition:
     log_time_ahead_ms: int = added(0)  # of its clock
     deletion_pause_s: int = added(0)  # the rest of the pause after a jump in time
     unstable_peers: tuple[str, ...] = added(())  # members whose links to it keep breaking
+    state_problems: tuple[StateProblem, ...] = added(())
 
 
 @with_added_fields

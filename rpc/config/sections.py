@@ -526,8 +526,8 @@ class StorageSection(Section):
     scrub_interval_s: float = Field(
         7 * 86_400.0,
         ge=0,
-        description="Seconds between scrubs, which check all stored packs against their SHA-256; "
-        "0: only `quorepo cluster verify` starts a scrub.",
+        description="Seconds between scrubs, which check all stored packs against their SHA-256, "
+        "and the state's database; 0: only `quorepo cluster verify` starts a scrub.",
     )
     scrub_bytes_per_s: int = Field(
         16 * 1024**2,

@@ -25,7 +25,13 @@ from typing import Protocol
 from quorepo.rpc.node.systemd import notify
 from quorepo.storage.errors import FatalError
 from quorepo.storage.logs import fields
-from quorepo.storage.process import EXIT_OK, LISTENING_VARIABLE, PARENT_VARIABLE, REPORTS_VARIABLE
+from quorepo.storage.process import (
+    EXIT_OK,
+    LISTENING_VARIABLE,
+    PARENT_VARIABLE,
+    REPORTS_VARIABLE,
+    RESTART_OTHERS_SIGNAL,
+)
 
 log = logging.getLogger(__name__)
 
@@ -162,6 +168,7 @@ class Supervisor:
         for number in _STOP_SIGNALS:
             loop.add_signal_handler(number, self.stop)
         loop.add_signal_handler(signal.SIGHUP, self._hang_up)
+        loop.add_signal_handler(RESTART_OTHERS_SIGNAL, self._restart_others)
         if os.getpid() == 1:
             loop.add_signal_handler(signal.SIGCHLD, self._reap_orphans)
             self._reap_orphans()
@@ -182,7 +189,7 @@ class Supervisor:
                 await self._settling
         finally:
             self._kill_all()
-            for number in (*_STOP_SIGNALS, signal.SIGHUP):
+            for number in (*_STOP_SIGNALS, signal.SIGHUP, RESTART_OTHERS_SIGNAL):
                 loop.remove_signal_handler(number)
         return self._exit_code
 
@@ -203,6 +210,14 @@ class Supervisor:
         for name in self._listening_since:  # the signal would kill a child that is still starting
             with contextlib.suppress(ProcessLookupError):
                 self._processes[name].send_signal(signal.SIGHUP)
+
+    def _restart_others(self) -> None:
+        """Kills all processes but the core, which has repaired a state that they have cached."""
+        log.info("restarting the other processes after a repair")
+        for name, process in self._processes.items():
+            if name != "core" and process.returncode is None:
+                with contextlib.suppress(ProcessLookupError):
+                    process.kill()
 
     def _give_up(self, watch: ErrorWatch) -> None:
         """Kills all processes after an I/O error, even during a stop, so that none writes more."""

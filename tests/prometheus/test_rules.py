@@ -60,6 +60,8 @@ def test_every_problem_that_a_node_can_see_has_an_alert():
     """So that `cluster health` never says degraded for days while nobody is told."""
     own = {  # a node tells these of itself, so that the alert can name it
         "out_of_service": "quorepo_wrong_disk == 1",
+        "state_damaged": "quorepo_state_damaged == 1",
+        "state_repaired": "quorepo_state_repaired_timestamp_seconds > 0",
         "disk_full": "quorepo_disk_low == 1",
         "disk_stalled": "quorepo_disk_stalled_seconds > 0",
         "packs_missing": "quorepo_packs_missing > 0",

@@ -764,11 +764,14 @@ class CoreStatusRequest(_message.Message):
 
     THIS_NODE_ONLY_FIELD_NUMBER: _builtins.int
     FILE_USER_FIELD_NUMBER: _builtins.int
+    ALL_TOTALS_FIELD_NUMBER: _builtins.int
     BACKUP_WISH_FIELD_NUMBER: _builtins.int
     this_node_only: _builtins.bool
     """do not ask the other nodes for their own views"""
     file_user: _builtins.str
     """each node tells whether its file of users has this name"""
+    all_totals: _builtins.bool
+    """fill `CoreState.totals` with all that the node remembers"""
     @_builtins.property
     def backup_wish(self) -> _archiver_pb2.BackupWish:
         """each node passes it on to its archiver"""
@@ -778,11 +781,12 @@ class CoreStatusRequest(_message.Message):
         *,
         this_node_only: _builtins.bool = ...,
         file_user: _builtins.str = ...,
+        all_totals: _builtins.bool = ...,
         backup_wish: _archiver_pb2.BackupWish | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["backup_wish", b"backup_wish"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_wish", b"backup_wish", "file_user", b"file_user", "this_node_only", b"this_node_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_totals", b"all_totals", "backup_wish", b"backup_wish", "file_user", b"file_user", "this_node_only", b"this_node_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1176,6 +1180,7 @@ class CoreCondition(_message.Message):
     PREFERRED_LEADERS_FIELD_NUMBER: _builtins.int
     SILENT_PEERS_FIELD_NUMBER: _builtins.int
     UNSTABLE_PEERS_FIELD_NUMBER: _builtins.int
+    STATES_FIELD_NUMBER: _builtins.int
     LOG_TIME_AHEAD_MS_FIELD_NUMBER: _builtins.int
     DELETION_PAUSE_S_FIELD_NUMBER: _builtins.int
     DELETION_PAUSED_FOR_S_FIELD_NUMBER: _builtins.int
@@ -1218,6 +1223,10 @@ class CoreCondition(_message.Message):
     @_builtins.property
     def unstable_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
+    def states(self) -> _containers.RepeatedCompositeFieldContainer[Global___CoreState]:
+        """empty before 0.12.0, and while the node starts"""
+
+    @_builtins.property
     def certificates(self) -> _containers.RepeatedCompositeFieldContainer[Global___CoreCertificate]: ...
     @_builtins.property
     def failed_handshakes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
@@ -1246,6 +1255,7 @@ class CoreCondition(_message.Message):
         preferred_leaders: _abc.Iterable[_builtins.str] | None = ...,
         silent_peers: _abc.Iterable[_builtins.str] | None = ...,
         unstable_peers: _abc.Iterable[_builtins.str] | None = ...,
+        states: _abc.Iterable[Global___CoreState] | None = ...,
         log_time_ahead_ms: _builtins.int = ...,
         deletion_pause_s: _builtins.int = ...,
         deletion_paused_for_s: _builtins.int = ...,
@@ -1255,7 +1265,7 @@ class CoreCondition(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "disk_free_inodes", b"disk_free_inodes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "awaits_archive", b"awaits_archive", "certificates", b"certificates", "clock_ms", b"clock_ms", "clock_offset_ms", b"clock_offset_ms", "deletion_pause_s", b"deletion_pause_s", "deletion_paused_for_s", b"deletion_paused_for_s", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "failed_handshakes", b"failed_handshakes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "log_time_ahead_ms", b"log_time_ahead_ms", "preferred_leaders", b"preferred_leaders", "routes", b"routes", "silent_peers", b"silent_peers", "superseded_by", b"superseded_by", "unstable_peers", b"unstable_peers", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "awaits_archive", b"awaits_archive", "certificates", b"certificates", "clock_ms", b"clock_ms", "clock_offset_ms", b"clock_offset_ms", "deletion_pause_s", b"deletion_pause_s", "deletion_paused_for_s", b"deletion_paused_for_s", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "failed_handshakes", b"failed_handshakes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "log_time_ahead_ms", b"log_time_ahead_ms", "preferred_leaders", b"preferred_leaders", "routes", b"routes", "silent_peers", b"silent_peers", "states", b"states", "superseded_by", b"superseded_by", "unstable_peers", b"unstable_peers", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_free_inodes: _TypeAlias = _typing.Literal["disk_free_inodes"]  # noqa: Y015
     _WhichOneofArgType__disk_free_inodes: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes"]  # noqa: Y015
@@ -1287,6 +1297,148 @@ class CoreRoute(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CoreRoute: _TypeAlias = CoreRoute  # noqa: Y015
+
+@_typing.final
+class CoreState(_message.Message):
+    """A replica's report on the soundness of its state; see cluster/repair/DESIGN.md."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class TotalsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.bytes
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    APPLIED_INDEX_FIELD_NUMBER: _builtins.int
+    SUMS_VERSION_FIELD_NUMBER: _builtins.int
+    TOTALS_FIELD_NUMBER: _builtins.int
+    CONFIRMED_FIELD_NUMBER: _builtins.int
+    DIFFERS_FROM_FIELD_NUMBER: _builtins.int
+    DAMAGE_FIELD_NUMBER: _builtins.int
+    LACKS_SOURCE_FIELD_NUMBER: _builtins.int
+    REPAIRING_FIELD_NUMBER: _builtins.int
+    REPAIR_ERROR_FIELD_NUMBER: _builtins.int
+    REPAIRED_MS_FIELD_NUMBER: _builtins.int
+    REPAIRED_DAMAGE_FIELD_NUMBER: _builtins.int
+    DIFFERING_REFS_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    applied_index: _builtins.int
+    sums_version: _builtins.int
+    """0: it has no sums"""
+    confirmed: _builtins.bool
+    """a majority of the voters has had its total"""
+    damage: _builtins.str
+    """what is wrong; empty: nothing is known"""
+    lacks_source: _builtins.bool
+    """no sound peer answers"""
+    repairing: _builtins.bool
+    """it has its turn, and other replicas wait"""
+    repair_error: _builtins.str
+    """of the last attempt"""
+    repaired_ms: _builtins.int
+    """Unix time of the last repair; 0: none"""
+    repaired_damage: _builtins.str
+    differing_refs: _builtins.int
+    """that the last repair changed"""
+    @_builtins.property
+    def totals(self) -> _containers.ScalarMap[_builtins.int, _builtins.bytes]:
+        """of its sums after recent batches, by applied index"""
+
+    @_builtins.property
+    def differs_from(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """voters with other totals, while no majority decides"""
+
+    def __init__(
+        self,
+        *,
+        group: _builtins.int = ...,
+        applied_index: _builtins.int = ...,
+        sums_version: _builtins.int = ...,
+        totals: _abc.Mapping[_builtins.int, _builtins.bytes] | None = ...,
+        confirmed: _builtins.bool = ...,
+        differs_from: _abc.Iterable[_builtins.str] | None = ...,
+        damage: _builtins.str = ...,
+        lacks_source: _builtins.bool = ...,
+        repairing: _builtins.bool = ...,
+        repair_error: _builtins.str = ...,
+        repaired_ms: _builtins.int = ...,
+        repaired_damage: _builtins.str = ...,
+        differing_refs: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "confirmed", b"confirmed", "damage", b"damage", "differing_refs", b"differing_refs", "differs_from", b"differs_from", "group", b"group", "lacks_source", b"lacks_source", "repair_error", b"repair_error", "repaired_damage", b"repaired_damage", "repaired_ms", b"repaired_ms", "repairing", b"repairing", "sums_version", b"sums_version", "totals", b"totals"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CoreState: _TypeAlias = CoreState  # noqa: Y015
+
+@_typing.final
+class Recount(_message.Message):
+    """A step of a recount, or its answer; see cluster/repair/recount.py."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Step:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _StepEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Recount._Step.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        STEP_UNSPECIFIED: Recount._Step.ValueType  # 0
+        STEP_HALT: Recount._Step.ValueType  # 1
+        STEP_HASH: Recount._Step.ValueType  # 2
+        STEP_REBUILD: Recount._Step.ValueType  # 3
+        STEP_SUSPEND: Recount._Step.ValueType  # 4
+        STEP_KEEP: Recount._Step.ValueType  # 5
+
+    class Step(_Step, metaclass=_StepEnumTypeWrapper): ...
+    STEP_UNSPECIFIED: Recount.Step.ValueType  # 0
+    STEP_HALT: Recount.Step.ValueType  # 1
+    STEP_HASH: Recount.Step.ValueType  # 2
+    STEP_REBUILD: Recount.Step.ValueType  # 3
+    STEP_SUSPEND: Recount.Step.ValueType  # 4
+    STEP_KEEP: Recount.Step.ValueType  # 5
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    INDEX_FIELD_NUMBER: _builtins.int
+    TOTAL_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    step: Global___Recount.Step.ValueType
+    index: _builtins.int
+    total: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        group: _builtins.int = ...,
+        step: Global___Recount.Step.ValueType = ...,
+        index: _builtins.int = ...,
+        total: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "index", b"index", "step", b"step", "total", b"total"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Recount: _TypeAlias = Recount  # noqa: Y015
 
 @_typing.final
 class CoreStatus(_message.Message):
@@ -1690,6 +1842,7 @@ class CoreVerifyRequest(_message.Message):
     REPOSITORIES_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
+    RECOUNT_FIELD_NUMBER: _builtins.int
     start: _builtins.bool
     fingerprints: _builtins.bool
     """also tell what the repositories are like"""
@@ -1703,6 +1856,10 @@ class CoreVerifyRequest(_message.Message):
     def after(self) -> Global___CoreFingerprint:
         """only those behind it, by group and id"""
 
+    @_builtins.property
+    def recount(self) -> Global___Recount:
+        """if set, the node does only this"""
+
     def __init__(
         self,
         *,
@@ -1711,10 +1868,11 @@ class CoreVerifyRequest(_message.Message):
         repositories: _abc.Iterable[Global___CoreFingerprint] | None = ...,
         after: Global___CoreFingerprint | None = ...,
         limit: _builtins.int = ...,
+        recount: Global___Recount | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["after", b"after"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "recount", b"recount"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "fingerprints", b"fingerprints", "limit", b"limit", "repositories", b"repositories", "start", b"start"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "fingerprints", b"fingerprints", "limit", b"limit", "recount", b"recount", "repositories", b"repositories", "start", b"start"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1814,6 +1972,7 @@ class CoreNodeVerification(_message.Message):
     FAULTS_FIELD_NUMBER: _builtins.int
     FINISHED_MS_FIELD_NUMBER: _builtins.int
     FINGERPRINTS_FIELD_NUMBER: _builtins.int
+    RECOUNT_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     running: _builtins.bool
     passes: _builtins.int
@@ -1826,6 +1985,8 @@ class CoreNodeVerification(_message.Message):
     def faults(self) -> _containers.RepeatedCompositeFieldContainer[Global___CorePackFault]: ...
     @_builtins.property
     def fingerprints(self) -> _containers.RepeatedCompositeFieldContainer[Global___CoreFingerprint]: ...
+    @_builtins.property
+    def recount(self) -> Global___Recount: ...
     def __init__(
         self,
         *,
@@ -1839,10 +2000,11 @@ class CoreNodeVerification(_message.Message):
         faults: _abc.Iterable[Global___CorePackFault] | None = ...,
         finished_ms: _builtins.int = ...,
         fingerprints: _abc.Iterable[Global___CoreFingerprint] | None = ...,
+        recount: Global___Recount | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["recount", b"recount"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_checked", b"bytes_checked", "bytes_total", b"bytes_total", "faults", b"faults", "fingerprints", b"fingerprints", "finished_ms", b"finished_ms", "node", b"node", "packs_checked", b"packs_checked", "packs_total", b"packs_total", "passes", b"passes", "running", b"running"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_checked", b"bytes_checked", "bytes_total", b"bytes_total", "faults", b"faults", "fingerprints", b"fingerprints", "finished_ms", b"finished_ms", "node", b"node", "packs_checked", b"packs_checked", "packs_total", b"packs_total", "passes", b"passes", "recount", b"recount", "running", b"running"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1862,7 +2024,7 @@ class CorePackFault(_message.Message):
     repository_id: _builtins.str
     digest: _builtins.bytes
     kind: _builtins.str
-    """damaged, missing, or diverged: the repository, not a pack of it"""
+    """damaged, missing, or diverged: the repository, or without one the group's state"""
     healed: _builtins.bool
     problem: _builtins.str
     def __init__(

@@ -24,15 +24,15 @@ _POLL_S = 0.5
 def verify(context: click.Context, /, settings: Settings, no_wait: bool, show: bool) -> None:
     """Verifies the SHA-256 of every pack on every node, and replaces damaged packs.
 
-    It also compares the repositories of all nodes, revision by revision. A repository that differs
-    from the majority's has diverged: its node goes out of service, and `quorepo cluster
-    health` says how to replace it.
+    Each node also checks its state (refs, users, rules and all other rows), and compares it with
+    that of the others. A node whose state is damaged repairs itself from another node, and `quorepo
+    cluster health` shows the progress.
 
     The nodes also run these passes automatically (storage.scrub_interval_s, scrub_bytes_per_s).
     Interrupting the command does not stop the pass.
 
-    Exit codes: 0 everything is intact or was repaired, 6 some packs are still damaged or missing, 3
-    a member was not verified, because it did not answer or was still catching up.
+    Exit codes: 0 everything is intact or was repaired, 6 a pack or a state is still damaged or
+    missing, 3 a member was not verified, because it did not answer or was still catching up.
 
     \b
     Examples:
@@ -69,6 +69,12 @@ def verify(context: click.Context, /, settings: Settings, no_wait: bool, show: b
         for name, fault in faults:
             end = "healed" if fault["healed"] else f"NOT healed: {fault['problem'] or 'missing'}"
             where = f"repository {fault['repository_id']} of group {fault['group']}"
+            if fault["kind"] == "diverged" and not fault["repository_id"]:
+                end = "repaired" if fault["healed"] else "see quorepo cluster health"
+                say(
+                    f"{name}: the state of group {fault['group']} FAILED: {fault['problem']}; {end}"
+                )
+                continue
             if fault["kind"] == "diverged":
                 say(f"{name}: {where} DIVERGED: {fault['problem']}; {name} stops serving")
                 continue

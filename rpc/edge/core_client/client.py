@@ -575,8 +575,8 @@ def _refusal(error: grpc.aio.AioRpcError) -> QuorepoError | None:
     return kind(details.removesuffix(f"; {next_step}"), next_step=next_step)
 
 
-class BehindFullDisk(Unavailable):
-    """Raised when the cluster has leaders, but a full disk keeps this node from catching up."""
+class CannotCatchUp(Unavailable):
+    """Raised when a full disk or a damaged state keeps this node from catching up."""
 
 
 class TierUnavailable(Unavailable):
@@ -596,7 +596,7 @@ _OBSTACLES: dict[int, type[QuorepoError]] = {
 _REFUSALS: dict[grpc.StatusCode, type[QuorepoError]] = {
     grpc.StatusCode.INVALID_ARGUMENT: InvalidArgument,
     grpc.StatusCode.NOT_FOUND: NotFound,
-    grpc.StatusCode.OUT_OF_RANGE: BehindFullDisk,
+    grpc.StatusCode.OUT_OF_RANGE: CannotCatchUp,
     grpc.StatusCode.PERMISSION_DENIED: PermissionDenied,
     grpc.StatusCode.FAILED_PRECONDITION: Rejected,
     grpc.StatusCode.ABORTED: TierUnavailable,

@@ -46,6 +46,7 @@ KINDS = (
     *("no_group", "no_majority", "no_leader", "out_of_service", "second_cluster"),
     *("superseded", "no_lease", "majority_behind", "nothing_served"),
     *("log_time_ahead", "deletion_paused"),
+    *("state_damaged", "state_differs", "state_unchecked", "state_repaired"),
     *("next_failure", "node_silent", "node_not_ready", "disk_full", "disk_stalled", "clock_off"),
     *("packs_missing", "replica_behind", "learner_behind", "disconnected", "versions"),
     *("certificate_expires", "ca_expires", "certificate_unusable", "handshake_failed"),
@@ -67,6 +68,8 @@ _MEANINGS = {
 }
 _DEGRADED_MEANINGS = {  # the worst first
     "tier_lost": "stored files are lost, and their repositories cannot be read",
+    "state_differs": "nodes may give different answers",
+    "state_damaged": "a node refuses the requests that need its damaged rows",
     "majority_behind": "pushes wait for a voter that is behind",
     "url_down": "an advertised URL does not work, so clients may be unable to connect",
     "tier_full": "some nodes refuse pushes",
@@ -137,6 +140,7 @@ def assess(status: cluster_pb2.GetStatusResponse) -> Assessment:
     offsets_s = clock_offsets_s(status.nodes)
     members = list(filter(is_member, status.nodes))
     found = [
+        *_of_states(members),
         *membership_problems(status),
         *fence_problems(status),
         *clock_problems(offsets_s),
@@ -237,6 +241,14 @@ def _of_tier(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
     for one in status.tier.problems:
         severity = next((known for known in _ORDER if known == one.severity), _ORDER[1])
         yield Problem(one.kind, severity, one.what, one.next_step)
+
+
+def _of_states(members: Iterable[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
+    """Yields the problems of the members' states, which members/state_problems.py words."""
+    for node in members:
+        for one in node.condition.state_problems:
+            severity = next((known for known in _ORDER if known == one.severity), _ORDER[1])
+            yield Problem(one.kind, severity, one.what, one.next_step)
 
 
 def _of_mirrors(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:

@@ -51,6 +51,8 @@ def membership_problems(status: cluster_pb2.GetStatusResponse) -> Iterator[Probl
 
 
 def _into_a_group(name: str, peer_address: str, phase: str) -> str:
+    if phase == NodePhase.DAMAGED:
+        return "it takes part again once its state is repaired"
     if phase == NodePhase.WAITS_FOR_RECORD:
         return FIX_THE_RECORD
     if phase == NodePhase.WAITS_FOR_CLUSTER:
@@ -253,6 +255,8 @@ def _of_part(
             f"{name} is out of service: {what}",
             next_step,
         )
+    elif node.phase == NodePhase.DAMAGED:
+        return  # `state_damaged` has the cause and the advice
     elif node.packs_missing:
         yield Problem(
             "packs_missing",

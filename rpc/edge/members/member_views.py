@@ -12,6 +12,7 @@ from quorepo.cluster.state.levels import LEVEL_MIN, Registration, Wait
 from quorepo.cluster.state.lookups.members import ChangeRow, ConfigurationRow, JoinTokenRow
 from quorepo.cluster.state.rows import NodeRow
 from quorepo.internal.v1 import core_pb2, log_pb2
+from quorepo.rpc.edge.members.state_problems import state_problems
 from quorepo.storage.disk.lfs_files import lfs_oid
 from quorepo.v1 import cluster_pb2
 
@@ -63,6 +64,7 @@ def condition_message(
     if not view.HasField("condition"):
         return None
     own = view.condition
+    is_in_doubt = any(state.damage or state.differs_from for state in own.states)
     return cluster_pb2.NodeCondition(
         disk_free_bytes=own.disk_free_bytes,
         disk_total_bytes=own.disk_total_bytes,
@@ -74,7 +76,9 @@ def condition_message(
         write_stalled_ms=own.write_stalled_ms,
         clock_offset_ms=own.clock_offset_ms,
         log_time_ahead_ms=own.log_time_ahead_ms,
-        deletion_pause_s=own.deletion_pause_s,
+        # Damage holds deletion back too, but this field and its advice are about the clock.
+        deletion_pause_s=0 if is_in_doubt else own.deletion_pause_s,
+        state_problems=state_problems(view.node, own),
         links=[
             cluster_pb2.NodeLink(
                 peer=link.peer,

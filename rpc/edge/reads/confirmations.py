@@ -14,7 +14,7 @@ from collections.abc import Sequence
 
 from quorepo.cluster.core_calls import AWAITS_COPY, BEHIND, CATCH_UP_S_MAX, NO_MAJORITY_STEP
 from quorepo.cluster.raft.interface import EVERY_SCOPE
-from quorepo.rpc.edge.core_client.client import BehindFullDisk, Core, Position
+from quorepo.rpc.edge.core_client.client import CannotCatchUp, Core, Position
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.request_context import current_request
 from quorepo.rpc.edge.shared_rounds import Rounds
@@ -79,7 +79,7 @@ class Confirmations:
         try:
             with Phase("confirm"):
                 return await self._rounds.ask(None, timeout_s)
-        except BehindFullDisk:
+        except CannotCatchUp:
             raise
         except (Unavailable, TimeoutError) as error:
             why = error.message if isinstance(error, Unavailable) else "no answer"

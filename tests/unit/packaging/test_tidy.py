@@ -183,7 +183,11 @@ def decides_by_text(node: ast.AST) -> bool:
 def test_no_phase_or_message_is_compared_with_a_literal() -> None:
     """Use `NodePhase`, an error's type or metadata, or a stored field."""
     found = {name_of(p) for p in python_files(*PRODUCT) if any(map(decides_by_text, nodes_of(p)))}
-    of_libraries = {"cluster/backup/archive/bucket.py", "storage/packs/pack_set.py"}
+    of_libraries = {
+        "cluster/backup/archive/bucket.py",
+        "cluster/state/sums/connection.py",
+        "storage/packs/pack_set.py",
+    }
     assert found - of_libraries == {"rpc/cli/common/older_nodes.py"}
 
 

@@ -29,6 +29,7 @@ from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.raft.interface import RaftConfig
 from quorepo.cluster.replica_maintenance import ReplicaMaintenance
 from quorepo.cluster.state.store import StateStore
+from quorepo.cluster.state.sums.head import drop_sums
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.schedules import Schedule
@@ -60,6 +61,7 @@ class Node:
         """Behind the log's back."""
         (state,) = self.layout.state_dir.glob("state.*.sqlite3")
         with sqlite3.connect(state) as connection:
+            drop_sums(connection)  # only states without sums are compared by revision
             for name in repositories:
                 statement = "UPDATE repositories SET checksum = x'00' WHERE repository_id = ?"
                 connection.execute(statement, (name,))
@@ -228,8 +230,7 @@ async def test_a_node_tells_of_a_page_and_compares_what_differed_when_it_applied
         metrics=ClusterMetrics(CollectorRegistry()), pack_sources=lambda group, replica: [],
         probe=nothing, files=nothing,
     )  # fmt: skip
-    for work in maintenance.work(nothing).values():
-        work.close()
+    maintenance.work(nothing)
     page = core_pb2.CoreVerifyRequest(fingerprints=True, limit=PAGE)
     told = (await maintenance.verify(page)).fingerprints
     assert [one.repository_id for one in told] == IDS[:PAGE]

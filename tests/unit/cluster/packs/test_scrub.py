@@ -185,8 +185,7 @@ def configured(
             metrics=ClusterMetrics(CollectorRegistry()), on_fatal=nothing,
             pack_sources=lambda group, replica: [], probe=nothing, files=packs,
         )  # fmt: skip
-        for work in maintenance.work(host).values():
-            work.close()
+        maintenance.work(host)
         assert maintenance.scrub is not None
         repairs.append(maintenance._repair)
         return maintenance.scrub

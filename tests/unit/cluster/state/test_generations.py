@@ -14,9 +14,10 @@ from quorepo.cluster.state.database import FORMAT_VERSION
 from quorepo.cluster.state.generations import current_generation, install, state_path
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.store import StateStore
+from quorepo.cluster.state.sums.head import drop_sums
 from quorepo.storage import failpoints
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir
-from quorepo.storage.errors import FatalError
+from quorepo.storage.errors import DamagedState, FatalError
 
 
 def names(layout: GroupLayout) -> list[str]:
@@ -72,25 +73,24 @@ def test_damaged_current_is_fatal(layout: GroupLayout, content: bytes) -> None:
         StateStore.open(layout)
 
 
-def test_missing_state_file_is_fatal_and_not_recreated(layout: GroupLayout) -> None:
+def test_missing_state_file_is_damage_and_not_recreated(layout: GroupLayout) -> None:
     StateStore.open(layout).close()
     state_path(layout, 1).unlink()
-    with pytest.raises(FatalError) as caught:
+    with pytest.raises(DamagedState):
         StateStore.open(layout)
-    assert caught.value.exit_code == FatalError.EXIT_IO_ERROR
     assert names(layout) == ["CURRENT"]
 
 
-def test_damaged_state_file_is_fatal(layout: GroupLayout) -> None:
+def test_unreadable_state_file_is_damage(layout: GroupLayout) -> None:
     StateStore.open(layout).close()
     state_path(layout, 1).write_bytes(b"no database " * 1000)
-    with pytest.raises(FatalError) as caught:
+    with pytest.raises(DamagedState):
         StateStore.open(layout)
-    assert caught.value.exit_code == FatalError.EXIT_IO_ERROR
 
 
 def change(path: Path, statement: str) -> None:
     connection = sqlite3.connect(path, isolation_level=None)
+    drop_sums(connection)  # with them, the change would count as damage
     connection.execute(statement)
     connection.close()
 

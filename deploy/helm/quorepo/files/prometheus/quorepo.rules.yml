@@ -250,6 +250,34 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refused a disk that claims to be {{ $labels.peer }}: an outdated or duplicate copy"
           action: "run quorepo status; find out which disk was attached to {{ $labels.peer }}, and by whom"
+      - alert: QuorepoStateDamaged
+        # A repair mostly takes under a minute.
+        expr: quorepo_state_damaged == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "the state of group {{ $labels.group }} on {{ $labels.instance }} is damaged, and has not been repaired"
+          action: "quorepo cluster health says why; start all other nodes, and keep this node's data directory"
+      - alert: QuorepoStateRepaired
+        expr: quorepo_state_repaired_timestamp_seconds > 0 and time() - quorepo_state_repaired_timestamp_seconds < 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has replaced its damaged state of group {{ $labels.group }}"
+          action: "check its disk and memory; quorepo cluster health says what was damaged, and whether refs differed"
+      - alert: QuorepoStatesDiffer
+        expr: max by (job) (quorepo_health_problems{kind="state_differs"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "nodes of {{ $labels.job }} have different states, and no majority shows which is right"
+          action: "start all voters; quorepo cluster health names the nodes"
+      - alert: QuorepoStateUnchecked
+        expr: max by (job) (quorepo_health_problems{kind="state_unchecked"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "a node of {{ $labels.job }} runs without checksums of its state"
+          action: "quorepo cluster health names the node, and its log has the cause"
       - alert: QuorepoPacksMissing
         expr: quorepo_packs_missing > 0
         for: 10m

@@ -1,0 +1,1 @@
+"""Finds damage in the state of a replica, and replaces that state with a sound snapshot."""

@@ -1,0 +1,82 @@
+"""Compares one replica's totals with those of its peers, and acts on the result."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Sequence
+
+from quorepo.cluster.repair.peers import Peers
+from quorepo.cluster.repair.replica import Replica
+from quorepo.cluster.repair.scrub import StateScrub
+from quorepo.cluster.repair.verdicts import Comparison, Peer, compare
+from quorepo.cluster.state.sums.head import Trust
+from quorepo.cluster.state.sums.tables import SUMS_VERSION
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
+
+_ASK_INTERVAL_S = 3.0  # between two requests for all totals
+
+
+class Comparisons:
+    """Confirms, disputes or condemns one group's state. Runs in the core's event loop."""
+
+    def __init__(self, node: str, replica: Replica, peers: Peers, scrub: StateScrub) -> None:
+        self._node = node
+        self._replica = replica
+        self._peers = peers
+        self._scrub = scrub
+        self._ask_at = 0.0
+
+    async def follow(self, heard: Sequence[Peer]) -> None:
+        """Compares with the totals in the peers' regular statuses, and asks again if in doubt."""
+        replica = self._replica
+        found = self._compare(heard)
+        is_newly_confirmed = found.is_confirmed and replica.store.trust == Trust.UNCONFIRMED
+        is_open = found.differing or found.uncompared or replica.differs_from or is_newly_confirmed
+        if is_open and time.monotonic() >= self._ask_at:
+            self._ask_at = time.monotonic() + _ASK_INTERVAL_S
+            await self.decide(await self._peers.ask(all_totals=True))
+
+    async def decide(self, peers: Sequence[Peer]) -> list[str]:
+        """Acts on fresh reports with all totals. Returns the peers without a common index."""
+        replica = self._replica
+        if replica.damage is not None or replica.is_recounting or replica.store.trust is None:
+            replica.differs_from = []
+            return []
+
+        found, store = self._compare(peers), replica.store
+        if found.outvoted_by:
+            finding = f"its rows differ from those of {', '.join(found.outvoted_by)}"
+            await replica.mark_damaged(store.generation, finding, found.outvoted_by)
+        elif found.is_confirmed:
+            replica.differs_from = []
+            if store.trust == Trust.UNCONFIRMED:
+                await replica.use_store(
+                    lambda now: now.set_trust(Trust.CONFIRMED) if now is store else None
+                )
+        else:
+            still_open = set(found.uncompared).intersection(replica.differs_from)
+            self._dispute(sorted(replica.voters() & {*found.differing, *still_open}))
+        return found.uncompared
+
+    def _dispute(self, opponents: list[str]) -> None:
+        if opponents and not self._replica.differs_from:
+            log.error(
+                "this node's state differs from that of other voters, and no majority decides",
+                extra=fields(group=self._replica.group, peers=",".join(opponents)),
+            )
+            self._scrub.request()  # if one side fails its own check, that settles it
+        self._replica.differs_from = opponents
+
+    def _compare(self, peers: Sequence[Peer]) -> Comparison:
+        replica = self._replica
+        own = dict(replica.store.totals())
+        states = {peer.node: peer.state(replica.group) for peer in peers} if own else {}
+        totals = {
+            name: state.totals
+            for name, state in states.items()
+            if state.sums_version == SUMS_VERSION and not state.damage
+        }
+        return compare(self._node, own, totals, replica.voters())

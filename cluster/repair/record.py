@@ -1,0 +1,137 @@
+"""The files that record a replica's damage and its repair. All functions block.
+
+groups/<group>/
+  damage.json       the present damage, and the last repair
+  out-of-service    no process may read the state
+  damaged-state/    the state that the last repair replaced
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import shutil
+import time
+from pathlib import Path
+
+import msgspec
+
+from quorepo.cluster.state.database import connect_writer, finding_damage
+from quorepo.cluster.state.generations import current_generation, out_of_service_file, state_path
+from quorepo.cluster.state.sums.checks import check_structure
+from quorepo.cluster.state.sums.head import drop_sums
+from quorepo.storage.disk.layout import GroupLayout, fsync_dir, write_durably
+from quorepo.storage.errors import NO_SPACE
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
+
+_REMEMBERED_MS = 7 * 24 * 3600 * 1000
+
+
+class Damage(msgspec.Struct):
+    """What is wrong with a state."""
+
+    generation: int  # of the state file; the damage ends with it
+    finding: str
+    outvoted_by: list[str] = []  # the majority that has other rows; empty: a check failed
+    is_staged: bool = False  # snapshot.tmp has a sound snapshot, which the next start installs
+    applied_index: int = 0  # this and the next field are set just before the switch
+    differing_refs: int = 0
+
+
+class Repair(msgspec.Struct):
+    """A finished repair."""
+
+    time_ms: int
+    damage: Damage
+    has_stopped_node: bool = False  # damage recurred; once the operator restarts it, it is repaired
+
+    @property
+    def is_recent(self) -> bool:
+        """Whether it was less than a week ago."""
+        return abs(time.time() * 1000 - self.time_ms) < _REMEMBERED_MS
+
+
+class DamageRecord(msgspec.Struct):
+    """The content of `damage.json`."""
+
+    damage: Damage | None = None
+    repair: Repair | None = None
+
+
+def read_record(layout: GroupLayout) -> DamageRecord:
+    """Returns a group's record. A damaged one counts as empty: the checks find damage again."""
+    try:
+        return msgspec.json.decode(_path(layout).read_bytes(), type=DamageRecord)
+    except FileNotFoundError:
+        return DamageRecord()
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        log.warning("damage.json is unreadable", extra=fields(group=layout.group, error=str(error)))
+        return DamageRecord()
+
+
+def save_record(layout: GroupLayout, record: DamageRecord) -> None:
+    """Saves a record durably. On a full disk it only warns, so that the node keeps voting."""
+    try:
+        write_durably(_path(layout), msgspec.json.encode(record) + b"\n")
+    except OSError as error:
+        if error.errno not in NO_SPACE:
+            raise
+        log.warning("no disk space for damage.json", extra=fields(group=layout.group))
+
+
+def set_in_service(layout: GroupLayout, is_in_service: bool) -> None:
+    """Allows or forbids all reads of the state. A start sets this again from the record."""
+    if is_in_service:
+        Path(out_of_service_file(layout)).unlink(missing_ok=True)
+    else:
+        Path(out_of_service_file(layout)).touch()
+
+
+def kept_folder(layout: GroupLayout) -> Path:
+    """Returns the folder with the state that the last repair replaced."""
+    return layout.state_dir / "damaged-state"
+
+
+def keep_state(layout: GroupLayout, generation: int) -> None:
+    """Links a state file and its write-ahead log into the kept folder, in place of earlier ones."""
+    discard_kept_state(layout)
+    folder, source = kept_folder(layout), state_path(layout, generation)
+    folder.mkdir(mode=0o700)
+    for suffix in ("", "-wal"):
+        with contextlib.suppress(FileNotFoundError):
+            os.link(f"{source}{suffix}", folder / f"state.sqlite3{suffix}")
+    fsync_dir(folder)
+
+
+def discard_kept_state(layout: GroupLayout) -> None:
+    """Deletes the state that the last repair replaced."""
+    with contextlib.suppress(FileNotFoundError):
+        shutil.rmtree(kept_folder(layout))
+
+
+def accept_state(layout: GroupLayout) -> None:
+    """Declares the rows of a stopped node's state right, so that the next start sums them again.
+
+    Raises DamagedState if SQLite cannot use the file, even with new indexes; also sqlite3.Error.
+    """
+    if (generation := current_generation(layout)) is None:
+        return
+
+    path = state_path(layout, generation)
+    with finding_damage(), contextlib.closing(connect_writer(path)) as state:
+        state.execute("PRAGMA synchronous=FULL")
+        state.execute("BEGIN IMMEDIATE")
+        drop_sums(state)
+        state.execute("REINDEX")
+        check_structure(state)
+        state.execute("COMMIT")
+
+    save_record(layout, DamageRecord(repair=read_record(layout).repair))
+    set_in_service(layout, True)
+
+
+def _path(layout: GroupLayout) -> Path:
+    return layout.state_dir / "damage.json"

@@ -1,0 +1,166 @@
+"""What a running node knows about the soundness of one group's state."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Sequence
+from typing import TypeVar
+
+from quorepo.cluster.apply import BATCH_ENTRIES_MAX, ApplyThread
+from quorepo.cluster.disk.opening import NodeDisk
+from quorepo.cluster.raft.group import RaftGroup
+from quorepo.cluster.raft.host import RaftHost
+from quorepo.cluster.repair.record import (
+    Damage,
+    DamageRecord,
+    read_record,
+    save_record,
+    set_in_service,
+)
+from quorepo.cluster.state.store import StateStore
+from quorepo.cluster.state.sums.head import Trust
+from quorepo.cluster.state.sums.tables import SUMS_VERSION
+from quorepo.internal.v1 import core_pb2
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+_NEWEST_TOTALS = 8  # in every status
+
+
+def describe_state(
+    group: int, record: DamageRecord, store: StateStore | None
+) -> core_pb2.CoreState:
+    """Returns the part of a report that a node knows even without Raft."""
+    report = core_pb2.CoreState(group=group)
+    if store is not None:
+        report.applied_index = store.applied_index
+        report.sums_version = 0 if store.trust is None else SUMS_VERSION
+        report.confirmed = store.trust == Trust.CONFIRMED
+    if record.damage is not None:
+        report.damage = record.damage.finding
+    if record.repair is not None:
+        report.repaired_ms = record.repair.time_ms
+        report.repaired_damage = record.repair.damage.finding
+        report.differing_refs = record.repair.damage.differing_refs
+    return report
+
+
+class Replica:
+    """One group's state with its damage record. Runs in the core's event loop."""
+
+    def __init__(
+        self, group: int, disk: NodeDisk, lock: asyncio.Lock, host: RaftHost, apply: ApplyThread
+    ) -> None:
+        """`lock` keeps a snapshot from replacing the group's store."""
+        self.group = group
+        self.layout = disk.layouts[group]
+        self.host = host
+        self.apply = apply
+        self._stores = disk.stores
+        self._lock = lock
+
+        self.record = read_record(self.layout)
+        self.damaged_at = time.monotonic()
+        self.differs_from: list[str] = []  # voters with other rows, while no majority decides
+        self.lacks_source = False  # it is damaged, and no sound peer answers
+        self.repair_error = ""  # of the last attempt
+        self.is_repairing = False
+        self.is_in_service = True
+        self.recounts_until = 0.0  # on the monotonic clock
+        self._set_reluctance()
+
+    @property
+    def store(self) -> StateStore:
+        return self._stores[self.group]
+
+    @property
+    def damage(self) -> Damage | None:
+        return self.record.damage
+
+    @property
+    def is_recounting(self) -> bool:
+        return time.monotonic() < self.recounts_until
+
+    @property
+    def serves(self) -> bool:
+        """Whether it applies entries, and may be read."""
+        return self.is_in_service and self.apply.failure(self.group) is None
+
+    def voters(self) -> set[str]:
+        """Returns the names of the group's voters."""
+        replicas = self.host.status(self.group).configuration.replicas
+        return {replica.node for replica in replicas if replica.votes}
+
+    async def use_store(self, action: Callable[[StateStore], T]) -> T:
+        """Runs a blocking method of the store in a thread."""
+        async with self._lock:
+            return await asyncio.to_thread(action, self.store)
+
+    async def mark_damaged(
+        self, generation: int, finding: str, outvoted_by: Sequence[str] = ()
+    ) -> None:
+        """Records damage durably, unless a snapshot has replaced that generation meanwhile."""
+        async with self._lock:
+            if self.damage is not None or generation != self.store.generation:
+                return
+            self.record.damage = Damage(generation, finding, list(outvoted_by))
+            self.damaged_at = time.monotonic()
+            self.differs_from = []
+
+        log.error("this node's state is damaged", extra=fields(group=self.group, finding=finding))
+        self._set_reluctance()
+        if outvoted_by:
+            await self.set_in_service(False)
+        await self.save()
+
+    async def mark_sound(self) -> None:
+        """Withdraws a false alarm."""
+        self.record.damage = None
+        self.lacks_source = False
+        self.repair_error = ""
+        self._set_reluctance()
+        await self.save()
+        await self.set_in_service(True)
+
+    async def save(self) -> None:
+        """Saves the record."""
+        await asyncio.to_thread(save_record, self.layout, self.record)
+
+    async def set_in_service(self, is_in_service: bool) -> None:
+        """Allows or stops apply, and the reads of all processes."""
+        self.is_in_service = is_in_service
+        await asyncio.to_thread(set_in_service, self.layout, is_in_service)
+        self.apply.on_change()  # or the edge would answer from its caches
+        if is_in_service:
+            self.apply.release(self.group, "repair")
+        else:
+            await asyncio.to_thread(self.apply.halt, self.group, "repair")
+
+    def describe(self, *, all_totals: bool) -> core_pb2.CoreState:
+        """Returns the report for the other members and for health."""
+        report = describe_state(self.group, self.record, self.store)
+        report.repairing = self.is_repairing
+        report.lacks_source = self.lacks_source
+        report.repair_error = self.repair_error
+        report.differs_from.extend(self.differs_from)
+
+        # After a recount the voters get new totals, one after the other.
+        totals = [] if self.is_recounting else self.store.totals()
+        if not all_totals:
+            common = (one for one in totals[-BATCH_ENTRIES_MAX:] if one[0] % BATCH_ENTRIES_MAX == 0)
+            totals = [*common][-1:] + totals[-_NEWEST_TOTALS:]
+        report.totals.update(dict(totals))
+        return report
+
+    def _set_reluctance(self) -> None:
+        is_damaged = self.damage is not None
+
+        def update(raft: RaftGroup) -> None:
+            raft.elections.is_reluctant = is_damaged
+
+        self.host.run_on(self.group, update)

@@ -1,0 +1,149 @@
+"""Checks all rows of a replica's state, and SQLite's structure: regularly, and on suspicion."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import sqlite3
+import time
+from collections.abc import Callable, Iterator
+
+from quorepo.cluster.packs.rate_limit import ScanPace
+from quorepo.cluster.repair.replica import Replica
+from quorepo.cluster.state.database import connect_reader, finding_damage, reader_error
+from quorepo.cluster.state.machine.schema.row_checks import Key
+from quorepo.cluster.state.sums.checks import check_head, check_piece, check_structure, check_total
+from quorepo.cluster.state.sums.connection import SUSPECT_FILE
+from quorepo.cluster.state.sums.head import read_head
+from quorepo.cluster.state.sums.tables import tables_in
+from quorepo.storage.disk.schedules import Schedule
+from quorepo.storage.errors import DamagedState, Unavailable
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
+
+_ROWS_INTERVAL_S = 3600.0
+_POLL_S = 1.0
+_STEP_S = 0.02  # of work in one transaction
+_BUSY_TIMEOUT_S = 5.0
+
+
+class StateScrub:
+    """Runs the passes over one group's state. Runs in the core's event loop."""
+
+    def __init__(self, replica: Replica, interval_s: float) -> None:
+        """`interval_s` is that of the structure's check; with 0, passes run only on demand."""
+        self._replica = replica
+        self._schedule = Schedule(replica.layout.data_dir, f"state-{replica.group}", interval_s)
+        self._rows_interval_s = min(interval_s, _ROWS_INTERVAL_S)
+        # Soon after each start, because writes get lost when the power fails.
+        self._rows_at = time.monotonic() + self._schedule.start_delay_s if interval_s else math.inf
+        self._asked = asyncio.Event()
+        self.is_busy = False  # a requested pass has not finished
+
+    def request(self) -> None:
+        """Starts a check of everything, at full speed."""
+        self.is_busy = True
+        self._asked.set()
+
+    async def run(self) -> None:
+        """Runs the requested and the regular passes, for ever."""
+        while True:
+            regular = asyncio.create_task(self._run_regular_passes())
+            regular.add_done_callback(lambda _: self._asked.set())  # it has failed
+            try:
+                await self._asked.wait()
+            finally:
+                regular.cancel()
+                await asyncio.wait([regular])
+            if not regular.cancelled():
+                regular.result()
+
+            self._asked.clear()
+            await self._pass(with_structure=True, is_urgent=True)
+            self.is_busy = self._asked.is_set()
+
+    async def watch_suspects(self) -> None:
+        """Requests a pass whenever a process has met damage, for ever."""
+        marker = self._replica.layout.state_dir / SUSPECT_FILE
+        while True:
+            with contextlib.suppress(FileNotFoundError):
+                await asyncio.to_thread(marker.unlink)
+                self.request()
+            await asyncio.sleep(_POLL_S)
+
+    async def _run_regular_passes(self) -> None:
+        while True:
+            await asyncio.sleep(self._rows_at - time.monotonic())
+            is_due = await asyncio.to_thread(self._schedule.is_due)
+            await self._pass(with_structure=is_due, is_urgent=False)
+            if is_due:
+                await asyncio.to_thread(self._schedule.finish)
+            self._rows_at = time.monotonic() + self._rows_interval_s
+
+    async def _pass(self, *, with_structure: bool, is_urgent: bool) -> None:
+        """Checks the state once, and marks the replica if it fails."""
+        replica = self._replica
+        while replica.damage is None:
+            store = replica.store
+            try:
+                with finding_damage():
+                    connection = await replica.use_store(
+                        lambda current: connect_reader(current.path, _BUSY_TIMEOUT_S)
+                    )
+                    await _check(connection, with_structure=with_structure, is_urgent=is_urgent)
+            except DamagedState as error:
+                await replica.mark_damaged(store.generation, error.finding)
+            except sqlite3.Error as error:
+                failure = reader_error(error, f"checking the state of group {replica.group}")
+                if store is replica.store and not isinstance(failure, Unavailable):
+                    raise failure from error
+                log.info("the state's check starts again", extra=fields(why=str(failure)))
+                await asyncio.sleep(_POLL_S)
+            else:
+                return
+
+
+async def _check(connection: sqlite3.Connection, *, with_structure: bool, is_urgent: bool) -> None:
+    """Checks a state in threads, and closes the connection."""
+    pace, pieces = ScanPace(), _check_rows(connection)
+
+    def check_some_rows() -> bool:
+        ends_at = time.monotonic() + _STEP_S
+        connection.execute("BEGIN")
+        has_sums = read_head(connection) is not None
+        has_more = has_sums and any(time.monotonic() > ends_at for _ in pieces)
+        connection.rollback()
+        return has_more
+
+    async def step(action: Callable[[], bool | None]) -> bool | None:
+        if not is_urgent:
+            await pace.rest()
+        running = asyncio.create_task(pace.run(action))
+        try:
+            await asyncio.wait([running])
+        except asyncio.CancelledError:
+            # SQLite's check can take minutes, and the connection must not close under it.
+            connection.interrupt()
+            await asyncio.gather(running, return_exceptions=True)
+            raise
+        return running.result()
+
+    with contextlib.closing(connection):
+        while await step(check_some_rows):
+            pass
+        if with_structure:
+            await step(lambda: check_structure(connection))
+
+
+def _check_rows(connection: sqlite3.Connection) -> Iterator[None]:
+    """Checks all rows, and yields wherever the caller may begin another transaction."""
+    check_head(connection)
+    check_total(connection)
+    for table in tables_in(connection):
+        at: Key | None = ()
+        while at is not None:
+            yield
+            at = check_piece(connection, table, at, ()).stop

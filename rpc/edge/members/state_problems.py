@@ -1,0 +1,65 @@
+"""Turns a node's reports on its states into health problems, with the operator's next step."""
+
+from __future__ import annotations
+
+import datetime
+from collections.abc import Iterator
+
+from quorepo.internal.v1 import core_pb2
+from quorepo.v1.cluster_pb2 import StateProblem
+
+_REPAIR_SHOWN_MS = 7 * 24 * 3600 * 1000
+_GUIDE = 'see "A damaged state" in docs/recovery.md'
+
+
+def state_problems(node: str, condition: core_pb2.CoreCondition) -> Iterator[StateProblem]:
+    """Yields the problems of one node's states."""
+    for state in condition.states:
+        which = f"{node}'s state of group {state.group}"
+        if state.damage:
+            yield _damaged(node, which, state)
+        elif state.differs_from:
+            yield StateProblem(
+                kind="state_differs",
+                severity="critical",
+                what=f"{which} differs from that of {', '.join(state.differs_from)}, and no "
+                "majority shows which is right",
+                next_step=f"start all voters, so that a majority decides; else {_GUIDE}",
+            )
+        elif not state.sums_version:
+            yield StateProblem(
+                kind="state_unchecked",
+                severity="warning",
+                what=f"{which} has no checksums, so damage would go unnoticed",
+                next_step=f"if its disk was full, restart {node}; if its log has a false alarm, "
+                "report that as a bug",
+            )
+        elif state.repaired_ms and condition.clock_ms - state.repaired_ms < _REPAIR_SHOWN_MS:
+            yield _repaired(node, which, state)
+
+
+def _damaged(node: str, which: str, state: core_pb2.CoreState) -> StateProblem:
+    what = f"{which} is damaged ({state.damage})"
+    step = f"no action: {node} repairs itself from another node; then check its disk and memory"
+    if state.lacks_source:
+        what += ", and no node with a sound state answers"
+        step = (
+            "start all other nodes, and upgrade those of an older release; keep the data directory "
+            f"of {node}; without another node, {_GUIDE}"
+        )
+    elif state.repair_error:
+        what += ", and its repair has failed"
+        step = f"{node} keeps trying; check its disk space, and its log for the cause"
+
+    severity = "critical" if state.lacks_source else "warning"
+    return StateProblem(kind="state_damaged", severity=severity, what=what, next_step=step)
+
+
+def _repaired(node: str, which: str, state: core_pb2.CoreState) -> StateProblem:
+    when = datetime.datetime.fromtimestamp(state.repaired_ms / 1000, datetime.UTC)
+    what = f"{which} was repaired at {when:%Y-%m-%dT%H:%M:%SZ} ({state.repaired_damage})"
+    step = f"check the disk and memory of {node} (dmesg, smartctl)"
+    if state.differing_refs:
+        what += f"; refs that differed: {state.differing_refs}"
+        step += '; its log names the refs, under "a ref differed"'
+    return StateProblem(kind="state_repaired", severity="info", what=what, next_step=step)

@@ -1,0 +1,95 @@
+"""Who is right when replicas differ, and when a replica may be repaired or stopped."""
+
+from __future__ import annotations
+
+import pytest
+
+from quorepo.cluster.peer.clients import PeerAddress
+from quorepo.cluster.repair.peers import Peers
+from quorepo.cluster.repair.recount import verdicts
+from quorepo.cluster.repair.verdicts import Peer, can_do_without, compare, sound_peers
+from quorepo.internal.v1.core_pb2 import CoreStatus, Recount
+
+THREE, FIVE = "abc", "abcde"  # voters; the replica itself is `a`
+OWN = {5: b"old", 6: b"mine", 7: b"mine too"}
+
+
+def peer(name, voters=THREE, version="1", phase="serving", **state):
+    status = CoreStatus(node=name, cluster_id="ours", version=version, phase=phase)
+    status.groups.add(group=1, replicas=[{"node": one, "votes": True} for one in voters])
+    status.condition.states.add(group=1, **{"confirmed": True, **state})
+    return Peer(PeerAddress(name, ""), status)
+
+
+@pytest.mark.parametrize(
+    ("peers", "voters", "is_confirmed", "outvoted_by"),
+    [
+        ({}, "a", True, ""),
+        ({}, THREE, False, ""),
+        ({"b": {6: b"mine"}, "c": {6: b"x"}}, THREE, True, ""),
+        ({"b": {5: b"old", 6: b"x"}, "c": {6: b"x", 7: b"y"}}, THREE, False, "bc"),
+        ({"b": {6: b"x"}}, THREE, False, ""),  # the third is down
+        ({"b": {6: b"x"}, "c": {6: b"y"}}, THREE, False, ""),
+        ({"b": {6: b"x"}, "c": {7: b"x"}}, THREE, False, ""),  # not at one index
+        ({"b": {9: b"x"}, "c": {9: b"x"}}, THREE, False, ""),  # only ahead
+        ({"b": {6: b"x"}, "c": {6: b"x"}}, FIVE, False, ""),
+        ({"b": {6: b"x"}, "learner": {6: b"x"}}, THREE, False, ""),
+        ({"learner": {6: b"mine"}}, THREE, False, ""),
+        ({"b": {6: b"x"}}, "b", False, "b"),  # a learner against the only voter
+    ],
+)
+def test_only_a_majority_of_all_voters_decides(peers, voters, is_confirmed, outvoted_by):
+    found = compare("a", OWN, peers, set(voters))
+    assert (found.is_confirmed, "".join(found.outvoted_by)) == (is_confirmed, outvoted_by)
+
+
+@pytest.mark.parametrize(
+    ("totals", "voters", "expected"),
+    [
+        ({"a": b"x", "b": b"x", "c": b"x"}, THREE, dict.fromkeys("abc", Recount.STEP_REBUILD)),
+        ({"a": b"x", "b": b"x"}, THREE, dict.fromkeys("ab", Recount.STEP_SUSPEND)),
+        ({"a": b"x", "b": b"x", "c": b"y"}, THREE, dict.fromkeys("ab", Recount.STEP_SUSPEND)),
+        ({"a": b"x", "b": b"y"}, THREE, {}),
+        ({"a": b"x", "b": b"x"}, FIVE, {}),
+        ({"a": b"x", "learner": b"x"}, "a", {}),
+    ],
+)
+def test_failing_sums_are_rebuilt_only_if_all_voters_have_equal_rows(totals, voters, expected):
+    assert verdicts(totals, set(voters)) == expected
+
+
+def test_only_a_confirmed_and_undisputed_peer_is_a_source():
+    peers = [
+        peer("behind", applied_index=1),
+        peer("ahead", applied_index=2),
+        peer("rebuilt", confirmed=False),
+        peer("damaged", damage="rows"),
+        peer("disputed", differs_from=["x"]),
+        Peer(PeerAddress("older", ""), CoreStatus(node="older")),
+    ]
+    assert [one.node for one in sound_peers(peers, 1, [])] == ["ahead", "behind"]
+    assert [one.node for one in sound_peers(peers, 1, ["behind"])] == ["behind"]
+
+
+@pytest.mark.parametrize(
+    ("peers", "may_stop"),
+    [
+        ([peer("b"), peer("c")], True),
+        ([], False),
+        ([peer("b")], False),
+        ([peer("b", voters="ab")], False),
+        ([peer("b"), peer("c", damage="rows")], False),
+        ([peer("b"), peer("c", version="2")], False),
+        ([peer("b"), peer("c", phase="catching-up")], False),
+        ([peer(name, FIVE) for name in "bcd"], False),
+    ],
+)
+def test_recurring_damage_stops_a_node_only_if_all_others_are_healthy(peers, may_stop):
+    assert can_do_without("a", "1", peers) == may_stop
+
+
+def test_a_repair_waits_until_the_previous_node_is_back():
+    peers = Peers("ours", None, list)
+    story = [[peer("b", damage="x")], [peer("b", damage="x", repairing=True)], [], [peer("b")], []]
+    waits = [peers.is_any_repairing(peers.among(answers)) for answers in story]
+    assert waits == [False, True, True, False, False]
