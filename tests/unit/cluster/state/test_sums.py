@@ -144,7 +144,7 @@ def test_replicas_have_equal_totals_whatever_their_batches(tmp_path, tiny_ranges
         with opened(tmp_path / "restarted", group) as store:
             while (done := store.applied_index) < until:
                 batch = entries[done : done + rng.choice([1, 2, 10, 40])]
-                expected = store.total_after(batch) if rng.random() < 0.2 else None
+                expected = store.total_at(batch[-1].index, [batch]) if rng.random() < 0.2 else None
                 if rng.random() < 0.2:
                     store.try_entries(lambda _, batch=batch: batch)
                 apply(store, *batch)
