@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import sqlite3
 import struct
 from typing import NamedTuple
@@ -48,6 +49,7 @@ def check_piece(connection: sqlite3.Connection, table: SummedTable, first: Key, 
     start = stop = None
     is_complete = True
     expected = Sum()
+    boundaries: list[tuple[Key, int]] = []  # each range's start, and the bytes of rows before it
 
     query = ranges_query(table.name, len(last))
     with contextlib.closing(connection.execute(query, (*last, *first))) as ranges:
@@ -57,11 +59,12 @@ def check_piece(connection: sqlite3.Connection, table: SummedTable, first: Key, 
                 stop, is_complete = key, bool(is_beyond)
                 break
             start = start or key
+            boundaries.append((key, expected.row_bytes))
             expected = expected.plus(_unpack(table.name, range_sum))
 
     if start is None or not _holds_key(table, start, stop, first):
         raise DamagedState(f"table {table.name} has lost its sums")
-    if not _rows_match(connection, table, start, stop, expected):
+    if not _rows_match(connection, table, boundaries, stop, expected):
         raise DamagedState(f"rows of table {table.name} do not match their checksum")
     return Piece(start, stop, is_complete)
 
@@ -155,17 +158,30 @@ def _unpack(name: str, stored: bytes) -> Sum:
 
 
 def _rows_match(
-    connection: sqlite3.Connection, table: SummedTable, start: Key, stop: Key | None, expected: Sum
+    connection: sqlite3.Connection,
+    table: SummedTable,
+    boundaries: list[tuple[Key, int]],
+    stop: Key | None,
+    expected: Sum,
 ) -> bool:
-    """Returns whether the rows between two keys have a sum, and a search finds each of them."""
+    """Returns whether consecutive ranges have the expected rows, and a search finds each row."""
     found = Sum()
+    rows_by_offset: dict[int, Row] = {}
     last_row: Row | None = None
-    with contextlib.closing(read_rows(connection, table, start, stop)) as rows:
+    with contextlib.closing(read_rows(connection, table, boundaries[0][0], stop)) as rows:
         while found.row_bytes <= expected.row_bytes and (page := rows.fetchmany(_ROWS_AT_ONCE)):
-            found = found.plus(table.sum_of(list(map(encode_row, page))))
+            encoded = list(map(encode_row, page))
+            offsets = itertools.accumulate(map(len, encoded), initial=found.row_bytes)
+            rows_by_offset.update(zip(offsets, page, strict=False))
+            found = found.plus(table.sum_of(encoded))
             last_row = page[-1]
     if found != expected:
         return False
+
+    # A damaged boundary does not change the sum of both its ranges, but fails the lookups in each.
+    for key, offset in boundaries:
+        if key != table.lowest_key and rows_by_offset.get(offset, ())[: len(key)] != key:
+            return False
 
     # A damaged key of a later range can misdirect the B-tree's search for rows of this one. If the
     # searches for both ends arrive at the right rows, so do all searches between them.
@@ -202,9 +218,11 @@ def ranges_query(name: str, last_length: int) -> str:
     length = len(summed_tables()[name].key)
     key = ", ".join(KEY_COLUMNS[:length])
     is_beyond = f"({', '.join(KEY_COLUMNS[:last_length])}) > ({', '.join('?' * last_length)})"
+    # A range with damage in an unused column counts as missing, since a save would not replace it.
+    padding = "".join(f" AND +{column} = 0" for column in KEY_COLUMNS[length:])
     return (
         f"SELECT sum, {is_beyond if last_length else 0}, {key} FROM local_sums"
-        f" WHERE name = '{name}' AND (key1, key2, key3) >= ("
+        f" WHERE name = '{name}'{padding} AND (key1, key2, key3) >= ("
         f"  SELECT key1, key2, key3 FROM local_sums WHERE name = '{name}'"
         f"  AND ({key}) <= ({', '.join('?' * length)})"
         "   ORDER BY key1 DESC, key2 DESC, key3 DESC LIMIT 1"

@@ -264,6 +264,16 @@ def test_a_lookup_notices_a_changed_row(store, change):
         store.read("looking", lambda connection: check_rows(connection, "paths", "p"))
 
 
+@pytest.mark.parametrize("change", ["key2 = CAST(key2 || 'x' AS BLOB)", "key3 = 1", "sum = x''"])
+def test_the_full_check_notices_a_damaged_range(store, change):
+    apply(store, Log().command(tags(range(100))))
+    with contextlib.closing(connect_writer(store.path)) as other:
+        other.execute(f"UPDATE local_sums SET {change} WHERE name = 'refs' AND key1 != ''")
+
+    with pytest.raises(DamagedState):
+        store.read("checking", check_everything)
+
+
 @pytest.mark.parametrize("body", [FORK, tags(range(100), 1, "s"), tags(range(100), 0)])
 def test_forks_splits_and_joins_hide_no_damage(store, monkeypatch, body):
     monkeypatch.setattr(connection_module, "_TRUSTED_S", 3600)
