@@ -31,6 +31,7 @@ from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout, write_durably
 from quorepo.storage.disk.unsynced_packs import store_pack, sync_packs
+from quorepo.storage.errors import DamagedState
 
 _READ_BYTES = 1024 * 1024
 _ENTRY_BYTES_MIN = 1024  # a smaller one holds no index: that begins with 256 numbers
@@ -76,7 +77,11 @@ def restore_packs(layout: GroupLayout, store: StateStore, journal: Journal) -> s
         while records := journal.read(group, index, journal.last_index(group) + 1, _READ_BYTES):
             packs = [(at, *brought) for data, at, _term in records for brought in _packs_of(data)]
             keys = [(repository_id, pack.digest) for _, repository_id, pack in packs]
-            in_state = store.read("reading packs of", functools.partial(_in_state, keys))
+            try:
+                in_state = store.read("reading packs of", functools.partial(_in_state, keys))
+            except DamagedState:
+                # The node must start: it has to vote, and only running nodes settle a false alarm.
+                in_state = {(key, pack.digest) for at, key, pack in packs if at <= applied}
             for at, repository_id, pack in packs:
                 if at > applied:
                     coming.add(pack.digest)
@@ -90,6 +95,25 @@ def restore_packs(layout: GroupLayout, store: StateStore, journal: Journal) -> s
         if synced != applied:
             write_durably(_record(layout), b"%d\n" % applied)
     return coming
+
+
+def restore_written_packs(layout: GroupLayout, journal: Journal) -> None:
+    """Restores and syncs the unsynced packs that have files, without reading the state. A repair's
+    snapshot would otherwise link a file that a power cut has torn into other repositories. Blocks.
+
+    Raises FatalError.
+    """
+    group = layout.group
+    written: dict[tuple[str, bytes], None] = {}
+    index = max(journal.first_index(group), _synced_index(layout) + 1)
+    with _ending_on_failure(f"restoring packs of group {group}"):
+        while records := journal.read(group, index, journal.last_index(group) + 1, _READ_BYTES):
+            for repository_id, pack in (one for data, _, _ in records for one in _packs_of(data)):
+                if _restore(layout, repository_id, pack, named=False):
+                    written[repository_id, pack.digest] = None
+            index = index_of(records[-1]) + 1
+        if written:
+            sync_packs(layout, list(written))
 
 
 def _in_state(

@@ -186,8 +186,15 @@ def prepare_for_repair(
     """Prepares a stopped replica for a snapshot after the committed entry (index, term).
 
     Returns False if the snapshot is too old: the log could not continue it, and restarting the log
-    would drop entries that this replica has acknowledged. Raises FatalError as `GroupLog` does.
+    would drop entries that this replica has acknowledged. Raises FatalError if log or vote is lost.
     """
+    if votes.term and not journal.last_index(group):
+        raise FatalError(
+            f"the journal has lost the log of group {group}, with the entries that this node has "
+            f"acknowledged: {advice_to_empty(is_damaged=True)}, and let it rejoin",
+            exit_code=FatalError.EXIT_IO_ERROR,
+        )
+
     # Checked before the term rises, which would hide a lost vote.
     if index < GroupLog(journal, group, votes).first_index:
         return False

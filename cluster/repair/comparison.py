@@ -49,7 +49,7 @@ class Comparisons:
         found, store = self._compare(peers), replica.store
         if found.outvoted_by:
             finding = f"its rows differ from those of {', '.join(found.outvoted_by)}"
-            await replica.mark_damaged(store.generation, finding, found.outvoted_by)
+            await replica.mark_damaged(replica.epoch, finding, found.outvoted_by)
         elif found.is_confirmed:
             replica.differs_from = []
             if store.trust == Trust.UNCONFIRMED:

@@ -10,7 +10,7 @@ from quorepo.cluster.repair.record import DamageRecord, save_record
 from quorepo.cluster.repair.verdicts import Peer, can_do_without
 from quorepo.cluster.snapshot.download import SnapshotDownload
 from quorepo.storage.disk.layout import GroupLayout
-from quorepo.storage.errors import FatalError, QuorepoError
+from quorepo.storage.errors import FatalError, QuorepoError, StorageFull
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.logs import fields
 from quorepo.version import __version__
@@ -56,7 +56,9 @@ async def stage_snapshot(
             async with download.staged(layout.group, [source.address, *others], index_min):
                 failpoint("repair.stage.before_record")
                 record.damage.is_staged = True
-                await asyncio.to_thread(save_record, layout, record)
+                if not await asyncio.to_thread(save_record, layout, record):
+                    record.damage.is_staged = False  # a restart would install nothing
+                    raise StorageFull("no disk space to record the repair")
             return ""
         except QuorepoError as error:
             failure = error.message

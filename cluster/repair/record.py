@@ -72,14 +72,16 @@ def read_record(layout: GroupLayout) -> DamageRecord:
         return DamageRecord()
 
 
-def save_record(layout: GroupLayout, record: DamageRecord) -> None:
-    """Saves a record durably. On a full disk it only warns, so that the node keeps voting."""
+def save_record(layout: GroupLayout, record: DamageRecord) -> bool:
+    """Saves a record durably. On a full disk it returns False, so that the node keeps voting."""
     try:
         write_durably(_path(layout), msgspec.json.encode(record) + b"\n")
     except OSError as error:
         if error.errno not in NO_SPACE:
             raise
         log.warning("no disk space for damage.json", extra=fields(group=layout.group))
+        return False
+    return True
 
 
 def set_in_service(layout: GroupLayout, is_in_service: bool) -> None:

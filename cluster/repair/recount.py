@@ -121,8 +121,10 @@ class Recounts:
 
     async def _halt(self) -> int:
         replica = self._replica
-        self._continue_after(_HALTED_S_MAX)
-        await asyncio.to_thread(replica.apply.halt, replica.group, "recount")
+        try:
+            await asyncio.to_thread(replica.apply.halt, replica.group, "recount")
+        finally:  # not before, or a thread that starts late would halt apply for ever
+            self._continue_after(_HALTED_S_MAX)
         return replica.store.applied_index
 
     def _continue_after(self, delay_s: float) -> None:
@@ -135,6 +137,8 @@ class Recounts:
     async def _hash(self, index: int) -> bytes:
         replica, began = self._replica, time.monotonic()
         replica.recounts_until = math.inf
+        # The apply thread would wait for the store, and so hold up the other group.
+        self._continue_after(_HASH_TIMEOUT_S)
         try:
             while replica.host.status(replica.group).commit_index < index:
                 if time.monotonic() > began + _HALT_TIMEOUT_S:

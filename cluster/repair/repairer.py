@@ -21,6 +21,7 @@ log = logging.getLogger(__name__)
 # First the other members hear of the damage, and those with the same false alarm notice theirs.
 _ANNOUNCE_S = 3.0
 _CATCH_UP_S = 0.2  # for a follower to apply what this replica has
+_STALLED_S = 15.0  # without progress, a sound peer that is behind counts as absent
 _RETRY_S_MIN = 2.0
 _RETRY_S_MAX = 300.0
 _RECOUNT_S_MIN = 15.0
@@ -70,6 +71,8 @@ class Repairer:
         # Both kinds of attempt interrupt the service.
         self._repairs = _Backoff(_RETRY_S_MIN, _RETRY_S_MAX)
         self._recounting = _Backoff(_RECOUNT_S_MIN, _RECOUNT_S_MAX)
+        self._sound_index = 0  # of the most advanced sound peer
+        self._advanced_at = 0.0
 
     async def step(self) -> None:
         """Hands over. Repairs the state if a peer is sound, or else looks for a false alarm."""
@@ -84,17 +87,29 @@ class Repairer:
             return
 
         sound = sound_peers(peers, replica.group, damage.outvoted_by)
-        replica.lacks_source = not sound
-        if not sound:
+        sources = [one for one in sound if one.state(replica.group).applied_index >= applied_index]
+        replica.lacks_source = not sources and not self._is_catching_up(sound)
+        if replica.lacks_source:
             await self._recount(peers)
             return
 
         # A peer that is behind catches up first, if necessary with this replica as its leader.
-        sources = [one for one in sound if one.state(replica.group).applied_index >= applied_index]
         if sources and not self._peers.is_any_repairing(peers):
             await stop_if_recurring(self._node, replica.layout, replica.record, peers)
             if self._repairs.is_due({peer.node for peer in sound}) and await self._take_turn():
                 await self._repair(sources)
+
+    def _is_catching_up(self, sound: Sequence[Peer]) -> bool:
+        """Returns whether a sound peer has advanced recently. One that needs a snapshot gets none
+        from damaged replicas, and must not keep them from settling a false alarm."""
+        if not sound:
+            return False
+
+        index = sound[0].state(self._replica.group).applied_index
+        if index != self._sound_index:
+            self._sound_index = index
+            self._advanced_at = time.monotonic()
+        return time.monotonic() < max(self._advanced_at, self._replica.damaged_at) + _STALLED_S
 
     async def _hand_over(self, peers: Sequence[Peer]) -> None:
         replica = self._replica

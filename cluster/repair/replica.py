@@ -63,6 +63,7 @@ class Replica:
         self.apply = apply
         self._stores = disk.stores
         self._lock = lock
+        self._false_alarms = 0
 
         self.record = read_record(self.layout)
         self.damaged_at = time.monotonic()
@@ -77,6 +78,11 @@ class Replica:
     @property
     def store(self) -> StateStore:
         return self._stores[self.group]
+
+    @property
+    def epoch(self) -> tuple[int, int]:
+        """Changes when the state or its sums are replaced, which outdates earlier findings."""
+        return self.store.generation, self._false_alarms
 
     @property
     def damage(self) -> Damage | None:
@@ -102,13 +108,13 @@ class Replica:
             return await asyncio.to_thread(action, self.store)
 
     async def mark_damaged(
-        self, generation: int, finding: str, outvoted_by: Sequence[str] = ()
+        self, epoch: tuple[int, int], finding: str, outvoted_by: Sequence[str] = ()
     ) -> None:
-        """Records damage durably, unless a snapshot has replaced that generation meanwhile."""
+        """Records damage durably, unless the `epoch` in which it was found has ended."""
         async with self._lock:
-            if self.damage is not None or generation != self.store.generation:
+            if self.damage is not None or epoch != self.epoch:
                 return
-            self.record.damage = Damage(generation, finding, list(outvoted_by))
+            self.record.damage = Damage(self.store.generation, finding, list(outvoted_by))
             self.damaged_at = time.monotonic()
             self.differs_from = []
 
@@ -120,6 +126,7 @@ class Replica:
 
     async def mark_sound(self) -> None:
         """Withdraws a false alarm."""
+        self._false_alarms += 1
         self.record.damage = None
         self.lacks_source = False
         self.repair_error = ""
@@ -134,12 +141,13 @@ class Replica:
     async def set_in_service(self, is_in_service: bool) -> None:
         """Allows or stops apply, and the reads of all processes."""
         self.is_in_service = is_in_service
+        if not is_in_service:  # first, because a batch may read the state after its commit
+            await asyncio.to_thread(self.apply.halt, self.group, "repair")
+
         await asyncio.to_thread(set_in_service, self.layout, is_in_service)
         self.apply.on_change()  # or the edge would answer from its caches
         if is_in_service:
             self.apply.release(self.group, "repair")
-        else:
-            await asyncio.to_thread(self.apply.halt, self.group, "repair")
 
     def describe(self, *, all_totals: bool) -> core_pb2.CoreState:
         """Returns the report for the other members and for health."""

@@ -87,7 +87,7 @@ class StateScrub:
         """Checks the state once, and marks the replica if it fails."""
         replica = self._replica
         while replica.damage is None:
-            store = replica.store
+            store, epoch = replica.store, replica.epoch
             try:
                 with finding_damage():
                     connection = await replica.use_store(
@@ -95,7 +95,7 @@ class StateScrub:
                     )
                     await _check(connection, with_structure=with_structure, is_urgent=is_urgent)
             except DamagedState as error:
-                await replica.mark_damaged(store.generation, error.finding)
+                await replica.mark_damaged(epoch, error.finding)
             except sqlite3.Error as error:
                 failure = reader_error(error, f"checking the state of group {replica.group}")
                 if store is replica.store and not isinstance(failure, Unavailable):

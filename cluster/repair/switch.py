@@ -13,6 +13,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from quorepo.cluster.packs.inline_packs import restore_written_packs
 from quorepo.cluster.raft.group_log import prepare_for_repair
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.raft.votes import VoteFile
@@ -97,6 +98,7 @@ def _switch(layout: GroupLayout, record: DamageRecord, damage: Damage) -> bool:
         index, term = staged.manifest.index, staged.manifest.term
         if not prepare_for_repair(journal, layout.group, votes, index, term):
             return False
+        restore_written_packs(layout, journal)
 
     # Their caches may hold wrong rows, and from here on they can read no others.
     set_in_service(layout, False)

@@ -49,19 +49,27 @@ def compare(
     node: str, own: Totals, peers: Mapping[str, Totals], voters: Collection[str]
 ) -> Comparison:
     """Compares the totals of the replica on `node` with those of its peers."""
-    agreeing, differing, uncompared = [node], [], []
+    agreeing, differing, uncompared = {}, [], []
     for name, totals in sorted(peers.items()):
         newest = max((index for index in totals if index in own), default=None)
         if newest is None:
             uncompared.append(name)
         elif totals[newest] == own[newest]:
-            agreeing.append(name)
+            agreeing[name] = newest
         else:
             differing.append(name)
 
     opponents = {name: peers[name] for name in differing if name in voters}
     outvoted_by = _majority_against(own, opponents, voters)
-    return Comparison(differing, uncompared, is_majority(agreeing, voters), outvoted_by)
+
+    # A peer that has not reached a difference agrees with both sides, and so confirms neither.
+    disputed_at = max((_first_difference(own, totals) for totals in opponents.values()), default=0)
+    witnesses = [name for name, index in agreeing.items() if index >= disputed_at]
+    return Comparison(differing, uncompared, is_majority([node, *witnesses], voters), outvoted_by)
+
+
+def _first_difference(own: Totals, other: Totals) -> int:
+    return min(index for index, total in other.items() if own.get(index, total) != total)
 
 
 def _majority_against(

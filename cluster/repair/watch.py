@@ -84,7 +84,7 @@ class StateWatch:
         replica = group.replica
         while True:
             if (failure := replica.apply.failure(replica.group)) is not None:
-                await replica.mark_damaged(replica.store.generation, failure.finding)
+                await replica.mark_damaged(replica.epoch, failure.finding)
 
             heard = self._peers.among(self._heard())
             if replica.damage is None:

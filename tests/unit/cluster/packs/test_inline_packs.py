@@ -4,9 +4,11 @@ out where a member would not know them."""
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import hashlib
 import queue
+import sqlite3
 from collections.abc import Iterator
 from concurrent.futures import Future
 from pathlib import Path
@@ -110,6 +112,27 @@ def test_apply_writes_the_pack_of_an_entry(disk: Disk) -> None:
         )  # fmt: skip
     assert disk.stored == [inline(1).digest, inline(2).digest]
     assert list(disk.layout.quarantine.iterdir()) == []
+    assert not disk.paths(3)[0].exists()
+
+
+def test_damaged_rows_do_not_keep_a_start_from_restoring_packs(disk: Disk) -> None:
+    disk.paths(1)[0].unlink()
+    disk.paths(1)[1].unlink()
+    with contextlib.closing(sqlite3.connect(disk.store.path, isolation_level=None)) as state:
+        state.execute("DELETE FROM packs")
+
+    assert restore_packs(disk.layout, disk.store, disk.journal) == {inline(3).digest}
+    assert disk.paths(1)[0].read_bytes() == inline(1).pack
+    assert not disk.paths(3)[0].exists()
+
+
+def test_torn_packs_are_restored_without_a_state(disk: Disk) -> None:
+    disk.paths(2)[0].unlink()
+    disk.paths(2)[0].write_bytes(b"torn")
+
+    inline_packs.restore_written_packs(disk.layout, disk.journal)
+
+    assert disk.paths(2)[0].read_bytes() == inline(2).pack
     assert not disk.paths(3)[0].exists()
 
 

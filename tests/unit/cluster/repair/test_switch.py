@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import shutil
 import sqlite3
 from types import SimpleNamespace
 
@@ -128,6 +129,13 @@ async def test_an_unusable_snapshot_replaces_nothing(tmp_path, fault):
 
     assert await start(layout) == (5, (3, 8), (1, "n2@disk"))
     assert read_record(layout) == DamageRecord(Damage(1, "rows"))
+
+
+def test_a_repair_does_not_hide_a_lost_journal(tmp_path):
+    layout = damaged(tmp_path, 7)
+    shutil.rmtree(layout.data_dir / "journal")
+    with pytest.raises(FatalError, match="lost the log"):
+        finish_repair(layout)
 
 
 def test_a_repair_does_not_hide_a_lost_vote(tmp_path):

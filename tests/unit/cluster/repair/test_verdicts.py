@@ -29,6 +29,8 @@ def peer(name, voters=THREE, version="1", phase="serving", **state):
         ({"b": {6: b"mine"}, "c": {6: b"x"}}, THREE, True, ""),
         ({"b": {5: b"old", 6: b"x"}, "c": {6: b"x", 7: b"y"}}, THREE, False, "bc"),
         ({"b": {6: b"x"}}, THREE, False, ""),  # the third is down
+        ({"b": {6: b"x"}, "c": {5: b"old"}}, THREE, False, ""),  # or it agrees with both
+        ({"b": {6: b"x", 7: b"y"}, "c": {6: b"mine"}}, THREE, True, ""),
         ({"b": {6: b"x"}, "c": {6: b"y"}}, THREE, False, ""),
         ({"b": {6: b"x"}, "c": {7: b"x"}}, THREE, False, ""),  # not at one index
         ({"b": {9: b"x"}, "c": {9: b"x"}}, THREE, False, ""),  # only ahead

@@ -1,0 +1,93 @@
+"""A false alarm ends, whatever the other tasks and members do meanwhile."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+from support.state.state_log import Log, RecordingFiles, transaction, update
+
+from quorepo.cluster.peer.clients import PeerAddress
+from quorepo.cluster.repair import record, recount, repairer
+from quorepo.cluster.repair.fetching import stage_snapshot
+from quorepo.cluster.repair.replica import Replica
+from quorepo.cluster.repair.verdicts import Peer
+from quorepo.cluster.state.store import StateStore
+from quorepo.internal.v1 import log_pb2
+from quorepo.internal.v1.core_pb2 import CoreStatus, Recount
+from quorepo.storage.disk.layout import GroupLayout
+
+
+@pytest.fixture
+async def replica(tmp_path):
+    """The damaged follower `a` of three voters, which has applied 5 entries."""
+    layout, log = GroupLayout(tmp_path, 1), Log()
+    layout.create()
+    for number in range(5):
+        log.command(transaction(update(f"refs/heads/b{number}", 1)))
+
+    host = mock.Mock()
+    voters = log_pb2.Configuration(replicas=[{"node": one, "votes": True} for one in "abc"])
+    host.status.return_value = SimpleNamespace(
+        role="follower", configuration=voters, commit_index=5
+    )
+    host.run_on.return_value.result.return_value = []  # the log has no further entries
+
+    with contextlib.closing(StateStore.open(layout)) as store:
+        store.apply_batch(log.entries, RecordingFiles())
+        disk = SimpleNamespace(layouts={1: layout}, stores={1: store})
+        replica = Replica(1, disk, asyncio.Lock(), host, mock.Mock())
+        await replica.mark_damaged(replica.epoch, "rows")
+        yield replica
+
+
+def peer(name, **state):
+    status = CoreStatus(node=name, groups=[{"group": 1}])
+    status.condition.states.add(group=1, confirmed=True, **state)
+    return Peer(PeerAddress(name, ""), status)
+
+
+async def test_a_finding_from_before_the_rebuild_raises_no_second_alarm(replica):
+    recounts = recount.Recounts("a", replica, mock.Mock())
+    hashed = await recounts.take_step(Recount(step=Recount.STEP_HASH, index=5))
+    verdict = Recount(step=Recount.STEP_REBUILD, index=5, total=hashed.total)
+
+    # The watch reports apply's failure every second, also while the rebuild has the lock.
+    await asyncio.gather(recounts.take_step(verdict), replica.mark_damaged(replica.epoch, "old"))
+    assert replica.damage is None
+
+    await replica.mark_damaged(replica.epoch, "new")
+    assert replica.damage.finding == "new"
+
+
+@pytest.mark.parametrize(
+    ("indexes", "is_recounted"), [((0, 0, 0), True), ((2, 2, 2), True), ((1, 2, 3), False)]
+)
+async def test_a_sound_peer_delays_the_recount_only_while_it_catches_up(
+    replica, monkeypatch, indexes, is_recounted
+):
+    now = replica.damaged_at
+    monkeypatch.setattr(repairer, "time", SimpleNamespace(monotonic=lambda: now))
+    peers, recounts = mock.AsyncMock(), mock.AsyncMock()
+    steps = repairer.Repairer("a", replica, peers, recounts, mock.Mock(), mock.Mock())
+
+    for index in indexes:
+        now += 10
+        peers.ask.return_value = [peer("b", damage="rows"), peer("c", applied_index=index)]
+        await steps.step()
+
+    assert (recounts.lead.called, replica.lacks_source) == (is_recounted, is_recounted)
+
+
+async def test_a_snapshot_that_a_full_disk_cannot_record_causes_no_restart(replica, monkeypatch):
+    monkeypatch.setattr(record, "write_durably", mock.Mock(side_effect=OSError(errno.ENOSPC, "")))
+    download = SimpleNamespace(staged=lambda *_: contextlib.nullcontext())
+
+    error = await stage_snapshot(download, replica.layout, replica.record, [peer("b")], 5)
+
+    assert "no disk space" in error
+    assert not replica.damage.is_staged
