@@ -12,12 +12,14 @@ import random
 import shutil
 from concurrent.futures import Future
 from pathlib import Path
+from types import SimpleNamespace
 
 from support.raft.raft_cluster import voter
 
 from quorepo.cluster.packs.gate import pack_needs
 from quorepo.cluster.raft.interface import PackNeed
 from quorepo.cluster.snapshot import sender as snapshot_source
+from quorepo.cluster.state.sums import connection as state_connection
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import QuorepoError
 from simulation.client import Clients
@@ -42,6 +44,8 @@ class Cluster:
         self.groups = setting.groups
         self.rules = Rules(setting.groups)
         vars(snapshot_source)["KEPT_S"] = setting.snapshot_kept_s
+        # The moment of a check can change the size of a state's files, and so the schedule.
+        vars(state_connection)["time"] = SimpleNamespace(monotonic=lambda: events.now)
         self.rules.may_expire = setting.large_clock_steps or setting.wrong_time_server
         self.network = Network(events)
         self.network.delay_s = setting.delay_s
@@ -113,7 +117,7 @@ class Cluster:
         self.events.after(delay_s, functools.partial(self.restart, node))
 
     def restart(self, node: Node) -> None:
-        if not node.life and not node.wiped:
+        if not node.life and not node.wiped and not node.repairs.prevents_start:
             node.start()
 
     def pack_needs(self, data: bytes) -> list[PackNeed]:
@@ -180,13 +184,13 @@ class Cluster:
         """After `heal`: waits for a leader, a write on all replicas, and all answers."""
         run_until = self.events.run_until
         for group in self.groups:
-            ready = functools.partial(self._leads, group)
+            ready = functools.partial(self.leads, group)
             run_until(ready, 12.0, f"group {group} has a leader that knows what is committed")
         self.clients.settle()
         unanswered = self.clients.unanswered
         run_until(lambda: not unanswered(), 15.0, "every request has its one answer")
         for group in self.groups:
-            index = self._last_write(group)
+            index = self.last_write(group)
             caught_up = functools.partial(self._all_have, group, index)
             run_until(caught_up, 15.0, f"all members of group {group} have applied {index}")
             self._last_reads(group)
@@ -206,7 +210,7 @@ class Cluster:
             caught_up = functools.partial(self._all_have, group, index)
             run_until(caught_up, 15.0, f"all members of group {group} have applied {index}")
 
-    def _leads(self, group: int) -> bool:
+    def leads(self, group: int) -> bool:
         leader = self.leader(group)
         if leader is None:
             return False
@@ -216,7 +220,7 @@ class Cluster:
             and raft.engine.commit_index >= raft.engine.no_op_index
         )
 
-    def _last_write(self, group: int) -> int:
+    def last_write(self, group: int) -> int:
         """A write that goes through; returns its index."""
         before = self.rules.acknowledged[group]
         end = self.events.now + 10.0

@@ -131,6 +131,20 @@ class Faults:
         self._after(0.2, 2.0, functools.partial(node.resume))
         return True
 
+    def damage_state(self) -> bool:
+        """Damages one replica of a group at a time, so that a sound one remains."""
+        node, group = self._victim(), self.rng.choice(self.cluster.groups)
+        if node is None or node.snapshots is None or group in node.snapshots.pulling_from:
+            return False
+        is_taken = any(group in other.repairs.damaged for other in self.cluster.nodes.values())
+        if is_taken or not node.durable_vote(group)[0]:
+            return False
+
+        opens = len(self.cluster.groups) > 1 or self.rng.random() < 0.6
+        node.repairs.mark(group, halts_apply=self.rng.random() < 0.5, opens=opens)
+        node.repairs.repair_later(group)
+        return True
+
     def step_clock(self) -> bool:
         node = self._victim()
         if node is None:

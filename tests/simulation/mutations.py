@@ -26,6 +26,7 @@ from quorepo.cluster.raft import (
     durable,
     elections,
     engine,
+    group_log,
     host,
     journal,
     lacked_changes,
@@ -44,7 +45,7 @@ from quorepo.cluster.state.machine import apply, rewind, tier
 from quorepo.cluster.tier import cached_disk, eviction, expiry, loading, stores, storing
 from quorepo.rpc.edge.writes import backlog_limit
 from quorepo.storage.disk import layout
-from simulation.setting import TIER_EVERY
+from simulation.setting import REPAIR_DIGIT, TIER_EVERY
 
 Change = Callable[[], None]
 
@@ -467,6 +468,33 @@ MUTATIONS |= {
     ),
 }
 
+_REPAIR = "repair: "  # these are hunted in the schedules that have damaged states
+
+# The rules of cluster/repair/DESIGN.md.
+MUTATIONS |= {
+    "repair: the log is always erased": source(
+        staging, "finish_interrupted", "if known != manifest.term:", "if True:"
+    ),
+    "repair: the log is always kept": source(
+        staging, "finish_interrupted", "if known != manifest.term:", "if False:"
+    ),
+    "repair: a snapshot before the log is accepted": source(
+        group_log, "prepare_for_repair", "return False", "pass"
+    ),
+    "repair: the term is not raised": source(
+        group_log, "prepare_for_repair", "votes.store(term, None)", "pass"
+    ),
+    "repair: a damaged replica never campaigns": source(
+        _Elections, "_campaigns_at", "if own is None or", "if self.is_reluctant or own is None or"
+    ),
+    "repair: a damaged replica campaigns at once": source(
+        _Elections, "_may_lead", " and not self.is_reluctant", ""
+    ),
+    "repair: a damaged replica does not vote": source(
+        _Elections, "on_request_vote", "if engine.is_leader or", "if self.is_reluctant or"
+    ),
+}
+
 _UNITS = "tests/unit/cluster/tier/"
 # Mutants that schedules cannot reach, or reach only through an imitation, each with a test of the
 # real code that fails with it.
@@ -543,6 +571,8 @@ def hunt(name: str, *, first: int, seeds: int, processes: int) -> Catch:
 
     step = TIER_EVERY if name.startswith(_TIER) else 1
     chosen = range(first * step, (first + seeds) * step, step)
+    if name.startswith(_REPAIR):
+        chosen = range(first * 10 + REPAIR_DIGIT, (first + seeds) * 10, 10)
     total = run_in_processes(chosen, processes=processes, mutation=name)
     if -1 in total.failed:  # no schedule's: the mutation has nothing to change, or Python ended
         raise RuntimeError(f"{name}: {total.failed[-1]}")

@@ -26,6 +26,7 @@ from simulation.disk import VirtualDisk
 from simulation.events import SimulatedCrash, Violation
 from simulation.ledger import Ledger
 from simulation.packs import PackFiles
+from simulation.repairs import Repairs
 from simulation.snapshots import Snapshots
 from simulation.state import FileState, MemoryState, ReplicaState
 from simulation.watched import WatchedHost, WatchedJournal
@@ -51,6 +52,7 @@ class Node(Ledger):
             group: self._new_state(group) for group in world.groups
         }
         self.packs = PackFiles(self)
+        self.repairs = Repairs(self)
         self.host: WatchedHost | None = None
         self.life = 0
         self.lives = 0
@@ -141,9 +143,15 @@ class Node(Ledger):
         journal.node = self
         self.note_recovered()
         self._settling = False
-        self.packs = PackFiles(self)
-        self.packs.restore()
-        self._finish_interrupted()
+        with self.repairs.crashing_start():
+            self.repairs.finish()
+            self.packs = PackFiles(self)
+            self.packs.restore()
+            self._finish_interrupted()
+        if self.repairs.prevents_start:
+            self.end(power=False)
+            return
+
         self.snapshots = Snapshots(self)
         self.packs.begin()
         if world.tier:
@@ -167,6 +175,7 @@ class Node(Ledger):
             snapshots=self.snapshots,
         )
         host.watch(self, lean=setting.lean)
+        self.repairs.set_reluctance()
         self.commit_seen = dict.fromkeys(world.groups, 0)
         self.known = []
         self._take_spent()
@@ -314,7 +323,7 @@ class Node(Ledger):
             return
         self._applying.discard(group)
         queue = self._queues[group]
-        if not queue or self.apply_stalled:
+        if not queue or self.apply_stalled or self.repairs.halts(group):
             return
         size = len(queue) if self.rng.random() < 0.7 else self.rng.randint(1, len(queue))
         batch = [queue.popleft() for _ in range(min(size, 256))]

@@ -122,6 +122,8 @@ class Rules:
             raise Violation(f"snapshots: {node} begins at {index} of term {term}: {entry}")
         if node.journal.term_at(group, index) == term:
             raise Violation(f"snapshots: {node} drops a log that has entry {index} of term {term}")
+        if index < node.first(group):
+            raise Violation(f"snapshots: {node} drops a log that begins after entry {index}")
         if node.states[group].position.applied_index < index:
             raise Violation(f"snapshots: {node} begins its log at {index} before it has the state")
 

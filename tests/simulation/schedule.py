@@ -16,6 +16,7 @@ from simulation.cluster import Cluster
 from simulation.events import Events, Violation
 from simulation.faults import Faults
 from simulation.operator import Operator
+from simulation.repairs import check_last_resort, wait_for_repairs
 from simulation.setting import Setting
 from simulation.time_server import TimeServer
 
@@ -79,6 +80,10 @@ def _run(cluster: Cluster, story: Story) -> None:
         events.run(0.5)
     story.faults = faults.done
     cluster.heal()
+    if cluster.setting.repairs:
+        wait_for_repairs(cluster)
+        cluster.settle()
+        check_last_resort(cluster)
     cluster.settle()
     if cluster.setting.wrong_time_server:
         TimeServer(cluster).check_recovery()
@@ -102,6 +107,10 @@ def _plan(cluster: Cluster, faults: Faults, operator: Operator) -> None:
     if setting.membership:
         for _ in range(rng.randint(8, 20)):
             events.after(rng.uniform(1.0, SAFETY_S), operator.act)
+    if setting.repairs:
+        damage = functools.partial(faults.strike, "damage_state")
+        for _ in range(rng.randint(4, 12)):
+            events.after(rng.uniform(1.0, SAFETY_S), damage)
     if setting.compaction:
         for _ in range(rng.choice((20, 60, 200))):
             events.after(rng.uniform(1.0, SAFETY_S), lambda: _compact(cluster))

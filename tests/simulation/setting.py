@@ -12,6 +12,7 @@ import random
 from quorepo.cluster.raft.interface import RaftConfig
 
 TIER_EVERY = 10  # a seed that is a multiple of this has a tier
+REPAIR_DIGIT = 2  # a seed that ends in this has damaged states
 
 # Method names of `faults.Faults`, and how often each is drawn.
 FAULTS = {
@@ -72,13 +73,18 @@ class Setting:
     replace_odds: float = 0.05  # that a request without a pack is a consolidation
     tier: bool = False
     wrong_time_server: bool = False
+    repairs: bool = False
 
     @classmethod
     def of_seed(cls, seed: int, rng: random.Random) -> Setting:
-        """The tier and the time server take no draw, so that other seeds keep their schedules."""
+        """Tier, time server and repairs take no draw, so that other seeds keep their schedules."""
         drawn = cls.draw(rng)
         if seed % 20 == 17:
             return dataclasses.replace(drawn, wrong_time_server=True, large_clock_steps=False)
+        if seed % 10 == REPAIR_DIGIT:
+            return dataclasses.replace(
+                drawn, repairs=True, voters=3, membership=False, compaction=True
+            )
         if seed % TIER_EVERY:
             return drawn
         return dataclasses.replace(

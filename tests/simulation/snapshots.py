@@ -39,7 +39,7 @@ _RETRY_INTERVAL_S = 1.0
 _COPIES_MAX = 2
 
 
-class _Staged(StagedSnapshot):
+class Staged(StagedSnapshot):
     """The product's, but that packs lie on the node's virtual disk."""
 
     node: Node
@@ -71,6 +71,8 @@ class _Source(SnapshotSource):
 
     def open_now(self, group: int, index_min: int) -> peer_pb2.SnapshotManifest:
         """`open`, without an event loop."""
+        if group in self._node.repairs.damaged:
+            raise Unavailable("the state is damaged here")
         self._expire(group)
         state = self._node.states[group]
         for copy in self._copies[group]:
@@ -114,7 +116,7 @@ class _Pull:
     manifest: peer_pb2.SnapshotManifest = dataclasses.field(
         default_factory=peer_pb2.SnapshotManifest
     )
-    staged: _Staged | None = None
+    staged: Staged | None = None
     wanted: frozenset[bytes] = frozenset()
 
 
@@ -138,6 +140,12 @@ class Snapshots:
     def pinned_index(self, group: int) -> int | None:
         return self._source.pinned_index(group)
 
+    def copy_now(self, group: int) -> tuple[peer_pb2.SnapshotManifest, bytes]:
+        """Returns a whole snapshot for a peer's repair."""
+        path = self._node.world.new_file()
+        manifest, _ = self._source._describe(path, self._node.states[group].copy_to(path))
+        return manifest, path.read_bytes()
+
     def sent(self, group: int) -> frozenset[bytes]:
         return self._source.pinned_files(group)
 
@@ -151,7 +159,7 @@ class Snapshots:
         self, group: int, index_min: int, configuration: log_pb2.Configuration, leader: str
     ) -> None:
         self._offers[group] = (index_min, leader)
-        if group not in self._running:
+        if group not in self._running and group not in self._node.repairs.damaged:
             source = self._node.world.nodes[leader]
             self._running[group] = pull = _Pull(group, source, source.life)
             self._node.world.count("snapshots offered")
@@ -236,7 +244,7 @@ class Snapshots:
 
     def _begin(self, pull: _Pull) -> None:
         layout = self._node.states[pull.group].layout()
-        pull.staged = cast(_Staged, _Staged.begin(layout, pull.manifest))
+        pull.staged = cast(Staged, Staged.begin(layout, pull.manifest))
         pull.staged.node = self._node
         if pull.staged.received_bytes:
             self._node.world.count("snapshot pulls gone on with")

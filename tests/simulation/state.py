@@ -15,6 +15,7 @@ import sqlite3
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, Protocol, cast
 
 from quorepo.cluster.raft.interface import Entry
@@ -23,6 +24,7 @@ from quorepo.cluster.state.generations import current_generation, state_path
 from quorepo.cluster.state.machine.apply import Position
 from quorepo.cluster.state.machine.export import export_lines
 from quorepo.cluster.state.store import FileActions, StateStore
+from quorepo.cluster.state.sums.connection import StateConnection
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout
 
@@ -83,7 +85,7 @@ _templates: dict[int, sqlite3.Connection] = {}
 
 
 def _in_memory() -> sqlite3.Connection:
-    return sqlite3.connect(":memory:", isolation_level=None)
+    return sqlite3.connect(":memory:", isolation_level=None, factory=StateConnection)
 
 
 def _copy(source: sqlite3.Connection) -> sqlite3.Connection:
@@ -150,7 +152,9 @@ class MemoryState:
 
     def _use(self, connection: sqlite3.Connection) -> None:
         self._connection = connection
-        self.store = _MemoryStore(cast(Any, None), self._group, 0, connection)
+        no_folder = cast(Any, SimpleNamespace(state_dir=None))
+        self.store = _MemoryStore(no_folder, self._group, 0, connection)
+        connection.is_checking = False  # for speed, only the states in files have sums
         self.store.synced = self._note_synced
 
     def _note_synced(self) -> None:
@@ -178,7 +182,8 @@ class MemoryState:
             self._connection.close()
             self._use(_copy(self._durable))
         else:
-            self._use(self._connection)
+            with contextlib.closing(self._connection) as old:
+                self._use(_copy(old))
         self._note_synced()  # as `StateStore.open` does: what follows a start counts on it
 
     def digest(self) -> bytes:

@@ -32,6 +32,7 @@ QUICK_MUTATIONS = (
     "removes what matches (S1)",
     "reads do not wait for the state",
     "a timeout counts as refused",
+    "repair: the log is always erased",
 )
 
 
@@ -53,6 +54,7 @@ def _run(count: int) -> None:
     assert total.sums["reads"] >= 5 * total.schedules
     if count >= 100:  # then ten have a tier
         assert all(total.sums[f"tier: {what}"] for what in ("evictions", "loads", "files expired"))
+        assert all(total.sums[f"repairs: {what}"] for what in ("logs kept", "logs restarted"))
 
 
 def test_fresh_schedules_break_no_promise() -> None:
