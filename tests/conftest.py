@@ -231,7 +231,7 @@ def forbid_skip(report):
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_teardown(item):
-    """Fails a test during which a node logged a traceback that the test does not expect."""
+    """Fails a test during which a node logged a traceback or an alarm that it does not expect."""
     if is_without_nodes(item):
         yield
         return
@@ -239,5 +239,8 @@ def pytest_runtest_teardown(item):
     yield
     expected = [mark.args[0] for mark in item.iter_markers("expects_traceback")]
     found = node_logs.take_tracebacks()
+    alarms = node_logs.take_alarms()
     if unexpected := [one for one in found if not any(re.search(e, one) for e in expected)]:
         pytest.fail("a node logged a traceback:\n" + "\n\n".join(unexpected[:3]), pytrace=False)
+    if alarms and not item.get_closest_marker("damages_state"):
+        pytest.fail("a node raised a false alarm:\n" + "\n".join(alarms[:5]), pytrace=False)

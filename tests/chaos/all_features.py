@@ -35,7 +35,7 @@ from unittest import mock
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from support import fronts
+from support import fronts, node_logs
 from support.demo import Demo
 from support.http_backend import backend
 from support.load.impatient import CacheJobs, Developer
@@ -204,6 +204,7 @@ class Run:
         assert (tier.lost_files, own.loads > 0, own.evictions > 0) == (0, True, True), tier
         eventually(self._is_healthy, what="a healthy cluster")  # before `verify` can heal it
         demo.cli("cluster", "verify", timeout_s=PATIENCE_S)
+        assert not (alarms := node_logs.take_alarms()), alarms
         self._verify_the_backup()
         eventually(self._is_healthy, what="a healthy cluster after its checks")
         self._say("the cluster and its backup are sound")

@@ -24,7 +24,7 @@ from unittest import mock
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from support import fronts
+from support import fronts, node_logs
 from support.backup.chronicle import Chronicle
 from support.demo import Demo
 from support.load.owner import check_everywhere, employ
@@ -74,6 +74,8 @@ def work(folder: Path, seed: int, seconds: float, owners: int, *, backup: bool =
                 assert watched[owned.repository_id] == owned.refs, path
                 if owned.refs:
                     check_replicas(demo, path, "n1")
+        demo.cli("cluster", "verify")
+        assert not (alarms := node_logs.take_alarms()), alarms
         if backup:
             chronicle.check(demo, moments=int(seconds))
 

@@ -1,4 +1,4 @@
-"""Until the level rises, all nodes can go back to the last release."""
+"""Until the level rises, all nodes can go back to the last release, and be upgraded again."""
 
 import os
 import random
@@ -90,6 +90,7 @@ def test_all_nodes_go_back_with_all_that_was_written_meanwhile(release, former, 
             demo.switch("n2", OURS)
             demo.switch("n3", OURS)
             pusher.wait_for_another()
+            demo.cli("cluster", "verify")  # under writes; it fails for a node that is not compared
             maintain(demo, work, tmp_path / "dead")
             assert ("is held by n1, n2, n3" in demo.cli("status").stdout) == holds
             demo.cli("repo", "optimize", PATH)  # the erasure has left no merged packs of "kept"
@@ -116,6 +117,11 @@ def test_all_nodes_go_back_with_all_that_was_written_meanwhile(release, former, 
                 assert refs_in(copy).items() >= refs.items()
         demo.cli("cluster", "verify")
         demo.cli("backup", "now")
+
+        for name in demo.nodes:  # the release has written without updating the sums
+            demo.switch(name, OURS)
+        grow(demo, work, 1)
+        demo.cli("cluster", "verify")
     former.run("-m", "quorepo", "backup", "verify", "--all", "--from", str(archive))
     restore(former, demo)
 

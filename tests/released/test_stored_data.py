@@ -148,6 +148,7 @@ def test_users_lfs_and_the_archive_are_there(upgraded: Upgraded, tmp_path: Path)
         demo.cli("backup", "now")
         archive = demo.directory.with_name("archive").as_uri()
         with Demo(tmp_path / "restored", "--restore-from", archive, nodes=1) as restored:
+            restored.cli("cluster", "verify")
             check_access(restored, upgraded.stored)
             if upgraded.release.level >= 8:
                 check_lfs(restored, upgraded.stored)

@@ -1,7 +1,7 @@
-"""Finds tracebacks in the logs of the nodes that tests start.
+"""Finds tracebacks, and alarms about states, in the logs of the nodes that tests start.
 
-A supervisor restarts a process that crashed, so a test may pass beside a bug. `tests/conftest.py`
-fails the test unless its mark `expects_traceback` matches.
+A supervisor restarts a process that crashed, and a node repairs its state, so a test may pass
+beside a bug. `tests/conftest.py` fails it unless `expects_traceback` or `damages_state` marks it.
 """
 
 import contextlib
@@ -10,9 +10,11 @@ from pathlib import Path
 
 # From the line that has the word, to the first later line that is not indented.
 _TRACEBACK = re.compile(r"^.*Traceback \(most recent call last\).*(?:\n[ \t].*)*\n?.*", re.M)
+_ALARMS = ("state is damaged", "state differs from")
 
 _watched: dict[tuple[Path, str], dict[Path, int]] = {}  # how far each file was read
 _found: list[str] = []
+_alarms: list[str] = []
 
 
 def watch(folder, pattern):
@@ -34,13 +36,23 @@ def read():
 
 
 def search(source, text):
-    """Notes the tracebacks in a piece of a log."""
+    """Notes the tracebacks and the alarms in a piece of a log."""
     if "Traceback" in text:  # much faster than the pattern
         _found.extend(f"{source}:\n{one}" for one in _TRACEBACK.findall(text))
+    for words in _ALARMS:
+        if words in text:
+            _alarms.extend(f"{source}: {line}" for line in text.splitlines() if words in line)
 
 
 def take_tracebacks():
     """Returns those that were logged since the last call."""
     read()
     found, _found[:] = _found[:], []
+    return found
+
+
+def take_alarms():
+    """Returns the lines about a damaged or differing state since the last call."""
+    read()
+    found, _alarms[:] = _alarms[:], []
     return found

@@ -185,3 +185,4 @@ def test_the_printed_steps_work_for_every_way_of_founding(tmp_path, way):
             if way == "bootstrap_expect":
                 ask("node", "add", "n2", "--peer-address", peers[1], "--yes")
             ask("ref", "list", "app", at=port + 10)
+            ask("cluster", "verify")

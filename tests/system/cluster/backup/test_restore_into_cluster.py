@@ -50,3 +50,4 @@ def test_a_moment_comes_back_after_a_consolidation_and_a_prune(tmp_path):
         folders = f"n?/groups/1/re*/{purged['repository_id']}.git"
         eventually(lambda: not any(demo.directory.glob(folders)), timeout_s=120, what="the sweep")
         assert "purged" in demo.cli(*restore, "--at", at, check=False).stderr
+        demo.cli("cluster", "verify")

@@ -33,7 +33,7 @@ from support.waiting import eventually
 
 from quorepo.cluster.repair.record import kept_folder, read_record
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.damages_state]
 
 MAIN = "refs/heads/main"
 # Apply does not store any branch `wrong`. The sums follow, so only a comparison tells.

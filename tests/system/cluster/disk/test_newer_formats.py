@@ -19,6 +19,7 @@ from support.demo import Demo
 from support.git import WorkTree, git, refs_of
 from support.waiting import eventually
 
+from quorepo.cluster.state.sums.head import schema_crc
 from quorepo.storage.errors import FatalError
 
 pytestmark = pytest.mark.system
@@ -44,10 +45,10 @@ def newer_vote(path: Path) -> None:
 
 
 def newer_state(path: Path) -> None:
-    """The version stands big-endian in the header of the file (SQLite's file format, 1.3)."""
-    data = bytearray(path.read_bytes())
-    struct.pack_into(">I", data, 60, NEWER)
-    path.write_bytes(data)
+    """A migration also updates the schema's checksum, which tells it from a flipped bit."""
+    with closing(sqlite3.connect(path, isolation_level=None)) as state:
+        state.execute(f"PRAGMA user_version={NEWER}")
+        state.execute("UPDATE local_sums_head SET schema_crc = ?", (schema_crc(state),))
 
 
 FORMATS: list[tuple[str, Callable[[Path], None], str]] = [
