@@ -88,7 +88,9 @@ class StateConnection(CheckingConnection):
                 self._trusted_spans.add(span)
 
     def copying_refs(self, source_id: str, fork_id: str) -> AbstractContextManager[None]:
-        return (self.writer or super()).copying_refs(source_id, fork_id)
+        if self.writer is None:
+            return super().copying_refs(source_id, fork_id)
+        return self.writer.copying_refs(source_id, fork_id)
 
     def report_damage(self) -> None:
         """Asks the core to check this state, unless it is a copy."""
