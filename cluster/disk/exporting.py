@@ -25,6 +25,7 @@ from pathlib import Path
 from dulwich.repo import Repo
 
 from quorepo.cluster.disk.stopped_disk import StoppedDisk, kept_stopped
+from quorepo.cluster.state.database import finding_damage
 from quorepo.cluster.state.machine import repositories
 from quorepo.cluster.state.machine.apply import load_position
 from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
@@ -37,7 +38,7 @@ from quorepo.storage.disk.layout import GroupLayout, pack_copies
 from quorepo.storage.disk.lfs_files import lfs_name, lfs_oid
 from quorepo.storage.disk.links import share
 from quorepo.storage.disk.syncing import sync_file_system
-from quorepo.storage.errors import NO_SPACE, FatalError, Rejected
+from quorepo.storage.errors import NO_SPACE, DamagedState, FatalError, Rejected
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.verify.bare_check import first_fault
 
@@ -91,9 +92,10 @@ def export_node(
                 disk.faults.append(f"the disk has no state of group {group}")
                 continue
             writer = _Writer(disk, GroupLayout(data_dir, group), state, target, scratch, load)
-            chosen = list(_chosen(state, paths, below))
+            chosen = list(_chosen(disk, state, paths, below))
             for done, (repository, path) in enumerate(chosen, 1):
-                exported += filter(None, [writer.write(repository, path)])
+                with _noting_damage(disk, path or repository.repository_id):
+                    exported += filter(None, [writer.write(repository, path)])
                 on_progress(done, len(chosen))
     sync_file_system(target)
     return Export(exported, disk.faults)
@@ -124,13 +126,32 @@ def _paths(disk: StoppedDisk) -> dict[str, str]:
     return {}
 
 
+@contextlib.contextmanager
+def _noting_damage(disk: StoppedDisk, what: str) -> Iterator[None]:
+    """Turns an unreadable page of the state into a fault, so that the export continues."""
+    try:
+        with finding_damage():
+            yield
+    except DamagedState as damage:
+        disk.faults.append(f"the export of {what} is missing or incomplete: {damage.finding}")
+
+
 def _chosen(
-    state: sqlite3.Connection, paths: dict[str, str], below: str
+    disk: StoppedDisk, state: sqlite3.Connection, paths: dict[str, str], below: str
 ) -> Iterator[tuple[Repository, str]]:
     """Yields the repositories at or under `below`, and those whose path is unknown."""
-    for (repository_id,) in state.execute("SELECT repository_id FROM repositories").fetchall():
-        repository = repositories.load(state, repository_id)
-        assert repository is not None
+    repository_ids = set(paths)  # they also find the rows after an unreadable page
+    with _noting_damage(disk, "repositories without a path"):
+        for (repository_id,) in state.execute("SELECT repository_id FROM repositories"):
+            repository_ids.add(repository_id)
+
+    for repository_id in sorted(repository_ids):
+        repository = None
+        with _noting_damage(disk, paths.get(repository_id, repository_id)):
+            repository = repositories.load(state, repository_id)
+        if repository is None:
+            continue  # its row is unreadable, or its path is only reserved
+
         path = repository.deleted_path or paths.get(repository_id, "")
         if not below or not path or f"{path}/".startswith(f"{below}/"):
             yield repository, path

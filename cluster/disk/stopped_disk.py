@@ -18,12 +18,13 @@ from quorepo.cluster.packs.gate import packs_inside
 from quorepo.cluster.raft.entries import decode_entry
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.raft.journal import Journal
-from quorepo.cluster.state.database import check_format, connect_writer
-from quorepo.cluster.state.generations import current_generation, state_path
+from quorepo.cluster.state.database import check_format, connect_writer, finding_damage
+from quorepo.cluster.state.generations import current_generation, refuse_out_of_service, state_path
 from quorepo.cluster.state.machine.apply import apply_entries, load_position
 from quorepo.cluster.state.machine.commands import decode_command
+from quorepo.cluster.state.sums.checks import check_everything
 from quorepo.storage.disk.layout import GroupLayout
-from quorepo.storage.errors import FatalError, Rejected
+from quorepo.storage.errors import DamagedState, FatalError, Rejected
 
 _READ_BYTES = 4 * 1024 * 1024
 
@@ -91,13 +92,33 @@ class StoppedDisk:
         source.stat()  # connecting to a missing database would create an empty one
         state = self._stack.enter_context(contextlib.closing(connect_writer(copy)))
         check_format(state, source, group)
+        is_sound = self._check(state, layout)
+
         try:
             self._replay(state, group)
         except FatalError as error:
             if error.exit_code == FatalError.EXIT_CONFIG:
                 raise
             self._lacks_entries(f"the log of group {group} cannot be applied", error)
+        except sqlite3.DatabaseError as error:
+            if is_sound:
+                raise
+            self._lacks_entries(f"the log of group {group} cannot be applied", error)
         return state
+
+    def _check(self, state: sqlite3.Connection, layout: GroupLayout) -> bool:
+        """Returns whether a state passes all checks; if not, adds a fault."""
+        try:
+            refuse_out_of_service(layout)
+            with finding_damage():
+                check_everything(state)
+        except DamagedState as damage:
+            self.faults.append(
+                f"the state of group {layout.group} is damaged, so repositories, paths or refs may "
+                f"be wrong or missing: {damage.finding}"
+            )
+            return False
+        return True
 
     def inline_pack(self, digest: bytes) -> tuple[bytes, bytes] | None:
         """A pack and its index from the journal. After a power cut, their files may be torn."""

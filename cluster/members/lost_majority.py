@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -27,14 +27,16 @@ from quorepo.cluster.raft.entries import (
     is_configuration,
 )
 from quorepo.cluster.raft.interface import Entry
+from quorepo.cluster.state.generations import refuse_out_of_service
 from quorepo.cluster.state.machine.schema.recovery import current_timeline
 from quorepo.cluster.state.machine.shared_entries import commands_in
 from quorepo.cluster.state.reader import StateReader
+from quorepo.cluster.state.sums.checks import check_everything
 from quorepo.cluster.wrong_disk import read_wrong_disk
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
-from quorepo.storage.disk.layout import fsync_dir, write_durably
-from quorepo.storage.errors import FatalError, Rejected
+from quorepo.storage.disk.layout import GroupLayout, fsync_dir, write_durably
+from quorepo.storage.errors import DamagedState, FatalError, Rejected
 
 _RECOVERING = "recovering"
 _ACTOR = "recover:"
@@ -121,6 +123,10 @@ async def _opened(
     The copy stays for the next call, so each disk needs its own `scratch`.
     """
     async with contextlib.AsyncExitStack() as stack:
+        stack.enter_context(_refusing_damage(data_dir))
+        for group in groups:
+            refuse_out_of_service(GroupLayout(data_dir, group))
+
         metrics, opened = ClusterMetrics(CollectorRegistry()), data_dir
         if scratch is not None:
             opened = scratch / "disk"
@@ -133,6 +139,20 @@ async def _opened(
             text = str(error).replace(str(opened), str(data_dir))
             raise FatalError(text, exit_code=error.exit_code) from error
         yield disk
+
+
+@contextlib.contextmanager
+def _refusing_damage(data_dir: Path) -> Iterator[None]:
+    try:
+        yield
+    except DamagedState as damage:
+        raise Rejected(
+            f"the state in {data_dir} is damaged, and a new cluster would keep that: "
+            f"{damage.finding}",
+            next_step="use another survivor, or restore the backup. Without either, copy the "
+            "directory, and accept its possibly wrong refs and permissions with: "
+            "quorepo node clear-disk-error --accept-state",
+        ) from damage
 
 
 def _identity(data_dir: Path) -> NodeIdentity:
@@ -163,6 +183,9 @@ async def inspect_disk(
     if begun and begun.survivor:
         return begun.survivor  # the states may already be those of the new cluster
     async with _opened(data_dir, groups, scratch) as disk:
+        for store in disk.stores.values():
+            store.read("checking", check_everything)
+
         directory = StateReader(disk.layouts[groups[0]])
         try:
             summaries = tuple(_inspect_group(disk, identity, group, directory) for group in groups)

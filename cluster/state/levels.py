@@ -11,7 +11,6 @@ import sqlite3
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from quorepo.cluster.state.machine.schema.row_checks import check_rows
 from quorepo.internal.v1 import log_pb2
 
 LEVEL_MIN = 1  # of a new cluster, until all its members have registered
@@ -92,6 +91,5 @@ class Registration(NamedTuple):
 
 def cluster_level(connection: sqlite3.Connection) -> int:
     """The level that was reached, in the directory's state."""
-    check_rows(connection, "cluster_level")
     row = connection.execute("SELECT level FROM cluster_level").fetchone()
     return LEVEL_MIN if row is None else int(row[0])

@@ -17,7 +17,12 @@ import threading
 from collections.abc import Callable, Collection, Iterator
 from typing import TypeVar
 
-from quorepo.cluster.state.database import check_format, connect_reader, reader_error
+from quorepo.cluster.state.database import (
+    check_format,
+    connect_reader,
+    finding_damage,
+    reader_error,
+)
 from quorepo.cluster.state.generations import current_generation, refuse_out_of_service, state_path
 from quorepo.cluster.state.lookups.by_key import (
     LIVE,
@@ -59,11 +64,12 @@ from quorepo.cluster.state.rows import (
     TransactionRow,
     repository_row,
 )
+from quorepo.cluster.state.sums.checks import check_head
 from quorepo.cluster.state.sums.connection import damage_of, is_damage, report_suspect
 from quorepo.cluster.wrong_disk import refuse_wrong_disk
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout
-from quorepo.storage.errors import NotFound, Unavailable
+from quorepo.storage.errors import DamagedState, FatalError, NotFound, Unavailable
 
 T = TypeVar("T")
 
@@ -412,20 +418,22 @@ class StateReader:
     @contextlib.contextmanager
     def _reading(self) -> Iterator[tuple[int, sqlite3.Connection]]:
         """A connection to the current generation, inside a transaction."""
+        refuse_wrong_disk(self._layout.data_dir)
+        refuse_out_of_service(self._layout)
+
         connection: sqlite3.Connection | None = None
         try:
-            refuse_wrong_disk(self._layout.data_dir)
-            refuse_out_of_service(self._layout)
             generation, connection = self._take()
             connection.execute("BEGIN")
             yield generation, connection
             connection.execute("COMMIT")
         except BaseException as error:
+            damage = _damage_behind(error, connection)
             if connection is not None:
                 connection.close()
-            if isinstance(error, sqlite3.Error) and is_damage(error):
+            if damage is not None:
                 report_suspect(self._layout.state_dir)
-                raise damage_of(error) from error
+                raise DamagedState(damage.finding) from error
             if isinstance(error, sqlite3.Error):
                 doing = f"reading group {self._layout.group}"
                 raise reader_error(error, doing, self._layout.state_dir) from error
@@ -456,13 +464,18 @@ class StateReader:
             except sqlite3.OperationalError:
                 # The file went away: CURRENT moved on in between, or else something is wrong.
                 found = self._current()
+                if found == generation and not path.exists():
+                    raise DamagedState(f"{path.name} is missing") from None
                 if found == generation:
                     raise
                 generation = found
         try:
             check_format(connection, path, self._layout.group)
-        except BaseException:
+        except BaseException as error:
+            damage = _damage_behind(error, connection)
             connection.close()
+            if damage is not None:
+                raise damage from error
             raise
         return generation, connection
 
@@ -480,3 +493,31 @@ class StateReader:
                 self._idle.append((generation, connection))
                 return
         connection.close()
+
+
+def _damage_behind(
+    error: BaseException, connection: sqlite3.Connection | None
+) -> DamagedState | None:
+    """Returns the damage that explains a failed read, if there is any.
+
+    A damaged schema or header looks like a bug or a newer format, which would end the process.
+    """
+    if isinstance(error, DamagedState):
+        return error
+    if isinstance(error, sqlite3.Error) and is_damage(error):
+        return damage_of(error)
+    if connection is None or not isinstance(error, sqlite3.Error | FatalError | TypeError):
+        return None
+
+    try:
+        with finding_damage():
+            if not connection.in_transaction:
+                connection.execute("BEGIN")
+            if not connection.execute("PRAGMA page_count").fetchone()[0]:
+                return DamagedState("its file is empty")
+            check_head(connection)
+    except DamagedState as damage:
+        return damage
+    except sqlite3.Error:
+        return None  # the caller reports the first error
+    return None

@@ -36,6 +36,10 @@ class ArchiveDamaged(Rejected):
     """Raised when one object of the archive is missing or corrupt. The others may be intact."""
 
 
+class BaseOfDamagedNode(ArchiveDamaged):
+    """Raised for a base that the archive has kept intact, but whose rows fail their checksums."""
+
+
 class ArchiveUnusable(Rejected):
     """Raised when the backup archive as a whole cannot be used.
 

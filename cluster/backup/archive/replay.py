@@ -16,16 +16,28 @@ from pathlib import Path
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Hole, Stamp, corrected_ms
 from quorepo.cluster.backup.archive.blob_copies import Blob, download
 from quorepo.cluster.backup.archive.catalog import Catalog
-from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveTooNew, ArchiveUnusable
+from quorepo.cluster.backup.archive.faults import (
+    ArchiveDamaged,
+    ArchiveTooNew,
+    ArchiveUnusable,
+    BaseOfDamagedNode,
+)
 from quorepo.cluster.backup.archive.timelines import groups_of, read_timeline, timeline_numbers
 from quorepo.cluster.backup.archive.vault import Archive
-from quorepo.cluster.state.database import check_format, connect_writer, create_schema
+from quorepo.cluster.state.database import (
+    check_format,
+    connect_writer,
+    create_schema,
+    finding_damage,
+)
 from quorepo.cluster.state.levels import LEVEL, cluster_level
 from quorepo.cluster.state.machine.apply import Position, apply_entries, load_position
 from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP, decode_command
 from quorepo.cluster.state.machine.shared_entries import share_entry
+from quorepo.cluster.state.sums.checks import check_everything
+from quorepo.cluster.state.sums.head import read_head
 from quorepo.internal.v1 import archive_pb2
-from quorepo.storage.errors import FatalError, NotFound
+from quorepo.storage.errors import DamagedState, FatalError, NotFound
 from quorepo.storage.moments import undated_period
 
 _NEVER = 1 << 62
@@ -219,6 +231,16 @@ def fetch_base(log: ArchivedLog, stamp: Stamp, state: Path, catalog: Path) -> ar
     base = log.base(stamp)
     download(log.archive, Blob.of_base(base.state), [state])
     download(log.archive, Blob.of_base(base.catalog), [catalog])
+
+    try:
+        with finding_damage(), contextlib.closing(connect_writer(state)) as connection:
+            # Older releases wrote no sums and checked nothing. All their bases may share a flaw,
+            # and must still restore.
+            if read_head(connection) is not None:
+                check_everything(connection)
+    except DamagedState as damage:
+        message = f"{log.base_name(stamp)} has a damaged state from a node: {damage.finding}"
+        raise BaseOfDamagedNode(message) from damage
     return base
 
 

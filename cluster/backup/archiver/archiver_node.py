@@ -18,8 +18,8 @@ import grpc
 
 from quorepo.cluster.backup.archive.core_feed import BASES
 from quorepo.cluster.raft.interface import Entry, EntryKind
-from quorepo.cluster.state.database import connect_reader
-from quorepo.cluster.state.generations import current_generation, state_path
+from quorepo.cluster.state.database import connect_reader, copy_checked, finding_damage
+from quorepo.cluster.state.generations import current_generation, refuse_out_of_service, state_path
 from quorepo.cluster.state.machine.apply import load_position
 from quorepo.cluster.state.machine.commands import COMMAND_VERSION
 from quorepo.internal.v1 import archiver_pb2, core_pb2, core_pb2_grpc, log_pb2
@@ -115,10 +115,18 @@ class OwnNode:
         ]
 
     def read(self, group: int, function: Callable[[sqlite3.Connection], T]) -> T:
-        """Calls `function` with a read-only connection to the group's state; returns its result."""
+        """Calls `function` with a read-only connection to the group's state; returns its result.
+
+        Raises DamagedState.
+        """
         layout = GroupLayout(self._data_dir, group)
+        refuse_out_of_service(layout)
+
         path = state_path(layout, current_generation(layout) or 1)
-        with contextlib.closing(connect_reader(path, _BUSY_TIMEOUT_S)) as state:
+        with (
+            finding_damage(layout.state_dir),
+            contextlib.closing(connect_reader(path, _BUSY_TIMEOUT_S)) as state,
+        ):
             return function(state)
 
     def clear_scratch(self) -> None:
@@ -140,14 +148,13 @@ class OwnNode:
 
     def copy_state(self, group: int, target: Path) -> int:
         """Copies the group's state to `target`, and returns the copy's applied index. Raises
-        StorageFull rather than use the disk's reserve."""
+        DamagedState, and StorageFull rather than use the disk's reserve."""
 
         def copy(state: sqlite3.Connection) -> None:
             query = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
             size_bytes = state.execute(query).fetchone()[0]
             self._space.check_new(2 * size_bytes)  # a base also makes two catalogs
-            state.execute("PRAGMA query_only=OFF")  # VACUUM INTO writes, though not to this file
-            state.execute("VACUUM INTO ?", (str(target),))
+            copy_checked(state, target)
 
         self.read(group, copy)
         with contextlib.closing(connect_reader(target, _BUSY_TIMEOUT_S)) as copied:

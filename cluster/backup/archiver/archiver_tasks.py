@@ -29,6 +29,7 @@ from quorepo.cluster.backup.archiver.repeated_tasks import RepeatedTasks
 from quorepo.cluster.backup.archiver.trial_schedule import NoVerdict
 from quorepo.cluster.backup.backup_config import BackupSection
 from quorepo.internal.v1 import archiver_pb2
+from quorepo.storage.errors import DamagedState
 
 _TICK_S_MIN, _TICK_S_MAX = 0.05, 1.0
 _CORE_RETRY_S, _RETRY_S_MAX = 0.25, 30.0
@@ -233,10 +234,12 @@ def _problem_of(error: Exception, url: str) -> archiver_pb2.ArchiverProblem:
             "cannot read evicted files from the tier to write a base",
             "quorepo tier status",
         )
+    elif isinstance(error, DamagedState):
+        what, step = "the node's state is damaged, and is not archived", "quorepo cluster verify"
     elif isinstance(error, NoVerdict):
         what, step = "the trial restore did not finish", f"run quorepo backup verify; {advice}"
     else:
-        what, step = "the archiver fails", f"advice at the node's disk and log; {advice}"
+        what, step = "the archiver fails", f"look at the node's disk and log; {advice}"
     detail = str(error).removesuffix(f"; {step}")
     return archiver_pb2.ArchiverProblem(what=what, detail=detail[:1000], next_step=step)
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
+import sqlite3
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -44,7 +45,8 @@ class ScratchState:
     """An open, temporary state database that no running node uses."""
 
     def __init__(self, path: Path) -> None:
-        self.path, self.state = path, connect_writer(path)
+        self.path = path
+        self.state: sqlite3.Connection = connect_writer(path)
 
     @property
     def position(self) -> Position:

@@ -87,13 +87,19 @@ class DesiredMembers(NamedTuple):
         return any(kept.partition("@")[0] == node for kept in self.kept_learners)
 
 
+def checked_level(connection: sqlite3.Connection) -> int:
+    """Returns the cluster's level, from a state that a node uses."""
+    check_rows(connection, "cluster_level")
+    return cluster_level(connection)
+
+
 def desired_members(connection: sqlite3.Connection) -> DesiredMembers:
     """The running change and the marks of all nodes."""
     check_rows(connection, "nodes")
     check_rows(connection, "node_marks")
 
     nodes = connection.execute("SELECT name, replica_id, version FROM nodes").fetchall()
-    registered, level = tuple(nodes), cluster_level(connection)
+    registered, level = tuple(nodes), checked_level(connection)
     marks = connection.execute("SELECT name, draining, keep_learner FROM node_marks").fetchall()
     return DesiredMembers(
         running_change(connection),

@@ -22,7 +22,12 @@ from quorepo.cluster.state.machine.schema.policy_kinds import (
     WEBHOOK,
 )
 from quorepo.cluster.state.machine.schema.recovery import group_cut
-from quorepo.cluster.state.machine.schema.row_checks import check_each, check_indexed, check_rows
+from quorepo.cluster.state.machine.schema.row_checks import (
+    check_each,
+    check_indexed,
+    check_page,
+    check_rows,
+)
 from quorepo.cluster.state.machine.schema.special_values import RETENTION_END_MS
 
 # ruff: noqa: S608 - only constants are put into the queries
@@ -40,6 +45,7 @@ class MirrorRow(NamedTuple):
 
 
 _ROWS_MAX = 5000
+_FEW_MIRRORS = 20
 _IN_SCOPES = "AND m.scope IN (SELECT value FROM json_each(?))"
 _SELECT_ALL = f"""
     SELECT coalesce(path, iif(m.scope LIKE '%/', m.scope, '')) AS shown, m.scope, m.name, m.record,
@@ -99,6 +105,13 @@ def mirrors_below(
 
 def any_sealed(connection: Connection) -> list[int]:
     """Returns one row if the record of any mirror has `is_sealed`."""
+    # The index has no sums, so the first mirrors are also read from the table.
+    check_page(connection, "policies", "kind, scope", (MIRROR,), _FEW_MIRRORS)
+    first = "SELECT kind, record FROM policies WHERE kind = ? LIMIT ?"
+    query = f"SELECT 1 FROM ({first}) {SEALED_MIRRORS} LIMIT 1"
+    if connection.execute(query, (MIRROR, _FEW_MIRRORS)).fetchall():
+        return [1]
+
     query = f"SELECT 1 FROM policies {SEALED_MIRRORS} ORDER BY scope LIMIT 1"
     return [row[0] for row in connection.execute(query)]
 

@@ -73,11 +73,15 @@ def command(
     emit({**report.document(), "recorded": is_recorded}, settings.output, lambda: _print(report))
     if not report.passed:
         step = "quorepo backup now --base archives the current state again; then verify again"
-        if not (everything and is_recorded):
+        problem = "the archive is damaged"
+        if any(finding.is_node_at_fault for finding in report.findings if finding.fails):
+            problem = "the backup has copied a node's damaged state"
+            step = f"first run quorepo cluster verify until it passes. After that, {step}"
+        elif not (everything and is_recorded):
             step = f"quorepo backup verify --all marks all damage if it may write, and {step}"
         if report.present_is_sound:
             step += ". Lost older restore points fail --all until they expire"
-        raise Failure("the archive is damaged", next_step=step, exit_code=EXIT_FOUND)
+        raise Failure(problem, next_step=step, exit_code=EXIT_FOUND)
 
 
 def _print(report: Report) -> None:

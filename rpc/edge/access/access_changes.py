@@ -58,6 +58,7 @@ from quorepo.rpc.edge.core_client.rejections import check_result, foreign_reques
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY
+from quorepo.rpc.edge.request.damage import skipped_if_unavailable
 from quorepo.rpc.edge.request.origin import Clock, Origin, Step
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.storage.errors import NotFound, OutcomeUnknown, QuorepoError, Rejected, Unavailable
@@ -111,7 +112,7 @@ class AccessChanges:
         if not result.HasField("access"):
             raise Rejected("the request id belongs to another request; nothing was changed")
         if origin.ctx is not None and origin.ctx.identity.is_replicated:
-            with contextlib.suppress(Unavailable):  # it would say that nothing happened
+            with skipped_if_unavailable():  # Unavailable would say that nothing happened
                 if await self.actors_of(origin) - {None, origin.actor}:
                     raise foreign_request()
         return result.access

@@ -21,6 +21,7 @@ from quorepo.rpc.edge.request.rights import (
     deciding_grants,
     highest,
 )
+from quorepo.storage.errors import DamagedState
 
 
 def subjects_of(directory: Directory, account: str) -> tuple[str, ...]:
@@ -84,7 +85,7 @@ def may(
     if (
         action != "admin"
         and not (is_for_one or identity.reads_all)
-        and is_sealed(directory, resource)
+        and _is_sealed_for(directory, identity, action, resource)
     ):
         return may(directory, identity, "admin", resource)
     return (
@@ -107,3 +108,14 @@ def administers(directory: Directory, identity: Identity, resource: Resource) ->
     """Whether the caller is an admin of the resource or above it. A narrower grant does not take
     that away, or an admin of a path could shut out the admins of `/`."""
     return widest_administered(directory, identity, resource) is not None
+
+
+def _is_sealed_for(
+    directory: Directory, identity: Identity, action: Action, resource: Resource
+) -> bool:
+    try:
+        return is_sealed(directory, resource)
+    except DamagedState:
+        if identity.meets_seals and action == "read" and resource == EVERYTHING:
+            return False  # a user of the file still gets status and metrics
+        raise

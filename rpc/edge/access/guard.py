@@ -308,7 +308,7 @@ class Guard:
 
     def paths_of(self, repository_id: str) -> list[str]:
         """The paths that name a repository now."""
-        return self._directory.rows(access.paths_of, repository_id)
+        return self._directory.rows(access.paths_of, repository_id) if repository_id else []
 
     def cluster_level(self) -> int:
         """The level that the cluster has reached."""

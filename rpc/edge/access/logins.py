@@ -49,7 +49,13 @@ from quorepo.rpc.edge.callbacks.previews import Previews
 from quorepo.rpc.edge.callbacks.records import authenticating
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import ANONYMOUS, Identity, Limit, Proof
-from quorepo.storage.errors import InvalidArgument, PermissionDenied, Unauthenticated, Unavailable
+from quorepo.storage.errors import (
+    DamagedState,
+    InvalidArgument,
+    PermissionDenied,
+    Unauthenticated,
+    Unavailable,
+)
 from quorepo.storage.moments import path_of
 from quorepo.storage.names import normalize_path
 from quorepo.v1 import access_pb2
@@ -232,8 +238,12 @@ class Logins:
         identity = self.users_file.users.find(proof)
         if identity is None or identity.role == "admin":
             return identity
-        with contextlib.suppress(Unavailable):  # the file's users log in without state
+        try:
             self._has_seals = has_seals(self._directory)
+        except DamagedState:
+            self._has_seals = True  # so each repository is looked up
+        except Unavailable:
+            pass  # the file's users log in without state
         if self._has_seals:
             return dataclasses.replace(identity, meets_seals=True)
         return identity

@@ -25,12 +25,14 @@ from quorepo.rpc.edge.core_client.rejections import RequestExpired, foreign_requ
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import GROUP_STORAGE
+from quorepo.rpc.edge.request.damage import skipped_if_unavailable
 from quorepo.rpc.edge.request.origin import Origin, Step, parse_request_id
 from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.request_ids import made_at_ms
 from quorepo.storage.errors import (
     AppliedBefore,
+    DamagedState,
     InvalidArgument,
     NotFound,
     OutcomeUnknown,
@@ -75,7 +77,7 @@ class Retries:
                 raise
             except Rejected as error:
                 found = []
-                with contextlib.suppress(Unavailable):  # the refusal stands
+                with skipped_if_unavailable():  # the refusal stands
                     if not isinstance(error, NotFound | PermissionDenied | InvalidArgument):
                         await self.reads.states.confirm_directory()  # it may rest on a peer's state
                     found = await self._applied(ctx.identity, request.request_id)
@@ -90,7 +92,8 @@ class Retries:
         """Raises RequestExpired if a jump of log time may have dropped the request's answer. The
         handler would take the earlier attempt's effects for a reason to refuse."""
         states, is_earlier = self.reads.states, False
-        with contextlib.suppress(InvalidArgument, Unavailable):  # the handler reports these
+        # The handler reports these errors.
+        with contextlib.suppress(InvalidArgument), skipped_if_unavailable():
             if made_ms := made_at_ms(parse_request_id(request_id).bytes):
                 query = partial(predates_rewind, seen_ms=made_ms, now_ms=int(1000 * time.time()))
                 is_earlier = await states.quickly(GROUP_STORAGE, query)
@@ -136,6 +139,8 @@ class Retries:
                     await (states.confirm() if in_storage else states.confirm_directory())
                 if may_be_retry and await self._applied(identity, request_id):
                     error = _applied_before(error)
+            except DamagedState as damage:
+                error = damage
             except Unavailable as unavailable:
                 error = error if identity.reads_all else unavailable
         if request_id and isinstance(request_id, str):

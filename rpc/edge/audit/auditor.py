@@ -13,6 +13,7 @@ from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.audit.audit_entries import Entry
 from quorepo.rpc.edge.audit.trail import Trail
 from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.request.damage import after_proposal
 from quorepo.rpc.edge.request.phases import Ended
 from quorepo.rpc.edge.request.record import Change
 from quorepo.rpc.edge.request.request_context import RequestContext
@@ -20,6 +21,7 @@ from quorepo.rpc.edge.request.rights import Identity, Resource, normalize_scope
 from quorepo.rpc.edge.request.timings import Timings, read_outcome
 from quorepo.storage.errors import (
     CancelledByAdmin,
+    DamagedState,
     InvalidArgument,
     NotFound,
     PermissionDenied,
@@ -79,6 +81,8 @@ class AuditedRequest(RequestContext):
                 self.note_read()
             self._report_timing(None, error or self.failure)
         RequestContext.__exit__(self, kind, *exception)
+        if self.is_change and self.has_proposed and isinstance(exception[0], DamagedState):
+            raise after_proposal(exception[0]) from exception[0]
 
     def note_read(self) -> None:
         """Counts the read, once. A request that may last for days calls this at its start."""

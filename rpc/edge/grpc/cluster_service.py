@@ -31,7 +31,7 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.origin import Origins
 from quorepo.rpc.edge.request.record import current_change
 from quorepo.rpc.edge.request.tasks import Tasks
-from quorepo.storage.errors import InvalidArgument, NotFound, Unavailable
+from quorepo.storage.errors import DamagedState, InvalidArgument, NotFound, Unavailable
 from quorepo.v1 import cluster_pb2, cluster_pb2_grpc
 
 _JOIN_TOKEN_TIMEOUT_S = 15.0
@@ -87,16 +87,17 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         timeout_s = time_left_s(context, CORE_TIMEOUT_S)
         status = await self._cluster_status.take(timeout_s, this_node_only=this_node_only)
         guard, identity = self._guard, caller()
-        for node in status.nodes:
-            if node.name == status.answered_by:
-                node.serving.upkeep[:] = self._own_status.maintenance_runs(
-                    lambda path: (
-                        identity.reads_all
-                        or guard.may(identity, "read", self._directory.resource(path))
+        with contextlib.suppress(DamagedState):  # the status reports it
+            for node in status.nodes:
+                if node.name == status.answered_by:
+                    node.serving.upkeep[:] = self._own_status.maintenance_runs(
+                        lambda path: (
+                            identity.reads_all
+                            or guard.may(identity, "read", self._directory.resource(path))
+                        )
                     )
-                )
-            if node.stuck_webhooks and guard.may(identity, "admin"):
-                node.stuck_webhooks[:] = self._cluster_status.stuck_webhooks()
+                if node.stuck_webhooks and guard.may(identity, "admin"):
+                    node.stuck_webhooks[:] = self._cluster_status.stuck_webhooks()
         troubled = map(self._directory.resource, self._cluster_status.troubled_mirror_paths())
         own = (resource.path for resource in troubled if guard.administers(identity, resource))
         with contextlib.suppress(Unavailable):  # the status must come without a directory too

@@ -27,6 +27,7 @@ from quorepo.rpc.edge.imports.fetching import Source, fetch
 from quorepo.rpc.edge.imports.lfs_import import LfsImport, LfsImports, LfsMode, LfsOutcome
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
+from quorepo.rpc.edge.request.damage import after_proposal
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.origin import Clock, Origin, Origins
 from quorepo.rpc.edge.request.record import current_change
@@ -41,6 +42,7 @@ from quorepo.rpc.edge.request.uploads import Upload
 from quorepo.rpc.edge.writes.new_repositories import Content, Made, NewRepositories
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import (
+    DamagedState,
     InvalidArgument,
     NotFound,
     OutcomeUnknown,
@@ -283,6 +285,8 @@ class Imports:
         except QuorepoError as error:
             self._metrics.errors.labels(error.reason).inc()
             operation.error = error
+            if operation.proposed and isinstance(error, DamagedState):
+                operation.error = after_proposal(error)
             self._end(operation, "failed")
         except Exception as error:  # whatever it is, the operation has an end  # noqa: BLE001
             message = self._failures.report(log, "import failed", operation.path, error)

@@ -15,9 +15,10 @@ from collections.abc import Callable, Hashable, Sequence
 from sqlite3 import Connection
 from typing import Any, TypeVar, TypeVarTuple
 
-from quorepo.cluster.state.levels import FINISH_UPGRADE, cluster_level
+from quorepo.cluster.state.levels import FINISH_UPGRADE
 from quorepo.cluster.state.lookups.access_changes import AccessChange, changes_after
 from quorepo.cluster.state.lookups.by_key import path_in
+from quorepo.cluster.state.lookups.members import checked_level
 from quorepo.cluster.state.lookups.paths import renamed_from
 from quorepo.cluster.state.machine.rewind_records import rewinds
 from quorepo.cluster.state.machine.schema.recovery import current_timeline, uses_access
@@ -35,7 +36,7 @@ from quorepo.rpc.edge.reads.timestamp_file import TimestampFile
 from quorepo.rpc.edge.request.origin import Clock
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.shared_rounds import Rounds
-from quorepo.storage.errors import Unavailable
+from quorepo.storage.errors import DamagedState, Unavailable
 from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
@@ -145,6 +146,8 @@ class Directory:
         """Whether the directory has anything on access. False also if this node never had state."""
         try:
             self._was_in_use = self.remembered(self._uses_access)
+        except DamagedState:
+            return True  # so the caller looks up the rules, and fails
         except Unavailable:  # a busy file must not switch the rules off
             return self._was_in_use
         return self._was_in_use
@@ -291,12 +294,15 @@ class Directory:
         return self._read(lambda connection: [uses_access(connection)])[0]
 
     def _level(self) -> int:
-        return self._read(lambda connection: [cluster_level(connection)])[0]
+        return self._read(lambda connection: [checked_level(connection)])[0]
 
     def _timeline(self) -> int:
         return self._read(lambda connection: [current_timeline(connection)])[0]
 
     def _resource(self, path: str) -> Resource:
+        if path == "/":
+            return Resource(path)  # status and metrics need it even if the paths are unreadable
+
         [row] = self._read(lambda connection: [path_in(connection, path)])
         return Resource(path, "" if row is None else row.repository_id)
 

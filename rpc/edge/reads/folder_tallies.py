@@ -90,6 +90,7 @@ class Totals(msgspec.Struct, frozen=True):
     directory_index: int
     storage: Position
     timelines: list[dict[int, int]]  # `timeline_starts` of each group
+    generations: tuple[int, ...] = ()  # of the state files that were counted, by group
 
 
 class FolderTallies:

@@ -21,10 +21,11 @@ from quorepo.cluster.state.levels import LABEL_LEVEL
 from quorepo.cluster.state.machine.commands import is_foreign
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.request.conversation import Conversation
+from quorepo.rpc.edge.request.damage import skipped_if_unavailable
 from quorepo.rpc.edge.request.phases import Phases, current_phases
 from quorepo.rpc.edge.request.rights import ANYONE, Action, Identity, Resource
 from quorepo.rpc.edge.request.usage import RecentUsage, Used
-from quorepo.storage.errors import CancelledByAdmin, QuorepoError, RepositoryNotFound, Unavailable
+from quorepo.storage.errors import CancelledByAdmin, QuorepoError, RepositoryNotFound
 from quorepo.storage.moments import Moment
 from quorepo.storage.workers.shares import named
 
@@ -356,13 +357,13 @@ class RequestContext:
         if self.has_waited and not self.has_proposed:
             for action, resource in self.needs:
                 self.require(action, resource)
-        self.has_proposed = True
-        with contextlib.suppress(Unavailable):  # a node without state knows no level
+        with skipped_if_unavailable():  # a node without state knows no level
             if self._guard.cluster_level() >= _DIGEST_LEVEL:
                 command.request_digest, command.level = self.request_digest, _DIGEST_LEVEL
             is_labelled = self.identity.label and command.actor == self.identity.user
             if is_labelled and self._guard.cluster_level() >= LABEL_LEVEL:
                 command.actor_label = self.identity.label
+        self.has_proposed = True
 
     def end(self, reason: QuorepoError) -> bool:
         """Interrupts the request or closes the connection. Returns whether it did."""

@@ -14,6 +14,9 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from sqlite3 import Connection
 from typing import Any, NamedTuple, TypeVar
 
+import msgspec
+
+from quorepo.cluster.state.generations import current_generation
 from quorepo.cluster.state.lookups.access_changes import changes_after
 from quorepo.cluster.state.lookups.usage import files_of
 from quorepo.cluster.state.machine.lookups import access
@@ -102,6 +105,9 @@ class Quotas:
         self._tallies = FolderTallies()
         self._file = reads.states.layout(GROUP_DIRECTORY).quota_totals
         self._saved = load_totals(self._file)
+        if self._saved and self._saved.generations != self._generations():
+            self._saved = None  # a repair may have replaced the rows that were counted
+        self._counted_generations: tuple[int, ...] = ()
         # Upper bounds of the tallies, until their first count has ended.
         self._bounds = FolderTallies(self._saved) if self._saved else None
         self._held: dict[str, _Held] = collections.defaultdict(_Held)
@@ -196,13 +202,21 @@ class Quotas:
 
         await self._reads.states.in_group(GROUP_DIRECTORY, self._follow_rules)
         if self._folders or self._tallies.by_folder:
+            if not self._counted_generations:
+                self._counted_generations = await asyncio.to_thread(self._generations)
             for folder in await self._with_tallies((), track):
                 await self._with_tallies([folder], lambda: None)
             totals = await self._locked(self._tallies.totals, lambda totals: totals)
+            if totals is not None:
+                totals = msgspec.structs.replace(totals, generations=self._counted_generations)
             if totals != self._saved:
                 await asyncio.to_thread(save_totals, self._file, totals)
                 self._saved = totals
         self._bounds = None
+
+    def _generations(self) -> tuple[int, ...]:
+        layouts = map(self._reads.states.layout, (GROUP_DIRECTORY, GROUP_STORAGE))
+        return tuple(current_generation(layout) or 0 for layout in layouts)
 
     def _follow_rules(self, directory: Connection) -> None:
         if not uses_access(directory):

@@ -265,6 +265,7 @@ def test_saved_totals_of_another_state_or_with_damage_are_ignored(api, team, sav
         {"timelines": [{1: 0, 2: 5}, totals.timelines[1]]},
         {"timelines": [totals.timelines[0], {1: 0, 2: 5}]},
         {"directory_index": 10**9},
+        {"generations": (1, 2)},
         {"storage": dataclasses.replace(totals.storage, applied_index=10**9)},
     ):
         save_totals(saved, msgspec.structs.replace(totals, **fields))

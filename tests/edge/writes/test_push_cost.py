@@ -36,6 +36,8 @@ def test_a_small_push_takes_few_queries_and_no_thread(work, tmp_path, monkeypatc
 
     monkeypatch.setattr(sqlite3, "connect", traced)
     monkeypatch.setattr(ThreadPoolExecutor, "submit", counted)
+    # On a busy machine, each push would outlast the trust in the rows that the last one checked.
+    monkeypatch.setattr("quorepo.cluster.state.sums.connection._TRUSTED_S", 3600)
     costs = []
     push = {"create_on_push": True, "land_prefix": "refs/land"}
     with running_edge(edge_config(tmp_path / "data", push=push)) as server:

@@ -12,6 +12,10 @@ import os
 import sqlite3
 from concurrent.futures import ThreadPoolExecutor
 
+from quorepo.cluster.state.sums.connection import StateConnection
+from quorepo.cluster.state.sums.ranges import TableRanges
+from support.state.counted_checks import read_span
+
 _STEPS = 10  # between two calls of the progress handler
 _ROW = 10  # a decoded row or a folder entry counts as so many steps
 
@@ -24,6 +28,18 @@ class Work:
     on_loop: int = 0
     batch: int = 0  # the most for one statement
     largest: str = ""  # that statement
+
+
+_IS_COUNTED = contextvars.ContextVar("is_counted", default=True)
+
+
+def _uncounted(function):
+    def call(*arguments):
+        context = contextvars.copy_context()
+        context.run(_IS_COUNTED.set, False)
+        return context.run(function, *arguments)
+
+    return call
 
 
 class Meter:
@@ -59,6 +75,8 @@ class Meter:
         sqlite3.connect = lambda *arguments, **options: self._watch(connect(*arguments, **options))
         os.listdir, os.scandir = counting(listdir), counting(scandir)
         ThreadPoolExecutor.submit = submit_for_job
+        StateConnection.check_span = read_span
+        TableRanges.resize = _uncounted(TableRanges.resize)  # bounded, and due by chance
 
     def _add(self, amount):
         work = self.work[JOB.get() or self._call]
@@ -75,6 +93,8 @@ class Meter:
 
         def add(amount=_STEPS):
             nonlocal cost
+            if not _IS_COUNTED.get():
+                return
             cost += amount
             if cost > (work := self._add(amount)).batch:
                 work.batch, work.largest = cost, statement[:200]

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Hole, Stamp
 from quorepo.cluster.backup.archive.catalog import Catalog, Source
-from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveUnusable
+from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveUnusable, BaseOfDamagedNode
 from quorepo.cluster.backup.archive.needed_files import holdings, lfs_addition, needed_files
 from quorepo.cluster.backup.archive.replay import EMPTY, fetch_base
 from quorepo.cluster.backup.archive.timelines import groups_of, timeline_numbers
@@ -53,6 +53,7 @@ class BaseInterval:
     base_fault: str = ""
     is_bridged: bool = False  # the log before stands in for the damaged base
     holes: list[Hole] = dataclasses.field(default_factory=list)
+    is_node_at_fault: bool = False  # for `base_fault`
     rows_differ: bool = False  # the log before does not give the rows of `start`
     differing: set[str] = dataclasses.field(default_factory=set)  # see `Applied.differs`
     uses: dict[tuple[bytes, int, int], Use] = dataclasses.field(default_factory=dict)
@@ -136,6 +137,7 @@ class _Replayer:
             hint = self._install(interval)
         except ArchiveDamaged as fault:
             interval.base_fault, interval.is_bridged = str(fault), self._open is not None
+            interval.is_node_at_fault = isinstance(fault, BaseOfDamagedNode)
         if self._open:
             state, catalog = self._open
             packs = {pack.digest: pack for _, pack in needed_files(state)}

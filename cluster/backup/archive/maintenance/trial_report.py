@@ -27,6 +27,7 @@ class Finding:
     from_ms: int | None = None  # None: no moment is lost
     until_ms: int | None = None  # None: until the end of the timeline
     repositories: set[str] = dataclasses.field(default_factory=set)  # none: all of its group
+    is_node_at_fault: bool = False  # the archive has exactly what a node wrote
 
     @property
     def moments(self) -> str:

@@ -239,7 +239,9 @@ class _Trial:
         until_ms = interval.end.time_ms if interval.end else None
         if interval.base_fault:
             from_ms = None if interval.is_bridged else start.time_ms
-            self._add(Finding(interval.base_fault, fails, log.timeline, from_ms, until_ms))
+            finding = Finding(interval.base_fault, fails, log.timeline, from_ms, until_ms)
+            finding.is_node_at_fault = interval.is_node_at_fault
+            self._add(finding)
             self._note_base_files(log, start)
         for hole in interval.holes:
             is_damage = fails and bool(hole.segment)
@@ -254,7 +256,9 @@ class _Trial:
                 (f"{log.folder} replays to checksums that differ from the cluster's", names)
             )
         for text, names in differences:
-            self._add(Finding(text, True, log.timeline, start.time_ms, until_ms, names))
+            cause = f"{text}, so a node's state was wrong"
+            period = log.timeline, start.time_ms, until_ms
+            self._add(Finding(cause, True, *period, names, is_node_at_fault=True))
             if log.timeline == self.report.timeline and not interval.end:
                 self.report.present_is_sound = False
 

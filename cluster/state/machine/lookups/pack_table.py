@@ -227,16 +227,23 @@ def check_removals(connection: sqlite3.Connection, digests: Sequence[bytes]) -> 
     if not digests:
         return
 
-    rows = "SELECT repository_id, digest, removed_index FROM removed_packs"
+    # No index has `removed_index`, so the first query reads only the table, and the second only
+    # the index.
+    keys = "SELECT repository_id, digest, removed_counter"
     names = json.dumps([digest.hex().upper() for digest in digests])
-    query = f"{rows} WHERE hex(digest) IN (SELECT value FROM json_each(?))"  # noqa: S608
-    scanned = set(connection.execute(query, (names,)))
+    query = (
+        f"{keys}, removed_index FROM removed_packs"  # noqa: S608
+        " WHERE hex(digest) IN (SELECT value FROM json_each(?))"
+    )
+    scanned = {row[:3] for row in connection.execute(query, (names,))}
 
     indexed: set[tuple[str, bytes, int]] = set()
     for start in range(0, len(digests), _PAGE_PACKS):
         some = digests[start : start + _PAGE_PACKS]
         marks = ", ".join("?" * len(some))
-        indexed.update(connection.execute(f"{rows} WHERE digest IN ({marks})", some))
+        indexed.update(
+            connection.execute(f"{keys} FROM removed_packs WHERE digest IN ({marks})", some)
+        )
     if indexed != scanned:
         raise DamagedState("table removed_packs does not match its index")
 

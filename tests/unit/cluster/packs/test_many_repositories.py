@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 from prometheus_client import CollectorRegistry
+from support.state.counted_checks import read_span
 from support.state.state_log import REPOSITORY, Machine, RecordingFiles, pack, transaction, update
 from support.state.swept_replica import GROUP, QUARANTINE_S, RETIRED_S, SweptReplica, stage_pack
 
@@ -26,6 +27,7 @@ from quorepo.cluster.replica_maintenance import ReplicaMaintenance
 from quorepo.cluster.state import tombstone_watch
 from quorepo.cluster.state.machine.lookups import pack_table
 from quorepo.cluster.state.reader import StateReader
+from quorepo.cluster.state.sums.connection import StateConnection
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.storage.disk.inventory import repository_ids
 from quorepo.storage.disk.layout import pack_copies
@@ -111,6 +113,7 @@ def costs(monkeypatch):
         return connection
 
     monkeypatch.setattr(sqlite3, "connect", watched)
+    monkeypatch.setattr(StateConnection, "check_span", read_span)
     for name in ("stat", "scandir", "listdir"):
         monkeypatch.setattr(os, name, counting(name, getattr(os, name)))
     return counted
@@ -142,7 +145,10 @@ def test_no_such_work_grows_with_the_number_of_forks(costs, template):
 
     few, many = template(3), template(30)
     for work in (restore_at_a_start, sweep_abandoned_and_duplicate_packs, fork_and_delete):
-        assert cost(work, many) == cost(work, few), work.__name__
+        large, small = cost(work, many), cost(work, few)
+        # The writer may have to load another range of sums.
+        assert large.pop("steps", 0) == pytest.approx(small.pop("steps", 0), abs=75), work.__name__
+        assert large == small, work.__name__
 
 
 def test_the_search_for_a_copy_of_a_pack_ends_at_the_first_fork(costs, template):

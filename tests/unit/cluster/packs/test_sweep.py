@@ -20,6 +20,7 @@ from support.state.state_log import (
     update,
 )
 from support.state.swept_replica import GROUP, QUARANTINE_S, RETIRED_S, SweptReplica, stage_pack
+from support.state.wrong_rows import change_rows
 
 import quorepo.cluster.packs.sweep
 import quorepo.storage.disk.inventory
@@ -31,6 +32,7 @@ from quorepo.cluster.raft.entries import COMMAND, NO_OP
 from quorepo.cluster.raft.interface import Entry
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import retire_repository
+from quorepo.storage.errors import DamagedState
 
 
 class Replica(SweptReplica):
@@ -693,3 +695,25 @@ def test_a_file_that_is_staged_again_just_before_its_removal_is_put_back(tmp_pat
     monkeypatch.setattr(os, "rename", staged_first)
     assert quorepo.cluster.packs.sweep.remove_files([(path, path.stat().st_ino)]) == 0
     assert path.read_text() == "new"
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        "UPDATE removed_packs SET removed_ms = 1",
+        "UPDATE repositories SET deleted_ms = 1, purge_ms = 2",
+    ],
+)
+def test_a_damaged_row_ends_no_retention(replica: Replica, damage: str) -> None:
+    old = replica.stage(1)
+    replica.commit(transaction(update("refs/heads/main", 1), packs=[pack(1)]))
+    new = replica.stage(2)
+    replica.commit(replacement([1], [2]))
+    replica.commit(log_pb2.DeleteRepository(repository_id=REPOSITORY, retention_ms=10**9))
+    replica.cut()
+
+    change_rows(replica.store.path, damage)
+    with pytest.raises(DamagedState):
+        replica.sweep()
+    assert replica.kept_aside(old)
+    assert all(path.exists() for path in replica.layout.deleted_pack_paths(REPOSITORY, new))

@@ -41,4 +41,4 @@ def steps_of_lookups(idle):
 
 
 def test_idle_mirrors_add_no_work():
-    assert steps_of_lookups(idle=100) == steps_of_lookups(idle=10)
+    assert steps_of_lookups(idle=100) == steps_of_lookups(idle=30)

@@ -94,3 +94,12 @@ def test_the_timers_command_expires(site, root, tmp_path):
     words = line.substitute(values, ARCHIVE_URL=root.as_uri(), OPTIONS="").split()
     assert runner(tmp_path, "")(*words, QUOREPO_TOKEN=None).exit_code == 0
     assert site.archive.marks()
+
+
+def test_verify_does_not_blame_the_archive_for_a_nodes_wrong_rows(site, backup):
+    site.push("app", b"one")
+    site.storage.connection.execute("DELETE FROM refs")
+    site.base()
+    said = backup("verify", code=EXIT_FOUND)
+    assert "the archive is damaged" not in said
+    assert said.index("quorepo cluster verify") < said.index("backup now --base")

@@ -12,6 +12,7 @@ from click.testing import CliRunner
 from support.backup.archives import ArchivedGroup, failing_after_claim
 from support.every_failpoint import at_every_failpoint
 from support.state.state_log import REPOSITORY, replacement, transaction, update
+from support.state.wrong_rows import change_rows
 
 from quorepo.cluster.apply import DiskActions
 from quorepo.cluster.backup.archive.faults import ArchiveUnavailable
@@ -24,8 +25,12 @@ from quorepo.cluster.members.formation import voter
 from quorepo.cluster.members.lost_majority import inspect_disk, refuse_unfinished
 from quorepo.cluster.raft.entries import COMMAND, encode_entry
 from quorepo.cluster.raft.journal import Journal
+from quorepo.cluster.state.database import connect_writer
+from quorepo.cluster.state.generations import state_path
 from quorepo.cluster.state.machine.lookups.pack_table import live_packs
 from quorepo.cluster.state.store import StateStore
+from quorepo.cluster.state.sums.checks import check_everything
+from quorepo.cluster.state.sums.head import drop_sums
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.cli.main import root
 from quorepo.rpc.config import node_config
@@ -320,3 +325,19 @@ def test_a_store_that_refuses_writes_leaves_the_survivor_able_to_start(recover_c
         assert recover_command({}).exit_code == 3
     assert timeline_numbers(archive) == [1]
     refuse_unfinished(node_config.load_config(None).node.data_dir)
+
+
+def test_a_damaged_survivor_is_refused_until_its_rows_are_accepted(lost):
+    lost.push("ab")
+    disk = lost.survivor(applied=2)
+    path = state_path(GroupLayout(disk, 1), 1)
+    change_rows(path, "UPDATE refs SET oid = zeroblob(20)")
+    with pytest.raises(Rejected, match=r"table refs.*--accept-state"):
+        lost.takeover(disk)
+
+    with contextlib.closing(connect_writer(path)) as state:
+        drop_sums(state)
+    lost.recover(disk)
+    for group in (0, 1):
+        with contextlib.closing(StateStore.open(GroupLayout(disk, group))) as store:
+            store.read("checking", check_everything)
