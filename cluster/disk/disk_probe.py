@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from quorepo.storage.disk.layout import overwrite
 from quorepo.storage.errors import NO_SPACE
 from quorepo.storage.logs import fields
 
@@ -64,7 +65,7 @@ class DiskProbe:
     def _write(self) -> None:
         descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
-            os.pwrite(descriptor, _BLOCK, 0)
+            overwrite(descriptor, _BLOCK)
             os.fdatasync(descriptor)
         finally:
             os.close(descriptor)

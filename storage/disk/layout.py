@@ -34,6 +34,7 @@ from pathlib import Path
 
 from quorepo.storage.disk.links import share
 from quorepo.storage.disk.syncing import fsync_dirs, fsync_paths
+from quorepo.storage.errors import BAD_BLOCK
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.objectformat import ObjectFormat
 
@@ -195,6 +196,18 @@ def write_durably(path: Path, data: bytes, mode: int = 0o600) -> None:
         raise
     failpoint("layout.write.before_dir_fsync")
     fsync_dir(path.parent)
+
+
+def overwrite(descriptor: int, data: bytes) -> None:
+    """Overwrites a tiny file in place, which needs no disk space."""
+    try:
+        os.pwrite(descriptor, data, 0)
+    except OSError as error:
+        if error.errno not in BAD_BLOCK:
+            raise
+        # The kernel reads a block before it changes a part, so every later write would fail too.
+        os.ftruncate(descriptor, 0)
+        os.pwrite(descriptor, data, 0)
 
 
 def ensure_repository(

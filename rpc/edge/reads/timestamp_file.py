@@ -7,12 +7,13 @@ import logging
 import os
 from pathlib import Path
 
+from quorepo.storage.disk.layout import overwrite
 from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
 
 MAJORITY_SEEN = "majority-seen"  # in the data directory: the node has all writes from before
-_DIGITS = 16  # the file is overwritten in place and never cut
+_DIGITS = 16  # the file is overwritten in place
 # A time that begins with a plus sign is rounded down to a multiple of this, which reveals any one
 # wrong digit. Releases before 0.12.0 read that as a plain number, and write no sign.
 _STEP_MS = 11
@@ -49,6 +50,6 @@ class TimestampFile:
     def _write(self, time_ms: int) -> None:
         file = os.open(self._file, os.O_WRONLY | os.O_CREAT, 0o600)
         try:
-            os.pwrite(file, b"%+0*d\n" % (_DIGITS, time_ms - time_ms % _STEP_MS), 0)
+            overwrite(file, b"%+0*d\n" % (_DIGITS, time_ms - time_ms % _STEP_MS))
         finally:
             os.close(file)

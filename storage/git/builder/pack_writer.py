@@ -68,7 +68,8 @@ class _PackWriter:
     def write(self) -> PackResult:
         unchecked = []
         for part in self._copiers:
-            if _is_small(part):
+            # Only fetches are checked later. A bundle, for example, may be stored unread for years.
+            if not self._form.by_reference or _is_small(part):
                 part.pack.check_entries(part.numbers())
             else:
                 unchecked.append(part.pack)

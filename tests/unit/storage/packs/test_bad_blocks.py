@@ -17,6 +17,9 @@ from support.repositories.packing import (
 
 from quorepo.storage.disk.unreadable_packs import take_unreadable
 from quorepo.storage.errors import DamagedPack
+from quorepo.storage.git.builder.pack_builder import build_pack
+from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
+from quorepo.storage.git.tables.commit_reader import CommitReader
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.packs.pack_set import PackCache
 from quorepo.storage.packs.packfile import BLOB
@@ -93,3 +96,16 @@ def test_a_bad_block_kills_only_its_first_reader(store, read):
     with pytest.raises(DamagedPack):
         store.packs.get(LAST)
     assert store.packs.get(object_id(BLOB, BLOBS[1]))[1] == BLOBS[1]
+
+
+def test_no_damage_is_copied_into_a_bundle_or_a_push(tmp_path):
+    store, writer, blob = PackStore(tmp_path), PackWriter(), os.urandom(700_000)
+    writer.whole(BLOB, blob)
+    store.add(writer.finish())
+    request = FetchRequest(2, (object_id(BLOB, blob),), done=True, ofs_delta=True)
+    build_pack(CommitReader(store.packs), request, Negotiation(), [], tmp_path / "sound")
+
+    with store.packs.packs[0].path.open("r+b") as file:
+        os.pwrite(file.fileno(), bytes(4096), 4096)
+    with pytest.raises(DamagedPack):
+        build_pack(CommitReader(store.packs), request, Negotiation(), [], tmp_path / "damaged")
