@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from quorepo.cluster.packs.rate_limit import ScanPace
 from quorepo.cluster.repair.replica import Replica
 from quorepo.cluster.state.database import connect_reader, finding_damage, reader_error
+from quorepo.cluster.state.generations import check_current
 from quorepo.cluster.state.machine.schema.row_checks import Key
 from quorepo.cluster.state.sums.checks import check_head, check_piece, check_structure, check_total
 from quorepo.cluster.state.sums.connection import SUSPECT_FILE
@@ -69,6 +70,7 @@ class StateScrub:
         """Requests a pass whenever a process has met damage, for ever."""
         marker = self._replica.layout.state_dir / SUSPECT_FILE
         while True:
+            await asyncio.to_thread(check_current, self._replica.layout)
             with contextlib.suppress(FileNotFoundError):
                 await asyncio.to_thread(marker.unlink)
                 self.request()

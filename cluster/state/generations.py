@@ -75,6 +75,13 @@ def refuse_out_of_service(layout: GroupLayout) -> None:
         raise DamagedState("it is out of service until it is repaired")
 
 
+def check_current(layout: GroupLayout) -> None:
+    """Raises FatalError if an open state has lost its CURRENT. Readers would take a
+    missing one for a state that does not exist yet, and refuse all requests without end."""
+    if not layout.state_name.exists():
+        raise FatalError(f"{layout.state_name} is missing", exit_code=FatalError.EXIT_IO_ERROR)
+
+
 def create_first(layout: GroupLayout, group: int) -> int:
     """Makes the empty state of a group whose folder has no CURRENT; returns its generation, 1.
 
