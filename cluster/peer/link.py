@@ -34,6 +34,7 @@ from quorepo.cluster.peer.direct import DirectConnections
 from quorepo.cluster.peer.frames import FrameWriter
 from quorepo.cluster.peer.incoming import RaftInbox
 from quorepo.cluster.peer.resolver import Resolver, grpc_target, host_of
+from quorepo.cluster.peer.sockets import connect
 from quorepo.cluster.peer.stability import LinkStability
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.logs import fields
@@ -125,6 +126,7 @@ class PeerLink:
         self._sender: FrameWriter | None = None  # None: the stream carries frames
         self._lost_by = ""  # why the sender ended before its stream
         self._is_fallback = False  # the stream carries frames because the link was unstable
+        self._missed_port = 0  # the peer's listen.raft, if this stream could not reach it
 
         self._incoming = False
         self._outgoing = False
@@ -336,8 +338,12 @@ class PeerLink:
             # Frames that changed to a direct connection in midstream could overtake earlier ones,
             # so a retry takes a new stream. The jitter keeps a leader's links from ending together.
             retry_s = self._limits.direct_retry_s * self._rng.uniform(0.8, 1.0)
-            async with asyncio.timeout(retry_s if self._is_fallback else None):
-                return await self._pump(call)
+            async with asyncio.timeout(retry_s if self._is_fallback else None) as retry:
+                search = asyncio.create_task(self._find_missed_port(retry))
+                try:
+                    return await self._pump(call)
+                finally:
+                    search.cancel()
         except TimeoutError:
             return "retry"
         except (aio.AioRpcError, aio.BaseError, asyncio.InvalidStateError):
@@ -347,6 +353,26 @@ class PeerLink:
             if task is not None and task.cancelling():
                 raise
             return "overflow"  # `wake` cancelled the call, not this task
+
+    async def _find_missed_port(self, retry: asyncio.Timeout) -> None:
+        """Waits for the peer's name, and expires `retry` if a new address has the Raft port.
+
+        Without DNS, the link goes to where the peer calls from, and that port may not listen there.
+        """
+        if not self._missed_port:
+            return
+
+        resolver = Resolver()  # without old answers
+        timeout_s = self._limits.hello_timeout_s
+        while not (ips := await resolver.resolve(host_of(self._called.address), timeout_s)):  # noqa: ASYNC110
+            await asyncio.sleep(self._limits.backoff_s_max)
+
+        untried = [ip for ip in ips if ip not in self._called_ips]
+        try:
+            (await connect(untried, self._missed_port, timeout_s)).close()
+        except OSError:
+            return  # a new stream would be no better than this one
+        retry.reschedule(0)
 
     async def _open(self, call: Any) -> str | None:
         """Introduces us and checks which replica answers; returns what is wrong, if anything."""
@@ -366,6 +392,7 @@ class PeerLink:
         self._last_note = ("", "")
         self._hello_s = time.monotonic() - began
         self._is_fallback = hello.is_unstable or self._stability.is_unstable
+        self._missed_port = 0
         if self._is_fallback:
             self._log("the link keeps breaking; Raft messages use gRPC for now", logging.WARNING)
         elif hello.direct_port:
@@ -405,6 +432,7 @@ class PeerLink:
                 timeout_s,
             )
         except (OSError, TimeoutError) as error:
+            self._missed_port = hello.direct_port
             self._log(
                 "the peer's listen.raft can't be reached; Raft messages use gRPC instead",
                 address=f"{host}:{hello.direct_port}",

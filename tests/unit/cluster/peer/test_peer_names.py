@@ -82,6 +82,21 @@ async def test_a_peer_with_an_unknown_name_is_reached_where_it_calls_from(pair, 
     await assert_reaches(*pair)
 
 
+async def test_raft_returns_to_its_port_when_the_name_resolves_again(pair, dns):
+    one, two = pair
+    # The Raft port is not at the address that the peer calls from.
+    await two.transport._direct.close()
+    two.transport.listen("127.0.0.2", 0)
+    dns.answer = socket.EAI_AGAIN
+    await link(one, two)
+    is_direct = one.metrics.peer(two.name).direct._value.get
+    assert not is_direct()
+
+    dns.answer = ["127.0.0.1", "127.0.0.2"]
+    await wait_until(lambda: is_direct() and one.inbox.connected)
+    await assert_reaches(one, two)
+
+
 async def test_calls_follow_a_name_that_moves(pair, dns):
     one, two = pair
     await link(one, two)
