@@ -6,6 +6,7 @@ Owns the names. A subcommand's module is imported when it is used, so `quorepo -
 
 from __future__ import annotations
 
+import os
 import sys
 
 import click
@@ -14,7 +15,11 @@ from quorepo import __version__
 from quorepo.rpc.cli.common.command_groups import LazyGroup
 from quorepo.rpc.cli.common.failures import EXIT_CODES, EXIT_INTERRUPTED
 from quorepo.rpc.cli.common.options import OUTPUT_FORMATS
-from quorepo.rpc.cli.common.platforms import escape_unencodable_output, use_unix_streams
+from quorepo.rpc.cli.common.platforms import (
+    escape_unencodable_output,
+    explain_undecodable_input,
+    use_unix_streams,
+)
 from quorepo.storage.garbage import collect_seldom
 
 _CODES = "\n".join(f"  {code:<4} {meaning}" for code, meaning in EXIT_CODES.items())
@@ -135,6 +140,9 @@ def root(context: click.Context, /, **options: object) -> None:
       quorepo demo
     """
     context.obj = options
+    if context.invoked_subcommand not in ("serve", "demo"):
+        # gRPC would log each failed handshake, which the command explains itself.
+        os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
 
 
 def main() -> None:
@@ -143,8 +151,9 @@ def main() -> None:
     use_unix_streams()
     escape_unencodable_output()
     try:
-        # click would replace even a quoted pattern of refs with the names of local files.
-        code = root.main(prog_name="quorepo", standalone_mode=False, windows_expand_args=False)
+        with explain_undecodable_input():
+            # click would replace even a quoted pattern of refs with the names of local files.
+            code = root.main(prog_name="quorepo", standalone_mode=False, windows_expand_args=False)
     except click.ClickException as error:
         error.show()
         sys.exit(error.exit_code)

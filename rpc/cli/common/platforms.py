@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import io
 import os
 import sys
+from collections.abc import Iterator
 from typing import Any
 
 from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure
@@ -25,6 +27,28 @@ def escape_unencodable_output() -> None:
     """Makes standard output escape the characters that the locale lacks, instead of failing."""
     if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
         sys.stdout.reconfigure(errors="backslashreplace")
+
+
+@contextlib.contextmanager
+def explain_undecodable_input() -> Iterator[None]:
+    """Raises Failure when bytes that the locale could not decode are needed as text.
+
+    They cannot be refused earlier, because they are valid in the names of files.
+    """
+    try:
+        yield
+    except UnicodeEncodeError as error:
+        character = error.object[error.start]
+        if not "\udc80" <= character <= "\udcff":  # how Python keeps such a byte (PEP 383)
+            raise
+
+        # The value itself may be a secret.
+        byte = character.encode(errors="surrogateescape").hex()
+        encoding = sys.getfilesystemencoding().upper()
+        raise Failure(
+            f"an argument or other input is not valid {encoding}: it has the byte 0x{byte}",
+            next_step="convert it, or set LC_ALL to a locale with its encoding",
+        ) from error
 
 
 def use_unix_streams() -> None:

@@ -1,0 +1,47 @@
+"""What the command prints as a real process, with raw arguments and gRPC's own logging."""
+
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import grpc
+import pytest
+from support.certificate_chains import Certificate
+from support.cli import TOKEN
+
+from quorepo.cluster.peer.certificates import key_pem
+
+
+@pytest.fixture
+def errors_of(tmp_path):
+    """Runs the command against an untrusted server. The CA file's name is not UTF-8."""
+    ca_file = tmp_path / "caf\udce9.pem"
+    ca_file.write_bytes(Certificate("root").pem)
+    own = Certificate("other").server()
+    server = grpc.server(ThreadPoolExecutor(1))
+    credentials = grpc.ssl_server_credentials([(key_pem(own.key), own.pem)])
+    port = server.add_secure_port("127.0.0.1:0", credentials)
+    command = [sys.executable, "-m", "quorepo", "--ca-file", ca_file]
+
+    def run(*arguments, **variables):
+        variables |= {"HOME": str(tmp_path), "LC_ALL": "C", "QUOREPO_TOKEN": TOKEN}
+        variables["QUOREPO_ENDPOINT"] = f"127.0.0.1:{port}"
+        done = subprocess.run([*command, *arguments], env=variables, capture_output=True, text=True)
+        assert done.returncode
+        return done.stderr
+
+    server.start()
+    yield run
+    server.stop(None).wait()
+
+
+def test_an_argument_that_is_not_text_is_explained(errors_of):
+    said = errors_of("repo", "create", b"t/caf\xe9")
+    assert said.startswith("quorepo: ")
+    assert "0xe9" in said
+
+
+def test_grpc_logs_a_failed_handshake_only_on_request(errors_of):
+    said = errors_of("repo", "list")
+    assert "not signed by a trusted CA" in said.splitlines()[0]
+    assert ".cc:" in errors_of("repo", "list", GRPC_VERBOSITY="INFO")
