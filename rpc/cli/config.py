@@ -66,9 +66,12 @@ def show(config: str, changed: bool, output: str) -> None:
     is_flag=True,
     help="Also read the files that it names: tokens, certificates and keys.",
 )
+@click.option("--strict", is_flag=True, help="Like --files, but also exit with code 6 on warnings.")
 @output_option
 @click.pass_context
-def validate(context: click.Context, /, config: str, files: bool, output: str) -> None:
+def validate(
+    context: click.Context, /, config: str, files: bool, strict: bool, output: str
+) -> None:
     """Checks that a node would start with this configuration. If not, it prints each reason and
     exits with code 6.
 
@@ -77,19 +80,24 @@ def validate(context: click.Context, /, config: str, files: bool, output: str) -
       quorepo config validate
       quorepo config validate --files -o json
     """
-    found = _problems(config, files)
+    files = files or strict
+    found, warnings = _problems_and_warnings(config, files)
+    for warning in warnings:
+        click.echo(f"warning: {warning}", err=True)
 
     def lines() -> None:
         for problem in found:
             click.echo(problem)
-        click.echo(
-            f"{config}: {len(found)} problem(s); a node would not start, nothing was changed"
-            if found
-            else f"{config}: good{'' if files else ' (files that it names: --files)'}"
-        )
+        if found:
+            verdict = f"{len(found)} problem(s); a node would not start, nothing was changed"
+        elif strict and warnings:
+            verdict = f"{len(warnings)} warning(s); a node would start, but clients may fail"
+        else:
+            verdict = "good" if files else "good (files that it names: --files)"
+        click.echo(f"{config}: {verdict}")
 
     emit({"file": config, "valid": not found, "problems": found}, output, lines)
-    context.exit(EXIT_FOUND if found else 0)
+    context.exit(EXIT_FOUND if found or (strict and warnings) else 0)
 
 
 @command.command("schema")
@@ -116,7 +124,7 @@ def _how(config: str) -> str:
     return f"correct it, then quorepo config validate --config {config}"
 
 
-def _problems(config: str, files: bool) -> list[str]:
+def _problems_and_warnings(config: str, files: bool) -> tuple[list[str], list[str]]:
     from quorepo.rpc.config.node_config import load_config
     from quorepo.storage.errors import ConfigError
 
@@ -124,16 +132,14 @@ def _problems(config: str, files: bool) -> list[str]:
         loaded = load_config(config)
     except ConfigError as error:
         first, *rest = str(error).splitlines()
-        return [line.strip() for line in rest] or [first]
+        return [line.strip() for line in rest] or [first], []
     if not files:
-        return []
-    from quorepo.rpc.node.file_checks import file_problems, file_warnings
+        return [], []
+    from quorepo.rpc.node.file_checks import certificate_warnings, file_problems, file_warnings
 
     if found := file_problems(loaded):
-        return found
-    for warning in file_warnings(loaded):
-        click.echo(f"warning: {warning}", err=True)
-    return []
+        return found, list(certificate_warnings(loaded))  # the other warnings need usable files
+    return [], list(file_warnings(loaded))
 
 
 def _text(value: Any) -> str:

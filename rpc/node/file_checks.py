@@ -51,7 +51,7 @@ def file_warnings(config: NodeConfig) -> Iterator[str]:
             yield f"grpc.tls.ca_file {str(api.ca_file)!r} holds a damaged certificate"
     with contextlib.suppress(ConfigError, OSError):  # `file_problems` has these
         yield from ignored_users(config.auth.tokens_file)
-    yield from _certificate_warnings(config)
+    yield from certificate_warnings(config)
     if lost := lost_mark_warning(config):
         yield lost
     try:
@@ -61,7 +61,8 @@ def file_warnings(config: NodeConfig) -> Iterator[str]:
         yield f"this node cannot renew its certificate: {error}"
 
 
-def _certificate_warnings(config: NodeConfig) -> Iterator[str]:
+def certificate_warnings(config: NodeConfig) -> Iterator[str]:
+    """Yields why clients may refuse the certificates of the listeners whose files load."""
     for name in ("http", "grpc", "metrics"):
         tls = getattr(config, name).tls
         if tls is None or tls.certificate_file is None:

@@ -258,13 +258,10 @@ def check_heard(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]:
             with _client(machine, other.grpc, machine.timeout_s) as client:
                 status = client.cluster.status(this_node_only=True)
         except errors.ApiError as error:
-            return Finding(
-                12,
-                "error",
-                f"cannot query {other.name} at {other.grpc}: {error.code.lower()}",
-                f"check that {other.name} is running (systemctl status quorepo), and that it "
-                "accepts the token",
+            step = (
+                f"see check 11, and check that {other.name} is running (systemctl status quorepo)"
             )
+            return _query_failure(12, f"{other.name} at {other.grpc}", error, step)
         replicas = [r for group in status.groups for r in group.replicas if r.node == own]
         if not replicas:
             return Finding(
@@ -286,6 +283,16 @@ def check_heard(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]:
     yield from _each(others, ask)
     if not others:
         yield Finding(12, "info", "no other node is known here")
+
+
+def _query_failure(number: int, node: str, error: errors.ApiError, usual_step: str) -> Finding:
+    """Reports a failed call. The client knows why it could not connect, and often what helps."""
+    what = f"cannot query {node}: {error.code.lower()}"
+    if error.code in ("UNAUTHENTICATED", "PERMISSION_DENIED"):
+        return Finding(number, "error", what, "check that it accepts the token")
+
+    cause = str(error).removesuffix("; nothing was changed")
+    return Finding(number, "error", f"{what}: {cause}", error.next_step or usual_step)
 
 
 def _not_asked(machine: Machine, other: Other) -> Finding | None:
@@ -425,11 +432,8 @@ def check_cluster(machine: Machine) -> Iterator[Finding]:
         with _client(machine, address, 2 * machine.timeout_s, server_name) as client:
             status = client.call(cluster_pb2.GetStatusRequest())
     except errors.ApiError as error:
-        yield Finding(
-            14,
-            "error",
-            f"cannot query the node at {machine.config.listen.grpc}: {error.code.lower()}",
-            "check its log, and that it accepts the token",
+        yield _query_failure(
+            14, f"the node at {machine.config.listen.grpc}", error, "check its log"
         )
         return
     assessment = assess(status)

@@ -120,18 +120,24 @@ def check_peer_certificate(machine: Machine) -> Iterator[Finding]:
 def check_listener_certificates(machine: Machine) -> Iterator[Finding]:
     """Checks that the HTTP, gRPC and metrics certificates load and suit clients, and until when."""
     metrics = EdgeMetrics()
-    try:
-        certificates = listener_certificates(machine.config, metrics)
-    except ConfigError as error:
-        yield Finding(8, "error", error.message, error.next_step or "correct the files")
-        return
-    if not certificates:
+    names = [name for name in ("http", "grpc", "metrics") if getattr(machine.config, name).tls]
+    if not names:
         yield Finding(8, "ok", "no TLS for clients: they are served on loopback only")
-    now = datetime.datetime.now(datetime.UTC)
-    for name, certificate in certificates.items():
+
+    reported = set()  # listeners without files of their own share the CA's errors
+    for name in names:
+        try:
+            certificate = listener_certificates(machine.config, metrics, [name])[name]
+        except ConfigError as error:
+            if error.message not in reported:
+                reported.add(error.message)
+                yield Finding(8, "error", error.message, error.next_step or "correct the files")
+            continue
+
         for what, fix in certificate.defects():
             yield Finding(8, "warning", what, fix)
 
+        now = datetime.datetime.now(datetime.UTC)
         left = metrics.registry.get_sample_value(
             "quorepo_listener_certificate_expiry_seconds", {"listener": name}
         )

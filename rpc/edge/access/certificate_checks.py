@@ -52,9 +52,13 @@ class Defect:
 class Authorities:
     """The CAs that a node knows, by name."""
 
-    def __init__(self, pem: bytes, cluster_pem: bytes = b"") -> None:
+    def __init__(self, pem: bytes, cluster_pem: bytes = b"", system_pem: bytes = b"") -> None:
+        """`pem` is the listener's `ca_file`."""
+        configured = _parse_bundle(pem)
         self.of_cluster = _parse_bundle(cluster_pem)
-        self.of_others = _parse_bundle(pem)
+        self.of_others = configured | _parse_bundle(system_pem)
+        self.has_listener_ca = bool(configured - self.of_cluster)
+
         self._by_name: dict[str, list[x509.Certificate]] = {}
         for one in [*self.of_others, *self.of_cluster]:
             self._by_name.setdefault(_comparable(one.subject), []).append(one)
@@ -115,6 +119,11 @@ class Chain:
         """Whether the chain leads to a CA of the system or of the listener's `ca_file`."""
         issuers = [issuer for one in self._path for issuer in self._known.issuers_of(one)]
         return any(one in self._known.of_others for one in [self._leaf, *issuers])
+
+    @property
+    def has_loose_end(self) -> bool:
+        """Whether the chain reaches neither a root nor any CA that the node knows."""
+        return self._root is None and not self.has_known_ca
 
     @property
     def ca_name(self) -> str:

@@ -36,6 +36,8 @@ class Assessment:
     defects: list[Defect] = dataclasses.field(default_factory=list)
     changes: list[Defect] = dataclasses.field(default_factory=list)  # that may lock clients out
     new_ca: str = ""  # its name, if it has changed
+    # Not evident, because it may be a deliberate change of the CA. But no restart must hide it.
+    misses_ca_file: Defect | None = None
 
     @property
     def evident(self) -> list[Defect]:
@@ -86,6 +88,8 @@ class CertificateChoice:
             found.defects += chain.defects(earlier)
             found.defects += key_defects(leaf, is_grpc=self.is_grpc)
             found.defects += self._mismatches(leaf, chain, has_defects=bool(found.defects))
+            if self.known.has_listener_ca and chain.has_loose_end and not found.evident:
+                found.misses_ca_file = _ca_file_mismatch(chain)
 
             if self._baseline and not found.evident:
                 found.new_ca = "" if chain.has_ca_of(earlier[0]) else chain.ca_name
@@ -105,10 +109,7 @@ class CertificateChoice:
                 "get one for that name or correct [advertise], unless a proxy terminates TLS",
             )
         if self.has_ca_file and not chain.has_known_ca and not has_defects:
-            yield Defect(
-                f"has a chain that ends at {chain.ca_name!r}, which the listener's ca_file lacks",
-                "complete the chain, or add its root CA to ca_file",
-            )
+            yield _ca_file_mismatch(chain)
 
     def _changes(self, leaf: x509.Certificate, unknown_ca: str) -> Iterator[Defect]:
         if lost := uncovered(leaf, names_of(self._baseline[0])):
@@ -116,3 +117,10 @@ class CertificateChoice:
         if unknown_ca:
             what = f"is now from another CA, {unknown_ca!r}, or lacks that intermediate"
             yield Defect(what, _IF_DELIBERATE)
+
+
+def _ca_file_mismatch(chain: Chain) -> Defect:
+    return Defect(
+        f"has a chain that ends at {chain.ca_name!r}, which the listener's ca_file lacks",
+        "complete the chain (fullchain.pem), or add its root CA to ca_file",
+    )

@@ -135,10 +135,10 @@ class ListenerCertificate:
         if tls.certificate_file is None:
             paths = [cluster.ca_file, cluster.ca_key_file]
         self._pair_files = _WatchedFiles(paths, self._load_pair)
-        self._ca_files = [
-            _WatchedFiles([tls.ca_file, cluster.ca_file], self._load_known_cas),
-            _WatchedFiles([tls.client_ca_file], self._load_client_cas),
-        ]
+        self._ca_files = {
+            "ca_file": _WatchedFiles([tls.ca_file, cluster.ca_file], self._load_known_cas),
+            "client_ca_file": _WatchedFiles([tls.client_ca_file], self._load_client_cas),
+        }
 
         self._context = SwitchingContext(ssl.PROTOCOL_TLS_SERVER)
         self._choose()
@@ -169,9 +169,15 @@ class ListenerCertificate:
 
     def report(self) -> core_pb2.CoreCertificate:
         """Describes the certificate in use for the cluster's status."""
-        report = certificate_report(self.name, self._served.chain[0], unusable=bool(self._errors()))
+        is_unusable = bool(self._pair_files.error)
+        report = certificate_report(self.name, self._served.chain[0], unusable=is_unusable)
         report.expires_s = int(self._assessment.expires_at.timestamp())
 
+        for key in self._ca_errors():
+            report.warnings.append(
+                f"{self._section}.{key} is not usable, so a restart would fail; "
+                "the previous CAs stay in use"
+            )
         for one in self._objections:
             report.warnings.append(
                 f"the new {self.name} certificate {one.what}; "
@@ -179,7 +185,7 @@ class ListenerCertificate:
             )
         if self._now() < self._assessment.expires_at:  # else health reports the expiry
             report.warnings.extend(map(self._describe, self._assessment.evident))
-        for one in self._assessment.changes:
+        for one in filter(None, [*self._assessment.changes, self._assessment.misses_ca_file]):
             report.warnings.append(f"{self._describe(one)}; {one.next_step}")
         return report
 
@@ -191,8 +197,8 @@ class ListenerCertificate:
     def _describe(self, defect: Defect) -> str:
         return f"the {self.name} certificate {defect.what}"
 
-    def _errors(self) -> list[str]:
-        return [files.error for files in (self._pair_files, *self._ca_files) if files.error]
+    def _ca_errors(self) -> dict[str, str]:
+        return {key: files.error for key, files in self._ca_files.items() if files.error}
 
     # ---- changes
 
@@ -209,7 +215,7 @@ class ListenerCertificate:
     def refresh(self) -> None:
         """Checks the files and the clock once."""
         reloaded = [self._pair_files.reload(is_due=self._is_renewal_due())]
-        reloaded += [files.reload() for files in self._ca_files]
+        reloaded += [files.reload() for files in self._ca_files.values()]
 
         # Time alone can end a warning, or the validity of a certificate that was kept.
         found = self._assessment
@@ -259,11 +265,14 @@ class ListenerCertificate:
 
     def _log_problems(self) -> None:
         """Logs each problem when it appears, and not at every check."""
-        errors = {*self._errors(), *map(self._describe, self._objections)}
+        ca_errors = self._ca_errors().values()
+        errors = {self._pair_files.error, *ca_errors, *map(self._describe, self._objections)} - {""}
         for error in sorted(errors - self._logged):
             self._reloads.labels(self.name, "failed").inc()
             log.error(
-                "the new certificate is not usable; keeping the previous one",
+                "the new CA file is not usable; keeping the previous CAs"
+                if error in ca_errors
+                else "the new certificate is not usable; keeping the previous one",
                 extra=fields(listener=self.name, error=error),
             )
 
@@ -325,8 +334,9 @@ class ListenerCertificate:
     def _load_known_cas(self) -> None:
         _check_ca_file(self.name, self._tls)
         if self._tls.certificate_file is not None:
-            others = _optional_cas(self._tls.ca_file) + system_cas()
-            self._choice.known = Authorities(others, _optional_cas(self._cluster.ca_file))
+            self._choice.known = Authorities(
+                _optional_cas(self._tls.ca_file), _optional_cas(self._cluster.ca_file), system_cas()
+            )
 
     def _issue(self, section: str) -> tuple[bytes, bytes]:
         if self._cluster.ca_key_file is None:

@@ -64,7 +64,7 @@ def _of_certificates(certificates: Sequence[cluster_pb2.CertificateStatus]) -> I
             yield Problem("certificate_unusable", "info", what, step)
         for warning in one.warnings:
             step = (
-                f"check {one.use}.tls.certificate_file, which needs the full chain, with quorepo "
+                f"check the files of [{one.use}.tls] with quorepo "
                 "config validate --files on that node. A corrected file is loaded within seconds"
             )
             yield Problem("certificate_unusable", "warning", warning, step)

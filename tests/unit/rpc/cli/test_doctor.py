@@ -290,6 +290,18 @@ def test_the_token_is_sent_to_nobody_who_may_not_have_it(
     assert asked or "n2" in finding.next_step
 
 
+def test_a_failed_connection_is_not_blamed_on_the_token(demo: DemoLayout) -> None:
+    file = demo.nodes[0].config
+    machine = Machine(load_config(file), file, os.getpid(), TOKEN)
+    with socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        other = network.Other("n2", f"127.0.0.1:{refusing.getsockname()[1]}")
+        other.grpc = other.peer
+        (finding,) = network.check_heard(machine, [other])
+    assert "connection refused" in finding.what
+    assert "token" not in finding.next_step
+
+
 def test_strict_counts_warnings(run: Run, demo: DemoLayout) -> None:
     one = prepare(demo.root.parent / "one", 1, free_base_port(1))
     one.nodes[0].data_dir.mkdir()

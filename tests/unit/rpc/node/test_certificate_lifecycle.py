@@ -2,9 +2,11 @@
 
 import asyncio
 import datetime
+import re
 import ssl
 import subprocess
 import types
+from pathlib import Path
 
 import grpc
 import pytest
@@ -291,6 +293,36 @@ def test_a_certificate_for_https_needs_only_the_public_name(node, tmp_path, host
     environment["QUOREPO_ADVERTISE__PUBLIC_URL"] = f"https://{host}:8443/git"
     result = node.command("config validate --files", **environment)
     assert (result.exit_code, "warning" not in result.stderr) == (0, is_covered)
+
+
+@pytest.mark.parametrize(
+    ("chain", "code"),
+    [([MID.server(), MID], 0), ([MID.server()], 6), ([EXPIRED.server(), EXPIRED], 6)],
+)
+def test_the_documented_restart_stops_at_a_broken_chain(node, tmp_path, chain, code):
+    page = (Path(__file__).parents[4] / "docs/operations.md").read_text()
+    [check] = re.findall("quorepo (config validate.*) && systemctl restart", page)
+    node.found()
+    install(tmp_path, *chain)
+    assert node.command(check, **listener_variables(tmp_path, "http")).exit_code == code
+
+
+def test_one_listeners_error_does_not_hide_the_others(node, tmp_path):
+    node.found()
+    environment = {}
+    for name, chain in (
+        ("http", [MID.server(days=(-9, -1)), MID]),
+        ("grpc", [MID.server(days=(-9, -1)), MID]),
+        ("metrics", [EXPIRED.server(), EXPIRED]),
+    ):
+        (tmp_path / name).mkdir()
+        install(tmp_path / name, *chain)
+        environment |= listener_variables(tmp_path / name, name)
+
+    result = node.command("config validate --files", **environment)
+    machine = types.SimpleNamespace(config=load_config(node.path, environment))
+    for said in (result.stdout + result.stderr, str(list(check_listener_certificates(machine)))):
+        assert set(re.findall(r"(\w+)\.tls\.certificate_file", said)) == {"http", "grpc", "metrics"}
 
 
 def test_a_reversed_chain_is_not_blamed_on_the_key(node, tmp_path):

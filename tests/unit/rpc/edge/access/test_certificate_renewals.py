@@ -20,7 +20,9 @@ from quorepo.rpc.common.client_tls import client_context
 from quorepo.rpc.config.cluster_config import TlsSection
 from quorepo.rpc.config.listener_config import ListenerTls
 from quorepo.rpc.edge.access.tls import ListenerCertificate
+from quorepo.rpc.edge.health.certificate_problems import certificate_problems
 from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.v1 import cluster_pb2
 
 ROOT = Certificate("root")
 MID = Certificate("R1,O=Example", ROOT)
@@ -104,6 +106,12 @@ class Listener:
     def warnings(self):
         return self.tls.report().warnings
 
+    def health(self):
+        report = self.tls.report()
+        node = cluster_pb2.NodeStatus(name="n1")
+        node.certificates.add(use=report.use, unusable=report.unusable, warnings=report.warnings)
+        return str([one for one in certificate_problems([node]) if one.severity == "warning"])
+
 
 @contextlib.asynccontextmanager
 async def serving(listener):
@@ -176,7 +184,38 @@ def test_another_name_or_ca_is_taken_with_a_warning_for_a_day(tmp_path, known, k
     assert listener.warnings()
 
     listener.wait(days=0.2)
+    contradicts_ca_file = bool(known) and kind.startswith("CA")
+    assert bool(listener.warnings()) == contradicts_ca_file
+
+
+@pytest.mark.parametrize("chain", [[RENEWED], [LOWER.server(), LOWER]])
+def test_a_chain_that_does_not_reach_ca_file_is_reported_after_a_start(tmp_path, chain):
+    listener = Listener(tmp_path, [ROOT], chain)
+    listener.wait(days=2)
+    assert "ca_file" in listener.health()
+
+    listener.renew(*chain, MID)
     assert not listener.warnings()
+
+
+@pytest.mark.parametrize(
+    ("known", "chain"),
+    [
+        ([], [ROOT.server()]),
+        ([MID], [RENEWED]),
+        ([RENEWED], [RENEWED]),
+        ([OTHER_ROOT], [RENEWED, MID, ROOT]),
+    ],
+)
+def test_a_start_with_a_chain_that_may_be_complete_is_healthy(tmp_path, known, chain):
+    assert not Listener(tmp_path, known, chain).warnings()
+
+
+def test_a_lost_name_is_not_blamed_on_the_chain(tmp_path):
+    listener = Listener(tmp_path)
+    listener.renew(*CHANGED["name"])
+    assert "no longer valid for" in listener.health()
+    assert "chain" not in listener.health()
 
 
 def test_the_warning_outlasts_a_repeated_mistake_and_ends_with_its_fix(tmp_path):
@@ -272,13 +311,17 @@ async def test_a_change_of_the_client_cas_always_takes_effect(tmp_path, fault, v
         assert not await connect(removed, session)
 
 
-def test_unusable_client_cas_neither_block_a_renewal_nor_open_the_listener(tmp_path):
+def test_unusable_client_cas_neither_block_a_renewal_nor_open_the_listener(tmp_path, caplog):
     listener = Listener(tmp_path, clients=[ROOT])
     (tmp_path / "client_ca_file").write_bytes(b"")
     listener.renew(RENEWED, MID)
     assert listener.serves(RENEWED, MID)
     assert listener.tls.credentials().client_ca_pem == ROOT.pem
-    assert listener.tls.report().unusable
+
+    assert "http.tls.client_ca_file" in listener.health()
+    assert "old certificate" not in listener.health()
+    assert "keeping the previous CAs" in caplog.text
+    assert "new certificate is not usable" not in caplog.text
 
 
 KEYS = {
