@@ -21,8 +21,9 @@ from quorepo.cluster.state.database import connect_writer, finding_damage
 from quorepo.cluster.state.generations import current_generation, out_of_service_file, state_path
 from quorepo.cluster.state.sums.checks import check_structure
 from quorepo.cluster.state.sums.head import drop_sums
+from quorepo.storage.disk.checked_json import decode_checked, encode_checked
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, write_durably
-from quorepo.storage.errors import NO_SPACE
+from quorepo.storage.errors import BAD_BLOCK, NO_SPACE
 from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
@@ -64,10 +65,12 @@ class DamageRecord(msgspec.Struct):
 def read_record(layout: GroupLayout) -> DamageRecord:
     """Returns a group's record. A damaged one counts as empty: the checks find damage again."""
     try:
-        return msgspec.json.decode(_path(layout).read_bytes(), type=DamageRecord)
+        return msgspec.convert(decode_checked(_path(layout).read_bytes()), DamageRecord)
     except FileNotFoundError:
         return DamageRecord()
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+    except (OSError, ValueError, msgspec.DecodeError) as error:
+        if isinstance(error, OSError) and error.errno not in BAD_BLOCK:
+            raise
         log.warning("damage.json is unreadable", extra=fields(group=layout.group, error=str(error)))
         return DamageRecord()
 
@@ -75,7 +78,7 @@ def read_record(layout: GroupLayout) -> DamageRecord:
 def save_record(layout: GroupLayout, record: DamageRecord) -> bool:
     """Saves a record durably. On a full disk it returns False, so that the node keeps voting."""
     try:
-        write_durably(_path(layout), msgspec.json.encode(record) + b"\n")
+        write_durably(_path(layout), encode_checked(msgspec.to_builtins(record)))
     except OSError as error:
         if error.errno not in NO_SPACE:
             raise

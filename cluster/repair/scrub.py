@@ -14,6 +14,7 @@ from quorepo.cluster.packs.rate_limit import ScanPace
 from quorepo.cluster.repair.replica import Replica
 from quorepo.cluster.state.database import connect_reader, finding_damage, reader_error
 from quorepo.cluster.state.generations import check_current
+from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
 from quorepo.cluster.state.machine.schema.row_checks import Key
 from quorepo.cluster.state.sums.checks import check_head, check_piece, check_structure, check_total
 from quorepo.cluster.state.sums.connection import SUSPECT_FILE
@@ -68,19 +69,28 @@ class StateScrub:
 
     async def watch_suspects(self) -> None:
         """Requests a pass whenever a process has met damage, for ever."""
-        marker = self._replica.layout.state_dir / SUSPECT_FILE
         while True:
-            await asyncio.to_thread(check_current, self._replica.layout)
-            with contextlib.suppress(FileNotFoundError):
-                await asyncio.to_thread(marker.unlink)
+            if await asyncio.to_thread(self._take_marker):
                 self.request()
             await asyncio.sleep(_POLL_S)
 
+    def _take_marker(self) -> bool:
+        layout = self._replica.layout
+        check_current(layout)
+        try:
+            (layout.state_dir / SUSPECT_FILE).unlink()
+        except FileNotFoundError:
+            return False
+        return True
+
     async def _run_regular_passes(self) -> None:
+        # Some searches of access data use indexes without sums. The directory gets few writes, so
+        # its write-ahead log does not grow much during SQLite's long check.
+        has_access_data = self._replica.group == DIRECTORY_GROUP
         while True:
             await asyncio.sleep(self._rows_at - time.monotonic())
             is_due = await asyncio.to_thread(self._schedule.is_due)
-            await self._pass(with_structure=is_due, is_urgent=False)
+            await self._pass(with_structure=is_due or has_access_data, is_urgent=False)
             if is_due:
                 await asyncio.to_thread(self._schedule.finish)
             self._rows_at = time.monotonic() + self._rows_interval_s

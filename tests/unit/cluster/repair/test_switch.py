@@ -207,3 +207,14 @@ async def test_the_replaced_state_is_kept_for_a_week(tmp_path, monkeypatch):
         SimpleNamespace(layout=layout, record=record, use_store=a_day_without_purges)
     )
     assert (days, kept_folder(layout).exists()) == ([True] * 7, False)
+
+
+def test_a_flipped_bit_invents_no_record(tmp_path):
+    layout = damaged(tmp_path, 7)
+    file, saved = layout.state_dir / "damage.json", read_record(layout)
+    content = file.read_bytes()
+    assert saved.damage
+
+    for at, byte in enumerate(content):
+        file.write_bytes(content[:at] + bytes([byte ^ 1]) + content[at + 1 :])
+        assert read_record(layout) in (saved, DamageRecord())
