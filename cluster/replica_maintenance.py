@@ -121,6 +121,9 @@ class ReplicaMaintenance:
     def describe(self, group: core_pb2.CoreGroupStatus) -> None:
         """Adds to a status what this node's replica lacks, and how it catches up."""
         self._repair.describe(group)
+        if self.scrub is not None:
+            group.packs_damaged = self.scrub.count_damaged(group.group)
+
         progress = self.receiver.progress(group.group)
         if progress is not None:
             group.catch_up.CopyFrom(progress)

@@ -131,6 +131,11 @@ class Scrubber:
         answer.CopyFrom(self._report)
         return answer
 
+    def count_damaged(self, group: int) -> int:
+        """Returns the number of damaged packs and LFS files for which no good copy was found."""
+        left = (one for one in self._report.faults if one.kind == "damaged" and not one.healed)
+        return len({one.digest for one in left if one.group == group})
+
     async def run(self) -> None:
         """Scrubs at each interval and on request, for ever; checks suspect packs in between."""
         if await self._in_thread(self._was_interrupted):

@@ -12,13 +12,19 @@ import contextlib
 import logging
 import os
 import shutil
+import sqlite3
 import time
 from pathlib import Path
 
 import msgspec
 
 from quorepo.cluster.state.database import connect_writer, finding_damage
-from quorepo.cluster.state.generations import current_generation, out_of_service_file, state_path
+from quorepo.cluster.state.generations import (
+    current_generation,
+    install,
+    out_of_service_file,
+    state_path,
+)
 from quorepo.cluster.state.sums.checks import check_structure
 from quorepo.cluster.state.sums.head import drop_sums
 from quorepo.storage.disk.checked_json import decode_checked, encode_checked
@@ -125,14 +131,22 @@ def accept_state(layout: GroupLayout) -> None:
     if (generation := current_generation(layout)) is None:
         return
 
-    path = state_path(layout, generation)
-    with finding_damage(), contextlib.closing(connect_writer(path)) as state:
-        state.execute("PRAGMA synchronous=FULL")
-        state.execute("BEGIN IMMEDIATE")
-        drop_sums(state)
-        state.execute("REINDEX")
-        check_structure(state)
-        state.execute("COMMIT")
+    # A new generation outdates the saved ref tables and quota totals, which would hide wrong rows.
+    copy = layout.state_dir / "accepting.sqlite3.tmp"
+    try:
+        copy.touch(mode=0o600)
+        with (
+            finding_damage(),
+            contextlib.closing(connect_writer(state_path(layout, generation))) as damaged,
+            contextlib.closing(sqlite3.connect(copy, isolation_level=None)) as accepted,
+        ):
+            damaged.backup(accepted)
+            drop_sums(accepted)
+            accepted.execute("REINDEX")
+            check_structure(accepted)
+        install(layout, layout.group, copy)
+    finally:
+        copy.unlink(missing_ok=True)
 
     save_record(layout, DamageRecord(repair=read_record(layout).repair))
     set_in_service(layout, True)

@@ -820,7 +820,7 @@ Global___NodeCondition: _TypeAlias = NodeCondition  # noqa: Y015
 
 @_typing.final
 class StateProblem(_message.Message):
-    """Damage of a node's database of refs, users and settings, or its recent repair."""
+    """Damage of a node's packs or of its database of refs, users and settings, or a recent repair."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

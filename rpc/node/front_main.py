@@ -45,7 +45,7 @@ async def _serve(arguments: argparse.Namespace) -> int:
         return EXIT_OK
     config = load_config(arguments.config, text=joined.config_text)
     start_logging(arguments.name, config.node.name, config.log)
-    core = CoreClient(runtime_dir / "core.sock", config.proposals)
+    core = CoreClient(runtime_dir / "core.sock", config.proposals, config.node.data_dir)
     users = load_users(config.auth.tokens_file)
     front = Front(config, core, users, fail, Changes(arguments.changes_fd))
     front.wire(joined, arguments.fronts)

@@ -53,8 +53,8 @@ _WHY = {
         "then start the node again"
     ),
     FatalError.EXIT_CONFIG: (
-        "stopped because the configuration is wrong or the data directory is incompatible; the "
-        "line above says what"
+        "stopped because the configuration is wrong or the data directory is incompatible or "
+        "damaged; the line above says what"
     ),
 }
 

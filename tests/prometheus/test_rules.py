@@ -64,6 +64,7 @@ def test_every_problem_that_a_node_can_see_has_an_alert():
         "state_repaired": "quorepo_state_repaired_timestamp_seconds > 0",
         "disk_full": "quorepo_disk_low == 1",
         "disk_stalled": "quorepo_disk_stalled_seconds > 0",
+        "packs_damaged": "quorepo_scrub_faults_left > 0",
         "packs_missing": "quorepo_packs_missing > 0",
         "certificate_expires": "quorepo_peer_certificate_expiry_seconds < ",
         "drained": "quorepo_node_draining == 1",

@@ -27,8 +27,14 @@ def rewinds(connection: Connection) -> list[log_pb2.Rewind]:
 
 
 def last_rewind(connection: Connection) -> log_pb2.Rewind:
-    """Returns the group's last rewind, or an empty record."""
-    return (rewinds(connection) or [log_pb2.Rewind()])[-1]
+    """Returns the group's last rewind, or an empty record.
+
+    Every batch asks, so the usual absence is not checked: a damaged rule would stop all writes.
+    """
+    query = "SELECT 1 FROM policies WHERE kind = ? LIMIT 1"
+    if has_format(connection, RECOVERY_FORMAT) and connection.execute(query, (REWIND,)).fetchall():
+        return rewinds(connection)[-1]
+    return log_pb2.Rewind()
 
 
 def history(connection: Connection) -> str:

@@ -1047,6 +1047,7 @@ class CoreGroupStatus(_message.Message):
     WAITS_FOR_FIELD_NUMBER: _builtins.int
     ELECTIONS_FIELD_NUMBER: _builtins.int
     FETCHING_FIELD_NUMBER: _builtins.int
+    PACKS_DAMAGED_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     leader: _builtins.str
     """node name, empty when unknown"""
@@ -1065,6 +1066,8 @@ class CoreGroupStatus(_message.Message):
     """on the leader: why a membership step does not go on; empty: it does"""
     fetching: _builtins.bool
     """files that this replica lacks are arriving"""
+    packs_damaged: _builtins.int
+    """for which the scrub has found no good copy"""
     @_builtins.property
     def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___CoreReplicaStatus]: ...
     @_builtins.property
@@ -1102,10 +1105,11 @@ class CoreGroupStatus(_message.Message):
         waits_for: _builtins.str = ...,
         elections: _abc.Iterable[Global___CoreElection] | None = ...,
         fetching: _builtins.bool = ...,
+        packs_damaged: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["catch_up", b"catch_up"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "catch_up", b"catch_up", "commit_index", b"commit_index", "disk_low", b"disk_low", "elections", b"elections", "fetching", b"fetching", "group", b"group", "last_index", b"last_index", "leader", b"leader", "missing_bytes", b"missing_bytes", "missing_digests", b"missing_digests", "packs_missing", b"packs_missing", "packs_total", b"packs_total", "removed_replica_ids", b"removed_replica_ids", "replicas", b"replicas", "role", b"role", "term", b"term", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "catch_up", b"catch_up", "commit_index", b"commit_index", "disk_low", b"disk_low", "elections", b"elections", "fetching", b"fetching", "group", b"group", "last_index", b"last_index", "leader", b"leader", "missing_bytes", b"missing_bytes", "missing_digests", b"missing_digests", "packs_damaged", b"packs_damaged", "packs_missing", b"packs_missing", "packs_total", b"packs_total", "removed_replica_ids", b"removed_replica_ids", "replicas", b"replicas", "role", b"role", "term", b"term", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -20,6 +20,7 @@ import grpc
 import grpc.aio
 
 from quorepo.cluster.core_calls import MESSAGE_BYTES_MAX, NEXT_STEP_KEY, NO_MAJORITY_STEP, CoreCalls
+from quorepo.cluster.state.generations import refuse_out_of_service
 from quorepo.internal.v1 import archiver_pb2, core_pb2, core_pb2_grpc, log_pb2
 from quorepo.rpc.config.sections import ProposalsSection
 from quorepo.rpc.edge.core_client.batches import ProposalBatches
@@ -27,7 +28,9 @@ from quorepo.rpc.edge.core_client.rejections import MembersTooOld, NeededAgain, 
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.record import current_change
 from quorepo.storage.certainty import Certainty
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import (
+    DamagedState,
     InvalidArgument,
     LimitExceeded,
     NotFound,
@@ -151,9 +154,15 @@ class Core(Protocol):
 class CoreClient:
     """Calls the core (Raft) process over a private unix socket, and survives its restarts."""
 
-    def __init__(self, socket_path: Path | str, proposals: ProposalsSection | None = None) -> None:
+    def __init__(
+        self,
+        socket_path: Path | str,
+        proposals: ProposalsSection | None = None,
+        data_dir: Path | None = None,
+    ) -> None:
         """Connects lazily. Linux limits `socket_path` to 107 bytes. `proposals` limits shared
-        calls; None means the defaults."""
+        calls; None means the defaults. `data_dir` shows whether the core is away for a repair."""
+        self._data_dir = data_dir
         self._socket_path = str(socket_path)
         self._channel = grpc.aio.insecure_channel(
             f"unix:{self._socket_path}",
@@ -253,6 +262,9 @@ class CoreClient:
                 deadline.left_s() + _ANSWER_MARGIN_S,
             )
             return answer
+
+        if not self._calls.is_connected:
+            self._refuse_during_repair(groups)
 
         response = await self._until_answered(call, timeout_s)
         return {
@@ -490,6 +502,18 @@ class CoreClient:
             return answer
 
         return await self._until_answered(call, timeout_s)
+
+    def _refuse_during_repair(self, groups: Sequence[int]) -> None:
+        """Raises CannotCatchUp if the core is restarting for a repair, which ends this process. git
+        takes a connection that breaks after a 401 for a wrong password, and erases it."""
+        if self._data_dir is None:
+            return
+
+        try:
+            for group in groups:
+                refuse_out_of_service(GroupLayout(self._data_dir, group))
+        except DamagedState as error:
+            raise CannotCatchUp(error.message, next_step=error.next_step) from error
 
     async def _connected(self, deadline: _Deadline) -> bool:
         """Waits for the core. Returns False at the deadline; nothing was sent then."""

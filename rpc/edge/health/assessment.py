@@ -46,7 +46,7 @@ KINDS = (
     *("no_group", "no_majority", "no_leader", "out_of_service", "second_cluster"),
     *("superseded", "no_lease", "majority_behind", "nothing_served"),
     *("log_time_ahead", "deletion_paused"),
-    *("state_damaged", "state_differs", "state_unchecked", "state_repaired"),
+    *("state_damaged", "state_differs", "state_unchecked", "state_repaired", "packs_damaged"),
     *("next_failure", "node_silent", "node_not_ready", "disk_full", "disk_stalled", "clock_off"),
     *("packs_missing", "replica_behind", "learner_behind", "disconnected", "versions"),
     *("certificate_expires", "ca_expires", "certificate_unusable", "handshake_failed"),

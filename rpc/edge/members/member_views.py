@@ -78,7 +78,7 @@ def condition_message(
         log_time_ahead_ms=own.log_time_ahead_ms,
         # Damage holds deletion back too, but this field and its advice are about the clock.
         deletion_pause_s=0 if is_in_doubt else own.deletion_pause_s,
-        state_problems=state_problems(view.node, own),
+        state_problems=state_problems(view),
         links=[
             cluster_pb2.NodeLink(
                 peer=link.peer,

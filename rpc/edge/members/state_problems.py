@@ -1,4 +1,4 @@
-"""Turns a node's reports on its states into health problems, with the operator's next step."""
+"""Turns a node's reports of damage into health problems, with the operator's next step."""
 
 from __future__ import annotations
 
@@ -12,12 +12,24 @@ _REPAIR_SHOWN_MS = 7 * 24 * 3600 * 1000
 _GUIDE = 'see "A damaged state" in docs/recovery.md'
 
 
-def state_problems(node: str, condition: core_pb2.CoreCondition) -> Iterator[StateProblem]:
-    """Yields the problems of one node's states."""
+def state_problems(status: core_pb2.CoreStatus) -> Iterator[StateProblem]:
+    """Yields the problems of one node's packs and states."""
+    node, condition = status.node, status.condition
+    if count := sum(group.packs_damaged for group in status.groups):
+        yield StateProblem(
+            kind="packs_damaged",
+            severity="warning",
+            what=f"{node} has found no good copy for {count} of its packs and LFS files, so "
+            "requests that need them fail there",
+            next_step='start all nodes, and run quorepo cluster verify; see "Damaged packs" in '
+            "docs/recovery.md",
+        )
+
     for state in condition.states:
         which = f"{node}'s state of group {state.group}"
+        was_repaired = state.repaired_ms > max(0, condition.clock_ms - _REPAIR_SHOWN_MS)
         if state.damage:
-            yield _damaged(node, which, state)
+            yield _damaged(node, which, state, is_recurring=was_repaired)
         elif state.differs_from:
             yield StateProblem(
                 kind="state_differs",
@@ -34,13 +46,15 @@ def state_problems(node: str, condition: core_pb2.CoreCondition) -> Iterator[Sta
                 next_step=f"if its disk was full, restart {node}; if its log has a false alarm, "
                 "report that as a bug",
             )
-        elif state.repaired_ms and condition.clock_ms - state.repaired_ms < _REPAIR_SHOWN_MS:
+        elif was_repaired:
             yield _repaired(node, which, state)
 
 
-def _damaged(node: str, which: str, state: core_pb2.CoreState) -> StateProblem:
+def _damaged(
+    node: str, which: str, state: core_pb2.CoreState, *, is_recurring: bool
+) -> StateProblem:
     what = f"{which} is damaged ({state.damage})"
-    step = f"no action: {node} repairs itself from another node; then check its disk and memory"
+    step = f"wait: {node} repairs itself if another node is sound; then check its disk and memory"
     if state.lacks_source:
         what += ", and no node with a sound state answers"
         step = (
@@ -50,6 +64,12 @@ def _damaged(node: str, which: str, state: core_pb2.CoreState) -> StateProblem:
     elif state.repair_error:
         what += ", and its repair has failed"
         step = f"{node} keeps trying; check its disk space, and its log for the cause"
+    elif is_recurring:
+        what += ", for the second time in a week"
+        step = (
+            f"check the disk and memory of {node}: it stops with a disk error if the others can do "
+            f"without it; {_GUIDE}"
+        )
 
     severity = "critical" if state.lacks_source else "warning"
     return StateProblem(kind="state_damaged", severity=severity, what=what, next_step=step)

@@ -196,7 +196,7 @@ async def open_edge(
     """
     async with contextlib.AsyncExitStack() as stack:
         if isinstance(core, Path):
-            core = CoreClient(core, config.proposals)
+            core = CoreClient(core, config.proposals, config.node.data_dir)
             stack.push_async_callback(core.close)
         edge = Edge(config, core, file_users, on_fatal, changes)
         edge.wire(front_count)

@@ -17,6 +17,7 @@ from support.edge import edge_config
 from quorepo.cluster.core_service import _refuse, _response, serve_edge
 from quorepo.cluster.proposals import Answer
 from quorepo.cluster.raft.interface import Outcome
+from quorepo.cluster.repair.record import set_in_service
 from quorepo.internal.v1 import core_pb2, core_pb2_grpc, log_pb2
 from quorepo.rpc.config.sections import ProposalsSection
 from quorepo.rpc.edge.access.users_file import FileUsers
@@ -366,3 +367,14 @@ async def test_an_edge_batches_as_its_configuration_says(socket_path: Path, tmp_
         await edge.core.read_index([1], 60.0)
         await asyncio.gather(*(edge.core.propose(1, moving(n), 60.0) for n in range(4)))
     assert core.shared == [2, 2]
+
+
+async def test_no_read_waits_for_a_core_that_restarts_for_a_repair(tmp_path):
+    layout = GroupLayout(tmp_path, 1)
+    layout.create()
+    set_in_service(layout, False)
+    client = CoreClient(tmp_path / "absent", data_dir=tmp_path)
+
+    with pytest.raises(Unavailable, match="state is damaged"):
+        await client.read_index([0, 1], 5)
+    await client.close()

@@ -321,15 +321,17 @@ def test_bytes_that_change_under_a_running_node_are_repaired(demo, work, path, r
 def test_a_single_node_serves_the_rest_until_its_operator_accepts_the_state(tmp_path, work):
     with Demo(tmp_path / "demo", nodes=1) as demo:
         work.commit("first")
-        branches = [f"main:refs/heads/{letter}{n}" for letter in "az" for n in range(100)]
+        branches = [f"main:refs/heads/{letter}{n}" for letter in "az" for n in range(1000)]
         for path in ("damaged", "sound"):
             work.git("push", "--quiet", demo.url("n1", path), "main", *branches)
+        assert MAIN in refs_of(demo.url("n1", "damaged"))  # so many refs are saved in a ref table
         stop(demo, "n1")
         statement = "DELETE FROM refs WHERE repository_id = ? AND name = ?"
         edit(state_of(demo, "n1"), statement, repository_id_of(demo, "damaged"), MAIN.encode())
         demo.restart("n1")
+        wait_until_ready(demo, "n1")
 
-        wait_for_refusal(demo.url("n1", "damaged"))
+        assert demo.cli("cluster", "verify", check=False).returncode == 6
         problem = wait_for_problem(demo, "n1", "state_damaged", "no node with a sound state")
         assert "keep the data directory" in problem["next_step"]
         assert demo.cli("repo", "fork", "damaged", "fork", check=False).returncode != 0
@@ -341,5 +343,23 @@ def test_a_single_node_serves_the_rest_until_its_operator_accepts_the_state(tmp_
         demo.cli(*accept, "--yes")
         demo.restart("n1")
         wait_until_ready(demo, "n1")
+        assert MAIN not in refs_of(demo.url("n1", "damaged"))
         push(demo, work, "damaged")
         assert demo.cli("cluster", "verify").returncode == 0
+
+
+def test_a_single_node_reports_a_damaged_pack_and_outlives_a_damaged_rule(tmp_path, work):
+    with Demo(tmp_path / "demo", nodes=1) as demo:
+        push(demo, work, "app")
+        demo.cli("access", "rule", "set", "app", "main", "--no-force")
+        index = next(layout_of(demo, "n1", STORAGE).state_dir.glob("repositories/**/*.idx"))
+        index.write_bytes(index.read_bytes()[:-1])
+
+        assert demo.cli("cluster", "verify", check=False).returncode == 6
+        wait_for_problem(demo, "n1", "packs_damaged", "no good copy for 1 of its packs")
+
+        stop(demo, "n1")
+        edit(state_of(demo, "n1", DIRECTORY), "UPDATE policies SET name = name || 'x'")
+        demo.restart("n1")
+        wait_until_ready(demo, "n1")
+        demo.cli("user", "list")

@@ -327,6 +327,7 @@ def test_damage_that_nobody_can_heal_stays_and_is_taken_up_after_a_restart(node:
     assert [(f.healed, f.problem) for f in report.faults] == [(False, "no node has it")]
     assert node.paths(digest)[0].read_bytes() == damaged
     assert node.metric("quorepo_scrub_faults_left") == 1
+    assert node.scrubber.count_damaged(GROUP) == 1
     assert not node.held.has(GROUP, digest), "this node does not vouch for it"
     node.others.copies[digest] = (CONTENTS[0], index_of(CONTENTS[0]))
     started = node.another_start(ClusterMetrics(CollectorRegistry()))
