@@ -80,8 +80,7 @@ class HealthWatch:
         for field, gauge in self._metrics.tier.items():
             gauge.set(getattr(status.tier, field))
         self._mind_the_clock(status)
-        pushing = {service.node for service in assessment.services if service.pushes}
-        self._readiness.are_others_better = bool(pushing) and self._node.name not in pushing
+        self._readiness.note_services(assessment.services)
         self._log_change(assessment)
         self._last = HealthCheck(status, assessment, time.time())
         return self._last

@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 from quorepo.cluster.raft.interface import EVERY_SCOPE
 from quorepo.internal.v1 import core_pb2
@@ -35,6 +35,7 @@ _ANSWER_S = 3.0
 _KEPT_S = 0.5
 _ELECTION_S = 2.0  # a node that is unready for less keeps its clients
 _CUT_OFF_S = 10.0
+_ALONE_CHECKS_MIN = 2  # one check may miss the other members, as just after a start
 _AWAY_S = 5.0  # without a check: this process was paused
 
 
@@ -79,6 +80,7 @@ class Readiness:
         self._answered_at = float("-inf")
         self.clock_offset_s = 0.0  # this node's clock against those of most members, as last seen
         self.are_others_better = False  # as last seen, only other members take pushes
+        self._alone_checks = 0  # health checks in a row in which no other member took pushes
         self.is_leaving = False  # it will stop soon, and serves until the balancers know that
 
     @property
@@ -89,6 +91,17 @@ class Readiness:
     def is_cut_off(self) -> bool:
         """Whether this node has had no leader for so long that others may commit without it."""
         return self._checked_at >= self._leaderless_since + _CUT_OFF_S
+
+    def note_services(self, services: Sequence[Service]) -> None:
+        """Records what each member served at the latest health check."""
+        name = self._node.name
+        pushing = {one.node for one in services if one.pushes}
+        self.are_others_better = bool(pushing) and name not in pushing
+
+        # A node that is starting or cut off cannot tell what the others serve.
+        is_informed = any(s.node == name and s.clones and not s.may_be_old for s in services)
+        is_alone = is_informed and pushing <= {name}
+        self._alone_checks = self._alone_checks + 1 if is_alone else 0
 
     async def leave(self) -> None:
         """Reports "not ready" from now on, and sends connected clients back to the balancer."""
@@ -169,6 +182,8 @@ class Readiness:
         service = await self.service()
         if asked == "git-upload-pack":
             is_ready = service.clones
+        elif asked == "best" and service.is_drained:
+            is_ready = self._alone_checks >= _ALONE_CHECKS_MIN
         elif asked == "best" and not service.pushes:
             # Equal disks fill together. If all nodes left the balancer then, reads would end too.
             is_ready = service.clones and not (service.may_be_old or self.are_others_better)

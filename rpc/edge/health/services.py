@@ -10,6 +10,7 @@ from quorepo.v1 import cluster_pb2
 
 _MAY_BE_OLD = "there is no majority: they may be old"
 _LEARNER_MAY_BE_OLD = "this learner is behind, or has no majority: clones may be old"
+_DRAINED = "it is drained"
 _SUPERSEDED = "its cluster was superseded: they lack the pushes to the new cluster"
 
 
@@ -28,6 +29,11 @@ class Service:
         if not self.clones:
             return "nothing"
         return "pushes and clones" if self.pushes else "clones only"
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether it serves only clones because an operator has drained it."""
+        return self.why == _DRAINED
 
     @property
     def may_be_old(self) -> bool:
@@ -53,7 +59,7 @@ def service_of(
         return Service(node.name, clones=False, pushes=False, why=why)
     why = ""
     if node.phase in DRAIN_PHASES or node.draining:
-        why = "it is drained"
+        why = _DRAINED
     elif node.condition.disk_lacks:
         why = f"its disk is full: fewer free {node.condition.disk_lacks} than its reserve"
     elif node.condition.lease_problem:

@@ -206,7 +206,7 @@ class RequestContext:
         *("action", "client", "has_proposed", "number", "repository", "usage", "via"),
         *("may_report_cancel", "moment", "pasts", "counters", "keep_alive", "fills_cache", "needs"),
         *("_reset_phases", "failure", "phases", "conversation", "relies_on_advertisement"),
-        "warnings",
+        *("began_at", "warnings"),
     )
 
     def __init__(
@@ -232,6 +232,7 @@ class RequestContext:
         self.usage = Used()
         self.identity = identity
         self.phases = Phases()
+        self.began_at = self.phases.started  # or earlier, if it is one step of a session
         self.failure: Exception | None = None  # of a read: told in the answer, and not raised
         self.deadline = math.inf  # by the loop's clock: a later answer would not reach the caller
         self.messages: tuple[str, ...] = ()  # for the pusher's terminal, such as a callback's

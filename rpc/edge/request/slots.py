@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import math
 import threading
+import time
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from typing import Any, TypeVar
@@ -17,7 +18,7 @@ from quorepo.rpc.edge.request.request_context import RequestContext, current_req
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.workers.shares import Shares, Slots, Waiter, admitted
 
-_REVIEW_INTERVAL_S = 1.0  # so soon a waiting push notices a drain, a stop or a lost grant
+_REVIEW_INTERVAL_S = 1.0  # so soon a waiting push notices a stop or a lost grant
 _TRY_LATER = "try again later, or try another node"
 
 _T = TypeVar("_T")
@@ -190,19 +191,31 @@ class RequestSlots:
 class PushSlots(RequestSlots):
     """The slots of pushes, and of the API's commits, merges and new repositories.
 
-    A drained or unhealthy node gives none. A caller that loses a right while it waits gets the
-    error of `RequestContext.require`.
+    An unhealthy node gives none, and a drained node none to new requests. A caller that loses a
+    right while it waits gets the error of `RequestContext.require`.
     """
 
     _ONE, _MANY, _WAIT_KEY, _OUTCOME = "push", "pushes", "push.wait_s", "; nothing was changed"
 
-    drained = False  # an operator wants no more pushes here
+    _drained_at = math.inf  # by `time.perf_counter`
     problem = ""  # why this node can take none, for people; empty: it can
+
+    @property
+    def drained(self) -> bool:
+        """Whether an operator wants no new pushes here."""
+        return self._drained_at < math.inf
+
+    @drained.setter
+    def drained(self, is_drained: bool) -> None:
+        self._drained_at = min(self._drained_at, time.perf_counter()) if is_drained else math.inf
+
+    def _outlasts_drain(self, ctx: RequestContext | None) -> bool:
+        # Balancers may still send clones to a drained node, and git retries no push.
+        return ctx is not None and (ctx.fills_cache or ctx.began_at < self._drained_at)
 
     def check_open(self) -> None:
         super().check_open()
-        # Balancers still send clones to a drained node.
-        if self.drained and not ((ctx := current_request()) and ctx.fills_cache):
+        if self.drained and not self._outlasts_drain(current_request()):
             raise NotAcceptingWork(
                 "this node is drained and accepts no pushes; nothing was changed",
                 next_step="use another node",

@@ -11,6 +11,7 @@ import contextlib
 import dataclasses
 import json
 import re
+import time
 from collections.abc import AsyncIterator
 
 from quorepo.cluster.state.machine.lookups.locks import LockRow
@@ -81,6 +82,7 @@ class LfsCommand:
     operation: Operation
     peer: str
     agent: str
+    began_at: float = dataclasses.field(default_factory=time.perf_counter)
 
     async def run(self, streams: Streams) -> str:
         """Serves the client until it ends, and returns "ok".
@@ -121,6 +123,7 @@ class LfsCommand:
             change = Change(action, "ssh", self.peer, self.agent)
             change.identity, change.path = self.identity, self.path
         ctx = self.parts.auditor.request_context(self.identity, action, "ssh", self.peer, change)
+        ctx.began_at = self.began_at
         with change or contextlib.nullcontext(), ctx:
             yield change
 

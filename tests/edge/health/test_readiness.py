@@ -4,6 +4,7 @@ import pytest
 from support.raw_http import request
 
 from quorepo.internal.v1 import core_pb2
+from quorepo.rpc.edge.health.services import Service
 
 
 def ready(server, query=""):
@@ -60,3 +61,26 @@ def test_no_other_node_is_asked(server, monkeypatch):
     monkeypatch.setattr(server.core, "status", noted)
     assert ready(server)[0] == 200
     assert set(alone) == {True}, "one that hangs would delay the answer"
+
+
+def test_a_drained_node_leaves_the_balancer_unless_it_knows_that_it_is_the_last(
+    server, monkeypatch
+):
+    readiness, name = server.edge.readiness, server.edge.config.node.name
+    note_services = readiness.note_services
+    serving, starting = Service(name, True, True), Service(name, False, False)
+    drained = Service(name, True, False, "it is drained")
+
+    async def service():
+        return drained
+
+    def probe_after(own, *, other_pushes):
+        note_services([own, Service("other", other_pushes, other_pushes)])
+        return ready(server, "?service=best")[0]
+
+    monkeypatch.setattr(readiness, "service", service)
+    monkeypatch.setattr(readiness, "note_services", lambda services: None)
+    assert probe_after(serving, other_pushes=True) == 503, "the last check was before the drain"
+    assert [probe_after(starting, other_pushes=False) for _ in range(2)] == [503, 503]
+    assert [probe_after(drained, other_pushes=False) for _ in range(2)] == [503, 200]
+    assert probe_after(drained, other_pushes=True) == 503

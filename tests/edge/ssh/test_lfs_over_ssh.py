@@ -141,3 +141,15 @@ def test_the_token_of_authenticate_is_for_one_operation(ssh, path):
     assert (refused.returncode, refused.stdout) == (128, b"")
     reader = authenticated("read", "download")
     assert reader.download(b"content") == b"content"
+
+
+def test_an_upload_session_that_began_before_a_drain_finishes(ssh, path, monkeypatch):
+    edge, command = ssh.server.edge, f"git-lfs-transfer /{path}.git upload"
+    argv = [*ssh_command(ssh.keys["write"]), "-p", ssh.port, "git@127.0.0.1", command]
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as begun:
+        assert begun.stdout.read(1), "the greeting"
+        monkeypatch.setattr(edge.push_slots, "drained", True)
+        assert "drained" in session(ssh, "write", path, "upload", batch())[0]
+
+        answers, _ = begun.communicate(ask("version 1") + batch() + put() + ask("quit"), 240)
+    assert answers.count(b"status 200") == 4

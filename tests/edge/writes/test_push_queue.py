@@ -180,15 +180,23 @@ def test_a_revoked_right_ends_the_wait(api, path, work, lost):
     assert refs_of(server.url(path)) == {}
 
 
-@pytest.mark.parametrize("why", ["drained", "shutting down"])
-def test_a_drain_or_a_stop_ends_the_wait_with_a_refusal(tmp_path, path, work, why):
+def test_a_push_that_began_before_a_drain_finishes(tmp_path, path, work):
+    head = work.commit("first")
+    with serving_api(tmp_path / "data") as api:
+        server = api.under_test
+        with behind_a_flood(server, work.git, "push", server.url(path), "main") as pushed:
+            server.core.draining = True
+            eventually(lambda: server.edge.push_slots.drained)
+            assert "drained" in work.git("push", server.url(path), "main:new", check=False).stderr
+        pushed.result()
+        assert refs_of(server.url(path))["refs/heads/main"] == head
+
+
+def test_a_stop_ends_the_wait_with_a_refusal(tmp_path, path, work):
     work.commit("first")
     with serving_api(tmp_path / "data") as api:
         server = api.under_test
         arguments = ("push", server.url(path), "main")
         with behind_a_flood(server, work.git, *arguments, check=False) as pushed:
-            if why == "drained":
-                server.core.draining = True
-            else:
-                server.loop.call_soon_threadsafe(server.edge.stopping.set)
-            assert f"[remote rejected] main -> main (this node is {why}" in pushed.result().stderr
+            server.loop.call_soon_threadsafe(server.edge.stopping.set)
+            assert "[remote rejected] main -> main (this node is shutting" in pushed.result().stderr
