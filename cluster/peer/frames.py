@@ -23,8 +23,9 @@ from quorepo.cluster.peer.clients import MESSAGE_BYTES_MAX
 from quorepo.internal.v1 import peer_pb2
 
 _LENGTH: Final = struct.Struct(">L")
-_RECORD_BYTES: Final = 16 * 1024  # of TLS: `recv` returns one record, and a full one has a next
+_RECORD_BYTES: Final = 16 * 1024  # of TLS: `recv` returns one record
 _READ_BYTES_MAX: Final = 1024 * 1024  # in one go: others have their turn then
+_READ_RECORDS_MAX: Final = 1024  # likewise
 _WOULD_BLOCK: Final = (ssl.SSLWantReadError, ssl.SSLWantWriteError)
 _CLOSED: Final = "closed by the peer"
 
@@ -133,23 +134,32 @@ class FrameReader(_End):
         super().__init__(socket, on_lost)
         self._on_frame = on_frame
         self._received = bytearray()
+        self._unread = select.poll()  # much cheaper than a `recv` that finds nothing
+        self._unread.register(socket, select.POLLIN)
 
     def ready(self) -> None:
+        ending = self._read()
+        self._take()  # also a peer's last frames, which may hand over its leadership
+        if ending is not None:
+            self._lose("lost", ending)
+
+    def _read(self) -> str | None:
+        """Reads the waiting records, so that one sync of the journal covers all their entries.
+        Returns why the connection has ended, if it has."""
+        enough = len(self._received) + _READ_BYTES_MAX
         try:
-            for _ in range(_READ_BYTES_MAX // _RECORD_BYTES):
+            for _ in range(_READ_RECORDS_MAX):
                 data = self._socket.recv(_RECORD_BYTES)
                 if not data:
-                    self._lose("lost", _CLOSED)
-                    return
+                    return _CLOSED
                 self._received += data
-                if len(data) < _RECORD_BYTES:
+                if len(self._received) >= enough or not self._unread.poll(0):
                     break
         except _WOULD_BLOCK:
             pass
         except OSError as error:
-            self._lose("lost", str(error))
-            return
-        self._take()
+            return str(error)
+        return None
 
     def _take(self) -> None:
         received, start = self._received, 0

@@ -2,10 +2,12 @@
 
 import asyncio
 import contextlib
+import fcntl
 import logging
 import select
 import socket
 import ssl
+import termios
 import time
 from types import SimpleNamespace
 
@@ -72,6 +74,25 @@ async def test_a_failed_connection_does_not_break_others_of_its_thread(connectio
     assert select.select([far], [], [], PATIENCE_S)[0]
     reader.ready()
     assert frames == [peer_pb2.RaftFrame()]
+
+
+@pytest.mark.parametrize("closes", [False, True])
+async def test_one_turn_reads_all_waiting_frames_so_that_they_share_a_sync(connections, closes):
+    (near, far), _ = connections
+    events = []
+    writer = FrameWriter(near, 1000, lambda _, detail: pytest.fail(detail))
+    writer.ready()
+    for _ in range(200):
+        writer.send(b"")
+    await wait_until(lambda: not any(fcntl.ioctl(near, termios.TIOCOUTQ, bytes(4))))
+    if closes:
+        writer.stop()
+        ending = select.poll()
+        ending.register(far, select.POLLRDHUP)
+        assert ending.poll(PATIENCE_S * 1000)
+
+    FrameReader(far, events.append, lambda cause, _: events.append(cause)).ready()
+    assert events == [peer_pb2.RaftFrame()] * 200 + ["lost"] * closes
 
 
 @pytest.fixture
