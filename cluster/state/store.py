@@ -28,7 +28,7 @@ import itertools
 import logging
 import sqlite3
 import threading
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple, Protocol, TypeVar
 
@@ -96,6 +96,12 @@ class FileActions(Protocol):
         """Gives forks their packs, durably, before the commit. Returns the ids of the forks that
         need no `promote`."""
 
+    def begin_batch(self, receivers: Mapping[str, ObjectFormat]) -> None:
+        """Creates the folders of the repositories that will get packs, with shared syncs."""
+
+    def finish_batch(self) -> None:
+        """Makes each `promote` since `begin_batch` durable, before the commit."""
+
     def promote(
         self,
         repository_id: str,
@@ -103,7 +109,7 @@ class FileActions(Protocol):
         object_format: ObjectFormat,
         holders: Iterable[str],
     ) -> None:
-        """Moves a pack from quarantine into the repository, durably, before the commit. `holders`:
+        """Moves a pack from quarantine into the repository, before `finish_batch`. `holders`:
         the repositories that should have it where it is not in quarantine, the likeliest first;
         looked up as they are taken, and not after the call."""
 
@@ -126,6 +132,20 @@ class _Committed(NamedTuple):
     effects: list[Applied]
     retired: list[str]
     packs: list[tuple[str, bytes]]
+
+
+def _receivers(
+    effects: Iterable[Applied], evicted: Container[tuple[str, bytes]]
+) -> dict[str, ObjectFormat]:
+    """Returns the repositories that get a pack's files, other than by being forked."""
+    receivers = {}
+    for effect in effects:
+        for repository_id, _, object_format in effect.store:
+            receivers[repository_id] = object_format
+        for repository_id, digest, object_format in effect.promote:
+            if not effect.source and (repository_id, digest) not in evicted:
+                receivers[repository_id] = object_format
+    return receivers
 
 
 def _fork_of(effect: Applied, evicted: Container[tuple[str, bytes]]) -> Fork:
@@ -283,27 +303,38 @@ class StateStore:
             self._sums.finish_batch(position.applied_index)
             retired = self._still_deleted(r for effect in effects for r in effect.retire)
             packs = self._removed(pack for effect in effects for pack in effect.retire_packs)
-
-            evicted = {pack for effect in effects for pack in self._evicted(effect, files)}
-            forks = [_fork_of(one, evicted) for one in effects if one.source and one.promote]
-            forked = files.fork(forks) if forks else set()
-            for effect in effects:
-                for repository_id, digest, object_format in effect.promote:
-                    if effect.source and repository_id in forked:
-                        continue
-                    if (repository_id, digest) in evicted:
-                        continue
-                    failpoint("state.apply.before_promote")
-                    holders = self._holders(digest, effect.source, effects)
-                    files.promote(repository_id, digest, object_format, holders)
-                for repository_id, pack, object_format in effect.store:
-                    failpoint("state.apply.before_store")
-                    files.store(repository_id, pack, object_format)
+            if any(effect.promote or effect.store for effect in effects):
+                self._place_packs(effects, files)
             failpoint("state.apply.before_commit")
         failpoint("state.apply.after_commit")
         self._position = position
         self._note_total()
         return _Committed(effects, retired, packs)
+
+    def _place_packs(self, effects: Sequence[Applied], files: FileActions) -> None:
+        """Puts a batch's new packs into their repositories. Its entries share their syncs."""
+        evicted = {pack for effect in effects for pack in self._evicted(effect, files)}
+        forks = [_fork_of(one, evicted) for one in effects if one.source and one.promote]
+        forked = files.fork(forks) if forks else set()
+
+        receivers = _receivers(effects, evicted)
+        files.begin_batch(receivers)
+        for effect in effects:
+            if effect.source in receivers and effect.promote:
+                # The first attempt may have lacked a pack that the source has received by now.
+                forked |= files.fork([_fork_of(effect, evicted)])
+            for repository_id, digest, object_format in effect.promote:
+                if effect.source and repository_id in forked:
+                    continue
+                if (repository_id, digest) in evicted:
+                    continue
+                failpoint("state.apply.before_promote")
+                holders = self._holders(digest, effect.source, effects)
+                files.promote(repository_id, digest, object_format, holders)
+            for repository_id, pack, object_format in effect.store:
+                failpoint("state.apply.before_store")
+                files.store(repository_id, pack, object_format)
+        files.finish_batch()
 
     @contextlib.contextmanager
     def _blaming_damage(self) -> Iterator[None]:

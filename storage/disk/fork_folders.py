@@ -10,7 +10,7 @@ import contextlib
 import functools
 import os
 import shutil
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -43,15 +43,20 @@ class _File(NamedTuple):
     path: Path  # in the source
     place: str  # below a repository's folder
     name: str  # of its copy, once it has no free links
-    is_pack: bool = False  # or an index
+    digest: bytes = b""  # of a pack or an index
 
 
-def make_forks(layout: GroupLayout, forks: Iterable[Fork]) -> list[Fork]:
+def make_forks(
+    layout: GroupLayout, forks: Iterable[Fork], unsynced_packs: Container[tuple[str, bytes]]
+) -> list[Fork]:
     """Makes the folders with all their packs, durably, and returns the forks that it made.
 
     Leaves a fork out if it has a folder already, or if a file of its source cannot be linked.
     `ensure_repository` and `promote_pack` handle those cases. A fork that takes neither packs nor
     peeled tags from an evicted source gets no folder.
+
+    `unsynced_packs` (repository id, digest) are those of `store_pack` that may not be durable yet.
+    A link to any other file needs only the sync of its folder.
     """
     made: dict[Path, Fork] = {}
     files_of = functools.cache(functools.partial(_files_of, layout))
@@ -78,8 +83,9 @@ def make_forks(layout: GroupLayout, forks: Iterable[Fork]) -> list[Fork]:
             with contextlib.suppress(OSError):  # without the file, the first listing loads
                 os.link(peeled, building / _PEELED)
         made[home], sources[fork.repository_id] = fork, source_id
-        # `store_pack` may have written the source's packs a moment ago.
-        unsynced.update((file.path, None) for file in files if file.is_pack)
+        unsynced.update(
+            (file.path, None) for file in files if (source_id, file.digest) in unsynced_packs
+        )
         unsynced.update((building / folder, None) for folder in SYNCED_FOLDERS)
     if made:
         fsync_paths(unsynced)
@@ -97,5 +103,5 @@ def _files_of(
         derived = (derived_path(pack, digest, kind) for kind in DERIVED_KINDS)
         for path in (pack, index, *filter(Path.exists, derived)):
             place = f"objects/{path.parent.name}/{path.name}"
-            files.append(_File(path, place, path.name, is_pack=path in (pack, index)))
+            files.append(_File(path, place, path.name, digest if path in (pack, index) else b""))
     return files

@@ -308,13 +308,18 @@ def promote_pack(
     `deleted` means that the repository is in retired/. Raises PackNowhere, CopyFailed.
     """
     targets = (layout.deleted_pack_paths if deleted else layout.pack_paths)(repository_id, digest)
-    _move_pack(layout, digest, targets, holders)
+    move_pack(layout, digest, targets, holders)
+    sync_moved_packs(layout, [targets[0].parent])
+
+
+def sync_moved_packs(layout: GroupLayout, folders: Iterable[Path]) -> None:
+    """Makes the moves of `move_pack` into these folders durable."""
     failpoint("layout.promote.before_dir_fsync")
     # Also when nothing moved: an earlier attempt may have died before its fsync.
-    fsync_dirs(targets[0].parent, layout.quarantine)
+    fsync_dirs(*folders, layout.quarantine)
 
 
-def _move_pack(
+def move_pack(
     layout: GroupLayout, digest: bytes, targets: tuple[Path, Path], holders: Iterable[str]
 ) -> None:
     """Moves a pack's files out of quarantine, or links a copy. The caller syncs the folders."""
@@ -387,10 +392,10 @@ def retire_packs(layout: GroupLayout, packs: Sequence[tuple[str, bytes]]) -> Non
     failpoint("layout.retire_pack.before_dir_fsync")
     # One folder once, however many packs: apply waits for it, and every write behind that.
     fsync_dir(layout.retired_pack_folder)
-    for folder, names in folders.items():
-        if folder.is_dir():  # not when the repository was retired as well
-            fsync_dir(folder / "pack")
-            _remove_derived(folder / "info", set(names))
+    left = [folder for folder in folders if folder.is_dir()]  # the others were retired as well
+    fsync_paths(folder / "pack" for folder in left)
+    for folder in left:
+        _remove_derived(folder / "info", set(folders[folder]))
 
 
 def _remove_derived(folder: Path, packs: set[str]) -> None:

@@ -9,12 +9,17 @@ from __future__ import annotations
 import ctypes
 import os
 import sys
+import time
 from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from itertools import islice
 from pathlib import Path
 
-_THREADS_MAX = 8
+_WIDTH = 16  # concurrent syncs of one call
+_THREADS_MAX = 3 * _WIDTH  # so that apply does not queue behind uploads and background syncs
+_SLOW_SYNC_S = 0.001
+_SLOW_SYNCS_MIN = 6  # in a row; a busy CPU delays single ones too
+_SLOW_FOR_S = 10.0
 _OPEN_MAX = 128
 _threads = ThreadPoolExecutor(_THREADS_MAX, thread_name_prefix="fsync")
 _START_WRITING = 2  # SYNC_FILE_RANGE_WRITE
@@ -22,16 +27,44 @@ _libc = ctypes.CDLL(None) if sys.platform == "linux" else None
 _sync_file_range = getattr(_libc, "sync_file_range", None)
 
 
+class _DiskSpeed:
+    """Tells from recent syncs whether the disk is slow enough to justify threads.
+
+    It needs no lock: a wrong answer costs time, and drops no sync.
+    """
+
+    def __init__(self) -> None:
+        self._slow_syncs = 0
+        self._slow_until = 0.0
+
+    def note(self, seconds: float) -> None:
+        self._slow_syncs = self._slow_syncs + 1 if seconds >= _SLOW_SYNC_S else 0
+        if self._slow_syncs >= _SLOW_SYNCS_MIN:
+            self._slow_syncs, self._slow_until = 0, time.monotonic() + _SLOW_FOR_S
+
+    def is_slow(self) -> bool:
+        return time.monotonic() < self._slow_until
+
+
+_speed = _DiskSpeed()
+
+
 def fsync_together(descriptors: Sequence[int]) -> None:
     """Syncs the files in parallel. Raises the OSError of a sync that fails."""
-    first, *others = descriptors
-    syncs = [_threads.submit(os.fsync, descriptor) for descriptor in others]
+    syncs = []
     try:
-        os.fsync(first)
+        for start in range(1, min(_WIDTH, len(descriptors))):
+            syncs.append(_threads.submit(_fsync_each, descriptors[start::_WIDTH]))
+        _fsync_each(descriptors[::_WIDTH])
     finally:
         wait(syncs)  # the caller must not close a descriptor during its sync
     for sync in syncs:
         sync.result()
+
+
+def _fsync_each(descriptors: Sequence[int]) -> None:
+    for descriptor in descriptors:
+        os.fsync(descriptor)
 
 
 def start_writing(descriptors: Sequence[int]) -> None:
@@ -43,14 +76,21 @@ def start_writing(descriptors: Sequence[int]) -> None:
 
 
 def _fsync_many(descriptors: Sequence[int]) -> None:
-    """Syncs files that come in large numbers, one after the other, at a sixth of the CPU.
+    """Syncs files one after the other, at a sixth of the CPU, or in parallel on a slow disk.
 
     All are being written before the first is waited for, so the file system's journal is written
     once or twice and not for each.
     """
     start_writing(descriptors)
-    for descriptor in descriptors:
+    for done, descriptor in enumerate(descriptors):
+        if _speed.is_slow():
+            fsync_together(descriptors[done:])
+            return
+
+        began = time.monotonic()
         os.fsync(descriptor)
+        if done:  # the first one waits for that journal on any disk
+            _speed.note(time.monotonic() - began)
 
 
 def fsync_paths(paths: Iterable[Path | str], *, missing_ok: bool = False) -> None:

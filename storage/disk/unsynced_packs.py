@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from quorepo.storage.disk.layout import GroupLayout
-from quorepo.storage.disk.syncing import fsync_dirs, fsync_paths
+from quorepo.storage.disk.syncing import fsync_paths
 from quorepo.storage.failpoints import failpoint
 
 
@@ -64,4 +64,4 @@ def sync_packs(layout: GroupLayout, packs: Sequence[tuple[str, bytes]]) -> None:
     fsync_paths(paths, missing_ok=True)  # a pack that has moved was synced by that move
     folders = dict.fromkeys([layout.quarantine, *(path.parent for path in paths)])
     failpoint("layout.store.before_dir_fsync")
-    fsync_dirs(*folders)
+    fsync_paths(folders)

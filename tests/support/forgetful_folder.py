@@ -14,6 +14,7 @@ import functools
 import itertools
 import os
 import random
+import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Self
@@ -41,6 +42,7 @@ class ForgetfulFolder:
         self._numbers = itertools.count()
         self._synced: set[tuple[int, int, int]] = set()  # files, by inode, size and time
         self._changes: list[_Change] = []
+        self._lock = threading.Lock()  # folders are synced in parallel
         self._patches = contextlib.ExitStack()
 
     def __enter__(self) -> Self:
@@ -82,7 +84,8 @@ class ForgetfulFolder:
         real(descriptor)
         path = os.readlink(f"/proc/self/fd/{descriptor}")
         if os.path.isdir(path):
-            self._changes = [change for change in self._changes if path not in change.folders]
+            with self._lock:
+                self._changes = [change for change in self._changes if path not in change.folders]
         else:
             self._synced.add(_identity(os.fstat(descriptor)))
 

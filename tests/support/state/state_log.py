@@ -242,6 +242,10 @@ class RecordingFiles:
     def fork(self, forks: object) -> set[str]:
         return set()
 
+    def begin_batch(self, receivers: object) -> None: ...
+
+    def finish_batch(self) -> None: ...
+
     def promote(
         self,
         repository_id: str,

@@ -1,7 +1,8 @@
-"""Forks and deletions of one batch share their syncs, and a fork's folder is whole or absent."""
+"""The entries of one batch share their syncs, and a fork's folder is whole or absent."""
 
 from __future__ import annotations
 
+import hashlib
 import os
 
 import pytest
@@ -9,12 +10,23 @@ from support.repositories.packing import git_bytes
 from support.state.state_log import REPOSITORY, Log, pack, transaction, update
 from support.state.swept_replica import stage_pack
 
+from quorepo.cluster import apply
 from quorepo.cluster.apply import DiskActions
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage import failpoints
 from quorepo.storage.errors import FatalError
 
 PACK = pack(1)
+SMALL = log_pb2.PackAddition(
+    digest=hashlib.sha256(b"pack").digest(),
+    index_digest=hashlib.sha256(b"index").digest(),
+    pack_bytes=4,
+    index_bytes=5,
+    object_count=1,
+    encoding=log_pb2.PACK_ENCODING_INLINE,
+    pack=b"pack",
+    index=b"index",
+)
 FORKS = [f"fork{number}" for number in range(10)]
 
 
@@ -45,17 +57,66 @@ def forks(log):
     return [log.command(command) for command in commands]
 
 
-def test_a_batch_of_forks_syncs_each_path_once_and_the_parent_folder_last(
+def test_a_batch_of_forks_syncs_no_durable_pack_and_the_parent_folder_last(
     layout, store, log, synced
 ):
     store.apply_batch(forks(log), DiskActions(layout))
-    shared = layout.pack_paths(REPOSITORY, PACK.digest)
     own = ("", "/objects", "/objects/pack")
     assert sorted(synced[:-1]) == sorted(
-        [str(path.relative_to(layout.state_dir)) for path in shared]
-        + [f"repositories/{name}.tmp{folder}" for name in FORKS for folder in own]
+        [f"repositories/{name}.tmp{folder}" for name in FORKS for folder in own]
     )
     assert synced[-1] == "repositories"
+
+
+def small_push(log, repository_id=REPOSITORY):
+    change = update("refs/heads/small", 2)
+    return log.command(transaction(change, repository_id=repository_id, packs=[SMALL]))
+
+
+@pytest.mark.parametrize("when", ["in the same batch", "before", "during", "after"])
+def test_a_fork_syncs_a_small_pack_until_its_own_sync_has_ended(
+    layout, store, log, synced, monkeypatch, when
+):
+    files, entries = DiskActions(layout), [small_push(log), *forks(log)]
+    if when != "in the same batch":
+        store.apply_batch([entries.pop(0)], files)
+    if when == "after":
+        files.sync()
+    synced.clear()
+
+    if when == "during":
+        monkeypatch.setattr(apply, "sync_packs", lambda *_: store.apply_batch(entries, files))
+        files.sync()
+    else:
+        store.apply_batch(entries, files)
+
+    expected = () if when == "after" else layout.pack_paths(REPOSITORY, SMALL.digest)
+    others = {path for path in synced if path != "repositories" and "/fork" not in path}
+    assert {layout.state_dir / path for path in others} == set(expected)
+    assert all(layout.pack_paths(name, SMALL.digest)[0].exists() for name in FORKS)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_first_pushes_to_forks_need_at_most_one_sync(layout, store, log, synced, restarts):
+    files = DiskActions(layout)
+    store.apply_batch(forks(log), files)
+    synced.clear()
+    pushes = [small_push(log, name) for name in FORKS]
+    store.apply_batch(pushes, DiskActions(layout) if restarts else files)
+    assert synced == ["repositories"] * restarts
+
+
+def test_large_pushes_share_the_syncs_of_their_folders(layout, store, log, synced):
+    pushes = []
+    for number in range(2, 12):
+        stage_pack(layout, pack(number).digest, b"pack", b"index")
+        change = update(f"refs/heads/b{number}", number)
+        pushes.append(log.command(transaction(change, packs=[pack(number)])))
+    synced.clear()
+
+    store.apply_batch(pushes, DiskActions(layout, on_placed=lambda _: synced.append("placed")))
+    folders = ["quarantine", "repositories", f"repositories/{REPOSITORY}.git/objects/pack"]
+    assert (sorted(synced[:3]), synced[3:]) == (folders, ["placed"] * 10)
 
 
 def test_a_fork_takes_five_inodes_and_git_opens_it(layout, store, log):

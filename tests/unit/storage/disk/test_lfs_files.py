@@ -27,8 +27,6 @@ def test_the_file_is_synced_before_its_name_and_all_new_folders_after(
     else:
         LfsWriter(layout, OID, len(CONTENT)).finish([CONTENT])
     folders = (target.parent, layout.lfs, layout.state_dir)
-    assert synced == [
-        (target.stat().st_ino, False),
-        *((one.stat().st_ino, True) for one in folders),
-    ]
+    assert synced[0] == (target.stat().st_ino, False)
+    assert sorted(synced[1:]) == sorted((one.stat().st_ino, True) for one in folders)
     assert (target.read_bytes(), os.listdir(layout.quarantine)) == (CONTENT, [])
