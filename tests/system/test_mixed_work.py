@@ -3,10 +3,11 @@ between them: a short while of each run of `chaos` always, and an hour in all wi
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
-from chaos import all_features, bad_network, mixed_work
+from chaos import all_features, bad_network, mixed_work, sick_nodes
 from support.nodes.machines import can_make_machines
 
 pytestmark = pytest.mark.system
@@ -40,3 +41,12 @@ def test_every_answer_is_right_whatever_the_network_does(
     tmp_path: Path, seed: int, seconds: int
 ) -> None:
     bad_network.work(tmp_path, seed, seconds, owners=1)
+
+
+@pytest.mark.skipif(not shutil.which("cc"), reason="needs a C compiler")
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize(
+    ("seed", "seconds"), [(1, 20), pytest.param(2, 540, marks=pytest.mark.slow)]
+)
+def test_slow_disks_and_hung_processes_change_no_answer(tmp_path, seed, seconds):
+    sick_nodes.work(tmp_path, seed, seconds, owners=2)

@@ -16,7 +16,7 @@ from support.load.one_order import explained, told
 from support.load.owner import Cluster
 from support.load.rivals import Rival, linearizable
 from support.other_clients import INSTALLED, installed
-from support.waiting import eventually
+from support.waiting import PATIENCE_S, eventually
 
 NAMES = tuple(f"refs/heads/r{number}" for number in range(3))
 _Values = tuple[tuple[str, str], ...]  # of refs; empty: it is not there
@@ -105,7 +105,10 @@ def start(cluster: Cluster, work: WorkTree, path: str, count: int) -> list[RefRi
     with linearizable(cluster) as client:
         client.repositories.create(path)
     push = "push", "--quiet", cluster.url("n1", path), "HEAD:refs/heads/main"
-    eventually(lambda: work.git(*push, check=False).returncode == 0, what=f"{path} is pushed")
+    eventually(
+        lambda: work.git(*push, check=False, timeout_s=PATIENCE_S).returncode == 0,
+        what=f"{path} is pushed",
+    )
     return [
         RefRival(linearizable(cluster), path, oids, f"{path} {number}", count)
         for number in range(6)
