@@ -746,7 +746,11 @@ class _Core:
             return peer_pb2.RejoinResponse(reason=problem)
         assert self._admission is not None
         # The node has an emptied disk and a certificate that names it, or a token, or the secret.
-        by_itself = self._membership.expects(request.node) or self._formation.shares_secret(request)
+        by_itself = self._membership.expects(request.node)
+        try:
+            by_itself = by_itself or await self._formation.shares_secret(request)
+        except Unavailable as error:
+            return peer_pb2.RejoinResponse(reason=error.message)
         by_itself = by_itself or await self._admission.admitted(request.replica_id)
         if not by_itself and not Roster(self._configurations).node_problem(request.node):
             by_itself = self._settings.peers.get(request.node) == request.peer_address

@@ -29,6 +29,7 @@ from quorepo.cluster.state.member_levels import Levels
 from quorepo.cluster.wrong_disk import WrongDisk
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.external_calls import stalled
 
 # Twice the time for which the DNS of Kubernetes may give out a pod's former address.
 _FOUND_WITHIN_S = 60.0
@@ -122,6 +123,7 @@ class NodeReport:
             unstable_peers=self.unstable(),
             routes=self.routes(),
             certificates=self.certificates(),
+            stalled_on=stalled(),
             failed_handshakes={peer: why for peer, why in self.failed_handshakes.items() if why},
         )
         if self.members is not None:

@@ -41,6 +41,7 @@ from quorepo.storage.errors import (
     Rejected,
     Unavailable,
 )
+from quorepo.storage.external_calls import STALLED_S, ExternalCall
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.logs import fields
 
@@ -87,6 +88,8 @@ class Admission:
         self._outcomes = metrics.join_tokens
         self._node = node
         self._cluster_id = cluster_id
+        self._read_authority = ExternalCall("the files of [cluster.tls]", self._authority)
+        self._read_for_newcomer = ExternalCall("the files for a new node", self._for_newcomer)
 
     def close(self) -> None:
         """Closes the state that it reads."""
@@ -107,7 +110,7 @@ class Admission:
             raise InvalidArgument(f"a join token lives {LIFETIME_MAX.days} days at most")
         if request.node and not _NODE_NAME.fullmatch(request.node):
             raise InvalidArgument(f"{request.node!r} is not a valid node name")
-        authority = self._authority()
+        authority = await self._read_authority.run(STALLED_S)
         now = datetime.datetime.now(datetime.UTC)
         token = make_join_token(authority, now, lifetime)
         expires_ms = int((now + lifetime).timestamp() * 1000)
@@ -143,7 +146,7 @@ class Admission:
             Unavailable: ask again, or another member.
         """
         key = _checked_request(request)
-        authority = self._authority_or_unavailable()
+        authority, ca_pem, user_tokens = await self._read_for_newcomer.run(STALLED_S)
         digest = hashlib.sha256(
             key.public_bytes(
                 serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
@@ -181,15 +184,20 @@ class Admission:
         )
         return peer_pb2.JoinResponse(
             certificate_pem=certificate,
-            ca_pem=strict_pem(self._files.ca.read_bytes()),
+            ca_pem=ca_pem,
             ca_key_pem=authority.key_pem,
             cluster_id=self._cluster_id,
-            user_tokens=self._user_tokens(),
+            user_tokens=user_tokens,
         )
 
     def _is_taken(self, request: peer_pb2.JoinRequest) -> bool:
         replicas = [r for c in self._configurations() for r in c.replicas]
         return any(r.node == request.node and r.replica_id != request.replica_id for r in replicas)
+
+    def _for_newcomer(self) -> tuple[Issued, bytes, bytes]:
+        """Reads the signing CA, all trusted CAs and the users file. Blocks."""
+        authority = self._authority_or_unavailable()
+        return authority, strict_pem(self._files.ca.read_bytes()), self._user_tokens()
 
     def _user_tokens(self) -> bytes:
         try:

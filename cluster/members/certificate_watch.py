@@ -26,6 +26,8 @@ from quorepo.cluster.peer.certificates import (
 )
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.changed_files import CHECK_INTERVAL_S, file_stamps
+from quorepo.storage.errors import Unavailable
+from quorepo.storage.external_calls import call_external
 from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
@@ -71,12 +73,15 @@ class CertificateWatch:
     async def run(self) -> None:
         """Checks every few seconds. A timer for the renewal's date would miss a stepped clock."""
         while True:
-            await self.refresh()
+            try:
+                await self.refresh()
+            except Unavailable as error:
+                log.warning("certificate not checked", extra=fields(error=str(error)))
             await asyncio.sleep(CHECK_INTERVAL_S)
 
     async def refresh(self) -> None:
         """Checks the clock and the files once."""
-        credentials = await asyncio.to_thread(self._renew_and_load)
+        credentials = await call_external("the files of [cluster.tls]", self._renew_and_load)
         if credentials != self.credentials:
             self._use(credentials)
             expires_at = f"{credentials.expires_at:%Y-%m-%dT%H:%M:%SZ}"

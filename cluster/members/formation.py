@@ -47,6 +47,7 @@ from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import ConfigError, FatalError, Unavailable
+from quorepo.storage.external_calls import STALLED_S, ExternalCall
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.logs import fields
 
@@ -116,6 +117,7 @@ class Formation:
         self._calls = calls
         self._last_logged: object = None
         self._callers: list[PeerAddress] = []
+        self._read_secret = ExternalCall("cluster.bootstrap_secret_file", self._secret)
         self._former = self._read_marker()
         if identity.formed:
             self._refuse_disk_of_another_cluster()
@@ -142,22 +144,23 @@ class Formation:
         if member_address and caller not in (*self._callers, *self.places()):
             self._callers = [*self._callers, caller][-_CALLERS_MAX:]
 
-    def shares_secret(self, request: peer_pb2.RejoinRequest) -> bool:
-        """Whether the replica that asks has this node's bootstrap secret."""
-        proof = request.secret_proof
-        return bool(proof) and hmac.compare_digest(proof, self._proof(request.replica_id))
+    async def shares_secret(self, request: peer_pb2.RejoinRequest) -> bool:
+        """Whether the replica that asks has this node's bootstrap secret. Raises Unavailable."""
+        if not request.secret_proof:
+            return False
+        secret = await self._read_secret.run(STALLED_S)
+        return hmac.compare_digest(request.secret_proof, _proof(secret, request.replica_id))
 
-    def _proof(self, replica_id: str) -> bytes:
-        """Returns the id's HMAC under the bootstrap secret. Empty without the secret, which an
-        operator may delete once the cluster is formed."""
+    def _secret(self) -> bytes:
+        """Reads the bootstrap secret. Empty without it, since an operator may delete it once the
+        cluster is formed. Blocks."""
         if self._plan.secret_file is None:
             return b""
         try:
-            secret = read_bootstrap_secret(self._plan.secret_file).value
+            return read_bootstrap_secret(self._plan.secret_file).value
         except ConfigError as error:
             log.debug("cannot read the bootstrap secret", extra=fields(error=str(error)))
             return b""
-        return hmac.digest(secret, f"quorepo join 1 {replica_id}".encode(), "sha256")
 
     async def run(self) -> NodeIdentity:
         """Returns once this node belongs to a cluster; waits for the other members for ever."""
@@ -403,7 +406,7 @@ class Formation:
             return b""
         if self._has_other_replica(members) or len({one.cluster_id for one in members}) > 1:
             return b""
-        return self._proof(self.identity.replica_id)
+        return _proof(self._secret(), self.identity.replica_id)
 
     def _has_other_replica(self, members: Iterable[peer_pb2.IdentifyResponse]) -> bool:
         node, own = self.identity.node, self.identity.replica_id
@@ -507,6 +510,11 @@ class Formation:
         if marker is not None and self._former != self.identity.cluster_id:
             self._former = self.identity.cluster_id
             write_durably(marker, f"{self._former}\n".encode())
+
+
+def _proof(secret: bytes, replica_id: str) -> bytes:
+    """Returns the id's HMAC under the bootstrap secret; empty without a secret."""
+    return hmac.digest(secret, f"quorepo join 1 {replica_id}".encode(), "sha256") if secret else b""
 
 
 def voter(node: str, replica_id: str, peer_address: str) -> log_pb2.Replica:

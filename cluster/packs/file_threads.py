@@ -18,6 +18,7 @@ from quorepo.storage.errors import (
     StorageFull,
     Unavailable,
 )
+from quorepo.storage.external_calls import DaemonThreads
 from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
@@ -28,9 +29,14 @@ T = TypeVar("T")
 class FileThreads:
     """Runs the event loop's file operations in threads, and turns OSError into quorepo's errors."""
 
-    def __init__(self, threads: int, on_fatal: Callable[[FatalError], None]) -> None:
-        """`on_fatal` is called for a disk error after which this process must not continue."""
-        self._executor = ThreadPoolExecutor(threads, thread_name_prefix="packs")
+    def __init__(
+        self, threads: int, on_fatal: Callable[[FatalError], None], *, daemon: bool = False
+    ) -> None:
+        """`on_fatal` is called for a disk error after which this process must not continue.
+
+        With `daemon`, an operation that waits for a remote store does not delay the node's stop.
+        """
+        self._executor = (DaemonThreads if daemon else ThreadPoolExecutor)(threads, "packs")
         self._on_fatal = on_fatal
 
     async def close(self) -> None:
@@ -69,7 +75,7 @@ class FileThreads:
         be in the middle of a cancellation."""
         try:
             self._executor.submit(function)
-        except RuntimeError:  # closed meanwhile
+        except (RuntimeError, Unavailable):  # closed meanwhile
             function()
 
     async def _run(self, function: Callable[..., T], *arguments: Any) -> T:

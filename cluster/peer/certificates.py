@@ -29,6 +29,7 @@ from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKey
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from quorepo.storage.errors import ConfigError
+from quorepo.storage.external_calls import waiting_for
 
 EXPIRY_WARNING = datetime.timedelta(days=30)
 AUTHORITY_WARNING = datetime.timedelta(days=365)
@@ -361,7 +362,8 @@ def signer_of(
 
 def _read(path: Path, key: str, section: str = "cluster.tls") -> bytes:
     try:
-        content = path.read_bytes()
+        with waiting_for(path):
+            content = path.read_bytes()
     except OSError as error:
         raise ConfigError(f"cannot read {section}.{key} {str(path)!r}: {error.strerror}") from error
     if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) and b"-----" not in content:
@@ -374,7 +376,8 @@ def read_private(path: Path, key: str, section: str = "cluster.tls") -> bytes:
     content = _read(path, key, section)
     if sys.platform == "win32":  # it has no modes
         return content
-    status = path.stat()
+    with waiting_for(path):
+        status = path.stat()
     if status.st_uid == os.geteuid() and _is_opened_by_volume(path, status):
         with contextlib.suppress(OSError):  # a read-only mount
             path.chmod(0o600)

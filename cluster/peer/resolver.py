@@ -6,14 +6,14 @@ An outdated address does no harm, because TLS proves which node answers. Must no
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import dataclasses
 import ipaddress
 import socket
-import threading
 import time
 from collections.abc import Callable, Sequence
 from urllib.parse import quote, unquote
+
+from quorepo.storage.external_calls import DNS, call_external
 
 _SLOW_S = 0.25  # a lookup that takes longer delays nobody who has an address to try
 
@@ -78,7 +78,7 @@ class Resolver:
 
         name = self._names.setdefault(host, _Name())
         if name.lookup is None or name.lookup.done():
-            name.lookup = _start_lookup(host, name)
+            name.lookup = call_external(DNS, lambda: _look_up(host, name))
             name.lookup_began = time.monotonic()
         lookup = name.lookup
 
@@ -99,24 +99,6 @@ def _is_ip(host: str) -> bool:
     except ValueError:
         return False
     return True
-
-
-def _start_lookup(host: str, name: _Name) -> asyncio.Future[None]:
-    """Updates `name` in a thread of its own.
-
-    A silent DNS server blocks it for many seconds. In the loop's executor, it would hold up other
-    work and the process's exit.
-    """
-    finished: concurrent.futures.Future[None] = concurrent.futures.Future()
-
-    def run() -> None:
-        try:
-            _look_up(host, name)
-        finally:
-            finished.set_result(None)
-
-    threading.Thread(target=run, name="resolver", daemon=True).start()
-    return asyncio.wrap_future(finished)
 
 
 def _look_up(host: str, name: _Name) -> None:

@@ -171,8 +171,9 @@ class CachedDisk:
         self.evicting = asyncio.Lock()  # held from the last check of the leases to the last unlink
         self.between_batches = functools.partial(apply.between_batches, group)
         # A store that hangs blocks these threads, and no others.
-        self.store_threads = FileThreads(_STORE_THREADS, on_fatal)
-        self.check_threads = FileThreads(_CHECK_THREADS, on_fatal)  # rule E4 waits for no download
+        self.store_threads = FileThreads(_STORE_THREADS, on_fatal, daemon=True)
+        # Rule E4 waits for no download.
+        self.check_threads = FileThreads(_CHECK_THREADS, on_fatal, daemon=True)
         self.disk_threads = FileThreads(2, on_fatal)
         self._disk, self._stores, self._free_bytes_min = disk, stores, free_bytes_min
         self.reader = StateReader(self.layout)

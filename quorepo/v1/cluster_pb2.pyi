@@ -522,6 +522,7 @@ class NodeStatus(_message.Message):
     URL_STATE_FIELD_NUMBER: _builtins.int
     URL_FAILURE_FIELD_NUMBER: _builtins.int
     UNRESOLVED_HOST_FIELD_NUMBER: _builtins.int
+    STALLED_ON_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     level_wait: _builtins.str
     """Why this member keeps the cluster from rising to its level: held (until FinishUpgrade) or
@@ -637,6 +638,10 @@ class NodeStatus(_message.Message):
     def failed_handshakes(self) -> _containers.RepeatedCompositeFieldContainer[Global___FailedHandshake]:
         """of this node's calls to other nodes"""
 
+    @_builtins.property
+    def stalled_on(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What does not answer the node: "DNS", or files outside its data directory."""
+
     def __init__(
         self,
         *,
@@ -682,10 +687,11 @@ class NodeStatus(_message.Message):
         url_state: _builtins.str = ...,
         url_failure: _builtins.str = ...,
         unresolved_host: _builtins.str = ...,
+        stalled_on: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_behind_s", b"_behind_s", "behind_s", b"behind_s", "catch_up", b"catch_up", "condition", b"condition", "serving", b"serving"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_behind_s", b"_behind_s", "behind_s", b"behind_s", "catch_up", b"catch_up", "certificates", b"certificates", "condition", b"condition", "differing_settings", b"differing_settings", "draining", b"draining", "failed_handshakes", b"failed_handshakes", "failing_issuers", b"failing_issuers", "failing_jobs", b"failing_jobs", "file_users_only", b"file_users_only", "grpc_address", b"grpc_address", "http_url", b"http_url", "level", b"level", "level_wait", b"level_wait", "member", b"member", "metrics_url", b"metrics_url", "missing_bytes", b"missing_bytes", "name", b"name", "of_other_site", b"of_other_site", "other_cluster_id", b"other_cluster_id", "other_cluster_removed_us", b"other_cluster_removed_us", "overdue_jobs", b"overdue_jobs", "packs_missing", b"packs_missing", "packs_total", b"packs_total", "peer_address", b"peer_address", "phase", b"phase", "problem", b"problem", "reachable", b"reachable", "ready", b"ready", "replica_id", b"replica_id", "serves_without_majority", b"serves_without_majority", "serving", b"serving", "ssh_address", b"ssh_address", "ssh_algorithms_variant", b"ssh_algorithms_variant", "stopped_callbacks", b"stopped_callbacks", "stuck_webhooks", b"stuck_webhooks", "unresolved_host", b"unresolved_host", "url_failure", b"url_failure", "url_state", b"url_state", "users_file_unusable", b"users_file_unusable", "users_file_variant", b"users_file_variant", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_behind_s", b"_behind_s", "behind_s", b"behind_s", "catch_up", b"catch_up", "certificates", b"certificates", "condition", b"condition", "differing_settings", b"differing_settings", "draining", b"draining", "failed_handshakes", b"failed_handshakes", "failing_issuers", b"failing_issuers", "failing_jobs", b"failing_jobs", "file_users_only", b"file_users_only", "grpc_address", b"grpc_address", "http_url", b"http_url", "level", b"level", "level_wait", b"level_wait", "member", b"member", "metrics_url", b"metrics_url", "missing_bytes", b"missing_bytes", "name", b"name", "of_other_site", b"of_other_site", "other_cluster_id", b"other_cluster_id", "other_cluster_removed_us", b"other_cluster_removed_us", "overdue_jobs", b"overdue_jobs", "packs_missing", b"packs_missing", "packs_total", b"packs_total", "peer_address", b"peer_address", "phase", b"phase", "problem", b"problem", "reachable", b"reachable", "ready", b"ready", "replica_id", b"replica_id", "serves_without_majority", b"serves_without_majority", "serving", b"serving", "ssh_address", b"ssh_address", "ssh_algorithms_variant", b"ssh_algorithms_variant", "stalled_on", b"stalled_on", "stopped_callbacks", b"stopped_callbacks", "stuck_webhooks", b"stuck_webhooks", "unresolved_host", b"unresolved_host", "url_failure", b"url_failure", "url_state", b"url_state", "users_file_unusable", b"users_file_unusable", "users_file_variant", b"users_file_variant", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__behind_s: _TypeAlias = _typing.Literal["behind_s"]  # noqa: Y015
     _WhichOneofArgType__behind_s: _TypeAlias = _typing.Literal["_behind_s", b"_behind_s"]  # noqa: Y015

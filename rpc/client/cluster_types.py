@@ -223,6 +223,7 @@ class NodeStatus:
     url_state: str = added("")  # up, down or unconfirmed; empty: `http_url` was not probed
     url_failure: str = added("")
     unresolved_host: str = added("")  # an advertised host that the answering node cannot resolve
+    stalled_on: tuple[str, ...] = added(())  # "DNS", or files outside the data directory that hang
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

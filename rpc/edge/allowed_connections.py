@@ -26,6 +26,7 @@ from urllib3.exceptions import HTTPError
 
 from quorepo.rpc.common.client_tls import client_context
 from quorepo.rpc.common.connecting import connect_to_first, resolve
+from quorepo.storage.external_calls import DNS, waiting_for
 
 _NAT64 = ipaddress.ip_network("64:ff9b::/96")
 _IPV4_BYTES = 4
@@ -57,7 +58,8 @@ def is_public(text: str) -> bool:
 
 def allowed_addresses(host: str, port: int, allow_private: bool) -> list[Any]:
     """What `getaddrinfo` finds for a host. Blocks. Raises AddressRefused, OSError."""
-    found = resolve(host, port)
+    with waiting_for(DNS):
+        found = resolve(host, port)
     if not allow_private:
         for *_, address in found:
             if not is_public(str(address[0])):
@@ -115,7 +117,8 @@ def _to_proxy(proxy_url: str, timeout_s: float | None, target: str = "") -> sock
     proxy = urlsplit(proxy_url)
     connection = http.client.HTTPConnection(proxy.hostname or "", proxy.port, timeout_s)
     try:
-        made = connect_to_first(resolve(connection.host, connection.port), timeout_s)
+        found = allowed_addresses(connection.host, connection.port, allow_private=True)
+        made = connect_to_first(found, timeout_s)
         connection.sock = made
         made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if not target:

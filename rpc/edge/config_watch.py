@@ -22,6 +22,7 @@ from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.storage.disk.changed_files import CHECK_INTERVAL_S, file_stamps
 from quorepo.storage.errors import ConfigError
+from quorepo.storage.external_calls import ExternalCall
 from quorepo.storage.logs import fields
 from quorepo.storage.verify.fsck_policy import FsckPolicy
 
@@ -51,7 +52,7 @@ class FsckRules:
 class ConfigWatch:
     """Polls the configuration file, reloads `[git.fsck]`, and logs the keys that need a restart.
 
-    Runs in the edge's event loop.
+    `check` runs `refresh` in a thread.
     """
 
     def __init__(
@@ -66,17 +67,14 @@ class ConfigWatch:
         self._stamps: tuple[object, ...] = ()
         self._problem = ""
         self._needs_restart: list[str] = []  # the keys, as last logged
+        self.check = ExternalCall("the configuration file", self.refresh)
 
     def job(self) -> BackgroundJob:
         """Returns the job that follows the file."""
-
-        async def step() -> None:
-            self.refresh()
-
-        return BackgroundJob("configuration", step, CHECK_INTERVAL_S, starts_at_once=True)
+        return BackgroundJob("configuration", self.check.run, CHECK_INTERVAL_S, starts_at_once=True)
 
     def refresh(self) -> None:
-        """Checks the file once, and reloads it if it has changed."""
+        """Checks the file once, and reloads it if it has changed. Blocks."""
         stamps = file_stamps([self._path])
         if stamps == self._stamps:
             if self._problem:  # counted at each check: the alert lasts as long as the mistake

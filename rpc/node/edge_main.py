@@ -134,8 +134,8 @@ async def _listen(
 def _reload(*watches: ConfigWatch | ListenerCertificate) -> None:
     """Rereads changed files now. The users file needs no help: it is read within a second."""
     for watch in watches:
-        watch.refresh()
-    log.info("checked the configuration file and the certificates for changes")
+        watch.check.start()
+    log.info("checking the configuration file and the certificates for changes")
 
 
 def _run() -> int:

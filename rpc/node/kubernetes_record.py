@@ -5,7 +5,6 @@ The node never creates the ConfigMap: a missing one may have been a filled one.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from pathlib import Path
 from typing import Any
@@ -13,9 +12,12 @@ from typing import Any
 from quorepo.cluster.members.cluster_record import Founding
 from quorepo.rpc.common import kubernetes
 from quorepo.storage.errors import Unavailable
+from quorepo.storage.external_calls import ExternalCall, call_external
 from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
+
+_SUBJECT = "the ConfigMap of cluster.kubernetes_record"
 
 
 class KubernetesRecord:
@@ -28,12 +30,13 @@ class KubernetesRecord:
         self._name = name
         self._ca_file = ca_file
         self.ca_pem = b""
+        self._reading = ExternalCall(_SUBJECT, self._get)
 
     async def read(self) -> Founding | None:
-        return _founding_in(await asyncio.to_thread(self._get))
+        return _founding_in(await self._reading.run())
 
     async def fill(self, founding: Founding) -> Founding:
-        return await asyncio.to_thread(self._fill, founding)
+        return await call_external(_SUBJECT, lambda: self._fill(founding))
 
     def _get(self) -> dict[str, Any]:
         found = kubernetes.get("configmaps", self._name)

@@ -8,15 +8,18 @@ from __future__ import annotations
 from collections.abc import Iterable
 from pathlib import Path
 
+from quorepo.storage.external_calls import waiting_for
+
 CHECK_INTERVAL_S = 5.0  # between two checks of files that are taken while a node runs
 
 
 def file_stamps(paths: Iterable[Path]) -> tuple[object, ...]:
-    """A value that changes when one of the files changes or disappears."""
+    """A value that changes when one of the files changes or disappears. Blocks."""
     seen: list[object] = []
     for path in paths:
         try:
-            status = path.stat()
+            with waiting_for(path):
+                status = path.stat()
         except OSError as error:
             seen.append(error.errno)
         else:

@@ -178,6 +178,8 @@ def test_lasting_slowness_is_told(tmp_path):
     for kind, alert, minutes in (
         ("link_slow", "QuorepoLinkSlow", 10),
         ("link_unstable", "QuorepoLinkUnstable", 10),
+        ("file_stalled", "QuorepoFileOrDnsStalled", 5),
+        ("dns_stalled", "QuorepoFileOrDnsStalled", 5),
         ("name_unresolved", "QuorepoNameUnresolved", 10),
         ("node_slow", "QuorepoNodeSlow", 10),
         ("leader_misplaced", "QuorepoLeaderMisplaced", 30),

@@ -833,6 +833,7 @@ class CoreAccess(_message.Message):
     SSH_ALGORITHMS_DIGEST_FIELD_NUMBER: _builtins.int
     URL_STATE_FIELD_NUMBER: _builtins.int
     URL_FAILURE_FIELD_NUMBER: _builtins.int
+    STALLED_ON_FIELD_NUMBER: _builtins.int
     users_digest: _builtins.bytes
     """of the meaning of the file in force; never shown to a client"""
     users_file_unusable: _builtins.bool
@@ -864,6 +865,10 @@ class CoreAccess(_message.Message):
     def setting_digests(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
         """by key (rpc/config/shared_keys.py); never shown to a client"""
 
+    @_builtins.property
+    def stalled_on(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """of the edge; see quorepo.v1.NodeStatus"""
+
     def __init__(
         self,
         *,
@@ -882,10 +887,11 @@ class CoreAccess(_message.Message):
         ssh_algorithms_digest: _builtins.bytes = ...,
         url_state: _builtins.str = ...,
         url_failure: _builtins.str = ...,
+        stalled_on: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "failing_issuers", b"failing_issuers", "failing_jobs", b"failing_jobs", "file_users_only", b"file_users_only", "fresh_ms", b"fresh_ms", "has_file_user", b"has_file_user", "has_served", b"has_served", "overdue_jobs", b"overdue_jobs", "setting_digests", b"setting_digests", "ssh_algorithms_digest", b"ssh_algorithms_digest", "stopping", b"stopping", "url_failure", b"url_failure", "url_state", b"url_state", "users_digest", b"users_digest", "users_file_unusable", b"users_file_unusable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "failing_issuers", b"failing_issuers", "failing_jobs", b"failing_jobs", "file_users_only", b"file_users_only", "fresh_ms", b"fresh_ms", "has_file_user", b"has_file_user", "has_served", b"has_served", "overdue_jobs", b"overdue_jobs", "setting_digests", b"setting_digests", "ssh_algorithms_digest", b"ssh_algorithms_digest", "stalled_on", b"stalled_on", "stopping", b"stopping", "url_failure", b"url_failure", "url_state", b"url_state", "users_digest", b"users_digest", "users_file_unusable", b"users_file_unusable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1190,6 +1196,7 @@ class CoreCondition(_message.Message):
     DELETION_PAUSED_FOR_S_FIELD_NUMBER: _builtins.int
     CERTIFICATES_FIELD_NUMBER: _builtins.int
     FAILED_HANDSHAKES_FIELD_NUMBER: _builtins.int
+    STALLED_ON_FIELD_NUMBER: _builtins.int
     ROUTES_FIELD_NUMBER: _builtins.int
     disk_free_bytes: _builtins.int
     disk_free_inodes: _builtins.int
@@ -1237,6 +1244,10 @@ class CoreCondition(_message.Message):
         """the cause, by the node that was called"""
 
     @_builtins.property
+    def stalled_on(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """of the core; see quorepo.v1.NodeStatus"""
+
+    @_builtins.property
     def routes(self) -> _containers.RepeatedCompositeFieldContainer[Global___CoreRoute]:
         """only for the node's own edge"""
 
@@ -1265,11 +1276,12 @@ class CoreCondition(_message.Message):
         deletion_paused_for_s: _builtins.int = ...,
         certificates: _abc.Iterable[Global___CoreCertificate] | None = ...,
         failed_handshakes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        stalled_on: _abc.Iterable[_builtins.str] | None = ...,
         routes: _abc.Iterable[Global___CoreRoute] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "disk_free_inodes", b"disk_free_inodes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "awaits_archive", b"awaits_archive", "certificates", b"certificates", "clock_ms", b"clock_ms", "clock_offset_ms", b"clock_offset_ms", "deletion_pause_s", b"deletion_pause_s", "deletion_paused_for_s", b"deletion_paused_for_s", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "failed_handshakes", b"failed_handshakes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "log_time_ahead_ms", b"log_time_ahead_ms", "preferred_leaders", b"preferred_leaders", "routes", b"routes", "silent_peers", b"silent_peers", "states", b"states", "superseded_by", b"superseded_by", "unstable_peers", b"unstable_peers", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "awaits_archive", b"awaits_archive", "certificates", b"certificates", "clock_ms", b"clock_ms", "clock_offset_ms", b"clock_offset_ms", "deletion_pause_s", b"deletion_pause_s", "deletion_paused_for_s", b"deletion_paused_for_s", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "failed_handshakes", b"failed_handshakes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "log_time_ahead_ms", b"log_time_ahead_ms", "preferred_leaders", b"preferred_leaders", "routes", b"routes", "silent_peers", b"silent_peers", "stalled_on", b"stalled_on", "states", b"states", "superseded_by", b"superseded_by", "unstable_peers", b"unstable_peers", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_free_inodes: _TypeAlias = _typing.Literal["disk_free_inodes"]  # noqa: Y015
     _WhichOneofArgType__disk_free_inodes: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes"]  # noqa: Y015

@@ -6,7 +6,6 @@ configuration switches this on, and a node that other machines can reach never l
 
 from __future__ import annotations
 
-import asyncio
 import hmac
 
 from quorepo.rpc.common.loopback import stays_here
@@ -14,6 +13,7 @@ from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.users_file import UsersFile
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.storage.errors import Unauthenticated
+from quorepo.storage.external_calls import STALLED_S, ExternalCall
 
 CODE_FILE = "demo-link"
 _USER = "admin"
@@ -26,10 +26,11 @@ class DemoLink:
         self._users_file = users_file
         self._file = config.auth.tokens_file.with_name(CODE_FILE)
         self._is_local = stays_here(config.listen.http)
+        self._read_code = ExternalCall("the folder of auth.tokens_file", self._code)
 
     async def holder(self, code: bytes) -> Identity:
         """Returns the demo's admin if `code` is the link's code. Raises Unauthenticated."""
-        own = await asyncio.to_thread(self._code)
+        own = await self._read_code.run(STALLED_S)
         identity = self._users_file.users.with_token(_USER, b"")
         if not own or not hmac.compare_digest(own, code) or identity is None:
             raise Unauthenticated("this link works only in the demo that printed it")

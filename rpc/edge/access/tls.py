@@ -46,6 +46,7 @@ from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.storage.disk.changed_files import CHECK_INTERVAL_S, file_stamps
 from quorepo.storage.errors import ConfigError
+from quorepo.storage.external_calls import ExternalCall
 from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
@@ -100,7 +101,7 @@ class _WatchedFiles:
 class ListenerCertificate:
     """Loads, renews and reloads the TLS certificate of one listener.
 
-    It is used in the event loop, and gRPC reads it from any thread.
+    `check` runs `refresh` in a thread, which alone changes it. Any thread may read it.
     """
 
     def __init__(
@@ -128,6 +129,7 @@ class ListenerCertificate:
         self._reloads = metrics.certificate_reloads
         self._warned_at = datetime.datetime.min.replace(tzinfo=datetime.UTC)
         self._section = f"{name}.tls"
+        self.check = ExternalCall(f"the files of [{self._section}]", self.refresh)
         self._logged: set[str] = set()
         self._choice = CertificateChoice(public_host, name == "grpc", tls.ca_file is not None)
 
@@ -204,16 +206,12 @@ class ListenerCertificate:
 
     def job(self) -> BackgroundJob:
         """Returns the job that reloads changed files, renews in time, and warns before expiry."""
-
-        async def step() -> None:
-            self.refresh()
-
         return BackgroundJob(
-            f"{self.name} certificate", step, CHECK_INTERVAL_S, starts_at_once=True
+            f"{self.name} certificate", self.check.run, CHECK_INTERVAL_S, starts_at_once=True
         )
 
     def refresh(self) -> None:
-        """Checks the files and the clock once."""
+        """Checks the files and the clock once. Blocks."""
         reloaded = [self._pair_files.reload(is_due=self._is_renewal_due())]
         reloaded += [files.reload() for files in self._ca_files.values()]
 

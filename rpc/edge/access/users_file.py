@@ -6,7 +6,6 @@ content.
 
 from __future__ import annotations
 
-import asyncio
 import binascii
 import dataclasses
 import hashlib
@@ -31,6 +30,7 @@ from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.request.rights import NAME, Identity, Proof, Role
 from quorepo.storage.disk.changed_files import CHECK_INTERVAL_S, file_stamps
 from quorepo.storage.errors import ConfigError
+from quorepo.storage.external_calls import call_external
 from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
@@ -115,12 +115,13 @@ class UsersFile:
     async def refresh(self) -> None:
         """Reloads the file once it has stayed the same between two checks. A half-written file may
         be valid, and would end the connections of the users in its other half."""
-        before, self._seen = self._seen, file_stamps([self._path])
+        before = self._seen
+        self._seen = await self._stamps()
         retries = self.problem and time.monotonic() > self._retry_at
         if self._seen != before or (self._seen == self._read and not retries):
             return
         try:
-            users = await asyncio.to_thread(load_users, self._path)
+            users = await call_external(self._path, lambda: load_users(self._path))
         except (ConfigError, OSError) as error:
             self._retry_at = time.monotonic() + CHECK_INTERVAL_S  # an I/O error may pass
             if str(error) != self.problem:
@@ -131,11 +132,15 @@ class UsersFile:
                 )
             self._read, self.problem = self._seen, str(error)
             return
-        self._read = self._seen  # only now, so that the file is read again after any other error
+
         is_new = self.problem or users.digest != self.users.digest
-        if is_new and file_stamps([self._path]) == self._read:
+        if is_new and await self._stamps() == self._seen:
             self.users, self.problem = users, ""
             log.info("file of users changed", extra=fields(users=len(users.roles)))
+        self._read = self._seen  # only now, so that the file is read again after any other error
+
+    async def _stamps(self) -> tuple[object, ...]:
+        return await call_external(self._path, lambda: file_stamps([self._path]))
 
 
 def load_users(path: Path) -> FileUsers:

@@ -16,6 +16,7 @@ import shlex
 import socket
 import ssl
 import string
+import threading
 import unicodedata
 from collections.abc import AsyncIterator, Callable, Mapping
 from http import HTTPStatus
@@ -24,20 +25,21 @@ from urllib.parse import SplitResult, quote, urlsplit
 from weakref import WeakValueDictionary
 
 import aiohttp
-from aiohttp.abc import AbstractResolver, ResolveResult
+import cachetools
 from pydantic import AfterValidator, BaseModel, StrictBool, ValidationError
 from yarl import URL
 
 from quorepo.rpc.common.client_tls import client_context
 from quorepo.rpc.common.retry_after import retry_after_s
-from quorepo.rpc.config.config_types import split_address
 from quorepo.rpc.config.sections import CallbacksSection, NodeSection
 from quorepo.rpc.edge.callbacks.records import Callback
+from quorepo.rpc.edge.http_resolvers import CheckedTargets, ConfiguredHosts
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.request.origin import Clock
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.slots import FairThreads
 from quorepo.storage.errors import Unavailable
+from quorepo.storage.external_calls import waiting_for
 from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
@@ -45,7 +47,9 @@ log = logging.getLogger(__name__)
 _ANSWER_BYTES_MAX = 64 * 1024
 _MESSAGE_CHARACTERS_MAX = 2000
 _RESOLVER_THREADS = 16  # apart from the loop's threads, which a slow name server must not take
-_ANY_TARGET = "checked.invalid"  # a host that only `_CheckedTargets` resolves
+_SLOW_LOOKUP_S = 1.0
+_ROUTES_MAX = 10_000
+_ANY_TARGET = "checked.invalid"  # a host that only `CheckedTargets` resolves
 _NOT_CONNECTED = (
     aiohttp.ClientConnectorError,
     aiohttp.ConnectionTimeoutError,
@@ -73,6 +77,7 @@ class Answer(BaseModel):
 
 
 _Answer = TypeVar("_Answer", bound=Answer)
+_Route = tuple[str, list[str]]  # a proxy's URL or "", and the allowed targets
 
 
 class CallbackFailed(Unavailable):
@@ -121,7 +126,10 @@ class Sender:
         self._metrics = metrics
         self._config = callbacks_config
         self._node = node
-        self._threads = FairThreads(_RESOLVER_THREADS, "callbacks")
+        self._threads = FairThreads(_RESOLVER_THREADS, "callbacks", daemon=True)
+        self._proxy_resolver = ConfiguredHosts()
+        self._routes: cachetools.LRUCache[str, _Route] = cachetools.LRUCache(_ROUTES_MAX)
+        self._routes_lock = threading.Lock()
         self._turns: WeakValueDictionary[tuple[str, str], asyncio.Semaphore] = WeakValueDictionary()
         self._tls: ssl.SSLContext | None = None
 
@@ -244,7 +252,7 @@ class Sender:
         timeout_s: float,
         bytes_max: int,
     ) -> bytes:
-        proxy, targets = await self._threads.run(lambda: self._prepare(url))
+        proxy, targets = await self._route(url, timeout_s)
         headers = {
             "Host": url.netloc,
             "User-Agent": "quorepo",
@@ -253,7 +261,8 @@ class Sender:
         }
 
         async def attempt(target: str, timeout: aiohttp.ClientTimeout) -> bytes:
-            connector = None if proxy else aiohttp.TCPConnector(resolver=_CheckedTargets(targets))
+            resolver = self._proxy_resolver if proxy else CheckedTargets(targets)
+            connector = aiohttp.TCPConnector(resolver=resolver)
             async with aiohttp.ClientSession(
                 connector=connector, proxy=proxy or None, timeout=timeout, auto_decompress=False
             ) as session:
@@ -268,7 +277,29 @@ class Sender:
                 log.debug("could not connect to an address; trying the next", extra=log_fields)
         return await attempt(*last)
 
-    def _prepare(self, url: SplitResult) -> tuple[str, list[str]]:
+    async def _route(self, url: SplitResult, timeout_s: float) -> _Route:
+        """Returns a URL's route. The last one stands in while DNS is slow or down."""
+        if url.scheme != "https":  # only TLS makes an outdated address safe
+            return await self._threads.run(lambda: self._prepare(url))
+
+        with self._routes_lock:
+            last = self._routes.get(url.netloc)
+        try:
+            async with asyncio.timeout(min(_SLOW_LOOKUP_S, timeout_s / 2) if last else None):
+                return await self._threads.run(lambda: self._prepare_and_remember(url))
+        except OSError as error:
+            if last and (isinstance(error, TimeoutError) or error.errno == socket.EAI_AGAIN):
+                return last
+            raise
+
+    def _prepare_and_remember(self, url: SplitResult) -> _Route:
+        # In the thread, so that an answer that comes too late still serves the next request.
+        route = self._prepare(url)
+        with self._routes_lock:
+            self._routes[url.netloc] = route
+        return route
+
+    def _prepare(self, url: SplitResult) -> _Route:
         """Loads the CAs, and gives a URL's proxy and its allowed targets as HOST:PORT. Blocks."""
         # It loads urllib3, which an edge without callbacks does not need.
         from quorepo.rpc.edge.allowed_connections import AddressRefused, allowed_targets, proxy_for
@@ -278,7 +309,8 @@ class Sender:
             raise _Unusable("this node does not allow http:// (callbacks.allow_http)")
         if not is_plain and self._tls is None:
             try:
-                self._tls = client_context(ca_file=self._config.ca_file)
+                with waiting_for(self._config.ca_file or "the system's CAs"):
+                    self._tls = client_context(ca_file=self._config.ca_file)
             except OSError as error:
                 raise _Unusable("this node cannot read callbacks.ca_file") from error
         host, port = url.hostname or "", url.port or (80 if is_plain else 443)
@@ -324,31 +356,6 @@ class Sender:
                 if len(content) > bytes_max:
                     raise _Unusable(f"its answer has more than {bytes_max} bytes")
             return bytes(content)
-
-
-class _CheckedTargets(AbstractResolver):
-    """A resolver that gives aiohttp the checked addresses, and never queries DNS."""
-
-    def __init__(self, targets: list[str]) -> None:
-        self._targets = targets
-
-    async def resolve(
-        self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
-    ) -> list[ResolveResult]:
-        return [
-            ResolveResult(
-                hostname=host,
-                host=address,
-                port=target_port,
-                family=socket.AF_INET6 if ":" in address else socket.AF_INET,
-                proto=0,
-                flags=socket.AI_NUMERICHOST,
-            )
-            for address, target_port in map(split_address, self._targets)
-        ]
-
-    async def close(self) -> None:
-        """Does nothing, because it holds no resources."""
 
 
 def _attempts(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 import time
 from sqlite3 import Connection
@@ -17,6 +16,7 @@ from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, PROPOSE_TIMEOUT_
 from quorepo.rpc.edge.core_client.rejections import check_result
 from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
 from quorepo.storage.errors import ConfigError, InvalidArgument, Rejected
+from quorepo.storage.external_calls import STALLED_S, ExternalCall
 from quorepo.v1 import tier_pb2 as pb
 
 _PAGE_FILES = 5000
@@ -32,6 +32,7 @@ class TierReleases:
 
     def __init__(self, core: Core, states: States, config: NodeConfig) -> None:
         self._core, self._states, self._tier = core, states, config.tier
+        self._read_key_id = ExternalCall("tier.key_file", self._key_id)
         self._kept_ms = int(min(config.storage.retired_retention_s * 1000, 2**62))
 
     async def list_files(self, request: pb.ListTierFilesRequest) -> pb.ListTierFilesResponse:
@@ -97,7 +98,7 @@ class TierReleases:
             key_file=str(self._tier.key_file or ""),
             epoch=tier.epoch,
             stored_files=tier.stored_files,
-            key_id=await asyncio.to_thread(self._key_id),
+            key_id=await self._read_key_id.run(STALLED_S),
         )
 
     def _key_id(self) -> str:

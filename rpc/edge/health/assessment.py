@@ -57,6 +57,7 @@ KINDS = (
     *("backup_unsound", "backup_unverified", "job_overdue"),
     *("tier_failing", "tier_differs", "tier_backlog", "tier_full", "tier_behind"),
     *("tier_no_room", "tier_loads_fail", "tier_lost", "tier_shared", "tier_one_copy"),
+    *("file_stalled", "dns_stalled"),
     *("removed_member", "drained", "learner", "ssh_algorithms_differ", "link_unstable"),
     "name_unresolved",
 )

@@ -15,6 +15,7 @@ from quorepo.rpc.edge.health.procedures import come_back, leave_old_cluster
 from quorepo.rpc.edge.health.services import service_of, why_not_ready
 from quorepo.rpc.edge.health.slowness import round_trips
 from quorepo.storage.empty_disk_advice import advice_to_empty
+from quorepo.storage.external_calls import DNS
 from quorepo.v1 import cluster_pb2
 
 _BEHIND_S_MAX = 60.0
@@ -101,6 +102,8 @@ def node_problems(
             f"{', '.join(node.failing_jobs)}",
             f'search the log of {node.name} for "background job failed"; the node keeps retrying',
         )
+    if is_member(node):
+        yield from _stalled_calls(node)
     if node.overdue_jobs and is_member(node):
         yield Problem(
             "job_overdue",
@@ -182,6 +185,25 @@ def _for_a_removed_node(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetSta
         f"to add it again: {come_back(node, status)}. To retire it, leave it stopped and run: "
         f"quorepo node remove {node.name}"
     )
+
+
+def _stalled_calls(node: cluster_pb2.NodeStatus) -> Iterator[Problem]:
+    if files := [subject for subject in node.stalled_on if subject != DNS]:
+        yield Problem(
+            "file_stalled",
+            "warning",
+            f"reading {', '.join(files)} hangs on {node.name}: it uses what it last read, so "
+            "changes such as a removed token do not apply there",
+            f"repair the mount or its server; until then {node.name} may be unable to restart",
+        )
+    if DNS in node.stalled_on:
+        yield Problem(
+            "dns_stalled",
+            "warning",
+            f"DNS lookups hang on {node.name}: its webhooks, callbacks and mirrors may fail",
+            f"check the name servers in /etc/resolv.conf on {node.name}; if they answer, check "
+            "the domains of failing webhooks, callbacks and caches",
+        )
 
 
 def _second_cluster(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> Problem:

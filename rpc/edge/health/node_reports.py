@@ -28,6 +28,7 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.webhooks.dispatch import Dispatch
 from quorepo.storage.disk.schedules import overdue_jobs
+from quorepo.storage.external_calls import stalled
 from quorepo.v1 import cluster_pb2
 
 _EDIT_KNOWN_S = 2.0  # by then a node has read its edited file and told its core
@@ -121,6 +122,7 @@ class NodeReports:
         conditions[self._node.name] = status.condition
         for node in nodes:
             if (condition := conditions.get(node.name)) is not None:
+                node.stalled_on[:] = condition.stalled_on
                 node.certificates.extend(map(_certificate_status, condition.certificates))
                 for peer, cause in sorted(condition.failed_handshakes.items()):
                     node.failed_handshakes.add(peer=peer, port="peer", cause=cause)
@@ -135,6 +137,7 @@ class NodeReports:
                 node.certificates.extend(map(_certificate_status, report.certificates))
                 node.file_users_only = report.file_users_only
                 node.failing_issuers[:] = report.failing_issuers
+                node.stalled_on[:] = sorted({*node.stalled_on, *report.stalled_on})
                 node.failing_jobs[:] = report.failing_jobs
                 node.overdue_jobs[:] = report.overdue_jobs
                 node.url_state = report.url_state
@@ -174,6 +177,7 @@ class NodeReports:
             file_users_only=directory.is_stale and directory.is_in_use,
             failing_issuers=self._issuer_keys.failing(),
             failing_jobs=self._jobs.failing(),
+            stalled_on=stalled(),
             overdue_jobs=self._overdue,
             url_state=self._url_probe.state,
             url_failure=self._url_probe.failure,

@@ -22,6 +22,7 @@ from quorepo.rpc.config.listener_config import AdvertiseSection
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.background import BackgroundJob, NeedsOperator
 from quorepo.rpc.edge.health.url_problems import UrlState
+from quorepo.rpc.edge.http_resolvers import ConfiguredHosts
 
 _INTERVAL_S = 5.0
 _TIMEOUT_S = 5.0
@@ -46,11 +47,11 @@ def answered_marker(config: NodeConfig) -> Path:
     return config.node.data_dir / f"url-answered-{digest[:16]}"
 
 
-async def probe_url(url: str, timeout_s: float) -> str:
+async def probe_url(url: str, timeout_s: float, resolver: ConfiguredHosts | None = None) -> str:
     """Requests /healthz below a URL, without credentials. Returns why that failed, or ""."""
     try:
         async with asyncio.timeout(timeout_s):
-            return await _request(URL(url) / "healthz")
+            return await _request(URL(url) / "healthz", resolver or ConfiguredHosts())
     except TimeoutError:
         return f"no answer within {timeout_s:g} s"
     except (_ProbeFailed, aiohttp.ClientError, OSError, ValueError) as error:
@@ -85,12 +86,12 @@ class _Response(aiohttp.ClientResponse):
             transport.abort()  # a graceful end of TLS would wait for a hanging proxy
 
 
-async def _request(url: URL) -> str:
+async def _request(url: URL, resolver: ConfiguredHosts) -> str:
     if not url.raw_host:
         return "the URL has no host"
     session = aiohttp.ClientSession(
         # Clients may trust a CA that this node lacks, and the request contains nothing secret.
-        connector=aiohttp.TCPConnector(ssl=False, force_close=True),
+        connector=aiohttp.TCPConnector(ssl=False, force_close=True, resolver=resolver),
         headers={"User-Agent": "quorepo-url-probe"},
         skip_auto_headers=("Accept", "Accept-Encoding"),
         auto_decompress=False,
@@ -110,6 +111,7 @@ class UrlProbe:
 
     def __init__(self, config: NodeConfig) -> None:
         self._config = config
+        self._resolver = ConfiguredHosts()
         self._marker = answered_marker(config)
         self._failed: collections.deque[bool] = collections.deque(maxlen=_WINDOW)
         self.state = UrlState.UNKNOWN
@@ -121,7 +123,7 @@ class UrlProbe:
         return [job] if is_behind_proxy(self._config) else []
 
     async def _step(self) -> None:
-        failure = await probe_url(self._config.advertise.http_url, _TIMEOUT_S)
+        failure = await probe_url(self._config.advertise.http_url, _TIMEOUT_S, self._resolver)
         # On disk, because a reboot is when a proxy most often fails to start.
         has_answered = await asyncio.to_thread(os.path.exists, self._marker)
         self._failed.append(bool(failure))

@@ -5,7 +5,9 @@ The caller has no credential yet, so the answer must not name other issuers, or 
 
 from __future__ import annotations
 
-import cachetools
+import contextlib
+import time
+
 from aiohttp import web
 
 from quorepo.cluster.peer.certificates import certificate_pem, read_certificates
@@ -19,20 +21,41 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import ANONYMOUS
 from quorepo.storage.disk.changed_files import CHECK_INTERVAL_S
 from quorepo.storage.errors import ConfigError, Unavailable
+from quorepo.storage.external_calls import ExternalCall
 from quorepo.v1 import access_pb2
 
 _PROVIDERS_MAX = 10
+_RELOAD_S = 1.0
+
+
+class _PublishedCa:
+    """The result of `_cluster_ca`, which stays as it was while the files hang."""
+
+    def __init__(self, config: NodeConfig) -> None:
+        self._config = config
+        self._pem: str | None = None  # None: the files are unusable
+        self._reload = ExternalCall("the certificates", self._load)
+        self._load()
+
+    async def pem(self) -> str:
+        if time.monotonic() > self._loaded_at + CHECK_INTERVAL_S:
+            with contextlib.suppress(Unavailable):  # health reports files that hang
+                await self._reload.run(_RELOAD_S)
+        if self._pem is None:
+            raise Unavailable("this node cannot read its certificates")
+        return self._pem
+
+    def _load(self) -> None:
+        try:
+            self._pem = _cluster_ca(self._config)
+        except ConfigError:  # its message names this node's files, and their watch logs it
+            self._pem = None
+        self._loaded_at: float = time.monotonic()
 
 
 def login_route(auditor: Auditor, directory: Directory, config: NodeConfig) -> web.RouteDef:
     """Returns the route. It answers from this node's memory, and never asks the leader."""
-
-    @cachetools.cached(cachetools.TTLCache(1, CHECK_INTERVAL_S))
-    def ca_pem() -> str:
-        try:
-            return _cluster_ca(config)
-        except ConfigError as error:  # its message names this node's files
-            raise Unavailable("this node cannot read its certificates") from error
+    ca = _PublishedCa(config)
 
     async def describe(request: web.Request) -> web.Response:
         with auditor.request_context(
@@ -45,7 +68,7 @@ def login_route(auditor: Auditor, directory: Directory, config: NodeConfig) -> w
                 "header_characters_max": HEADER_CHARACTERS_MAX,
                 "api_address": config.advertise.grpc_address,
                 "api_tls": config.grpc.tls is not None,
-                "ca_pem": ca_pem(),
+                "ca_pem": await ca.pem(),
                 "providers": directory.remembered(_providers, directory),
             }
         return web.json_response(answer, headers={"Cache-Control": "no-store"})

@@ -23,7 +23,8 @@ from quorepo.cluster.state.rows import NodeRow
 from quorepo.rpc.common.loopback import stays_here
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.tls import api_credentials
-from quorepo.storage.errors import ConfigError
+from quorepo.storage.errors import ConfigError, Unavailable
+from quorepo.storage.external_calls import ExternalCall
 
 PASSED_ON = "quorepo-passed-on"  # metadata of a call that came from another node
 _OPTIONS = [
@@ -35,6 +36,7 @@ _OPTIONS = [
 ]
 _SILENT = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 _NEW_CHANNEL_S = 5.0  # a far node may need more than one call's timeout for the handshake
+_RELOAD_S = 0.5
 _LOOKUP_S = 0.25  # a slower lookup continues, and a later call gets its result
 _LAST_CALLS_S = 3600.0  # on a channel that was replaced; their own timeouts end them sooner
 
@@ -69,6 +71,7 @@ class PeerChannels:
         self.failed_handshakes: dict[str, str] = {}  # the cause by address; "": another failure
         self._config = config
         self._credentials = None if config.grpc.tls is None else api_credentials(config)
+        self._reload = ExternalCall("the files of [grpc.tls]", self._load_credentials)
         self._channels: dict[str, grpc.aio.Channel] = {}
         self._opened_at: dict[str, float] = {}
         self._replaced: dict[asyncio.Task[None], grpc.aio.Channel] = {}
@@ -193,6 +196,9 @@ class PeerChannels:
                 is_idle = channel.get_state() is grpc.ChannelConnectivity.IDLE
                 if (is_old and is_idle) or set(ips) != self._ips[address]:
                     self._drop(address)
+            if address not in self._channels:
+                with contextlib.suppress(Unavailable):  # health reports files that hang
+                    await self._reload.run(_RELOAD_S)
 
         if address not in self._channels:
             self._channels[address] = self._open(address, ips)
@@ -200,13 +206,15 @@ class PeerChannels:
             self._ips[address] = set(ips)
         return self._channels[address]
 
+    def _load_credentials(self) -> None:
+        # The previous ones stay; the watches of these files report the error.
+        with contextlib.suppress(ConfigError, OSError):
+            self._credentials = api_credentials(self._config)
+
     def _open(self, address: str, ips: Sequence[str]) -> grpc.aio.Channel:
         if self._credentials is None:
             return grpc.aio.insecure_channel(address, options=_OPTIONS)
 
-        # The previous ones stay; the watches of these files report the error.
-        with contextlib.suppress(ConfigError, OSError):
-            self._credentials = api_credentials(self._config)
         target = grpc_target(address, ips) if ips else address
         options = [*_OPTIONS, ("grpc.default_authority", address)]  # the name that TLS verifies
         return grpc.aio.secure_channel(target, self._credentials, options=options)

@@ -30,6 +30,7 @@ from quorepo.rpc.edge.mirrors.refusal_budget import RefusalBudget
 from quorepo.rpc.edge.request.slots import FairThreads
 from quorepo.rpc.edge.shared_calls import SharedCalls
 from quorepo.storage.errors import NotFound, Unavailable
+from quorepo.storage.external_calls import ExternalCall
 from quorepo.storage.git.protocol.advertise import RefsView
 from quorepo.storage.logs import fields
 from quorepo.storage.workers.shares import named
@@ -104,6 +105,7 @@ class ForgeSessions:
         self._sessions: TTLCache[tuple[str, ...], Session]
         self._sessions = TTLCache(_COST_MAX, _SESSION_S, getsizeof=lambda each: each.cost)
         self._budgets: TTLCache[tuple[str, str], RefusalBudget] = TTLCache(10_000, _SESSION_S)
+        self._load_cas: ExternalCall[urllib3.PoolManager] | None = None
         self._threads = {lane: FairThreads(n, "forge", daemon=True) for lane, n in _THREADS.items()}
         self._logged: TTLCache[str, bool] = TTLCache(1000, _LOG_S)  # by host
         self._connections: urllib3.PoolManager | None = None
@@ -142,7 +144,9 @@ class ForgeSessions:
         await self.permits.require_outbound(learner_may=True)
         terms = terms_of(mirror.source, self.config, self.node.proxy_url)
         if self._connections is None:
-            self._connections = await asyncio.to_thread(connections, terms)
+            if self._load_cas is None:
+                self._load_cas = ExternalCall("the CAs for imports", lambda: connections(terms))
+            self._connections = await self._load_cas.run()
             self._connections.connection_pool_kw["maxsize"] = 2 * sum(_THREADS.values())
         client = SourceClient(
             self._connections, terms, convert=lambda f: error_of(report(terms, f))

@@ -5,17 +5,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-import threading
 import time
 from collections.abc import AsyncIterator, Callable
-from concurrent.futures import Executor, Future, ThreadPoolExecutor
-from typing import Any, TypeVar
+from concurrent.futures import ThreadPoolExecutor
+from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.request_context import RequestContext, current_request, user_served
 from quorepo.storage.errors import Unavailable
+from quorepo.storage.external_calls import DaemonThreads
 from quorepo.storage.workers.shares import Shares, Slots, Waiter, admitted
 
 _REVIEW_INTERVAL_S = 1.0  # so soon a waiting push notices a stop or a lost grant
@@ -28,23 +28,6 @@ class NotAcceptingWork(Unavailable):
     """Raised when this node refuses new work, because it is drained or is stopping."""
 
 
-class _DaemonThreads(Executor):
-    """An executor that starts a daemon thread for each call."""
-
-    def submit(self, function: Callable[..., _T], /, *args: Any, **kwargs: Any) -> Future[_T]:
-        future: Future[_T] = Future()
-        future.set_running_or_notify_cancel()
-
-        def run() -> None:
-            try:
-                future.set_result(function(*args, **kwargs))
-            except BaseException as error:  # noqa: BLE001 - it belongs to the caller
-                future.set_exception(error)
-
-        threading.Thread(target=run, daemon=True).start()
-        return future
-
-
 class FairThreads:
     """A thread pool that users share fairly.
 
@@ -55,7 +38,7 @@ class FairThreads:
         """With `daemon`, a call that waits for another server does not delay the node's stop."""
         self._slots = Slots(count)
         count += self._slots.shares.reserve
-        self._threads = _DaemonThreads() if daemon else ThreadPoolExecutor(count, name)
+        self._threads = DaemonThreads(count, name) if daemon else ThreadPoolExecutor(count, name)
 
     def close(self, *, wait: bool) -> None:
         """Ends the threads."""

@@ -296,6 +296,13 @@ def test_a_name_is_resolved_once_and_must_be_in_the_certificate(
             assert words in push("main", check=False).stderr
             assert resolved.count(name) == 1
 
+        answers = threading.Event()
+        monkeypatch.setattr(socket, "getaddrinfo", lambda *a: answers.wait(240) and to_loopback(*a))
+        try:
+            assert "[new branch]" in push("main:other").stderr, "by the last address"
+        finally:
+            answers.set()
+
 
 def test_a_plain_openssl_ca_is_trusted_also_with_the_defaults_of_python_3_13(
     edge, admin, push, team, monkeypatch, tmp_path, caplog

@@ -42,7 +42,7 @@ class Machines:
         await asyncio.sleep(0)
         if not self._at(peer).identity.formed:
             return peer_pb2.RejoinResponse(reason="not formed")
-        if request.secret_proof and not self._at(peer).shares_secret(request):
+        if request.secret_proof and not await self._at(peer).shares_secret(request):
             return peer_pb2.RejoinResponse(reason="another secret")
         self.members.add(request.replica_id)
         return peer_pb2.RejoinResponse(accepted=True)

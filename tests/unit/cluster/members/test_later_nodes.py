@@ -74,15 +74,15 @@ async def test_a_proof_is_for_one_replica_and_one_secret(machines, secret) -> No
     machines.rejoin = rejoin
     await machines.start("n4", secret_file=secret)
     member, (request,) = machines.running["n1"], asked
-    assert member.shares_secret(request)
+    assert await member.shares_secret(request)
     assert request.only_new_name
     other = peer_pb2.RejoinRequest(replica_id="n5@0", secret_proof=request.secret_proof)
-    assert not member.shares_secret(other)
+    assert not await member.shares_secret(other)
     write_durably(secret, make_bootstrap_secret())
-    assert not member.shares_secret(request)
+    assert not await member.shares_secret(request)
     secret.unlink()
-    assert not member.shares_secret(request)
-    assert not member.shares_secret(peer_pb2.RejoinRequest(replica_id="n5@0"))
+    assert not await member.shares_secret(request)
+    assert not await member.shares_secret(peer_pb2.RejoinRequest(replica_id="n5@0"))
 
 
 async def test_a_new_name_displaces_no_replica_of_any_group() -> None:

@@ -133,6 +133,13 @@ groups:
         annotations:
           summary: "a link between two nodes of {{ $labels.job }} keeps breaking: requests may fail"
           action: "search the nodes' logs for 'the link keeps breaking'; the lines before it give the cause"
+      - alert: QuorepoFileOrDnsStalled
+        expr: max by (job) (quorepo_health_problems{kind=~"file_stalled|dns_stalled"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "DNS or a file outside the data directory hangs on a node of {{ $labels.job }}: it uses what it last read"
+          action: "quorepo cluster health names the node and the file; repair the mount or DNS before you restart the node"
       - alert: QuorepoNameUnresolved
         expr: max by (job) (quorepo_health_problems{kind="name_unresolved"}) > 0
         for: 10m

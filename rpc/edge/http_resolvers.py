@@ -1,0 +1,54 @@
+"""Resolvers for aiohttp's client, which must never use its default one in a node.
+
+That one uses libuv's thread pool. Two hung lookups there block every other, and the process's exit.
+"""
+
+from __future__ import annotations
+
+import math
+import socket
+
+from aiohttp.abc import AbstractResolver, ResolveResult
+
+from quorepo.cluster.peer.resolver import Resolver
+from quorepo.rpc.config.config_types import split_address
+
+
+class CheckedTargets(AbstractResolver):
+    """A resolver that gives aiohttp the checked addresses, and never queries DNS."""
+
+    def __init__(self, targets: list[str]) -> None:
+        self._targets = targets
+
+    async def resolve(
+        self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
+    ) -> list[ResolveResult]:
+        return [_result(host, *split_address(target)) for target in self._targets]
+
+    async def close(self) -> None:
+        """Does nothing, because it holds no resources."""
+
+
+class ConfiguredHosts(AbstractResolver):
+    """A resolver for the configuration's few hosts, which keeps the last answers for an outage."""
+
+    def __init__(self) -> None:
+        self._resolver = Resolver()
+
+    async def resolve(
+        self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
+    ) -> list[ResolveResult]:
+        ips = await self._resolver.resolve(host, math.inf)  # the request has a timeout
+        if not ips:
+            raise OSError(f"cannot resolve {host}: {self._resolver.failure(host)}")
+        return [_result(host, ip, port) for ip in ips]
+
+    async def close(self) -> None:
+        """Does nothing, because it holds no resources."""
+
+
+def _result(host: str, ip: str, port: int) -> ResolveResult:
+    family = socket.AF_INET6 if ":" in ip else socket.AF_INET
+    return ResolveResult(
+        hostname=host, host=ip, port=port, family=family, proto=0, flags=socket.AI_NUMERICHOST
+    )

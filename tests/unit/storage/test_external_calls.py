@@ -1,0 +1,54 @@
+"""Calls that hang take a bounded number of threads, and are named."""
+
+import threading
+
+import pytest
+from support.waiting import PATIENCE_S, eventually
+
+from quorepo.storage import external_calls
+from quorepo.storage.errors import Unavailable
+from quorepo.storage.external_calls import DNS, DaemonThreads, ExternalCall, stalled, waiting_for
+
+
+@pytest.fixture(autouse=True)
+def _stalls_at_once(monkeypatch):
+    monkeypatch.setattr(external_calls, "STALLED_S", -1.0)
+    monkeypatch.setattr(external_calls, "_remembered_until", {})
+
+
+async def test_callers_share_a_hung_call_which_is_named_until_it_returns():
+    answers, runs = threading.Event(), []
+
+    def read():
+        runs.append(None)
+        with waiting_for("/mount/key"):
+            answers.wait(PATIENCE_S)
+        return len(runs)
+
+    call = ExternalCall("key_file", read)
+    for _ in range(200):
+        with pytest.raises(Unavailable, match="timed out reading key_file"):
+            await call.run(0.01)
+    eventually(lambda: "/mount/key" in stalled())
+
+    answers.set()
+    assert [await call.run(), await call.run()] == [1, 2]
+    assert "/mount/key" not in stalled()
+
+
+def test_a_lookup_that_timed_out_is_still_reported():
+    with pytest.raises(TimeoutError), waiting_for(DNS):
+        raise TimeoutError
+    assert DNS in stalled()
+
+
+def test_a_pool_has_a_limit_and_ends_its_threads():
+    pool, answers = DaemonThreads(2, "limited"), threading.Event()
+    calls = [pool.submit(answers.wait, PATIENCE_S) for _ in range(5)]
+    threads = [one for one in threading.enumerate() if one.name == "limited"]
+    assert [one.daemon for one in threads] == [True, True]
+
+    pool.shutdown()
+    answers.set()
+    assert all(call.result(PATIENCE_S) for call in calls)
+    eventually(lambda: not any(one.is_alive() for one in threads))
