@@ -89,6 +89,7 @@ from quorepo.storage.disk.disk_space import DiskReserve, keep_spare
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.errors import DamagedState, FatalError, Unavailable
+from quorepo.storage.heartbeat import beat_on_loop
 from quorepo.storage.logs import fields
 from quorepo.storage.process import report_io_error, report_listening
 
@@ -274,6 +275,7 @@ class _Core:
                     fence_record
                 )  # no await in between, or a write could slip through
                 stack.push_async_callback(self._background.cancel)
+                beat_on_loop(loop)
                 await stopping.wait()
                 # Hand over the leadership before stopping, so that no write waits for an election.
                 await self._members.hand_over_all(2 * settings.raft.election_timeout_s_max)

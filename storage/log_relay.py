@@ -21,13 +21,14 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from quorepo.storage.linux_constants import F_SETPIPE_SZ
-from quorepo.storage.logs import stream_id, warning_line
+from quorepo.storage.linux_constants import F_GETPIPE_SZ, F_SETPIPE_SZ
+from quorepo.storage.logs import DROPPED_MARK, RELAY_VARIABLE, stream_id, warning_line
 from quorepo.storage.sampler import FOLDER_VARIABLE
 
 log = logging.getLogger(__name__)
 
 _ROUTINE = re.compile(rb'(<\d>)?(time=\S+ level=|\{"time":"[^"]+","level":")(debug|info)\b')
+_DROPPED = re.compile(DROPPED_MARK.encode() + rb"(\d+)")
 _BACKLOG_BYTES_MAX = 4 * 1024 * 1024  # of routine lines, and again of the others
 _PIPE_BYTES = 1024 * 1024  # the most that Linux gives any user by default
 _LAST_BYTES = 64 * 1024  # of warnings and errors, which a stalled reader still gets at the exit
@@ -56,6 +57,7 @@ def relayed_stderr(data_dir: Path) -> Iterator[None]:
     os.close(writing)
     if is_journal:  # the lines still end there, so they keep their priorities
         os.environ["JOURNAL_STREAM"] = stream_id(2)
+    os.environ[RELAY_VARIABLE] = f"{stream_id(2)} {fcntl.fcntl(2, F_GETPIPE_SZ)}"
     relay = _Relay(reading, target)
     try:
         yield
@@ -140,6 +142,9 @@ class _Relay:
                 lines, rest = [*lines, rest], b""
             with self._changed:
                 for line in lines:
+                    if dropped := _DROPPED.fullmatch(line):
+                        self._dropped += int(dropped[1])
+                        continue
                     backlog = self._routine if _ROUTINE.match(line) else self._important
                     backlog.add(next(self._numbers), line + b"\n")
                     self._dropped += backlog.trim(_BACKLOG_BYTES_MAX)

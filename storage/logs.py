@@ -20,11 +20,18 @@ import sys
 import time
 from typing import Any, Literal, TextIO, get_args
 
+from quorepo.storage.pipes import unread_bytes
+
 LogLevel = Literal["debug", "info", "warning", "error"]
 LogFormat = Literal["text", "json"]
 LEVELS: tuple[LogLevel, ...] = get_args(LogLevel)
 FORMATS: tuple[LogFormat, ...] = get_args(LogFormat)
 
+RELAY_VARIABLE = "QUOREPO_LOG_RELAY"  # the `stream_id` of the supervisor's pipe, a space, its size
+DROPPED_MARK = "\0dropped "  # begins a line that tells the relay how many lines a child dropped
+
+_RELAY_POLL_S = 0.005
+_RELAY_POLLS_MAX = 20
 _PLAIN = re.compile(r"[\w.:/@+-]+")
 _PASSED_ON = re.compile(r"time=\S+ level=(debug|info|warning|error|critical) ")
 _OURS = "quorepo"
@@ -111,6 +118,44 @@ class _Handler(logging.StreamHandler[TextIO]):
             self.stream.flush()
         except Exception:  # a log line must not make its caller fail  # noqa: BLE001
             self.handleError(record)
+
+
+class _RelayedHandler(_Handler):
+    """A child's log handler, which drops lines while the supervisor does not read its pipe."""
+
+    def __init__(self, stream: TextIO, pipe_bytes: int) -> None:
+        super().__init__(stream)
+        # The kernel may fill only half of each page. The rest is for native output and tracebacks.
+        self._unread_bytes_max = pipe_bytes // 3
+        self._dropped = 0
+
+    def format(self, record: logging.LogRecord) -> str:
+        mark = f"{DROPPED_MARK}{self._dropped}\n" if self._dropped else ""
+        return mark + super().format(record)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if self._has_space():
+            super().emit(record)
+            self._dropped = 0
+        else:
+            self._dropped += 1
+
+    def _has_space(self) -> bool:
+        """Returns whether the pipe takes a line. Only the first line of a stall waits a moment."""
+        polls = 0
+        while unread_bytes(2) > self._unread_bytes_max:
+            if self._dropped or polls == _RELAY_POLLS_MAX:
+                return False
+            time.sleep(_RELAY_POLL_S)
+            polls += 1
+        return True
+
+
+def _stderr_handler() -> _Handler:
+    stream, _, pipe_bytes = os.environ.get(RELAY_VARIABLE, "").partition(" ")
+    if stream and stream == stream_id(2):
+        return _RelayedHandler(sys.stderr, int(pipe_bytes))
+    return _Handler(sys.stderr)
 
 
 class _Formatter(logging.Formatter):
@@ -218,7 +263,7 @@ def configure_logging(
     if form == "json" and isinstance(sys.stderr, io.TextIOWrapper):
         sys.stderr.reconfigure(encoding="utf-8", errors="backslashreplace")  # in any locale
 
-    handler = _Handler(sys.stderr)
+    handler = _stderr_handler()
     handler.setFormatter((_JsonFormatter if form == "json" else _TextFormatter)(process, node))
     root = logging.getLogger()
     root.handlers[:] = [handler]

@@ -21,6 +21,7 @@ from typing import IO
 
 from quorepo.storage.errors import NO_SPACE, ConfigError, FatalError, QuorepoError
 from quorepo.storage.garbage import collect_regularly, collect_seldom
+from quorepo.storage.heartbeat import connect_heartbeat
 from quorepo.storage.logs import print_error
 from quorepo.storage.sampler import offer_samples
 
@@ -120,6 +121,7 @@ def run_child(name: str, main: Callable[[], int | None]) -> int:
     if pipe := os.environ.pop(REPORTS_VARIABLE, ""):
         os.set_inheritable(int(pipe), False)
         _reports.append((name.removeprefix("quorepo "), int(pipe)))
+    connect_heartbeat()
     collect_seldom()
     # The thread inherits the mask, so a signal never goes to it instead of the main thread.
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())

@@ -30,6 +30,7 @@ from quorepo.storage.disk.mapped_files import report_bus_errors
 from quorepo.storage.errors import CorruptPack, FatalError, QuorepoError
 from quorepo.storage.garbage import collect_seldom, freeze_imports, release_memory
 from quorepo.storage.git.builder.fetch_jobs import forget_visible
+from quorepo.storage.heartbeat import offer_stacks
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import LogLevel, configure_logging
 from quorepo.storage.packs.pack_set import REMOVED_PACKS_S, configure_process_cache, process_cache
@@ -57,7 +58,8 @@ INTERNAL_ERROR: Final = "InternalError"  # the class name of what is no QuorepoE
 # The first push or fetch must not wait for an import.
 _PRELOADED: Final = ("quorepo.storage.verify.ingest_job",)
 _NICE: Final = 10
-_IDLE_S: Final = 5.0  # without a job, before a worker gives memory back
+# Without a job, before a worker gives memory back. Waking up also shows that it does not hang.
+_IDLE_S: Final = 5.0
 _RELEASE_AFTER_CPU_S: Final = 0.05  # shorter work has left little, and a release takes time too
 
 logger = logging.getLogger(__name__)
@@ -71,6 +73,7 @@ def main() -> int:
     report_bus_errors()
     collect_seldom()
     offer_samples("worker")
+    offer_stacks(sys.stderr.fileno())
     configure_logging("worker", level=cast(LogLevel, sys.argv[2]))
     requests, answers = _take_over_pipes()
     first = read_frame(requests)

@@ -419,6 +419,9 @@ class RaftGroup:
         if not self.engine.is_leader or target is None or busy:
             transfer.future.set_result(False)
             return
+        log.info(
+            "transferring leadership", extra={"fields": {"group": self.group, "to": target.id}}
+        )
         transfer.target = target
         self.engine.deadlines.add(transfer)
         self._transfer = transfer

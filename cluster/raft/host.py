@@ -48,6 +48,7 @@ from quorepo.cluster.raft.votes import VoteFile
 from quorepo.cluster.raft.wire import WireError, decode_message, encode_message
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.failpoints import failpoint
+from quorepo.storage.heartbeat import WAKE_S, watch_this_thread
 
 log = logging.getLogger(__name__)
 
@@ -147,8 +148,9 @@ class RaftHost:
         self._end()
 
     def _run(self) -> None:
+        watch_this_thread()
         try:
-            while self._inbox.wait(self.step()):
+            while self._inbox.wait(min(self.step(), WAKE_S)):
                 pass
         except BaseException as error:
             log.critical("the raft thread failed", exc_info=True)

@@ -27,6 +27,7 @@ from quorepo.storage.disk.layout import GroupLayout, fsync_dir
 from quorepo.storage.disk.lfs_files import described
 from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.errors import QuorepoError
+from quorepo.storage.heartbeat import watch_this_thread
 
 _TICK_S = 1.0
 _RETRY_S_MAX = 5.0
@@ -78,6 +79,7 @@ class TierTasks:
 
     def run(self) -> NoReturn:
         """Runs the tier's threads until the process is killed, which is safe at any moment."""
+        watch_this_thread()
         for step in (self.answer, self.reach, self.upload, self.check):
             self.threads.spawn(f"tier {step.__name__}", step)
         while True:

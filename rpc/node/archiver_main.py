@@ -13,6 +13,7 @@ import sys
 import threading
 from pathlib import Path
 
+from quorepo.storage.heartbeat import beat_on_thread
 from quorepo.storage.process import run_child
 
 log = logging.getLogger(__name__)
@@ -54,6 +55,7 @@ def _run() -> int:
     space = DiskReserve(data_dir, storage.reserve_bytes, storage.reserve_inodes)
     node = OwnNode(arguments.runtime_dir / "core.sock", data_dir, space)
     stores = TierAndArchive(config.tier, config.backup)
+    beat_on_thread()
     if config.tier.url:
         limit = config.tier.backlog_limit(space.total_bytes())
         tier = TierTasks(node, stores, GroupLayout(data_dir, _GROUP_STORAGE), limit)

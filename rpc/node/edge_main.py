@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from quorepo.storage.errors import FatalError
+from quorepo.storage.heartbeat import beat_on_loop
 from quorepo.storage.process import report_io_error, report_listening, run_child
 
 if TYPE_CHECKING:
@@ -82,6 +83,7 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None, 
         await stack.enter_async_context(edge.job_runner.running(jobs))
         loop.add_signal_handler(signal.SIGHUP, _reload, config_watch, *tls.values())
         report_listening()
+        beat_on_loop(loop)
         freeze_imports()
         stack.enter_context(watch_loop_lag(edge.metrics.loop_lag.observe))
         log.info(

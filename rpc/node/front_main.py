@@ -7,6 +7,7 @@ nothing, so it needs no cleanup.
 from __future__ import annotations
 
 import argparse
+import asyncio
 import logging
 import os
 import ssl
@@ -14,6 +15,7 @@ import sys
 from pathlib import Path
 
 from quorepo.storage.errors import FatalError
+from quorepo.storage.heartbeat import beat_on_loop
 from quorepo.storage.process import EXIT_OK, report_io_error, report_listening, run_child
 
 log = logging.getLogger(__name__)
@@ -43,6 +45,7 @@ async def _serve(arguments: argparse.Namespace) -> int:
 
     if (joined := await join_edge(runtime_dir := arguments.runtime_dir)) is None:
         return EXIT_OK
+    beat_on_loop(asyncio.get_running_loop())  # from here on, the edge keeps packs for this front
     config = load_config(arguments.config, text=joined.config_text)
     start_logging(arguments.name, config.node.name, config.log)
     core = CoreClient(runtime_dir / "core.sock", config.proposals, config.node.data_dir)

@@ -1,4 +1,4 @@
-"""The parent of a node's processes: starts them, restarts what dies, stops them in order.
+"""The parent of a node's processes: starts them, restarts what dies or hangs, stops them in order.
 
 Owns when a process is started, restarted or given up, and the node's exit code. Must not know
 Raft, git or sockets; it imports nothing heavy and touches no data, so that it has no reason to
@@ -15,6 +15,7 @@ import asyncio
 import contextlib
 import dataclasses
 import logging
+import math
 import os
 import signal
 import sys
@@ -22,8 +23,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Protocol
 
-from quorepo.rpc.node.systemd import notify
+from quorepo.rpc.node.child_watch import ChildWatch
+from quorepo.rpc.node.systemd import feed_watchdog, notify
 from quorepo.storage.errors import FatalError
+from quorepo.storage.heartbeat import HEARTBEAT_VARIABLE
 from quorepo.storage.logs import fields
 from quorepo.storage.process import (
     EXIT_OK,
@@ -32,6 +35,7 @@ from quorepo.storage.process import (
     REPORTS_VARIABLE,
     RESTART_OTHERS_SIGNAL,
 )
+from quorepo.storage.tasks import log_failure
 
 log = logging.getLogger(__name__)
 
@@ -43,6 +47,7 @@ _REAP_AGAIN_S = 0.1
 # buffers that it ever had. With a tier, a node grew by half a GiB in half an hour on two cores.
 _FEW_ARENAS = {"MALLOC_ARENA_MAX": "2"}
 _REAP_WAIT_S = 0.2  # for a killed process, which a hung network file system can hold for ever
+_TURN_CPU_S_MAX = 600.0  # of the edge or a front; all its clients have long given up
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 
@@ -56,6 +61,7 @@ class ChildSpec:
     expendable: bool = False  # the node neither ends with it nor waits for it
     finish_s: float = 0.0  # how long it may continue with its work after SIGTERM, before it ends
     reports_disk_errors: bool = False  # even if it is expendable
+    turn_cpu_s_max: float = math.inf  # a longer turn of its event loop counts as an endless loop
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -110,7 +116,9 @@ def node_children(
     def child(name: str, *more: str) -> ChildSpec:
         # -P: nothing in the working directory may shadow a module.
         module = f"quorepo.rpc.node.{name}_main"
-        return ChildSpec(name, (sys.executable, "-P", "-m", module, *arguments, *more), (changes,))
+        argv = (sys.executable, "-P", "-m", module, *arguments, *more)
+        turn_cpu_s_max = math.inf if name == "core" else _TURN_CPU_S_MAX
+        return ChildSpec(name, argv, (changes,), turn_cpu_s_max=turn_cpu_s_max)
 
     def front(name: str) -> ChildSpec:
         spec = child("front", *count, "--name", name)
@@ -174,12 +182,18 @@ class Supervisor:
             self._reap_orphans()
         if self._watch is not None:
             loop.add_reader(self._watch.reading, self._give_up, self._watch)
+        watchdog = asyncio.create_task(feed_watchdog())
         keepers = {spec.name: asyncio.create_task(self._keep(spec)) for spec in self._children}
         try:
             stopping = asyncio.create_task(self._stopping.wait())
             await asyncio.wait((stopping, *keepers.values()), return_when=asyncio.FIRST_COMPLETED)
             self._stopping.set()
-            notify("STOPPING=1", "STATUS=")
+            # After STOPPING, systemd kills the node within TimeoutStopSec and restarts it. That
+            # would forget a disk error that is not recorded yet.
+            if self._settling is None:
+                notify("STOPPING=1", "STATUS=")
+            else:
+                notify("STATUS=out of service after an I/O error")
             for spec in reversed(self._children):
                 await self._end(spec)
                 if not spec.expendable:
@@ -188,6 +202,7 @@ class Supervisor:
             if self._settling is not None:
                 await self._settling
         finally:
+            watchdog.cancel()
             self._kill_all()
             for number in (*_STOP_SIGNALS, signal.SIGHUP, RESTART_OTHERS_SIGNAL):
                 loop.remove_signal_handler(number)
@@ -267,18 +282,24 @@ class Supervisor:
     async def _run_once(self, spec: ChildSpec) -> tuple[int, float]:
         """Runs a child until it ends. Returns its exit code, and the seconds that it listened."""
         loop = asyncio.get_running_loop()
-        reading, writing = os.pipe()
-        try:
-            process = await self._start(spec, writing)
+        with contextlib.ExitStack() as stack:
+            reading, writing = os.pipe()
+            stack.callback(os.close, reading)
+            stack.callback(os.close, writing)
+            watch = ChildWatch(spec.name, spec.turn_cpu_s_max)
+            stack.callback(watch.close)
+
+            process = await self._start(spec, writing, watch.writing)
             loop.add_reader(reading, self._note_listening, spec, reading)
+            stack.callback(loop.remove_reader, reading)
+            watching = asyncio.create_task(watch.run(process, self._stopping))
+            log_failure(watching, "watch a process")
+            stack.callback(watching.cancel)
+
             if self._stopping.is_set():  # told to stop while the process was being started
                 await self._end(spec)
             code = await process.wait()
             return code, loop.time() - self._listening_since.pop(spec.name, loop.time())
-        finally:
-            loop.remove_reader(reading)
-            os.close(reading)
-            os.close(writing)
 
     def _note_listening(self, spec: ChildSpec, pipe: int) -> None:
         os.read(pipe, 1)
@@ -307,10 +328,13 @@ class Supervisor:
                 return
             os.waitpid(ended.si_pid, os.WNOHANG)
 
-    async def _start(self, spec: ChildSpec, listening: int) -> asyncio.subprocess.Process:
+    async def _start(
+        self, spec: ChildSpec, listening: int, heartbeat: int
+    ) -> asyncio.subprocess.Process:
         environment = {**_FEW_ARENAS, **os.environ, PARENT_VARIABLE: str(os.getpid())}
         environment[LISTENING_VARIABLE] = str(listening)
-        descriptors = (*spec.descriptors, listening)
+        environment[HEARTBEAT_VARIABLE] = str(heartbeat)
+        descriptors = (*spec.descriptors, listening, heartbeat)
         if self._watch is not None and (spec.reports_disk_errors or not spec.expendable):
             environment[REPORTS_VARIABLE] = str(self._watch.writing)
             descriptors += (self._watch.writing,)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 import socket
@@ -11,6 +12,8 @@ from quorepo.storage.logs import fields
 log = logging.getLogger(__name__)
 
 _TIMEOUT_S = 5.0
+_WATCHDOG_US = 120_000_000
+_FEEDS_PER_TIMEOUT = 12
 
 
 def notify(*assignments: str) -> None:
@@ -25,3 +28,15 @@ def notify(*assignments: str) -> None:
             manager.sendto("\n".join(assignments).encode(), address)
     except OSError as error:
         log.warning("cannot notify systemd", extra=fields(error=error))
+
+
+async def feed_watchdog() -> None:
+    """Turns systemd's watchdog on, and feeds it until cancelled. A unit's WatchdogSec= wins.
+
+    Our unit has no WatchdogSec=, which would keep killing an older release after a rollback.
+    """
+    configured = os.environ.get("WATCHDOG_USEC", "")
+    timeout_us = (int(configured) if configured.isdecimal() else 0) or _WATCHDOG_US
+    while True:
+        notify(f"WATCHDOG_USEC={timeout_us}", "WATCHDOG=1")
+        await asyncio.sleep(timeout_us / 1e6 / _FEEDS_PER_TIMEOUT)

@@ -141,6 +141,13 @@ def test_the_start_returns_when_the_node_listens(started):
     assert {"7420", "7421", "7422", "7423"} <= set(re.findall(r":(\d+) ", sockets))
 
 
+def test_the_node_turns_the_watchdog_on_and_feeds_it(node):
+    show = "systemctl show quorepo --value --property"
+    assert node.run(f"{show} WatchdogUSec") == "2min"
+    fed_at = node.run(f"{show} WatchdogTimestampMonotonic")
+    eventually(lambda: node.run(f"{show} WatchdogTimestampMonotonic") != fed_at)
+
+
 def test_a_reload_restarts_nothing_and_the_journal_knows_errors(node):
     before = node.processes()
     node.run("systemctl reload quorepo")

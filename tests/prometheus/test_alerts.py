@@ -79,6 +79,11 @@ def test_dropped_log_lines_are_told(tmp_path):
     check_alerts(tmp_path, {**node("n1"), name: "0+9x100"}, {"QuorepoLogLinesDropped": (15, None)})
 
 
+def test_a_killed_hung_process_raises_an_alert(tmp_path):
+    name = 'quorepo_hung_processes_killed_total{instance="n1",job="quorepo",kind="core"}'
+    check_alerts(tmp_path, {**node("n1"), name: "0+1x100"}, {"QuorepoProcessHung": (15, None)})
+
+
 def test_refusals_as_busy_are_told_and_a_queue_that_moves_is_not(tmp_path):
     name = 'quorepo_busy_refusals_total{instance="n1",job="quorepo",limit="push.wait_s"}'
     queues = node("n1", quorepo_workers_queue=62, quorepo_pushes_waiting=64)

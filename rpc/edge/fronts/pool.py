@@ -11,7 +11,6 @@ import dataclasses
 import functools
 import logging
 import os
-import signal
 import socket
 from collections.abc import AsyncIterator, Callable, Coroutine, Sized
 from pathlib import Path
@@ -46,7 +45,7 @@ _REPORT_INTERVAL_S = 1.0
 _ANSWER_S = 1.0  # other nodes wait 1.5 s for this node's activity
 _ACTION_S = 3.0
 # In missed reports and not in seconds, because the whole machine may have been paused.
-_DOWN_AFTER, _KILL_AFTER = 3, 60
+_DOWN_AFTER = 3
 _START_S = 10.0
 _CLOSE_S = 12.0  # running reads get 10 s
 _SILENT = "has a front that does not answer"
@@ -80,17 +79,13 @@ class JoinedFront:
             self.calls -= 1
 
     def note_silence(self) -> None:
-        """Counts a missed report, and gives up on a front that misses too many."""
+        """Counts a missed report, and stops using a front that misses too many."""
         self.missed_reports += 1
-        about = fields(pid=(pid := self.handover.peer_pid()))
         if self.is_up and self.missed_reports >= _DOWN_AFTER:
             self.is_up = False
             self.link.abandon(messages.RunCall)  # the edge serves them
+            about = fields(pid=self.handover.peer_pid())
             log.warning("a front does not answer, and gets no new connections", extra=about)
-        if self.missed_reports == _KILL_AFTER:  # it holds packs and slots
-            log.error("killing a front that does not answer", extra=about)
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
 
 
 @dataclasses.dataclass(eq=False, repr=False)

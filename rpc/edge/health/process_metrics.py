@@ -19,6 +19,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from quorepo.storage.hangs import hung_kills
 from quorepo.storage.log_relay import dropped_lines
 
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
@@ -104,6 +105,15 @@ class ProcessMetrics(Collector):
             "Log lines of all processes that were lost because standard error was blocked.",
             value=dropped_lines(),
         )
+
+        killed = CounterMetricFamily(
+            "quorepo_hung_processes_killed",
+            "Hung processes that the node killed: core, edge, front, archiver, worker.",
+            labels=["kind"],
+        )
+        for kind, count in hung_kills().items():
+            killed.add_metric([kind], count)
+        yield killed
 
     def _measure(self) -> tuple[dict[str, Process], list[Process]]:
         """Returns the usage of the main processes, by name, and of the workers. Also updates the

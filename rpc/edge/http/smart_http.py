@@ -58,6 +58,7 @@ from quorepo.storage.errors import (
     Unavailable,
 )
 from quorepo.storage.git.protocol.pktline import FLUSH, encode, error_packet
+from quorepo.storage.heartbeat import is_supervisor_hung
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.moments import normalize_address
 from quorepo.storage.names import normalize_path
@@ -144,7 +145,9 @@ class SmartHttp:
         ]
 
     async def health(self, _request: web.Request) -> web.Response:
-        """Says that this process answers; a probe that restarts the node goes by it."""
+        """Says that this process and its supervisor run. Liveness probes go by it."""
+        if is_supervisor_hung():
+            return web.Response(status=503, text="the supervisor hangs; restart this node\n")
         return web.Response(text="ok\n")
 
     async def other(self, request: web.Request) -> web.StreamResponse:

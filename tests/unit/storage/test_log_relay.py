@@ -66,3 +66,37 @@ def test_a_reader_that_has_gone_stops_nothing(tmp_path):
     with start(tmp_path, subprocess.PIPE) as process:
         process.stderr.close()
         assert process.wait(PATIENCE_S) == 0
+
+
+CHILD_OF_STOPPED = f"""
+import logging, os, signal, time
+from quorepo.storage import logs, pipes
+
+logs.configure_logging("edge")
+os.kill(os.getppid(), signal.SIGSTOP)
+for number in range({LINES}):
+    logging.info("request %d %s", number, "x" * 1000)
+os.write(2, b"native output" + os.linesep.encode())
+os.kill(os.getppid(), signal.SIGCONT)
+while pipes.unread_bytes(2):
+    time.sleep(0.01)
+logging.info("continued")
+"""
+PARENT = f"""
+import pathlib, subprocess, sys
+from quorepo.storage import log_relay, logs
+
+log_relay._EXIT_WAIT_S = {PATIENCE_S}
+logs.configure_logging("supervisor")
+with log_relay.relayed_stderr(pathlib.Path.cwd()):
+    subprocess.run([sys.executable, "-c", sys.argv[1]], check=True)
+"""
+
+
+def test_a_stopped_supervisor_blocks_no_child_and_learns_what_was_dropped():
+    argv = [sys.executable, "-c", PARENT, CHILD_OF_STOPPED]
+    ended = subprocess.run(argv, capture_output=True, text=True, check=True, timeout=PATIENCE_S)
+    dropped = sum(map(int, re.findall(r"log lines dropped.*lines=(\d+)", ended.stderr)))
+    assert 0 < dropped == LINES - ended.stderr.count("request ")
+    assert "native output\n" in ended.stderr
+    assert "\0" not in ended.stderr

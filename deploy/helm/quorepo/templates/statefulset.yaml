@@ -98,11 +98,12 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 5
             failureThreshold: 150
+          {{- /* The last resort: the node itself replaces a hung edge after a minute, and keeps its core. */}}
           livenessProbe:
             {{ $lives }}
             periodSeconds: 10
             timeoutSeconds: 5
-            failureThreshold: 6
+            failureThreshold: 30
           readinessProbe:
             httpGet: {path: "/readyz?service=best", port: {{ ternary "git" "metrics" (empty $asksForOne) }}, scheme: HTTPS}
             periodSeconds: 2

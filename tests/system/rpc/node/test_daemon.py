@@ -55,9 +55,16 @@ def unit(config, *wrapper, stdin=subprocess.DEVNULL, **variables):
                 node.terminate()
 
 
+def next_state(manager):
+    """Returns the next notification that is not for the watchdog."""
+    messages = (manager.recv(100) for _ in range(20))
+    return next(one for one in messages if not one.startswith(b"WATCHDOG"))
+
+
 def test_a_first_node_is_ready_alone_and_reloads_on_sighup(config, port):
     with unit(config) as (node, manager, journal):
-        assert manager.recv(100).startswith(b"READY=1\n")
+        assert manager.recv(100) == b"WATCHDOG_USEC=120000000\nWATCHDOG=1"
+        assert next_state(manager).startswith(b"READY=1\n")
         for offset in range(4):
             socket.create_connection(("127.0.0.1", port + offset)).close()
         eventually(lambda: "waiting for members" in journal.read_text(), timeout_s=60)
@@ -68,7 +75,7 @@ def test_a_first_node_is_ready_alone_and_reloads_on_sighup(config, port):
         os.killpg(node.pid, signal.SIGHUP)  # as `systemctl kill` does
         eventually(lambda: journal.read_text().count("for changes") > 1)
         node.terminate()
-        assert manager.recv(100).startswith(b"STOPPING=1\n")
+        assert next_state(manager).startswith(b"STOPPING=1\n")
         assert node.wait(60) == 0
     assert "restarting" not in journal.read_text()
 
@@ -76,7 +83,7 @@ def test_a_first_node_is_ready_alone_and_reloads_on_sighup(config, port):
 def test_a_hangup_stops_a_node_on_a_terminal(config):
     ours, theirs = os.openpty()
     with unit(config, stdin=theirs, JOURNAL_STREAM="1:1") as (node, manager, journal):
-        manager.recv(100)
+        next_state(manager)
         os.close(ours)
         os.close(theirs)
         node.send_signal(signal.SIGHUP)

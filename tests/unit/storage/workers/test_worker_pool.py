@@ -20,7 +20,7 @@ from msgspec import Raw
 from support.jobs import UnknownJob, sent
 from support.repositories.packing import PackStore, PackWriter, object_id, tree
 
-from quorepo.storage import worker
+from quorepo.storage import hangs, worker
 from quorepo.storage.errors import (
     CorruptPack,
     InvalidArgument,
@@ -597,3 +597,14 @@ def test_a_job_that_cannot_begin_again_gets_no_trial(tmp_path: Path) -> None:
         file.truncate(9 * MIB)
     assert Ingest(upload, []).for_trial() is None
     assert WriteStream(None, upload).for_trial() is None
+
+
+async def test_a_hung_worker_fails_its_job_and_is_replaced(store, tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv("QUOREPO_RUNTIME_DIR", str(tmp_path))
+    async with running() as pool:
+        with stopped(*children()), monkeypatch.context() as patch:
+            patch.setattr(hangs, "CHECK_INTERVAL_S", 0.01)
+            with pytest.raises(Unavailable, match="hung and was killed"):
+                await ingest(pool, store, small_pack())
+        assert await ingest(pool, store, small_pack())
+    assert hangs.hung_kills()["worker"] == 1

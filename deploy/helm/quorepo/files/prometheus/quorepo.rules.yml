@@ -350,6 +350,12 @@ groups:
         annotations:
           summary: "the configuration file of {{ $labels.instance }} was changed and is now invalid: a restart would fail"
           action: "quorepo config validate --config FILE on that node shows the error; until the file is fixed, the node keeps its previous configuration"
+      - alert: QuorepoProcessHung
+        expr: increase(quorepo_hung_processes_killed_total[30m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} killed a hung {{ $labels.kind }} process in order to replace it"
+          action: "search that node's log for 'hung process'; unless somebody had stopped the process, report the logged stacks as a bug"
 
       # ---- certificates and tokens
 

@@ -1,12 +1,9 @@
 """What the edge does about a silent front, and a front about a caller whom it does not know."""
 
-import signal
-import subprocess
 from unittest import mock
 
 import pytest
 from aiohttp.test_utils import make_mocked_request
-from support.waiting import PATIENCE_S
 
 from quorepo.rpc.edge.fronts.pool import Fronts, JoinedFront
 from quorepo.rpc.edge.fronts.routing import HttpRouting
@@ -15,15 +12,12 @@ from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.storage.errors import OutcomeUnknown
 
 
-@pytest.mark.parametrize(("reports", "end"), [(59, signal.SIGTERM), (60, signal.SIGKILL)])
-def test_a_front_is_killed_after_a_minute_of_silence(reports, end):
-    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
-        front = JoinedFront(mock.Mock(), mock.Mock(peer_pid=lambda: process.pid), is_up=True)
-        for _ in range(reports):
-            front.note_silence()
-        process.terminate()
-        assert process.wait(PATIENCE_S) == -end
-    assert not front.is_up
+@pytest.mark.parametrize(("reports", "is_up"), [(2, True), (3, False)])
+def test_a_silent_front_gets_no_more_connections(reports, is_up):
+    front = JoinedFront(mock.Mock(), mock.Mock(), is_up=True)
+    for _ in range(reports):
+        front.note_silence()
+    assert front.is_up == is_up
 
 
 async def test_a_cancel_is_uncertain_while_a_front_is_silent(tmp_path):
