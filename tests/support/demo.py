@@ -72,6 +72,7 @@ class Demo:
         self.nodes: dict[str, DemoNode] = {}
         self.token = ""
         self.wrapper: list[str] = []  # a command that runs the demo as its last arguments
+        self.python = sys.executable  # that of another installation runs its release
         self.environment: dict[str, str] = {}  # more variables for every node
 
     def with_lfs_over_ssh(self) -> Self:
@@ -92,7 +93,7 @@ class Demo:
     def start(self) -> None:
         self.log = (self.directory.parent / f"{self.directory.name}.out").open("ab")
         self.process = subprocess.Popen(
-            [*self.wrapper, sys.executable, "-m", "quorepo", "demo", "--nodes", str(self._count),
+            [*self.wrapper, self.python, "-m", "quorepo", "demo", "--nodes", str(self._count),
              "--data-dir", str(self.directory), "--base-port", str(self.base_port), *self._options],
             stdout=self.log, stderr=subprocess.STDOUT, start_new_session=True,
             env={**node_environment(), **self.environment},
