@@ -63,9 +63,9 @@ class Faults:
             name = self._chance.choice([leader, leader, *self._demo.nodes])
             seconds = longest_s * self._chance.choice([0.1, 0.4, 1])
             with fault(name) as what:
-                time.sleep(seconds)  # how long it lasts is a part of the fault
+                threading.Event().wait(seconds)  # how long it lasts is a part of the fault
             yield f"for {seconds:.1f} s, led by {leader}: {what}"
-            time.sleep(self._chance.uniform(0, 2))  # the load between two faults
+            threading.Event().wait(self._chance.uniform(0, 2))  # the load between two faults
 
     @contextlib.contextmanager
     def _slow_disk(self, name: str) -> Iterator[str]:
