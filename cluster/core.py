@@ -210,7 +210,8 @@ class _Core:
         )
         self._disk: NodeDisk | None = None
         self._pause = DeletionPause(settings.data_dir, self._log_time_ms)
-        self._probe = DiskProbe(settings.data_dir)
+        quarantines = [GroupLayout(settings.data_dir, group).quarantine for group in GROUPS]
+        self._probe = DiskProbe(settings.data_dir, quarantines)
         self._view = NodeReport(
             groups=GROUPS,
             version=settings.version,
@@ -230,6 +231,7 @@ class _Core:
             slow_round_trip_s=settings.raft.election_timeout_s_min,
         )
         self._service = CoreService(self._view.describe, self._view.metrics_text, self._members)
+        self._service.on_report = self._view.stalls.note_edge
         self._service.is_disk_full = self._space.full
         self._membership: Membership | None = None
         self._handshake: DiskHandshake | None = None
@@ -335,7 +337,6 @@ class _Core:
             replica_id=identity.replica_id,
             founding=founding,
             disk=disk,
-            probe=self._probe,
             apply=apply,
             packs=receiver,
             files=files,
@@ -570,8 +571,13 @@ class _Core:
         driver.round_trip_s = watch.round_trip_s
         driver.advanced_at = watch.advanced_at
         self._background.spawn(watch.run(), "watch members")
+        self._background.spawn(self._view.stalls.run(host, GROUPS), "watch for stalls")
+
+        own_status = functools.partial(self._service.own_status, core_pb2.CoreStatusRequest())
         for group in GROUPS:
-            placement = LeaderPlacement(host, group, identity.node, preferred, watch.answers)
+            placement = LeaderPlacement(
+                host, group, identity.node, preferred, watch.answers, own_status, self._metrics
+            )
             self._background.spawn(placement.run(), f"place leader {group}")
 
     def _open_admission(
@@ -595,6 +601,7 @@ class _Core:
     ) -> tuple[FileThreads, PackSender, PackReceiver]:
         limits = PackLimits()
         files = FileThreads(limits.threads, _end_process)
+        self._probe.oldest_pack_write_s = files.oldest_write_s
         links = PeerLinks(
             self._clients, lambda node: node in map(node_of_replica, transport.unreached())
         )

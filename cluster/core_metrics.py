@@ -232,6 +232,10 @@ class ClusterMetrics:
             "disk_free_inodes", "Files that may still be made there, where their number is fixed.")
         self.disk_stalled = new.gauge(
             "disk_stalled_seconds", "How long a write has waited for the disk; 0: none is overdue.")
+        self.unfit = new.gauge(
+            "unfit", "1 while this node has a sign that makes it unfit to lead.", "sign")
+        self.unfit_handovers = new.counter(
+            "unfit_handovers", "Leaderships that this node gave up because it was unfit.")
         self.disk_low = new.gauge("disk_low", "1 below the reserve: nothing new is begun here.")
         self.disk_full = new.gauge("disk_full", "1 below half of it: nothing is taken over either.")
     # fmt: on

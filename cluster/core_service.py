@@ -143,6 +143,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
         self.states: StateWatch | None = None
         self.is_disk_full: Callable[[], bool] = lambda: False
         self._reported = core_pb2.ReportAccessRequest()
+        self.on_report: Callable[[], None] = lambda: None
         self.has_served = asyncio.Event()  # the edge was ready for clients
         self.admission: Admission | None = None
         self.lfs: LfsCopies | None = None
@@ -447,6 +448,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
         self, request: core_pb2.ReportAccessRequest, context: Context
     ) -> core_pb2.ReportAccessResponse:
         self._reported = request
+        self.on_report()
         if request.access.has_served:
             self.has_served.set()
         return core_pb2.ReportAccessResponse()

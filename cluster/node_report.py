@@ -19,6 +19,7 @@ from quorepo.cluster.disk.disk_probe import DiskProbe
 from quorepo.cluster.members.formation import Formation
 from quorepo.cluster.members.member_watch import MemberWatch
 from quorepo.cluster.members.membership import Membership
+from quorepo.cluster.members.stall_watch import StallWatch
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.peer.narrow_links import NarrowLinks
 from quorepo.cluster.raft.host import RaftHost
@@ -56,6 +57,7 @@ class NodeReport:
     slow_round_trip_s: float = math.inf
     members: MemberWatch | None = None
     narrow_links: NarrowLinks = dataclasses.field(default_factory=NarrowLinks)
+    stalls: StallWatch = dataclasses.field(default_factory=StallWatch)
     wrong_disk: WrongDisk | None = None
     host: RaftHost | None = None
     membership: Membership | None = None
@@ -118,6 +120,8 @@ class NodeReport:
             disk_lacks=self.space.lack(),
             disk_full=self.space.full(),
             write_stalled_ms=int(self.probe.stalled_s() * 1000),
+            apply_wait_ms=self.stalls.apply_wait_ms,
+            edge_silent_ms=self.stalls.edge_silent_ms,
             clock_ms=time.time_ns() // 1_000_000,
             preferred_leaders=self.preferred_leaders,
             unstable_peers=self.unstable(),
@@ -126,6 +130,7 @@ class NodeReport:
             stalled_on=stalled(),
             failed_handshakes={peer: why for peer, why in self.failed_handshakes.items() if why},
         )
+        self.probe.describe(condition)
         if self.members is not None:
             condition.lag_ms = int(self.members.lag_s() * 1000)
             condition.silent_peers.extend(sorted(self.members.silent))

@@ -13,7 +13,6 @@ from typing import Any
 from quorepo.cluster.apply import ApplyThread
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.disk.compaction import ArchivePin, Compactor
-from quorepo.cluster.disk.disk_probe import DiskProbe
 from quorepo.cluster.disk.disk_watch import DiskWatch
 from quorepo.cluster.disk.divergence import ComparisonRequests, fingerprints
 from quorepo.cluster.disk.opening import NodeDisk
@@ -54,7 +53,6 @@ class ReplicaMaintenance:
         replica_id: str,
         founding: log_pb2.Configuration,
         disk: NodeDisk,
-        probe: DiskProbe,
         apply: ApplyThread,
         packs: PackReceiver,
         files: FileThreads,
@@ -67,7 +65,7 @@ class ReplicaMaintenance:
     ) -> None:
         # A long use of a store must hold the group's lock, because a snapshot replaces the store.
         layouts, stores, space = disk.layouts, disk.stores, disk.space
-        self._probe, self._apply = probe, apply
+        self._apply = apply
         self.locks = {group: asyncio.Lock() for group in layouts}
         self._layouts, self._stores, self._space = layouts, stores, space
         self._held, self._raft = disk.held, raft
@@ -145,13 +143,7 @@ class ReplicaMaintenance:
             config=self._raft,
             metrics=self._metrics,
         )
-        watch = DiskWatch(
-            space=self._space,
-            probe=self._probe,
-            host=host,
-            groups=sorted(self._layouts),
-            metrics=self._metrics,
-        )
+        watch = DiskWatch(space=self._space, host=host, metrics=self._metrics)
 
         async def wipe_log(group: int, index: int) -> None:
             if not self._space.low():  # it begins a file, and copies entries into it

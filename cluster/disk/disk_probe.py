@@ -1,4 +1,4 @@
-"""Checks that the disk takes writes at all. A hung disk still reports free space.
+"""Checks that the disk takes writes, and how fast. A hung disk still reports free space.
 
 A write that hangs blocks the Raft thread, which then can't say so. So this module writes and syncs
 a block of its own every few seconds, on a thread that may block. Must not know its callers.
@@ -7,12 +7,15 @@ a block of its own every few seconds, on a thread that may block. Must not know 
 from __future__ import annotations
 
 import asyncio
+import collections
 import logging
 import os
+import statistics
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.layout import overwrite
 from quorepo.storage.errors import NO_SPACE
 from quorepo.storage.logs import fields
@@ -22,15 +25,31 @@ log = logging.getLogger(__name__)
 _INTERVAL_S = 2.0
 _OVERDUE_S = 3.0  # every push waits for such a write: a slower write hangs
 _BLOCK = bytes(512)
+_SAMPLES = 5
+_DELAY_S = 0.05  # from here on, the probe looks for the cause, and runs twice as often
+_LARGE_FILE_BYTES = 64 * 1024**2
+_FLUSH_BYTES_PER_S_MIN = 10 * 1024**2
 
 
 class DiskProbe:
-    """Detects a hung disk by writing and syncing a block every few seconds.
+    """Detects a slow or hung disk by writing and syncing a block every few seconds.
 
     Runs in the core's event loop.
     """
 
-    def __init__(self, folder: Path, *, monotonic: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        quarantines: Sequence[Path] = (),
+        *,
+        monotonic: Callable[[], float] = time.monotonic,
+    ) -> None:
+        """`quarantines` are the folders in which pushes, copies and repacks write their files."""
+        self.oldest_pack_write_s: Callable[[], float] = float
+        self._quarantines = quarantines
+        self._syncs_s: collections.deque[float] = collections.deque(maxlen=_SAMPLES)
+        self._is_delayed = False
+        self._was_busy: collections.deque[bool] = collections.deque(maxlen=_SAMPLES)
         self._path = folder / "disk-probe"
         self._monotonic = monotonic
         self._began_at: float | None = None  # the write under way
@@ -42,17 +61,29 @@ class DiskProbe:
         taken_s = self._monotonic() - self._began_at
         return taken_s if taken_s > _OVERDUE_S else 0.0
 
+    def describe(self, condition: core_pb2.CoreCondition) -> None:
+        """Adds the disk's timings to a status, except for delays that large files explain."""
+        has_samples = len(self._syncs_s) == _SAMPLES
+        if has_samples:
+            condition.sync_ms = int(statistics.median(self._syncs_s) * 1000)
+        if any(self._was_busy):
+            return
+
+        condition.pack_write_ms = int(self.oldest_pack_write_s() * 1000)
+        if has_samples:
+            condition.sync_ms_min = int(min(self._syncs_s) * 1000)
+
     async def run(self) -> None:
         """Probes the disk at each interval, for ever."""
         while True:
             await self.probe()
-            await asyncio.sleep(_INTERVAL_S)
+            await asyncio.sleep(_INTERVAL_S / 2 if self._is_delayed else _INTERVAL_S)
 
     async def probe(self) -> None:
         """Makes one test write, without a timeout. Logs a disk that fails or hangs."""
         self._began_at = self._monotonic()
         try:
-            await asyncio.to_thread(self._write)
+            self._syncs_s.append(await asyncio.to_thread(self._write))
         except OSError as error:
             if error.errno not in NO_SPACE:  # which the reserve tells
                 log.error("a test write to the disk failed", extra=fields(error=str(error)))
@@ -62,10 +93,34 @@ class DiskProbe:
         if taken_s > _OVERDUE_S:
             log.warning("the disk hung", extra=fields(seconds=round(taken_s, 1)))
 
-    def _write(self) -> None:
+        self._is_delayed = max(taken_s, self.oldest_pack_write_s()) > _DELAY_S
+        self._was_busy.append(self._is_delayed and await asyncio.to_thread(self._has_large_write))
+
+    def _has_large_write(self) -> bool:
+        """Whether a large file is so new that a sound disk may still be flushing it."""
+        for quarantine in self._quarantines:
+            for folder, _, names in os.walk(quarantine):
+                if any(_may_be_flushing(Path(folder, name)) for name in names):
+                    return True
+        return False
+
+    def _write(self) -> float:
+        """Returns the time of the sync alone, without waits for a thread or the event loop."""
         descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             overwrite(descriptor, _BLOCK)
+            began = self._monotonic()
             os.fdatasync(descriptor)
+            return self._monotonic() - began
         finally:
             os.close(descriptor)
+
+
+def _may_be_flushing(path: Path) -> bool:
+    try:
+        file = path.stat()
+    except OSError:  # it was moved meanwhile; its writer reports any other error
+        return False
+
+    age_s = abs(time.time() - file.st_mtime)
+    return file.st_size >= max(_LARGE_FILE_BYTES, age_s * _FLUSH_BYTES_PER_S_MIN)

@@ -1,5 +1,5 @@
-"""Watches this node's disk: reports its free space, hands over what the node leads when space is
-low or the disk hangs, and allocates the spare space again once there is enough.
+"""Watches this node's disk: reports its free space, and allocates the spare space again once
+there is enough.
 
 Work is refused where it begins: the engine (proposals, entries), the pack exchange, snapshots, the
 edge's uploads; all of them ask the same `DiskReserve`.
@@ -11,10 +11,9 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 from quorepo.cluster.core_metrics import ClusterMetrics
-from quorepo.cluster.disk.disk_probe import DiskProbe
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.storage.disk.disk_space import INODES_KEY, RESERVE_KEY, DiskReserve
 from quorepo.storage.logs import fields
@@ -22,13 +21,12 @@ from quorepo.storage.logs import fields
 log = logging.getLogger(__name__)
 
 _POLL_INTERVAL_S = 0.5
-_HAND_OVER_INTERVAL_S = 5.0  # between attempts: where to is known from the followers' answers
 # between attempts, so that a process that fills the disk does not get new space at each check
 _SPARE_INTERVAL_S = 5.0
 
 
 class DiskWatch:
-    """Reports free disk space, and transfers leadership away when the disk is low or hangs.
+    """Reports free disk space, and renews the spare.
 
     Runs in the core's event loop.
     """
@@ -37,20 +35,15 @@ class DiskWatch:
         self,
         *,
         space: DiskReserve,
-        probe: DiskProbe,
         host: RaftHost,
-        groups: Sequence[int],
         metrics: ClusterMetrics,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self._space = space
-        self._probe = probe
         self._host = host
-        self._groups = tuple(groups)
         self._metrics = metrics
         self._monotonic = monotonic
         self._last_reported = (False, False)
-        self._handed_over_at = dict.fromkeys(self._groups, float("-inf"))
         self._spare_renewed_at = float("-inf")
 
     async def run(self) -> None:
@@ -60,7 +53,7 @@ class DiskWatch:
             await asyncio.sleep(_POLL_INTERVAL_S)
 
     async def check(self) -> None:
-        """Publishes free space and renews the spare. A low or hung disk gives up leadership."""
+        """Publishes free space and renews the spare."""
         low, full = self._space.low(), self._space.full()
         free_inodes = self._space.free_inodes()
         self._metrics.disk_free_bytes.set(self._space.free_bytes())
@@ -71,9 +64,6 @@ class DiskWatch:
             self._last_reported = (low, full)
             self._host.space_changed()
             self._log_change(low, full)
-        if low or self._probe.stalled_s():
-            for group in self._groups:
-                await self._hand_over(group)
         if self._space.lacks_spare():
             await self._renew_spare()
 
@@ -110,24 +100,3 @@ class DiskWatch:
             )
         else:
             log.info("the disk has room again: writes go on", extra=details)
-
-    async def _hand_over(self, group: int) -> None:
-        status = self._host.status(group)
-        now = self._monotonic()
-        if status.role != "leader" or now < self._handed_over_at[group] + _HAND_OVER_INTERVAL_S:
-            return
-        drained = {r.replica_id for r in status.configuration.replicas if not r.may_lead}
-        able = {
-            replica.replica_id: replica.node
-            for replica in status.replicas
-            if replica.votes and replica.connected and not replica.disk_low
-            and replica.replica_id != status.leader and replica.replica_id not in drained
-        }  # fmt: skip
-        if (target := status.successor(able)) is None:
-            return
-        self._handed_over_at[group] = now
-        done = await asyncio.wrap_future(self._host.transfer_leadership(group, target))
-        log.warning(
-            "leadership handed over, the disk is low or hangs",
-            extra=fields(group=group, to=able[target], done=done),
-        )

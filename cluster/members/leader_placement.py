@@ -1,5 +1,5 @@
-"""Decides which node should lead: ranks a leader's successors, and follows
-`cluster.preferred_leaders`.
+"""Decides which node should lead: ranks a leader's successors, replaces an unfit leader, and
+follows `cluster.preferred_leaders`.
 
 It only asks for ordinary leadership transfers. Elections ignore it, so any voter can still win.
 """
@@ -7,25 +7,59 @@ It only asks for ordinary leadership transfers. Elections ignore it, so any vote
 from __future__ import annotations
 
 import asyncio
+import collections
+import dataclasses
 import logging
 import math
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 
-from quorepo.cluster.members.member_watch import INTERVAL_S, MemberAnswer
+from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.members.fitness import TRANSIENT, Fitness, Sign
+from quorepo.cluster.members.member_watch import MemberAnswer
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.peer.distances import majority_distances_ms
 from quorepo.cluster.raft.host import RaftHost
-from quorepo.cluster.raft.interface import GroupStatus
+from quorepo.cluster.raft.interface import GroupStatus, ReplicaStatus
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
 
-_STEP_S = 1.0
-_SETTLE_S = 10.0  # a preferred node must be fit for this long
+_STEP_S = 0.5
+_SETTLE_S = 10.0  # a preferred node must be fit for this long, or a leader unfit
+_PROBATION_S = 60.0  # some signs end as soon as a node no longer leads
 _PAUSE_S_MAX = 600.0
+_DISK_RETRY_S = 5.0
+_DAMAGE_RETRY_S = 1.0
 _NOISE_MS = 10.0
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Move:
+    """A handover to the replica `target`. One without `causes` goes to a preferred node."""
+
+    target: str
+    causes: Collection[Sign] = ()
+
+
+class _Backoff:
+    """Doubles the pause between handovers until a calm time, since each one holds up writes."""
+
+    def __init__(self) -> None:
+        self._moved_at = -math.inf
+        self._pause_s = _SETTLE_S
+
+    def admit(self, now: float) -> bool:
+        """Returns whether an attempt is due, and if so counts it."""
+        if now < self._moved_at + self._pause_s:
+            return False
+
+        if now > self._moved_at + 2 * _PAUSE_S_MAX:
+            self._pause_s = _SETTLE_S
+        self._moved_at = now
+        self._pause_s = min(2 * self._pause_s, _PAUSE_S_MAX)
+        return True
 
 
 class LeaderPlacement:
@@ -38,36 +72,60 @@ class LeaderPlacement:
         node: str,
         preferred: Collection[str],
         answers: Mapping[str, MemberAnswer],
+        own_status: Callable[[], core_pb2.CoreStatus],
+        metrics: ClusterMetrics,
     ) -> None:
         self._host = host
         self._group = group
         self._node = node
         self._preferred = preferred
         self._answers = answers
+        self._own_status = own_status
+        self._metrics = metrics
         # Kept while a node is away: a rolling restart may stop this node right after its return.
         self._trips: dict[tuple[str, str], float] = {}
         self._fit_since: dict[str, float] = {}
-        self._committed = 0  # at the previous step
-        self._moved_at = -math.inf
-        self._pause_s = _SETTLE_S
+        self._unfit_since = math.inf
+        self._probation_until: dict[str, float] = {}
+        self._commits = collections.deque([0], maxlen=3)  # the indexes of the last second
+        self._urgent_retry_at = -math.inf
+        self._unfit_moves = _Backoff()
+        self._preferred_moves = _Backoff()
 
     async def run(self) -> None:
         while True:
             status = self._host.status(self._group)
+            fitness = self.assess(status)
+            signs = fitness.signs(self._node)
+            for sign in set(Sign) - TRANSIENT:
+                self._metrics.unfit.labels(sign).set(sign in signs)
+
             # A follower ranks too: in a rolling restart it may lead, and stop, within one step.
-            if (ranks := self.ranks(status)) != status.successor_ranks:
+            if (ranks := self.ranks(status, fitness)) != status.successor_ranks:
                 self._host.rank_successors(self._group, ranks)
-            if target := self.next_move(status, time.monotonic()):
-                transfer = self._host.transfer_leadership(self._group, target)
-                done = await asyncio.wrap_future(transfer)
-                log.info(
-                    "leadership offered to a preferred node",
-                    extra=fields(group=self._group, to=target, done=done),
-                )
+            if move := self.next_move(status, fitness, time.monotonic()):
+                await self._hand_over(move)
             await asyncio.sleep(_STEP_S)
 
-    def ranks(self, status: GroupStatus) -> dict[str, int]:
-        """Ranks the other voters from 0: by health, then preference, then distance to a majority.
+    async def _hand_over(self, move: Move) -> None:
+        done = await asyncio.wrap_future(self._host.transfer_leadership(self._group, move.target))
+
+        details = {"group": self._group, "to": move.target, "done": done}
+        if move.causes:
+            self._metrics.unfit_handovers.inc(done)
+            signs = ",".join(sorted(move.causes))
+            log.warning("unfit to lead, handing over", extra=fields(signs=signs, **details))
+        else:
+            log.info("leadership offered to a preferred node", extra=fields(**details))
+
+    def assess(self, status: GroupStatus) -> Fitness:
+        """Assesses this node as it is now, and the others as they last answered."""
+        statuses = {name: answer.status for name, answer in self._answers.items()}
+        statuses[self._node] = self._own_status()
+        return Fitness(statuses, {one.node for one in status.replicas if one.votes})
+
+    def ranks(self, status: GroupStatus, fitness: Fitness) -> dict[str, int]:
+        """Ranks the other voters from 0: by fitness, then preference, then distance to a majority.
 
         This node counts for that majority, because it mostly hands over for a restart.
         """
@@ -79,52 +137,99 @@ class LeaderPlacement:
         distances.pop(self._node, None)
         near_ms = 1.25 * min(distances.values(), default=0.0) + _NOISE_MS
         keys = {
-            name: (self._is_troubled(name), name not in self._preferred, max(distance, near_ms))
+            name: (
+                not fitness.is_no_worse(name, self._node),
+                name not in self._preferred,
+                max(distance, near_ms),
+            )
             for name, distance in distances.items()
         }
         order = sorted(set(keys.values()))
         return {name: order.index(key) for name, key in keys.items()}
 
-    def next_move(self, status: GroupStatus, now: float) -> str | None:
-        """Returns the preferred replica to hand over to now, and counts that as an attempt."""
-        self._fit_since = {one: self._fit_since.get(one, now) for one in self._fit(status)}
-        self._committed = status.commit_index
-        settled = [one for one, since in self._fit_since.items() if now >= since + _SETTLE_S]
-        if not settled or now < self._moved_at + self._pause_s:
+    def next_move(self, status: GroupStatus, fitness: Fitness, now: float) -> Move | None:
+        """Returns the handover that is due now, and counts that as an attempt."""
+        self._commits.append(status.commit_index)
+        leader = next((r.node for r in status.replicas if r.replica_id == status.leader), "")
+        if fitness.worse_than_majority(leader):
+            self._probation_until[leader] = now + _PROBATION_S
+
+        if status.role != "leader":
+            self._fit_since.clear()
+            self._unfit_since = math.inf
             return None
-        # Each attempt holds up writes, so a node that fails to take or keep office waits longer.
-        if now > self._moved_at + 2 * _PAUSE_S_MAX:
-            self._pause_s = _SETTLE_S
-        self._moved_at, self._pause_s = now, min(2 * self._pause_s, _PAUSE_S_MAX)
-        return status.successor(settled)
 
-    def _fit(self, status: GroupStatus) -> list[str]:
-        """Returns the preferred replicas that could take over, if this leader should give way."""
-        if status.role != "leader" or self._node in self._preferred:
-            return []
-        may_lead = {r.replica_id for r in status.configuration.replicas if r.votes and r.may_lead}
-        voters = {r.node for r in status.replicas if r.votes}
-        return [
-            r.replica_id
-            for r in status.replicas
-            if r.node in self._preferred and r.replica_id in may_lead and r.connected
-            and r.match_index >= self._committed and not self._is_troubled(r.node)
-            and r.node in self._answers and _would_stay(self._answers[r.node].status, voters)
-        ]  # fmt: skip
-
-    def _is_troubled(self, node: str) -> bool:
-        if node not in self._answers:
-            return False
-        status = self._answers[node].status
-        condition = status.condition
-        return bool(
-            status.access.stopping
-            or condition.disk_lacks
-            or condition.write_stalled_ms
-            or condition.lag_ms > INTERVAL_S * 1000
-            or any(state.damage for state in condition.states)
-            or any(group.packs_missing for group in status.groups)
+        return (
+            self._urgent_move(status, fitness, now)
+            or self._move_if_unfit(status, fitness, now)
+            or self._move_to_preferred(status, fitness, now)
         )
+
+    def _urgent_move(self, status: GroupStatus, fitness: Fitness, now: float) -> Move | None:
+        """Leaves at once if this leader cannot write. Even a voter that is behind is better."""
+        causes = fitness.urgent_signs(self._node, self._group)
+        if not causes or now < self._urgent_retry_at:
+            return None
+        is_damaged = Sign.STATE_DAMAGED in causes
+
+        def is_better(replica: ReplicaStatus) -> bool:
+            signs = fitness.urgent_signs(replica.node, self._group)
+            if is_damaged:
+                return replica.node in self._answers and Sign.STATE_DAMAGED not in signs
+            # Raft's word on the disk space is newer than the status.
+            return not replica.disk_low and signs <= {Sign.DISK_LOW}
+
+        able = [one.replica_id for one in self._candidates(status) if is_better(one)]
+        if (target := status.successor(able)) is None:
+            return None
+        self._urgent_retry_at = now + (_DAMAGE_RETRY_S if is_damaged else _DISK_RETRY_S)
+        return Move(target, causes)
+
+    def _move_if_unfit(self, status: GroupStatus, fitness: Fitness, now: float) -> Move | None:
+        causes = fitness.worse_than_majority(self._node)
+        self._unfit_since = min(self._unfit_since, now) if causes else math.inf
+        if now < self._unfit_since + _SETTLE_S:
+            return None
+
+        better = fitness.better_voters(self._node)
+        target = status.successor(
+            [r.replica_id for r in self._caught_up(status) if r.node in better]
+        )
+        return Move(target, causes) if target and self._unfit_moves.admit(now) else None
+
+    def _move_to_preferred(self, status: GroupStatus, fitness: Fitness, now: float) -> Move | None:
+        if self._node in self._preferred:
+            return None
+
+        voters = {one.node for one in status.replicas if one.votes}
+        self._fit_since = {
+            one.replica_id: self._fit_since.get(one.replica_id, now)
+            for one in self._caught_up(status)
+            if one.node in self._preferred
+            and one.node in self._answers
+            and now >= self._probation_until.get(one.node, now)
+            and fitness.is_no_worse(one.node, self._node)
+            and _would_stay(self._answers[one.node].status, voters)
+        }
+
+        settled = [one for one, since in self._fit_since.items() if now >= since + _SETTLE_S]
+        target = status.successor(settled)
+        return Move(target) if target and self._preferred_moves.admit(now) else None
+
+    def _candidates(self, status: GroupStatus) -> list[ReplicaStatus]:
+        """Returns the other replicas to which Raft could transfer the leadership."""
+        may_lead = {r.replica_id for r in status.configuration.replicas if r.votes and r.may_lead}
+        return [
+            one
+            for one in status.replicas
+            if one.node != self._node
+            and one.replica_id in may_lead
+            and one.connected
+            and not one.installs_snapshot
+        ]
+
+    def _caught_up(self, status: GroupStatus) -> list[ReplicaStatus]:
+        return [one for one in self._candidates(status) if one.match_index >= self._commits[0]]
 
 
 def _would_stay(status: core_pb2.CoreStatus, voters: Collection[str]) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
+import time
 from collections.abc import (
     Callable,
 )
@@ -38,6 +39,12 @@ class FileThreads:
         """
         self._executor = (DaemonThreads if daemon else ThreadPoolExecutor)(threads, "packs")
         self._on_fatal = on_fatal
+        self._writing_since: dict[object, float] = {}
+
+    def oldest_write_s(self) -> float:
+        """Returns the age of the oldest running write, even if its caller has given up."""
+        now = time.monotonic()
+        return now - min([now, *self._writing_since.copy().values()])
 
     async def close(self) -> None:
         """Waits for the running file operations; later calls raise Unavailable."""
@@ -56,7 +63,7 @@ class FileThreads:
         """Runs a write in a thread. Raises StorageFull for a full disk and Unavailable without file
         descriptors; any other OSError ends the process (`on_fatal`)."""
         try:
-            return await self._run(function, *arguments)
+            return await self._run(self._timed, function, *arguments)
         except OSError as error:
             if error.errno in NO_SPACE:
                 raise StorageFull(f"no room for the pack: {error.strerror}") from error
@@ -77,6 +84,14 @@ class FileThreads:
             self._executor.submit(function)
         except (RuntimeError, Unavailable):  # closed meanwhile
             function()
+
+    def _timed(self, function: Callable[..., T], *arguments: Any) -> T:
+        key = object()
+        self._writing_since[key] = time.monotonic()
+        try:
+            return function(*arguments)
+        finally:
+            del self._writing_since[key]
 
     async def _run(self, function: Callable[..., T], *arguments: Any) -> T:
         loop = asyncio.get_running_loop()

@@ -10,10 +10,10 @@ import dataclasses
 import ipaddress
 import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from urllib.parse import quote, unquote
 
-from quorepo.storage.external_calls import DNS, call_external
+from quorepo.storage.external_calls import DNS, STALLED_S, call_external
 
 _SLOW_S = 0.25  # a lookup that takes longer delays nobody who has an address to try
 
@@ -50,6 +50,7 @@ class _Name:
     failure: str = ""  # of the last lookup that has finished
     lookup: asyncio.Future[None] | None = None
     lookup_began: float = 0.0
+    timed_out: bool = False  # the last lookup that has finished failed after a long wait
 
 
 class Resolver:
@@ -64,6 +65,16 @@ class Resolver:
     def failure(self, host: str) -> str:
         """Returns why the last lookup of a host failed, or ""."""
         return self._names[host].failure if host in self._names else ""
+
+    def is_stalled(self, hosts: Iterable[str]) -> bool:
+        """Whether the lookups of all these hosts hang or time out. IP addresses do not count."""
+        names = [self._names[host] for host in hosts if host in self._names]
+        overdue = time.monotonic() - STALLED_S
+        return bool(names) and all(
+            name.timed_out
+            or (name.lookup and not name.lookup.done() and name.lookup_began < overdue)
+            for name in names
+        )
 
     async def resolve(
         self, host: str, timeout_s: float, seen_at: Callable[[], Sequence[str]] = tuple
@@ -102,6 +113,7 @@ def _is_ip(host: str) -> bool:
 
 
 def _look_up(host: str, name: _Name) -> None:
+    began = time.monotonic()
     try:
         found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except UnicodeError:
@@ -116,3 +128,5 @@ def _look_up(host: str, name: _Name) -> None:
         ips = (socket.getnameinfo(entry[4], numeric)[0] for entry in found)
         name.ips = list(dict.fromkeys(ips))
         name.failure = ""
+
+    name.timed_out = bool(name.failure) and time.monotonic() > began + STALLED_S

@@ -75,14 +75,13 @@ class Repairer:
         self._advanced_at = 0.0
 
     async def step(self) -> None:
-        """Hands over. Repairs the state if a peer is sound, or else looks for a false alarm."""
+        """Repairs the state if a peer is sound, or else looks for a false alarm."""
         replica = self._replica
         applied_index = replica.store.applied_index
         peers = await self._peers.ask()
         if (damage := replica.damage) is None or damage.is_staged or replica.is_recounting:
             return
 
-        await self._hand_over(peers)
         if time.monotonic() < replica.damaged_at + _ANNOUNCE_S:
             return
 
@@ -110,22 +109,6 @@ class Repairer:
             self._sound_index = index
             self._advanced_at = time.monotonic()
         return time.monotonic() < max(self._advanced_at, self._replica.damaged_at) + _STALLED_S
-
-    async def _hand_over(self, peers: Sequence[Peer]) -> None:
-        replica = self._replica
-        status = replica.host.status(replica.group)
-        if status.role != "leader":
-            return
-
-        undamaged = {peer.node for peer in peers if not peer.state(replica.group).damage}
-        may_lead = {one.node for one in status.configuration.replicas if one.votes and one.may_lead}
-        able = [
-            one.replica_id
-            for one in status.replicas
-            if one.connected and not one.installs_snapshot and one.node in undamaged & may_lead
-        ]
-        if successor := status.successor(able):
-            await asyncio.wrap_future(replica.host.transfer_leadership(replica.group, successor))
 
     async def _take_turn(self) -> bool:
         """Announces the repair, and then looks for another. Of two at once, one sees the other."""

@@ -749,6 +749,9 @@ class NodeCondition(_message.Message):
     LOG_TIME_AHEAD_MS_FIELD_NUMBER: _builtins.int
     DELETION_PAUSE_S_FIELD_NUMBER: _builtins.int
     STATE_PROBLEMS_FIELD_NUMBER: _builtins.int
+    UNFIT_FIELD_NUMBER: _builtins.int
+    SYNC_MS_FIELD_NUMBER: _builtins.int
+    READ_FAILURE_FIELD_NUMBER: _builtins.int
     disk_free_bytes: _builtins.int
     disk_free_inodes: _builtins.int
     """Files that may still be made; not set: the file system makes inodes as it needs them."""
@@ -774,6 +777,10 @@ class NodeCondition(_message.Message):
     """how far log time is ahead of its clock"""
     deletion_pause_s: _builtins.int
     """the rest of the pause of time-based deletion after a jump in time"""
+    sync_ms: _builtins.int
+    """the typical time of a recent sync of its disk; 0 also if not known"""
+    read_failure: _builtins.str
+    """why it keeps failing to confirm reads, although it knows a leader"""
     @_builtins.property
     def links(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeLink]:
         """to the members that answer it"""
@@ -792,6 +799,10 @@ class NodeCondition(_message.Message):
 
     @_builtins.property
     def state_problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___StateProblem]: ...
+    @_builtins.property
+    def unfit(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Why it is unfit to lead, as codes; releases may add more: disk_slow, edge_silent, …"""
+
     def __init__(
         self,
         *,
@@ -813,10 +824,13 @@ class NodeCondition(_message.Message):
         log_time_ahead_ms: _builtins.int = ...,
         deletion_pause_s: _builtins.int = ...,
         state_problems: _abc.Iterable[Global___StateProblem] | None = ...,
+        unfit: _abc.Iterable[_builtins.str] | None = ...,
+        sync_ms: _builtins.int = ...,
+        read_failure: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "disk_free_inodes", b"disk_free_inodes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "clock_offset_ms", b"clock_offset_ms", "copying", b"copying", "deletion_pause_s", b"deletion_pause_s", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "log_time_ahead_ms", b"log_time_ahead_ms", "preferred_leaders", b"preferred_leaders", "silent_peers", b"silent_peers", "state_problems", b"state_problems", "superseded_by", b"superseded_by", "unstable_peers", b"unstable_peers", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "clock_offset_ms", b"clock_offset_ms", "copying", b"copying", "deletion_pause_s", b"deletion_pause_s", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "log_time_ahead_ms", b"log_time_ahead_ms", "preferred_leaders", b"preferred_leaders", "read_failure", b"read_failure", "silent_peers", b"silent_peers", "state_problems", b"state_problems", "superseded_by", b"superseded_by", "sync_ms", b"sync_ms", "unfit", b"unfit", "unstable_peers", b"unstable_peers", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_free_inodes: _TypeAlias = _typing.Literal["disk_free_inodes"]  # noqa: Y015
     _WhichOneofArgType__disk_free_inodes: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes"]  # noqa: Y015

@@ -181,6 +181,8 @@ def _condition(condition: Any) -> dict[str, Any]:
         "round_trips_ms": {link.peer: link.round_trip_ms for link in condition.links},
         "lag_ms": condition.lag_ms,
         "copying": condition.copying,
+        "sync_ms": condition.sync_ms,
+        "unfit": list(condition.unfit),
         "preferred_leaders": list(condition.preferred_leaders),
     }
 

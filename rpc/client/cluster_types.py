@@ -133,6 +133,9 @@ class NodeCondition:
     deletion_pause_s: int = added(0)  # the rest of the pause after a jump in time
     unstable_peers: tuple[str, ...] = added(())  # members whose links to it keep breaking
     state_problems: tuple[StateProblem, ...] = added(())
+    unfit: tuple[str, ...] = added(())  # why it should not lead, such as disk_slow
+    sync_ms: int = added(0)  # the typical time of a recent sync of its disk
+    read_failure: str = added("")  # why it keeps failing to confirm reads
 
 
 @with_added_fields

@@ -187,6 +187,7 @@ def test_lasting_slowness_is_told(tmp_path):
         ("dns_stalled", "QuorepoFileOrDnsStalled", 5),
         ("name_unresolved", "QuorepoNameUnresolved", 10),
         ("node_slow", "QuorepoNodeSlow", 10),
+        ("node_unfit", "QuorepoNodeUnfit", 5),
         ("leader_misplaced", "QuorepoLeaderMisplaced", 30),
     ):
         check_alerts(tmp_path, node("n1") | problem("n1", kind), {alert: (minutes * MINUTE, None)})

@@ -190,6 +190,7 @@ class ArchiveFeed:
         known = self._known
         known.has_report, known.written_bytes = True, report.written_bytes
         known.key_id = report.key_id
+        known.probe.CopyFrom(report.probe)
         del known.problems[:]
         known.problems.extend(report.problems)
         for group, progress in report.groups.items():

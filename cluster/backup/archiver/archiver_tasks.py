@@ -1,4 +1,4 @@
-"""The archiver's threads: two for each group, and one that scans the archive."""
+"""The archiver's threads: two for each group, one that scans the archive, and its probe."""
 
 from __future__ import annotations
 
@@ -26,6 +26,7 @@ from quorepo.cluster.backup.archiver.archiver_node import CoreAway, OwnNode
 from quorepo.cluster.backup.archiver.led_group import LedGroup, PacksLost, StoredFilesLost
 from quorepo.cluster.backup.archiver.own_timeline import OwnTimeline
 from quorepo.cluster.backup.archiver.repeated_tasks import RepeatedTasks
+from quorepo.cluster.backup.archiver.store_probe import StoreProbe
 from quorepo.cluster.backup.archiver.trial_schedule import NoVerdict
 from quorepo.cluster.backup.backup_config import BackupSection
 from quorepo.internal.v1 import archiver_pb2
@@ -58,6 +59,7 @@ class Archiver:
         self._shared: dict[int, tuple[str, float]] = {}  # the leader's base, and when it was seen
         self._reported: archiver_pb2.ArchiverReport | None = None
         self._opening, self._reporting = threading.Lock(), threading.Lock()
+        self._probe = StoreProbe(self._sees_base, config.segment_interval_s)
         self.threads = RepeatedTasks(
             "the backup",
             self._problem,
@@ -73,6 +75,7 @@ class Archiver:
             self.threads.spawn(f"log {group}", functools.partial(self._upload, group))
             self.threads.spawn(f"bases {group}", functools.partial(self._keep_restorable, group))
         self.threads.spawn("survey", self._scan)
+        self.threads.spawn("probe", lambda: self._probe.step(self.view))
         tick_s = min(max(self._config.segment_interval_s, _TICK_S_MIN), _TICK_S_MAX)
         while True:
             self.view = self._ask_core(tick_s)
@@ -164,6 +167,11 @@ class Archiver:
             )
         self._shared[group] = base_name, time.monotonic()
 
+    def _sees_base(self, name: str) -> bool:
+        """Whether this node finds a base, or a later one, without downloading it."""
+        bucket = self.archive().bucket
+        return bucket.exists(name) or any(bucket.listing(name.rpartition("/")[0], after=name))
+
     def refresh_survey(self) -> None:
         """Makes health see a new verification now, and not a minute later."""
         if scanner := self._scanner:
@@ -200,6 +208,7 @@ class Archiver:
             report = archiver_pb2.ArchiverReport(
                 survey=self._survey if self.leads_directory() else None,
                 problems=self.threads.problems(),
+                probe=self._probe.result(),
                 written_bytes=self._timeline.archive.written_bytes if self._timeline else 0,
                 key_id=self._timeline.archive.sealer.key_id if self._timeline else "",
             )

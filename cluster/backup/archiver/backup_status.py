@@ -7,11 +7,11 @@ import math
 from collections.abc import Iterator, Mapping
 
 from quorepo.cluster.backup.backup_config import BackupSection
+from quorepo.cluster.members.fitness import Sign, own_signs
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.internal.v1 import archiver_pb2, core_pb2
 from quorepo.v1 import backup_pb2
 
-_SILENT_MS_MAX = 30_000
 _GAP_SHOWN_MS = 86_400_000
 _JOURNAL_USED_MAX = 0.5
 _BACKLOG_MS_MIN = 30_000
@@ -104,8 +104,14 @@ def _of_nodes(
     if len(variants) > 1:
         sides = " versus ".join(", ".join(nodes) for nodes in variants.values())
         yield _warning("backup_differs", f"backup.url differs between the nodes: {sides}", same)
+
+    signs = {view.node: own_signs(view) for view in status.views}
     for node, report in sorted(reports.items()):
-        if report.silent_ms > _SILENT_MS_MAX:
+        if Sign.ARCHIVE_UNREACHABLE in signs[node] and not report.problems:
+            what = f"backup on {node}: reads of the archive hang or fail"
+            step = f"on {node}: check the mount, or the network and the credentials, of backup.url"
+            yield _warning("backup_failing", what, step)
+        if Sign.ARCHIVER_SILENT in signs[node]:
             what = f"the archiver of {node} has been silent for {report.silent_ms // 1000} s"
             yield _warning("backup_failing", what, f"check the log of {node}")
         if report.sweep_held_ms:

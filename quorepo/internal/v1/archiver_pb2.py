@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from quorepo.internal.v1 import archive_pb2 as quorepo_dot_internal_dot_v1_dot_archive__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\"quorepo/internal/v1/archiver.proto\x12\x13quorepo.internal.v1\x1a!quorepo/internal/v1/archive.proto\"7\n\nBackupWish\x12\n\n\x02id\x18\x01 \x01(\x0c\x12\x0f\n\x07\x61rchive\x18\x02 \x01(\x08\x12\x0c\n\x04\x62\x61se\x18\x03 \x01(\x08\"\xbe\x01\n\x0f\x41rchiveProgress\x12\x10\n\x08timeline\x18\x01 \x01(\x04\x12\x10\n\x08\x62\x65gun_ms\x18\x02 \x01(\x03\x12\r\n\x05index\x18\x03 \x01(\x04\x12\x11\n\tbase_name\x18\x04 \x01(\t\x12\x0f\n\x07\x62\x61se_ms\x18\x05 \x01(\x03\x12\x11\n\tbroken_ms\x18\x06 \x01(\x03\x12\x0b\n\x03gap\x18\x07 \x01(\t\x12\x0e\n\x06gap_ms\x18\x08 \x01(\x03\x12\x0f\n\x07granted\x18\t \x03(\x0c\x12\x13\n\x0bwrites_base\x18\n \x01(\x08\"y\n\rArchiveSurvey\x12\x12\n\nsize_bytes\x18\x01 \x01(\x04\x12\x11\n\toldest_ms\x18\x02 \x01(\x03\x12\x13\n\x0bverified_ms\x18\x03 \x01(\x03\x12\x1b\n\x13verification_passed\x18\x04 \x01(\x08\x12\x0f\n\x07granted\x18\x05 \x03(\x0c\"k\n\x0f\x41rchiverProblem\x12\x0c\n\x04what\x18\x01 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x02 \x01(\t\x12\x11\n\tnext_step\x18\x03 \x01(\t\x12\x0f\n\x07refused\x18\x04 \x03(\x0c\x12\x16\n\rtells_of_loss\x18\x82\x01 \x01(\x08\"\xb9\x02\n\x0e\x41rchiverReport\x12?\n\x06groups\x18\x01 \x03(\x0b\x32/.quorepo.internal.v1.ArchiverReport.GroupsEntry\x12\x32\n\x06survey\x18\x02 \x01(\x0b\x32\".quorepo.internal.v1.ArchiveSurvey\x12\x36\n\x08problems\x18\x03 \x03(\x0b\x32$.quorepo.internal.v1.ArchiverProblem\x12\x15\n\rwritten_bytes\x18\x04 \x01(\x04\x12\x0e\n\x06key_id\x18\x05 \x01(\t\x1aS\n\x0bGroupsEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\x33\n\x05value\x18\x02 \x01(\x0b\x32$.quorepo.internal.v1.ArchiveProgress:\x02\x38\x01\"\x16\n\x14ReportBackupResponse\"\xdf\x01\n\x0f\x43oreBackupGroup\x12\x14\n\x0cleading_term\x18\x01 \x01(\x04\x12\x15\n\rapplied_index\x18\x02 \x01(\x04\x12\x36\n\x08progress\x18\x03 \x01(\x0b\x32$.quorepo.internal.v1.ArchiveProgress\x12\x11\n\tbehind_ms\x18\x04 \x01(\x04\x12\x16\n\x0e\x62\x65hind_entries\x18\x05 \x01(\x04\x12\x14\n\x0csegment_full\x18\x06 \x01(\x08\x12\x17\n\nunknown_ms\x18\x07 \x01(\x04H\x00\x88\x01\x01\x42\r\n\x0b_unknown_ms\"\xd9\x03\n\nCoreBackup\x12\x0b\n\x03url\x18\x01 \x01(\t\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12;\n\x06groups\x18\x03 \x03(\x0b\x32+.quorepo.internal.v1.CoreBackup.GroupsEntry\x12\x32\n\x06survey\x18\x04 \x01(\x0b\x32\".quorepo.internal.v1.ArchiveSurvey\x12\x36\n\x08problems\x18\x05 \x03(\x0b\x32$.quorepo.internal.v1.ArchiverProblem\x12\x15\n\rwritten_bytes\x18\x06 \x01(\x04\x12\x11\n\tsilent_ms\x18\x07 \x01(\x04\x12\x12\n\nhas_report\x18\x08 \x01(\x08\x12\x31\n\x08requests\x18\t \x03(\x0b\x32\x1f.quorepo.internal.v1.BackupWish\x12\x14\n\x0cjournal_used\x18\n \x01(\x01\x12\x0e\n\x06key_id\x18\x0b \x01(\t\x12\x15\n\rsweep_held_ms\x18\x0c \x01(\x04\x1aS\n\x0bGroupsEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\x33\n\x05value\x18\x02 \x01(\x0b\x32$.quorepo.internal.v1.CoreBackupGroup:\x02\x38\x01\"(\n\x12\x41waitBackupRequest\x12\x12\n\ntimeout_ms\x18\x01 \x01(\x04\"L\n\x12ReadAppliedRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x13\n\x0b\x66irst_index\x18\x02 \x01(\x04\x12\x12\n\nlast_index\x18\x03 \x01(\x04\"X\n\x13ReadAppliedResponse\x12\x33\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\".quorepo.internal.v1.ArchivedEntry\x12\x0c\n\x04gone\x18\x02 \x01(\x08\"0\n\x08LostFile\x12\x0c\n\x04name\x18\x01 \x01(\x0c\x12\x16\n\x0erepository_ids\x18\x02 \x03(\t\"\x92\x01\n\tTierCheck\x12\x10\n\x08\x65nded_ms\x18\x01 \x01(\x03\x12\r\n\x05\x66iles\x18\x02 \x01(\x04\x12\x14\n\x0chealed_files\x18\x03 \x01(\x04\x12\x12\n\nlost_files\x18\x04 \x01(\x04\x12+\n\x04lost\x18\x05 \x03(\x0b\x32\x1d.quorepo.internal.v1.LostFile\x12\r\n\x05\x65poch\x18\x06 \x01(\x04\"\xe5\x01\n\nTierReport\x12\x36\n\x08problems\x18\x01 \x03(\x0b\x32$.quorepo.internal.v1.ArchiverProblem\x12\x12\n\nreached_ms\x18\x02 \x01(\x03\x12\x11\n\tstored_ms\x18\x03 \x01(\x03\x12-\n\x05\x63heck\x18\x04 \x01(\x0b\x32\x1e.quorepo.internal.v1.TierCheck\x12\x19\n\x11\x62\x61\x63klog_bytes_max\x18\x05 \x01(\x04\x12\x12\n\nprocess_id\x18\x06 \x01(\t\x12\x1a\n\x12has_copied_cluster\x18\x07 \x01(\x08\"\x8e\x03\n\x08\x43oreTier\x12/\n\x06report\x18\x01 \x01(\x0b\x32\x1f.quorepo.internal.v1.TierReport\x12\x11\n\tsilent_ms\x18\x02 \x01(\x04\x12\x18\n\x10\x65viction_problem\x18\x03 \x01(\t\x12\x14\n\x0cload_problem\x18\x04 \x01(\t\x12\x16\n\x0eload_failed_ms\x18\x05 \x01(\x03\x12\r\n\x05loads\x18\x06 \x01(\x04\x12\x14\n\x0c\x66\x61iled_loads\x18\x07 \x01(\x04\x12\x14\n\x0cloaded_bytes\x18\x08 \x01(\x04\x12\x11\n\tevictions\x18\t \x01(\x04\x12\x15\n\revicted_bytes\x18\n \x01(\x04\x12\x0b\n\x03url\x18\x0b \x01(\t\x12=\n\x08suspects\x18\x0c \x03(\x0b\x32+.quorepo.internal.v1.CoreTier.SuspectsEntry\x12\x14\n\x0cwas_outdated\x18\r \x01(\x08\x1a/\n\rSuspectsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\x42 Z\x1equorepo/internal/v1;internalv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\"quorepo/internal/v1/archiver.proto\x12\x13quorepo.internal.v1\x1a!quorepo/internal/v1/archive.proto\"7\n\nBackupWish\x12\n\n\x02id\x18\x01 \x01(\x0c\x12\x0f\n\x07\x61rchive\x18\x02 \x01(\x08\x12\x0c\n\x04\x62\x61se\x18\x03 \x01(\x08\"\xbe\x01\n\x0f\x41rchiveProgress\x12\x10\n\x08timeline\x18\x01 \x01(\x04\x12\x10\n\x08\x62\x65gun_ms\x18\x02 \x01(\x03\x12\r\n\x05index\x18\x03 \x01(\x04\x12\x11\n\tbase_name\x18\x04 \x01(\t\x12\x0f\n\x07\x62\x61se_ms\x18\x05 \x01(\x03\x12\x11\n\tbroken_ms\x18\x06 \x01(\x03\x12\x0b\n\x03gap\x18\x07 \x01(\t\x12\x0e\n\x06gap_ms\x18\x08 \x01(\x03\x12\x0f\n\x07granted\x18\t \x03(\x0c\x12\x13\n\x0bwrites_base\x18\n \x01(\x08\"y\n\rArchiveSurvey\x12\x12\n\nsize_bytes\x18\x01 \x01(\x04\x12\x11\n\toldest_ms\x18\x02 \x01(\x03\x12\x13\n\x0bverified_ms\x18\x03 \x01(\x03\x12\x1b\n\x13verification_passed\x18\x04 \x01(\x08\x12\x0f\n\x07granted\x18\x05 \x03(\x0c\"k\n\x0f\x41rchiverProblem\x12\x0c\n\x04what\x18\x01 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x02 \x01(\t\x12\x11\n\tnext_step\x18\x03 \x01(\t\x12\x0f\n\x07refused\x18\x04 \x03(\x0c\x12\x16\n\rtells_of_loss\x18\x82\x01 \x01(\x08\",\n\nStoreProbe\x12\x0e\n\x06passed\x18\x01 \x01(\x08\x12\x0e\n\x06\x66\x61iled\x18\x02 \x01(\x08\"\xe9\x02\n\x0e\x41rchiverReport\x12?\n\x06groups\x18\x01 \x03(\x0b\x32/.quorepo.internal.v1.ArchiverReport.GroupsEntry\x12\x32\n\x06survey\x18\x02 \x01(\x0b\x32\".quorepo.internal.v1.ArchiveSurvey\x12\x36\n\x08problems\x18\x03 \x03(\x0b\x32$.quorepo.internal.v1.ArchiverProblem\x12\x15\n\rwritten_bytes\x18\x04 \x01(\x04\x12\x0e\n\x06key_id\x18\x05 \x01(\t\x12.\n\x05probe\x18\x06 \x01(\x0b\x32\x1f.quorepo.internal.v1.StoreProbe\x1aS\n\x0bGroupsEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\x33\n\x05value\x18\x02 \x01(\x0b\x32$.quorepo.internal.v1.ArchiveProgress:\x02\x38\x01\"\x16\n\x14ReportBackupResponse\"\xdf\x01\n\x0f\x43oreBackupGroup\x12\x14\n\x0cleading_term\x18\x01 \x01(\x04\x12\x15\n\rapplied_index\x18\x02 \x01(\x04\x12\x36\n\x08progress\x18\x03 \x01(\x0b\x32$.quorepo.internal.v1.ArchiveProgress\x12\x11\n\tbehind_ms\x18\x04 \x01(\x04\x12\x16\n\x0e\x62\x65hind_entries\x18\x05 \x01(\x04\x12\x14\n\x0csegment_full\x18\x06 \x01(\x08\x12\x17\n\nunknown_ms\x18\x07 \x01(\x04H\x00\x88\x01\x01\x42\r\n\x0b_unknown_ms\"\x89\x04\n\nCoreBackup\x12\x0b\n\x03url\x18\x01 \x01(\t\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12;\n\x06groups\x18\x03 \x03(\x0b\x32+.quorepo.internal.v1.CoreBackup.GroupsEntry\x12\x32\n\x06survey\x18\x04 \x01(\x0b\x32\".quorepo.internal.v1.ArchiveSurvey\x12\x36\n\x08problems\x18\x05 \x03(\x0b\x32$.quorepo.internal.v1.ArchiverProblem\x12\x15\n\rwritten_bytes\x18\x06 \x01(\x04\x12\x11\n\tsilent_ms\x18\x07 \x01(\x04\x12\x12\n\nhas_report\x18\x08 \x01(\x08\x12\x31\n\x08requests\x18\t \x03(\x0b\x32\x1f.quorepo.internal.v1.BackupWish\x12\x14\n\x0cjournal_used\x18\n \x01(\x01\x12\x0e\n\x06key_id\x18\x0b \x01(\t\x12\x15\n\rsweep_held_ms\x18\x0c \x01(\x04\x12.\n\x05probe\x18\r \x01(\x0b\x32\x1f.quorepo.internal.v1.StoreProbe\x1aS\n\x0bGroupsEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\x33\n\x05value\x18\x02 \x01(\x0b\x32$.quorepo.internal.v1.CoreBackupGroup:\x02\x38\x01\"(\n\x12\x41waitBackupRequest\x12\x12\n\ntimeout_ms\x18\x01 \x01(\x04\"L\n\x12ReadAppliedRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x13\n\x0b\x66irst_index\x18\x02 \x01(\x04\x12\x12\n\nlast_index\x18\x03 \x01(\x04\"X\n\x13ReadAppliedResponse\x12\x33\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\".quorepo.internal.v1.ArchivedEntry\x12\x0c\n\x04gone\x18\x02 \x01(\x08\"0\n\x08LostFile\x12\x0c\n\x04name\x18\x01 \x01(\x0c\x12\x16\n\x0erepository_ids\x18\x02 \x03(\t\"\x92\x01\n\tTierCheck\x12\x10\n\x08\x65nded_ms\x18\x01 \x01(\x03\x12\r\n\x05\x66iles\x18\x02 \x01(\x04\x12\x14\n\x0chealed_files\x18\x03 \x01(\x04\x12\x12\n\nlost_files\x18\x04 \x01(\x04\x12+\n\x04lost\x18\x05 \x03(\x0b\x32\x1d.quorepo.internal.v1.LostFile\x12\r\n\x05\x65poch\x18\x06 \x01(\x04\"\xe5\x01\n\nTierReport\x12\x36\n\x08problems\x18\x01 \x03(\x0b\x32$.quorepo.internal.v1.ArchiverProblem\x12\x12\n\nreached_ms\x18\x02 \x01(\x03\x12\x11\n\tstored_ms\x18\x03 \x01(\x03\x12-\n\x05\x63heck\x18\x04 \x01(\x0b\x32\x1e.quorepo.internal.v1.TierCheck\x12\x19\n\x11\x62\x61\x63klog_bytes_max\x18\x05 \x01(\x04\x12\x12\n\nprocess_id\x18\x06 \x01(\t\x12\x1a\n\x12has_copied_cluster\x18\x07 \x01(\x08\"\x8e\x03\n\x08\x43oreTier\x12/\n\x06report\x18\x01 \x01(\x0b\x32\x1f.quorepo.internal.v1.TierReport\x12\x11\n\tsilent_ms\x18\x02 \x01(\x04\x12\x18\n\x10\x65viction_problem\x18\x03 \x01(\t\x12\x14\n\x0cload_problem\x18\x04 \x01(\t\x12\x16\n\x0eload_failed_ms\x18\x05 \x01(\x03\x12\r\n\x05loads\x18\x06 \x01(\x04\x12\x14\n\x0c\x66\x61iled_loads\x18\x07 \x01(\x04\x12\x14\n\x0cloaded_bytes\x18\x08 \x01(\x04\x12\x11\n\tevictions\x18\t \x01(\x04\x12\x15\n\revicted_bytes\x18\n \x01(\x04\x12\x0b\n\x03url\x18\x0b \x01(\t\x12=\n\x08suspects\x18\x0c \x03(\x0b\x32+.quorepo.internal.v1.CoreTier.SuspectsEntry\x12\x14\n\x0cwas_outdated\x18\r \x01(\x08\x1a/\n\rSuspectsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\x42 Z\x1equorepo/internal/v1;internalv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -47,32 +47,34 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_ARCHIVESURVEY']._serialized_end=465
   _globals['_ARCHIVERPROBLEM']._serialized_start=467
   _globals['_ARCHIVERPROBLEM']._serialized_end=574
-  _globals['_ARCHIVERREPORT']._serialized_start=577
-  _globals['_ARCHIVERREPORT']._serialized_end=890
-  _globals['_ARCHIVERREPORT_GROUPSENTRY']._serialized_start=807
-  _globals['_ARCHIVERREPORT_GROUPSENTRY']._serialized_end=890
-  _globals['_REPORTBACKUPRESPONSE']._serialized_start=892
-  _globals['_REPORTBACKUPRESPONSE']._serialized_end=914
-  _globals['_COREBACKUPGROUP']._serialized_start=917
-  _globals['_COREBACKUPGROUP']._serialized_end=1140
-  _globals['_COREBACKUP']._serialized_start=1143
-  _globals['_COREBACKUP']._serialized_end=1616
-  _globals['_COREBACKUP_GROUPSENTRY']._serialized_start=1533
-  _globals['_COREBACKUP_GROUPSENTRY']._serialized_end=1616
-  _globals['_AWAITBACKUPREQUEST']._serialized_start=1618
-  _globals['_AWAITBACKUPREQUEST']._serialized_end=1658
-  _globals['_READAPPLIEDREQUEST']._serialized_start=1660
-  _globals['_READAPPLIEDREQUEST']._serialized_end=1736
-  _globals['_READAPPLIEDRESPONSE']._serialized_start=1738
-  _globals['_READAPPLIEDRESPONSE']._serialized_end=1826
-  _globals['_LOSTFILE']._serialized_start=1828
-  _globals['_LOSTFILE']._serialized_end=1876
-  _globals['_TIERCHECK']._serialized_start=1879
-  _globals['_TIERCHECK']._serialized_end=2025
-  _globals['_TIERREPORT']._serialized_start=2028
-  _globals['_TIERREPORT']._serialized_end=2257
-  _globals['_CORETIER']._serialized_start=2260
-  _globals['_CORETIER']._serialized_end=2658
-  _globals['_CORETIER_SUSPECTSENTRY']._serialized_start=2611
-  _globals['_CORETIER_SUSPECTSENTRY']._serialized_end=2658
+  _globals['_STOREPROBE']._serialized_start=576
+  _globals['_STOREPROBE']._serialized_end=620
+  _globals['_ARCHIVERREPORT']._serialized_start=623
+  _globals['_ARCHIVERREPORT']._serialized_end=984
+  _globals['_ARCHIVERREPORT_GROUPSENTRY']._serialized_start=901
+  _globals['_ARCHIVERREPORT_GROUPSENTRY']._serialized_end=984
+  _globals['_REPORTBACKUPRESPONSE']._serialized_start=986
+  _globals['_REPORTBACKUPRESPONSE']._serialized_end=1008
+  _globals['_COREBACKUPGROUP']._serialized_start=1011
+  _globals['_COREBACKUPGROUP']._serialized_end=1234
+  _globals['_COREBACKUP']._serialized_start=1237
+  _globals['_COREBACKUP']._serialized_end=1758
+  _globals['_COREBACKUP_GROUPSENTRY']._serialized_start=1675
+  _globals['_COREBACKUP_GROUPSENTRY']._serialized_end=1758
+  _globals['_AWAITBACKUPREQUEST']._serialized_start=1760
+  _globals['_AWAITBACKUPREQUEST']._serialized_end=1800
+  _globals['_READAPPLIEDREQUEST']._serialized_start=1802
+  _globals['_READAPPLIEDREQUEST']._serialized_end=1878
+  _globals['_READAPPLIEDRESPONSE']._serialized_start=1880
+  _globals['_READAPPLIEDRESPONSE']._serialized_end=1968
+  _globals['_LOSTFILE']._serialized_start=1970
+  _globals['_LOSTFILE']._serialized_end=2018
+  _globals['_TIERCHECK']._serialized_start=2021
+  _globals['_TIERCHECK']._serialized_end=2167
+  _globals['_TIERREPORT']._serialized_start=2170
+  _globals['_TIERREPORT']._serialized_end=2399
+  _globals['_CORETIER']._serialized_start=2402
+  _globals['_CORETIER']._serialized_end=2800
+  _globals['_CORETIER_SUSPECTSENTRY']._serialized_start=2753
+  _globals['_CORETIER_SUSPECTSENTRY']._serialized_end=2800
 # @@protoc_insertion_point(module_scope)

@@ -176,6 +176,30 @@ class ArchiverProblem(_message.Message):
 Global___ArchiverProblem: _TypeAlias = ArchiverProblem  # noqa: Y015
 
 @_typing.final
+class StoreProbe(_message.Message):
+    """Whether this node can read the archive. Neither is set while the backup is on time."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PASSED_FIELD_NUMBER: _builtins.int
+    FAILED_FIELD_NUMBER: _builtins.int
+    passed: _builtins.bool
+    failed: _builtins.bool
+    def __init__(
+        self,
+        *,
+        passed: _builtins.bool = ...,
+        failed: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failed", b"failed", "passed", b"passed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StoreProbe: _TypeAlias = StoreProbe  # noqa: Y015
+
+@_typing.final
 class ArchiverReport(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -205,6 +229,7 @@ class ArchiverReport(_message.Message):
     PROBLEMS_FIELD_NUMBER: _builtins.int
     WRITTEN_BYTES_FIELD_NUMBER: _builtins.int
     KEY_ID_FIELD_NUMBER: _builtins.int
+    PROBE_FIELD_NUMBER: _builtins.int
     written_bytes: _builtins.int
     """since the process started"""
     key_id: _builtins.str
@@ -217,6 +242,8 @@ class ArchiverReport(_message.Message):
     def survey(self) -> Global___ArchiveSurvey: ...
     @_builtins.property
     def problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___ArchiverProblem]: ...
+    @_builtins.property
+    def probe(self) -> Global___StoreProbe: ...
     def __init__(
         self,
         *,
@@ -225,10 +252,11 @@ class ArchiverReport(_message.Message):
         problems: _abc.Iterable[Global___ArchiverProblem] | None = ...,
         written_bytes: _builtins.int = ...,
         key_id: _builtins.str = ...,
+        probe: Global___StoreProbe | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["survey", b"survey"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["probe", b"probe", "survey", b"survey"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["groups", b"groups", "key_id", b"key_id", "problems", b"problems", "survey", b"survey", "written_bytes", b"written_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["groups", b"groups", "key_id", b"key_id", "probe", b"probe", "problems", b"problems", "survey", b"survey", "written_bytes", b"written_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -332,6 +360,7 @@ class CoreBackup(_message.Message):
     JOURNAL_USED_FIELD_NUMBER: _builtins.int
     KEY_ID_FIELD_NUMBER: _builtins.int
     SWEEP_HELD_MS_FIELD_NUMBER: _builtins.int
+    PROBE_FIELD_NUMBER: _builtins.int
     url: _builtins.str
     """without options"""
     cluster_id: _builtins.str
@@ -354,6 +383,8 @@ class CoreBackup(_message.Message):
 
     @_builtins.property
     def requests(self) -> _containers.RepeatedCompositeFieldContainer[Global___BackupWish]: ...
+    @_builtins.property
+    def probe(self) -> Global___StoreProbe: ...
     def __init__(
         self,
         *,
@@ -369,10 +400,11 @@ class CoreBackup(_message.Message):
         journal_used: _builtins.float = ...,
         key_id: _builtins.str = ...,
         sweep_held_ms: _builtins.int = ...,
+        probe: Global___StoreProbe | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["survey", b"survey"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["probe", b"probe", "survey", b"survey"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "groups", b"groups", "has_report", b"has_report", "journal_used", b"journal_used", "key_id", b"key_id", "problems", b"problems", "requests", b"requests", "silent_ms", b"silent_ms", "survey", b"survey", "sweep_held_ms", b"sweep_held_ms", "url", b"url", "written_bytes", b"written_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "groups", b"groups", "has_report", b"has_report", "journal_used", b"journal_used", "key_id", b"key_id", "probe", b"probe", "problems", b"problems", "requests", b"requests", "silent_ms", b"silent_ms", "survey", b"survey", "sweep_held_ms", b"sweep_held_ms", "url", b"url", "written_bytes", b"written_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -829,6 +829,9 @@ class CoreAccess(_message.Message):
     OVERDUE_JOBS_FIELD_NUMBER: _builtins.int
     CERTIFICATES_FIELD_NUMBER: _builtins.int
     STOPPING_FIELD_NUMBER: _builtins.int
+    WORKERS_STALLED_FIELD_NUMBER: _builtins.int
+    DNS_STALLED_FIELD_NUMBER: _builtins.int
+    READ_FAILURE_FIELD_NUMBER: _builtins.int
     SETTING_DIGESTS_FIELD_NUMBER: _builtins.int
     SSH_ALGORITHMS_DIGEST_FIELD_NUMBER: _builtins.int
     URL_STATE_FIELD_NUMBER: _builtins.int
@@ -846,6 +849,12 @@ class CoreAccess(_message.Message):
     """Of a kept learner: it has all that was acknowledged before this time, by its own clock."""
     stopping: _builtins.bool
     """the node was told to stop, and should get no leadership"""
+    workers_stalled: _builtins.bool
+    """jobs are running, and no worker makes progress"""
+    dns_stalled: _builtins.bool
+    """the lookups of all other members' names hang"""
+    read_failure: _builtins.str
+    """as in quorepo.v1.NodeCondition"""
     ssh_algorithms_digest: _builtins.bytes
     """of those that it offers; empty: no SSH"""
     url_state: _builtins.str
@@ -883,6 +892,9 @@ class CoreAccess(_message.Message):
         overdue_jobs: _abc.Iterable[_builtins.str] | None = ...,
         certificates: _abc.Iterable[Global___CoreCertificate] | None = ...,
         stopping: _builtins.bool = ...,
+        workers_stalled: _builtins.bool = ...,
+        dns_stalled: _builtins.bool = ...,
+        read_failure: _builtins.str = ...,
         setting_digests: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
         ssh_algorithms_digest: _builtins.bytes = ...,
         url_state: _builtins.str = ...,
@@ -891,7 +903,7 @@ class CoreAccess(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "failing_issuers", b"failing_issuers", "failing_jobs", b"failing_jobs", "file_users_only", b"file_users_only", "fresh_ms", b"fresh_ms", "has_file_user", b"has_file_user", "has_served", b"has_served", "overdue_jobs", b"overdue_jobs", "setting_digests", b"setting_digests", "ssh_algorithms_digest", b"ssh_algorithms_digest", "stalled_on", b"stalled_on", "stopping", b"stopping", "url_failure", b"url_failure", "url_state", b"url_state", "users_digest", b"users_digest", "users_file_unusable", b"users_file_unusable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "dns_stalled", b"dns_stalled", "failing_issuers", b"failing_issuers", "failing_jobs", b"failing_jobs", "file_users_only", b"file_users_only", "fresh_ms", b"fresh_ms", "has_file_user", b"has_file_user", "has_served", b"has_served", "overdue_jobs", b"overdue_jobs", "read_failure", b"read_failure", "setting_digests", b"setting_digests", "ssh_algorithms_digest", b"ssh_algorithms_digest", "stalled_on", b"stalled_on", "stopping", b"stopping", "url_failure", b"url_failure", "url_state", b"url_state", "users_digest", b"users_digest", "users_file_unusable", b"users_file_unusable", "workers_stalled", b"workers_stalled"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1191,6 +1203,11 @@ class CoreCondition(_message.Message):
     SILENT_PEERS_FIELD_NUMBER: _builtins.int
     UNSTABLE_PEERS_FIELD_NUMBER: _builtins.int
     STATES_FIELD_NUMBER: _builtins.int
+    SYNC_MS_FIELD_NUMBER: _builtins.int
+    SYNC_MS_MIN_FIELD_NUMBER: _builtins.int
+    PACK_WRITE_MS_FIELD_NUMBER: _builtins.int
+    APPLY_WAIT_MS_FIELD_NUMBER: _builtins.int
+    EDGE_SILENT_MS_FIELD_NUMBER: _builtins.int
     LOG_TIME_AHEAD_MS_FIELD_NUMBER: _builtins.int
     DELETION_PAUSE_S_FIELD_NUMBER: _builtins.int
     DELETION_PAUSED_FOR_S_FIELD_NUMBER: _builtins.int
@@ -1219,6 +1236,18 @@ class CoreCondition(_message.Message):
     awaits_archive: _builtins.bool
     """the node has just started, and does not know yet whether it was superseded"""
     lag_ms: _builtins.int
+    sync_ms: _builtins.int
+    """For cluster/members/fitness.py. Not set before 0.12.0.
+    the median of the disk probe's recent syncs
+    """
+    sync_ms_min: _builtins.int
+    """the fastest of them; 0 if large files explain the delay"""
+    pack_write_ms: _builtins.int
+    """the age of the oldest running pack write; likewise"""
+    apply_wait_ms: _builtins.int
+    """for how long apply has had work, and made no progress"""
+    edge_silent_ms: _builtins.int
+    """since the edge's last report"""
     log_time_ahead_ms: _builtins.int
     deletion_pause_s: _builtins.int
     deletion_paused_for_s: _builtins.int
@@ -1271,6 +1300,11 @@ class CoreCondition(_message.Message):
         silent_peers: _abc.Iterable[_builtins.str] | None = ...,
         unstable_peers: _abc.Iterable[_builtins.str] | None = ...,
         states: _abc.Iterable[Global___CoreState] | None = ...,
+        sync_ms: _builtins.int | None = ...,
+        sync_ms_min: _builtins.int = ...,
+        pack_write_ms: _builtins.int = ...,
+        apply_wait_ms: _builtins.int = ...,
+        edge_silent_ms: _builtins.int = ...,
         log_time_ahead_ms: _builtins.int = ...,
         deletion_pause_s: _builtins.int = ...,
         deletion_paused_for_s: _builtins.int = ...,
@@ -1279,13 +1313,18 @@ class CoreCondition(_message.Message):
         stalled_on: _abc.Iterable[_builtins.str] | None = ...,
         routes: _abc.Iterable[Global___CoreRoute] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "disk_free_inodes", b"disk_free_inodes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "_sync_ms", b"_sync_ms", "disk_free_inodes", b"disk_free_inodes", "sync_ms", b"sync_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "awaits_archive", b"awaits_archive", "certificates", b"certificates", "clock_ms", b"clock_ms", "clock_offset_ms", b"clock_offset_ms", "deletion_pause_s", b"deletion_pause_s", "deletion_paused_for_s", b"deletion_paused_for_s", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "failed_handshakes", b"failed_handshakes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "log_time_ahead_ms", b"log_time_ahead_ms", "preferred_leaders", b"preferred_leaders", "routes", b"routes", "silent_peers", b"silent_peers", "stalled_on", b"stalled_on", "states", b"states", "superseded_by", b"superseded_by", "unstable_peers", b"unstable_peers", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "_sync_ms", b"_sync_ms", "apply_wait_ms", b"apply_wait_ms", "awaits_archive", b"awaits_archive", "certificates", b"certificates", "clock_ms", b"clock_ms", "clock_offset_ms", b"clock_offset_ms", "deletion_pause_s", b"deletion_pause_s", "deletion_paused_for_s", b"deletion_paused_for_s", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "edge_silent_ms", b"edge_silent_ms", "failed_handshakes", b"failed_handshakes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "log_time_ahead_ms", b"log_time_ahead_ms", "pack_write_ms", b"pack_write_ms", "preferred_leaders", b"preferred_leaders", "routes", b"routes", "silent_peers", b"silent_peers", "stalled_on", b"stalled_on", "states", b"states", "superseded_by", b"superseded_by", "sync_ms", b"sync_ms", "sync_ms_min", b"sync_ms_min", "unstable_peers", b"unstable_peers", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_free_inodes: _TypeAlias = _typing.Literal["disk_free_inodes"]  # noqa: Y015
     _WhichOneofArgType__disk_free_inodes: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes"]  # noqa: Y015
+    _WhichOneofReturnType__sync_ms: _TypeAlias = _typing.Literal["sync_ms"]  # noqa: Y015
+    _WhichOneofArgType__sync_ms: _TypeAlias = _typing.Literal["_sync_ms", b"_sync_ms"]  # noqa: Y015
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__disk_free_inodes) -> _WhichOneofReturnType__disk_free_inodes | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__sync_ms) -> _WhichOneofReturnType__sync_ms | None: ...
 
 Global___CoreCondition: _TypeAlias = CoreCondition  # noqa: Y015
 

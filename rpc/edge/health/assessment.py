@@ -59,7 +59,7 @@ KINDS = (
     *("tier_no_room", "tier_loads_fail", "tier_lost", "tier_shared", "tier_one_copy"),
     *("file_stalled", "dns_stalled"),
     *("removed_member", "drained", "learner", "ssh_algorithms_differ", "link_unstable"),
-    "name_unresolved",
+    *("name_unresolved", "node_unfit"),
 )
 
 _MEANINGS = {
@@ -72,6 +72,7 @@ _DEGRADED_MEANINGS = {  # the worst first
     "state_differs": "nodes may give different answers",
     "state_damaged": "a node refuses the requests that need its damaged rows",
     "majority_behind": "pushes wait for a voter that is behind",
+    "node_unfit": "a node is slow or hangs, so requests there may wait or fail",
     "url_down": "an advertised URL does not work, so clients may be unable to connect",
     "tier_full": "some nodes refuse pushes",
     "tier_loads_fail": "reads of cold repositories have failed",

@@ -109,6 +109,8 @@ class ClusterStatus:
                 nodes[0].failed_handshakes.add(peer=row.name, port="gRPC", cause=cause)
         if not this_node_only:
             fill_in(nodes, status, await self._draining())
+            addresses = [node.peer_address for node in checked if node.member != "removed"]
+            self._node_reports.is_dns_stalled = self._peers.is_dns_stalled(addresses)
             add_level_waits(nodes, rows, status.cluster_level)
             self._add_ages(nodes[1:], status)
             await self._find_foreign_nodes(nodes, status)

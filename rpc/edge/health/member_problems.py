@@ -7,8 +7,11 @@ from collections.abc import Iterator
 
 from quorepo.cluster.backup.site.fence_record import superseded_text
 from quorepo.cluster.members.cluster_record import FIND_THE_CLUSTER, FIX_THE_RECORD
+from quorepo.cluster.members.fitness import Sign
+from quorepo.cluster.members.lag import LAG_MS_MAX
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.rpc.common.loopback import stays_here
+from quorepo.rpc.edge.health.fitness_problems import RESTART_ADVICE, fitness_problems
 from quorepo.rpc.edge.health.group_problems import is_heard
 from quorepo.rpc.edge.health.problem import Problem, is_member
 from quorepo.rpc.edge.health.procedures import come_back, leave_old_cluster
@@ -128,6 +131,8 @@ def node_problems(
             f"{node.name} was removed from this cluster",
             _for_a_removed_node(node, status),
         )
+    elif not node.reachable and Sign.EDGE_SILENT in node.condition.unfit:
+        yield from fitness_problems(node)
     elif not node.reachable:
         yield Problem(
             "node_silent",
@@ -137,6 +142,7 @@ def node_problems(
         )
     elif not node.condition.superseded_by:
         yield from _of_disk(node, is_cache=status.tier.enabled)
+        yield from fitness_problems(node)
         yield from _of_part(node, status)
 
 
@@ -160,6 +166,11 @@ def _for_a_silent_node(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStat
     if node.unresolved_host and ".svc." not in node.unresolved_host:  # a stopped pod has no name
         advice = f"{node.unresolved_host} does not resolve: {name_advice(node.name)}"
         return advice if _is_running(node, status) else f"{step}. Also, {advice}"
+    if node.HasField("condition"):
+        return (
+            f"its core answers, so {node.name} is running: check its log and its load, and that "
+            f"{status.answered_by} can reach its gRPC port"
+        )
     if heard_by := sorted(one for one, peer in round_trips(status) if peer == node.name):
         step += (
             f". It answered {', '.join(heard_by)} seconds ago: if it is running, check the link "
@@ -289,6 +300,20 @@ def _of_part(
             "quorepo status -W shows the progress; if they stay missing, quorepo cluster verify "
             "names them",
         )
+    elif node.phase == NodePhase.NOT_SERVING and status.groups:
+        yield Problem(
+            "node_not_ready",
+            "warning",
+            f"{name} is reachable but not serving (its core does not answer {status.answered_by})",
+            f"check that its peer port is open; {RESTART_ADVICE.format(name=name)}",
+        )
+    elif node.ready and _has_unexplained_read_failure(node):
+        yield Problem(
+            "node_not_ready",
+            "warning",
+            f"{name} is reachable but not serving ({node.condition.read_failure})",
+            f"check the disk and the load of {name}, and its link to the leader",
+        )
     elif not node.ready and status.groups and not node.serves_without_majority:
         yield Problem(
             "node_not_ready",
@@ -299,6 +324,11 @@ def _of_part(
             else f"quorepo --endpoint {node.grpc_address} status; it serves once every group has a "
             "leader it can reach and it has caught up; if this persists, check its log",
         )
+
+
+def _has_unexplained_read_failure(node: cluster_pb2.NodeStatus) -> bool:
+    condition = node.condition
+    return bool(condition.read_failure) and not condition.unfit and condition.lag_ms < LAG_MS_MAX
 
 
 def _learner(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> Problem:

@@ -33,6 +33,7 @@ from quorepo.v1 import cluster_pb2
 
 _EDIT_KNOWN_S = 2.0  # by then a node has read its edited file and told its core
 _POLL_S = 0.2
+_HEARTBEAT_MS = 1500
 _OVERDUE_INTERVAL_S = 10.0
 
 
@@ -75,6 +76,8 @@ class NodeReports:
         self._ssh_algorithms_digest = b""
         self.certificates: list[Callable[[], core_pb2.CoreCertificate]] = []
         self.has_served = False  # the level rises only after all nodes have
+        self.read_failure = ""
+        self.is_dns_stalled = False
         self._overdue: list[str] = []
 
     def job(self) -> BackgroundJob:
@@ -100,10 +103,13 @@ class NodeReports:
         self._ssh_algorithms_digest = value_digest([sorted(set(names)) for names in algorithms])
 
     async def report_to_core(self, status: core_pb2.CoreStatus, *, stopping: bool) -> None:
-        """Sends this edge's report to the core, unless `status` has it. Raises Unavailable."""
+        """Sends this edge's report to the core if it has changed, or as a sign of life.
+
+        Raises Unavailable.
+        """
         own = self._own_report()
         own.stopping = stopping
-        if status.access != own:
+        if status.access != own or status.condition.edge_silent_ms >= _HEARTBEAT_MS:
             request = core_pb2.ReportAccessRequest(
                 access=own, file_users=list(self._users_file.users.roles)
             )
@@ -171,6 +177,8 @@ class NodeReports:
         directory = self._directory
         return core_pb2.CoreAccess(
             has_served=self.has_served,
+            dns_stalled=self.is_dns_stalled,
+            read_failure=self.read_failure,
             certificates=[report() for report in self.certificates],
             users_digest=self._users_file.users.digest,
             users_file_unusable=bool(self._users_file.problem),

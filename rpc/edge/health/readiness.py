@@ -17,9 +17,11 @@ import math
 import time
 from collections.abc import Awaitable, Callable, Sequence
 
+from quorepo.cluster.members.fitness import Sign, own_signs
 from quorepo.cluster.raft.interface import EVERY_SCOPE
 from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.config.sections import NodeSection
+from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
 from quorepo.rpc.edge.health.node_reports import NodeReports
 from quorepo.rpc.edge.health.own_status import OwnStatus
@@ -33,6 +35,8 @@ _GROUPS = (GROUP_DIRECTORY, GROUP_STORAGE)
 _CONFIRM_TIMEOUT_S = 1.5
 _ANSWER_S = 3.0
 _KEPT_S = 0.5
+_RECHECK_S = 1.0
+_READ_FAILURES_MIN = 2  # a single one may be an election
 _ELECTION_S = 2.0  # a node that is unready for less keeps its clients
 _CUT_OFF_S = 10.0
 _ALONE_CHECKS_MIN = 2  # one check may miss the other members, as just after a start
@@ -75,6 +79,8 @@ class Readiness:
         self._checked_at = float("-inf")
         self._caught_up = False
         self._confirmed_terms: list[int] = []
+        self._is_behind = False
+        self._read_failures = 0  # in a row
         self._asking = asyncio.Lock()
         self._answer: Service | None = None
         self._answered_at = float("-inf")
@@ -87,6 +93,16 @@ class Readiness:
     def caught_up(self) -> bool:
         """Whether this node has applied what was committed while it was away."""
         return self._caught_up and not self.was_away()
+
+    def job(self) -> BackgroundJob:
+        """Returns the job that tries a read while reads are in doubt, so that health agrees with
+        /readyz even if nobody asks for that. It does not affect gRPC's health check."""
+
+        async def step() -> None:
+            if self._is_behind or self._read_failures:
+                await self._try_read()
+
+        return BackgroundJob("confirm reads", step, _RECHECK_S)
 
     def is_cut_off(self) -> bool:
         """Whether this node has had no leader for so long that others may commit without it."""
@@ -127,6 +143,7 @@ class Readiness:
                 self._stale_reads.is_learner = status.kept_learner
                 self._stale_reads.is_superseded = bool(status.condition.superseded_by)
                 await self._node_reports.report_to_core(status, stopping=self.is_leaving)
+                self._is_behind = Sign.BEHIND in own_signs(status)
                 ready = status.ready and not self.is_leaving
                 # A new leader serves nothing until a majority has its whole log.
                 terms = [group.term for group in status.groups]
@@ -134,6 +151,7 @@ class Readiness:
                     await self._confirm(partial=self._node_reports.has_served)
                     self._caught_up = self._node_reports.has_served = True
                     self._confirmed_terms = terms
+                    self._forget_read_failures()
         except QuorepoError:
             ready = False
         if not ready:
@@ -211,14 +229,30 @@ class Readiness:
             return Service(name, clones=False, pushes=False, why="its cluster was superseded")
         if status.ready and self._stale_reads.is_copying:  # such a learner still takes pushes
             own.serves_without_majority = False
+        own.condition.read_failure = ""  # this call finds out for itself
         found = service_of(own, self.clock_offset_s)
         if not found.clones or own.serves_without_majority:
             return found
-        try:  # as every clone and push does first
+        if why := await self._try_read():
+            return Service(name, clones=False, pushes=False, why=why)
+        return found
+
+    async def _try_read(self) -> str:
+        """Confirms a read, as every clone and push does first. Returns the failure, if any."""
+        try:
             await self._confirm(partial=True)
         except QuorepoError as error:
-            return Service(name, clones=False, pushes=False, why=error.message)
-        return found
+            self._read_failures += 1
+            if self._read_failures >= _READ_FAILURES_MIN:
+                self._node_reports.read_failure = error.message
+            return error.message
+
+        self._forget_read_failures()
+        return ""
+
+    def _forget_read_failures(self) -> None:
+        self._read_failures = 0
+        self._node_reports.read_failure = ""
 
     async def _confirm(self, *, partial: bool) -> None:
         """Waits for a read index. Raises Unavailable."""

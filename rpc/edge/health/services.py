@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 
+from quorepo.cluster.members.fitness import Sign
 from quorepo.cluster.node_phase import DRAIN_PHASES, NodePhase
 from quorepo.rpc.edge.health.clock_problems import clock_text, is_refused
 from quorepo.v1 import cluster_pb2
@@ -62,6 +63,8 @@ def service_of(
         why = _DRAINED
     elif node.condition.disk_lacks:
         why = f"its disk is full: fewer free {node.condition.disk_lacks} than its reserve"
+    elif Sign.PACKS_STALLED in node.condition.unfit:
+        why = "its pack writes hang"
     elif node.condition.lease_problem:
         why = "it has no lease from the archive"
     elif is_refused(clock_offset_s):
@@ -79,6 +82,10 @@ def _is_unfit(node: cluster_pb2.NodeStatus) -> str:
         return "it belongs to another cluster"
     if node.condition.write_stalled_ms:
         return "its disk hangs"
+    if Sign.APPLY_STALLED in node.condition.unfit:
+        return "it has stopped applying its log"
+    if Sign.WORKERS_STALLED in node.condition.unfit:
+        return "its workers hang"
     return ""
 
 
@@ -90,7 +97,7 @@ def _serves_nothing(node: cluster_pb2.NodeStatus) -> str:
         return f"its disk is full: fewer free {lacks} than half of its reserve"
     if not node.ready and node.phase not in DRAIN_PHASES:
         return why_not_ready(node)
-    return ""
+    return node.condition.read_failure
 
 
 def why_not_ready(node: cluster_pb2.NodeStatus) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
+from quorepo.cluster.members.fitness import Sign
 from quorepo.cluster.members.lag import LAG_MS_MAX
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.peer.distances import RoundTrips, majority_distances_ms
@@ -82,7 +83,10 @@ def lagging_nodes(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
     for node in status.nodes:
         condition = node.condition
         is_explained = (
-            condition.disk_full or condition.write_stalled_ms or node.phase != NodePhase.SERVING
+            condition.disk_full
+            or condition.write_stalled_ms
+            or node.phase != NodePhase.SERVING
+            or not {Sign.APPLY_STALLED, Sign.PACKS_STALLED}.isdisjoint(condition.unfit)
         )
         if condition.lag_ms < LAG_MS_MAX or is_explained:
             continue
@@ -122,7 +126,11 @@ def misplaced_leader(
             yield Problem("leader_misplaced", "warning", what, step)
         return
     distances = majority_distances_ms(voters, round_trips(status))
-    well = {node.name for node in status.nodes if node.ready and not node.condition.disk_lacks}
+    well = {
+        node.name
+        for node in status.nodes
+        if node.ready and not (node.condition.disk_lacks or node.condition.unfit)
+    }
     able = [
         r.node
         for r in group.replicas

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
+from quorepo.cluster.members.fitness import TRANSIENT, Fitness, own_signs
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.state.levels import LEVEL_MIN, Registration, Wait
 from quorepo.cluster.state.lookups.members import ChangeRow, ConfigurationRow, JoinTokenRow
@@ -79,6 +80,9 @@ def condition_message(
         # Damage holds deletion back too, but this field and its advice are about the clock.
         deletion_pause_s=0 if is_in_doubt else own.deletion_pause_s,
         state_problems=state_problems(view),
+        unfit=sorted(own_signs(view) - TRANSIENT),
+        sync_ms=own.sync_ms,
+        read_failure=view.access.read_failure,
         links=[
             cluster_pb2.NodeLink(
                 peer=link.peer,
@@ -114,6 +118,7 @@ def fill_in(
                 )
                 nodes.append(known[replica.node])
     drained = set(draining)
+    fitness = Fitness(views, {r.node for g in status.groups for r in g.replicas if r.votes})
     for node in nodes:
         node.draining = node.name in drained
         node.member = _membership(node, status)
@@ -129,6 +134,7 @@ def fill_in(
             node.level = node.level or view.level
             if (condition := condition_message(view)) is not None:
                 node.condition.CopyFrom(condition)
+                node.condition.unfit[:] = sorted(fitness.signs(node.name) - TRANSIENT)
         behind = [
             catch_up(group, replica)
             for group in status.groups

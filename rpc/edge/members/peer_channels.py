@@ -94,6 +94,10 @@ class PeerChannels:
         await asyncio.gather(*(self._resolver.resolve(host, _LOOKUP_S) for host in hosts))
         return next(filter(self._resolver.failure, hosts), "")
 
+    def is_dns_stalled(self, addresses: list[str]) -> bool:
+        """Whether the lookups for all these addresses hang."""
+        return self._resolver.is_stalled(map(host_of, addresses))
+
     async def health(self, address: str, timeout_s: float) -> bool | None:
         """Does the node serve? None when it does not answer in time."""
         channel = await self._channel(address)

@@ -67,6 +67,7 @@ class Edge(MaintenanceParts):
             *super().jobs(),
             *self.fronts.jobs(),
             self.health_watch.job(),
+            self.readiness.job(),
             self.access_changes.job(),
             self.issuer_keys.job(),
             *self.maintenance.jobs(),

@@ -5,6 +5,7 @@ from support.raw_http import request
 
 from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.edge.health.services import Service
+from quorepo.storage.errors import Unavailable
 
 
 def ready(server, query=""):
@@ -39,6 +40,26 @@ def test_a_copying_node_is_ready_again_after_an_election(server, monkeypatch, is
     server.core.has_leader = True
     assert ready(server)[0] == status
     server.core.lag = None
+    assert ready(server)[0] == 200
+
+
+def test_failing_reads_are_reported_to_health_and_leave_the_grpc_check_alone(server, monkeypatch):
+    async def fail(*_, **__):
+        raise Unavailable("too late")
+
+    def reported():
+        return server.do(server.core.status(5.0)).access.read_failure
+
+    assert ready(server)[0] == 200
+    with monkeypatch.context() as patch:
+        patch.setattr(server.core, "read_index", fail)
+        assert [ready(server)[0] for _ in range(2)] == [503, 503]
+        assert server.do(server.edge.readiness.check())
+        assert reported() == "too late"
+
+    server.do(server.edge.readiness.job().step())
+    server.do(server.edge.readiness.check())
+    assert reported() == ""
     assert ready(server)[0] == 200
 
 

@@ -13,7 +13,6 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from quorepo.cluster.core_metrics import ClusterMetrics
-from quorepo.cluster.disk.disk_probe import DiskProbe
 from quorepo.cluster.disk.disk_watch import DiskWatch
 from quorepo.storage.disk import disk_space
 from quorepo.storage.disk.disk_space import DiskReserve, keep_spare, reclaim_space
@@ -158,7 +157,7 @@ async def test_spare_space_is_allocated_given_up_and_allocated_again(
         space=DiskReserve(
             tmp_path, 16 * MIB, statvfs=disk.statvfs, monotonic=lambda: disk.now
         ),
-        probe=DiskProbe(tmp_path), host=host, groups=(),
+        host=host,
         metrics=ClusterMetrics(CollectorRegistry()),
         monotonic=lambda: disk.now,
     )  # fmt: skip

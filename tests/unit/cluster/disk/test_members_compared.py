@@ -228,7 +228,7 @@ async def test_a_node_tells_of_a_page_and_compares_what_differed_when_it_applied
         apply=cast("Any", apply), packs=nothing, clients=nothing, raft=RaftConfig(),
         retention=Retention(sweep=False, retired_s=0, quarantine_s=0), on_fatal=nothing,
         metrics=ClusterMetrics(CollectorRegistry()), pack_sources=lambda group, replica: [],
-        probe=nothing, files=nothing,
+        files=nothing,
     )  # fmt: skip
     maintenance.work(nothing)
     page = core_pb2.CoreVerifyRequest(fingerprints=True, limit=PAGE)

@@ -34,17 +34,18 @@ def answers(phase="serving", stopping=False, **condition):
     return {"n2": MemberAnswer(n2, 0.001), "n3": MemberAnswer(core_pb2.CoreStatus(), 0.12)}
 
 
-def placement(heard, *preferred):
-    return LeaderPlacement(None, 1, "n1", preferred, heard)
+def placement(heard, *preferred, **condition):
+    own = core_pb2.CoreStatus(node="n1", phase="serving", condition=condition)
+    return LeaderPlacement(None, 1, "n1", preferred, heard, lambda: own, None)
 
 
 def successor(placed, status):
-    ranked = dataclasses.replace(status, successor_ranks=placed.ranks(status))
-    return ranked.successor(["n2@d", "n3@d"])
+    ranks = placed.ranks(status, placed.assess(status))
+    return dataclasses.replace(status, successor_ranks=ranks).successor(["n2@d", "n3@d"])
 
 
 def moves(placed, status, seconds=range(100)):
-    return [second for second in seconds if placed.next_move(status, second)]
+    return [one for one in seconds if placed.next_move(status, placed.assess(status), one)]
 
 
 def test_a_successor_is_up_to_date_then_well_then_preferred_then_near():
@@ -56,7 +57,7 @@ def test_a_successor_is_up_to_date_then_well_then_preferred_then_near():
 
 def test_a_near_node_that_has_just_restarted_is_still_near():
     placed = placement(heard := answers())
-    placed.ranks(group())
+    successor(placed, group())
     del heard["n2"]
     assert successor(placed, group()) == "n2@d"
 
@@ -97,7 +98,43 @@ def test_a_preferred_node_that_is_not_fit_gets_no_leadership(heard, status):
 
 def test_a_node_that_comes_and_goes_gets_no_leadership():
     placed = placement(answers(), "n2")
-    assert not any(placed.next_move(group(connected=s % 8 > 0), s) for s in range(100))
+    assert not any(moves(placed, group(connected=s % 8 > 0), [s]) for s in range(100))
+
+
+DAMAGED = {"states": [{"group": 1, "damage": "rows"}]}
+HUNG = {"edge_silent_ms": 20_000}
+
+
+@pytest.mark.parametrize("fault", [{"disk_lacks": "bytes"}, {"write_stalled_ms": 3001}, DAMAGED])
+def test_a_leader_that_cannot_write_leaves_at_once_even_without_a_fit_majority(fault):
+    placed = placement(answers(**fault), "n1", **fault)
+    status = group(disk_low="disk_lacks" in fault, match_index=10)
+    assert placed.next_move(status, placed.assess(status), 0).target == "n3@d"
+
+
+def test_an_unfit_leader_leaves_after_ten_seconds_although_it_is_preferred():
+    assert moves(placement(answers(), "n1", **HUNG), group()) == [10, 30, 70]
+
+
+@pytest.mark.parametrize(
+    ("heard", "status"),
+    [
+        (answers(**HUNG), group()),
+        (answers(lag_ms=5000), group()),
+        (answers(), group(match_index=8)),
+        (answers(), group(may_lead=False)),
+        ({"n2": answers()["n2"]}, group()),
+    ],
+)
+def test_an_unfit_leader_stays_without_a_better_majority_and_a_fit_successor(heard, status):
+    assert not moves(placement(heard, **HUNG), status)
+
+
+def test_a_preferred_node_that_was_an_unfit_leader_waits_for_a_minute():
+    placed = placement(heard := answers(**HUNG), "n2")
+    assert not moves(placed, dataclasses.replace(group(), role="follower", leader="n2@d"), [0])
+    heard.update(answers())
+    assert moves(placed, group(), range(1, 80)) == [70]
 
 
 def test_lag_is_the_age_of_the_oldest_commit_that_is_not_applied():

@@ -183,7 +183,7 @@ def configured(
             apply=SimpleNamespace(), packs=packs, clients=nothing,  # type: ignore[arg-type]
             raft=RaftConfig(), retention=started[0].retention,
             metrics=ClusterMetrics(CollectorRegistry()), on_fatal=nothing,
-            pack_sources=lambda group, replica: [], probe=nothing, files=packs,
+            pack_sources=lambda group, replica: [], files=packs,
         )  # fmt: skip
         maintenance.work(host)
         assert maintenance.scrub is not None

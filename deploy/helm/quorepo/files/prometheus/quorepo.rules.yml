@@ -154,6 +154,13 @@ groups:
         annotations:
           summary: "a node of {{ $labels.job }} applies writes more than ten seconds late: its requests are delayed"
           action: "quorepo cluster health names it; check its link to the leader, its disk and its load"
+      - alert: QuorepoNodeUnfit
+        expr: max by (job) (quorepo_health_problems{kind="node_unfit"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "a node of {{ $labels.job }} has a slow disk or a part that hangs: its requests wait or fail"
+          action: "quorepo cluster health names the node, the cause and the next step; leadership moves to a fit node automatically"
       - alert: QuorepoLeaderMisplaced
         expr: max by (job) (quorepo_health_problems{kind="leader_misplaced"}) > 0
         for: 30m

@@ -1,0 +1,169 @@
+"""Assesses the fitness of nodes, as a pure function of their statuses.
+
+Handovers, health and /readyz all use it. Elections do not. A figure that an older release does not
+report is never a sign, and proves nothing against another node.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Collection, Mapping
+
+from quorepo.cluster.node_phase import DRAIN_PHASES, NodePhase
+from quorepo.internal.v1 import core_pb2
+
+Status = core_pb2.CoreStatus | core_pb2.CoreNodeView
+
+_HUNG_MS = 10_000  # far above the delays of a machine that is only overloaded
+_BEHIND_MS = 2000
+_ARCHIVER_START_MS = 30_000
+_SLOW_SYNC_MARGIN_MS = 50
+_SLOW_SYNC_FACTOR = 4
+
+
+class Sign(enum.StrEnum):
+    """A reason why a node should not lead. The values appear in the API, metrics and logs."""
+
+    DISK_LOW = "disk_low"
+    DISK_STALLED = "disk_stalled"
+    STATE_DAMAGED = "state_damaged"
+    DISK_SLOW = "disk_slow"
+    PACKS_STALLED = "packs_stalled"
+    APPLY_STALLED = "apply_stalled"
+    EDGE_SILENT = "edge_silent"
+    WORKERS_STALLED = "workers_stalled"
+    LINK_NARROW = "link_narrow"
+    DNS_STALLED = "dns_stalled"
+    ARCHIVER_SILENT = "archiver_silent"
+    ARCHIVE_UNREACHABLE = "archive_unreachable"
+    STOPPING = "stopping"
+    BEHIND = "behind"
+    PACKS_MISSING = "packs_missing"
+
+
+# These end by themselves. They make a node a poor successor, but move no leader.
+TRANSIENT = frozenset({Sign.STOPPING, Sign.BEHIND, Sign.PACKS_MISSING})
+# These stop only background jobs.
+_MINOR = frozenset({Sign.DNS_STALLED, Sign.ARCHIVER_SILENT, Sign.ARCHIVE_UNREACHABLE})
+
+
+def own_signs(status: Status) -> set[Sign]:
+    """Returns the signs that need no comparison with other nodes."""
+    condition, access, backup = status.condition, status.access, status.backup
+    # A snapshot or a repair pauses apply, and has long file operations.
+    is_running = status.phase == NodePhase.SERVING or status.phase in DRAIN_PHASES
+    archiver_ms_max = _HUNG_MS if backup.has_report else _ARCHIVER_START_MS
+
+    found = {
+        Sign.DISK_LOW: bool(condition.disk_lacks),
+        Sign.DISK_STALLED: bool(condition.write_stalled_ms),
+        Sign.STATE_DAMAGED: any(state.damage for state in condition.states),
+        Sign.PACKS_STALLED: is_running and condition.pack_write_ms >= _HUNG_MS,
+        Sign.APPLY_STALLED: is_running and condition.apply_wait_ms >= _HUNG_MS,
+        Sign.EDGE_SILENT: condition.edge_silent_ms >= _HUNG_MS and not access.stopping,
+        Sign.WORKERS_STALLED: access.workers_stalled,
+        Sign.DNS_STALLED: access.dns_stalled,
+        Sign.ARCHIVER_SILENT: backup.silent_ms >= archiver_ms_max and not access.stopping,
+        Sign.ARCHIVE_UNREACHABLE: backup.probe.failed,
+        Sign.STOPPING: access.stopping,
+        Sign.BEHIND: condition.lag_ms > _BEHIND_MS,
+        Sign.PACKS_MISSING: any(group.packs_missing for group in status.groups),
+    }
+    return {sign for sign, is_present in found.items() if is_present}
+
+
+class Fitness:
+    """The fitness of the members at one moment. `statuses` has those that answer, by name."""
+
+    def __init__(self, statuses: Mapping[str, Status], voters: Collection[str]) -> None:
+        self._statuses = statuses
+        self._voters = voters
+
+    def signs(self, node: str) -> set[Sign]:
+        """Returns all signs of a node; none if it does not answer."""
+        if node not in self._statuses:
+            return set()
+
+        signs = own_signs(self._statuses[node])
+        if self._has_slow_disk(node):
+            signs.add(Sign.DISK_SLOW)
+        if self._has_narrow_link(node):
+            signs.add(Sign.LINK_NARROW)
+        return signs
+
+    def urgent_signs(self, node: str, group: int) -> set[Sign]:
+        """Returns the signs with which a group's leader refuses writes, and hands over at once."""
+        if (status := self._statuses.get(node)) is None:
+            return set()
+
+        signs = own_signs(status) & {Sign.DISK_LOW, Sign.DISK_STALLED}
+        if any(state.damage for state in status.condition.states if state.group == group):
+            signs.add(Sign.STATE_DAMAGED)
+        return signs
+
+    def worse_than_majority(self, node: str) -> set[Sign]:
+        """Returns the lasting signs of a node that a majority of the voters is free of."""
+        others = self._other_voters(node)
+        return {
+            sign
+            for sign in self.signs(node) - TRANSIENT
+            if self._is_majority([one for one in others if self._is_free_of(one, sign)])
+        }
+
+    def better_voters(self, leader: str) -> set[str]:
+        """Returns the voters that are fit to replace a leader that is worse than a majority."""
+        if not (causes := self.worse_than_majority(leader)):
+            return set()
+
+        # An outage of the backup's store on all nodes must not keep a hung leader in office.
+        tolerated = _MINOR if causes - _MINOR else _MINOR & self.signs(leader)
+        return {
+            name
+            for name, status in self._other_voters(leader).items()
+            if status.phase == NodePhase.SERVING
+            and self.signs(name) <= tolerated
+            and all(self._is_free_of(name, sign) for sign in causes)
+        }
+
+    def is_no_worse(self, node: str, other: str) -> bool:
+        """Whether a node has no signs, apart from minor ones that `other` has too."""
+        return self.signs(node) <= _MINOR & self.signs(other)
+
+    def _is_free_of(self, node: str, sign: Sign) -> bool:
+        # A follower rarely uses the archive, so the absence of an error proves nothing.
+        if sign is Sign.ARCHIVE_UNREACHABLE:
+            return self._statuses[node].backup.probe.passed
+        if sign is Sign.ARCHIVER_SILENT and not self._statuses[node].backup.url:
+            return False
+        return sign not in self.signs(node)
+
+    def _has_slow_disk(self, node: str) -> bool:
+        """Whether even the node's fastest sync is much slower than a majority's typical one."""
+        best_ms = self._statuses[node].condition.sync_ms_min
+        faster = [
+            name
+            for name, other in self._other_voters(node).items()
+            if other.condition.HasField("sync_ms")
+            and best_ms > _SLOW_SYNC_MARGIN_MS + _SLOW_SYNC_FACTOR * other.condition.sync_ms
+        ]
+        return self._is_majority(faster)
+
+    def _has_narrow_link(self, node: str) -> bool:
+        """Whether a majority copies slowly to this node alone. One report could mean either end."""
+        witnesses = [
+            name
+            for name, other in self._other_voters(node).items()
+            if {node} == {
+                link.peer
+                for link in other.condition.links
+                if link.narrow_bytes_per_s and link.peer in self._voters
+            }
+        ]  # fmt: skip
+        return self._is_majority(witnesses)
+
+    def _other_voters(self, node: str) -> dict[str, Status]:
+        statuses = self._statuses.items()
+        return {name: one for name, one in statuses if name != node and name in self._voters}
+
+    def _is_majority(self, voters: Collection[str]) -> bool:
+        return 2 * len(voters) > len(self._voters)

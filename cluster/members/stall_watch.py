@@ -1,0 +1,43 @@
+"""Measures how long this node's edge and apply thread have stood still. Must not assess that."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Sequence
+
+from quorepo.cluster.raft.host import RaftHost
+from quorepo.cluster.raft.interface import GroupStatus
+
+_TICK_MS = 500
+
+
+class StallWatch:
+    """Counts ticks instead of reading a clock, so that a pause of the whole machine is no stall.
+
+    Runs in the core's event loop.
+    """
+
+    def __init__(self) -> None:
+        self.edge_silent_ms = 0
+        self._applied: dict[int, int] = {}  # by group, at the previous tick
+        self.apply_wait_ms = 0
+
+    async def run(self, host: RaftHost, groups: Sequence[int]) -> None:
+        while True:
+            await asyncio.sleep(_TICK_MS / 1000)
+            self.tick(host.status(group) for group in groups)
+
+    def note_edge(self) -> None:
+        """Records that the edge has reported."""
+        self.edge_silent_ms = 0
+
+    def tick(self, groups: Iterable[GroupStatus]) -> None:
+        """Counts one interval. Entries that the log lacks, as during a copy, do not count."""
+        self.edge_silent_ms += _TICK_MS
+
+        is_waiting = False
+        for one in groups:
+            has_work = one.applied_index < min(one.commit_index, one.last_index)
+            is_waiting |= has_work and one.applied_index == self._applied.get(one.group)
+            self._applied[one.group] = one.applied_index
+        self.apply_wait_ms = self.apply_wait_ms + _TICK_MS if is_waiting else 0

@@ -1,0 +1,202 @@
+"""Which statuses make a node unfit, what health says then, and how the figures are measured."""
+
+import os
+import socket
+import threading
+import time
+from types import SimpleNamespace
+
+import pytest
+
+from quorepo.cluster.backup.archiver.store_probe import StoreProbe
+from quorepo.cluster.disk.disk_probe import DiskProbe
+from quorepo.cluster.members.fitness import Fitness
+from quorepo.cluster.members.stall_watch import StallWatch
+from quorepo.cluster.peer import resolver
+from quorepo.internal.v1 import archiver_pb2, core_pb2
+from quorepo.rpc.edge.health.assessment import assess
+from quorepo.rpc.edge.members.member_views import fill_in, group_message
+from quorepo.v1 import cluster_pb2
+
+NODES = ("n1", "n2", "n3")
+
+
+def condition(**values):
+    return {"condition": values}
+
+
+def disk(typical_ms, best_ms=None):
+    return condition(sync_ms=typical_ms, sync_ms_min=best_ms or typical_ms)
+
+
+def narrow(*peers):
+    return condition(links=[{"peer": peer, "narrow_bytes_per_s": 250_000} for peer in peers])
+
+
+def backup(**values):
+    return {"backup": {"url": "s3://b", "has_report": True, **values}}
+
+
+def views(*reports):
+    return {
+        name: core_pb2.CoreNodeView(**{"node": name, "phase": "serving", "condition": {}} | report)
+        for name, report in zip(NODES, reports, strict=True)
+    }
+
+
+OLD, FAST = {}, disk(0)
+SILENT, STUCK = condition(edge_silent_ms=10_000), condition(apply_wait_ms=10_000, lag_ms=12_000)
+PACKS, WORKERS = condition(pack_write_ms=10_000), {"access": {"workers_stalled": True}}
+NO_STORE, STORE = backup(probe={"failed": True}), backup(probe={"passed": True})
+
+
+@pytest.mark.parametrize(
+    ("leader", "others", "sign"),
+    [
+        (disk(250), FAST, "disk_slow"),
+        (PACKS, FAST, "packs_stalled"),
+        (STUCK, FAST, "apply_stalled"),
+        (WORKERS, FAST, "workers_stalled"),
+        ({"access": {"dns_stalled": True}}, FAST, "dns_stalled"),
+        (SILENT, OLD, "edge_silent"),
+        (SILENT | NO_STORE, NO_STORE, "edge_silent"),
+        (FAST, narrow("n1"), "link_narrow"),
+        (backup(silent_ms=10_000), backup(), "archiver_silent"),
+        (NO_STORE, STORE, "archive_unreachable"),
+    ],
+)
+def test_a_leader_that_is_much_worse_than_a_majority_has_successors(leader, others, sign):
+    fitness = Fitness(views(leader, others, others), NODES)
+    assert fitness.worse_than_majority("n1") == {sign}
+    assert fitness.better_voters("n1") == {"n2", "n3"}
+
+
+CALM = {
+    "equally slow disks": (disk(400), disk(250), disk(250)),
+    "one fast disk": (disk(250), disk(250), FAST),
+    "some slow syncs": (disk(900, best_ms=3), FAST, FAST),
+    "a small difference": (disk(40), FAST, FAST),
+    "an older member": (disk(250), FAST, OLD),
+    "an older leader": (OLD, FAST, FAST),
+    "a long apply everywhere": (STUCK, STUCK, FAST),
+    "a snapshot": (STUCK | {"phase": "installing a snapshot"}, FAST, FAST),
+    "a distant leader": (FAST, *[condition(links=[{"peer": "n1", "slow": True}])] * 2),
+    "a follower's narrow link": (narrow("n3"), FAST, narrow("n1")),
+    "narrow links everywhere": (FAST, narrow("n1", "n3"), narrow("n1", "n2")),
+    "a webhook with a dead domain": ({"access": {"stalled_on": ["DNS"]}}, FAST, FAST),
+    "an outage of the store": (NO_STORE, NO_STORE, NO_STORE),
+    "followers that did not try the store": (NO_STORE, backup(), backup()),
+    "an archiver that starts": (backup(has_report=False, silent_ms=15_000), STORE, STORE),
+}
+
+
+@pytest.mark.parametrize("name", CALM)
+def test_the_leader_stays(name):
+    assert not Fitness(views(*CALM[name]), NODES).better_voters("n1")
+
+
+def test_learners_are_no_part_of_the_majority():
+    assert not Fitness(views(SILENT, FAST, FAST), ["n1", "n2"]).better_voters("n1")
+
+
+@pytest.mark.parametrize(
+    ("report", "answers", "kind", "words", "served"),
+    [
+        (disk(250), True, "node_unfit", "disk of n3 takes 250 ms", "pushes and clones"),
+        (PACKS, True, "node_unfit", "pack write hangs on n3", "clones only"),
+        (STUCK, True, "node_unfit", "n3 has stopped applying", "nothing"),
+        (WORKERS, True, "node_unfit", "worker processes of n3", "nothing"),
+        (SILENT, False, "node_unfit", "edge process of n3", "nothing"),
+        (OLD, False, "node_silent", "so n3 is running", "nothing"),
+        ({"access": {"read_failure": "late"}}, True, "node_not_ready", "(late)", "nothing"),
+    ],
+)
+def test_health_names_the_node_and_the_cause(report, answers, kind, words, served):
+    replicas = [{"node": n, "votes": True, "connected": True, "reachable": True} for n in NODES]
+    core = core_pb2.CoreStatus(
+        views=views(FAST, FAST, report).values(), groups=[{"leader": "n1", "replicas": replicas}]
+    )
+    nodes = [cluster_pb2.NodeStatus(name=name, reachable=True, ready=True) for name in NODES]
+    nodes[2].reachable = answers
+    fill_in(nodes, core, ())
+
+    groups = map(group_message, core.groups)
+    found = assess(cluster_pb2.GetStatusResponse(answered_by="n1", nodes=nodes, groups=groups))
+
+    (problem,) = found.problems
+    assert (found.verdict, problem.kind, found.services[2].what) == ("degraded", kind, served)
+    assert words in problem.what + problem.next_step
+    assert " start " not in problem.next_step
+
+
+@pytest.mark.parametrize(
+    ("applied", "last_index", "wait_ms"),
+    [((5, 5, 5), 9, 1000), ((5, 5, 6), 9, 0), ((5, 5, 5), 5, 0)],
+)
+def test_apply_stalls_only_with_entries_and_without_progress(applied, last_index, wait_ms):
+    watch = StallWatch()
+    for index in applied:
+        watch.tick(
+            [SimpleNamespace(group=1, applied_index=index, commit_index=9, last_index=last_index)]
+        )
+    assert watch.apply_wait_ms == wait_ms
+
+
+@pytest.mark.parametrize(
+    ("size", "age_s", "counts"), [(2**30, 30, False), (2**30, 300, True), (2**20, 0, True)]
+)
+async def test_a_large_push_or_repack_excuses_the_disk_for_a_time(tmp_path, size, age_s, counts):
+    (upload := tmp_path / "upload").touch()
+    os.truncate(upload, size)
+    os.utime(upload, (0, time.time() - age_s))
+    probe = DiskProbe(tmp_path, [tmp_path], monotonic=iter(range(100)).__next__)
+    probe.oldest_pack_write_s = lambda: 20
+
+    for _ in range(5):
+        await probe.probe()
+
+    probe.describe(told := core_pb2.CoreCondition())
+    assert (told.sync_ms_min, told.pack_write_ms) == ((1000, 20_000) if counts else (0, 0))
+
+
+async def test_dns_is_stalled_only_if_all_names_hang(monkeypatch):
+    released = threading.Event()
+
+    def look_up(host, *_, **__):
+        if host == "hung":
+            released.wait()
+        return []
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    monkeypatch.setattr(resolver, "STALLED_S", 0)
+    names = resolver.Resolver()
+    await names.resolve("hung", 0.01)
+    await names.resolve("sound", 60)
+
+    assert names.is_stalled(["hung", "127.0.0.1"])
+    assert not names.is_stalled(["hung", "sound"])
+    assert not names.is_stalled(["127.0.0.1"])
+
+    released.set()
+    await names.resolve("hung", 60)
+    assert not names.is_stalled(["hung"])
+
+
+def test_the_store_is_probed_while_the_backup_is_late_and_until_it_works_again():
+    now, answers, while_hung = 0, [True, False, True], []
+
+    def sees_base(name):
+        nonlocal now
+        now += 6
+        while_hung.append(probe.result().failed)
+        return answers.pop(0)
+
+    probe, results = StoreProbe(sees_base, 2, lambda: now), []
+    for behind_ms in (2000, 9000, 9000, 0, 0):
+        now += 5
+        group = {"behind_ms": behind_ms, "progress": {"base_name": "base"}}
+        probe.step(archiver_pb2.CoreBackup(groups={1: group}))
+        results.append(probe.result().passed - probe.result().failed)
+
+    assert results == [0, 1, -1, 1, 0]
+    assert while_hung == [True] * 3
