@@ -145,6 +145,15 @@ def waits_for_file_lock(pid: int) -> bool:
     return False
 
 
+def has_busy_child(pid: int) -> bool:
+    """Returns whether a child of a process's main thread computes, or waits for a CPU or a disk."""
+    with contextlib.suppress(OSError):
+        children = _read(f"/proc/{pid}/task/{pid}/children").split()
+        threads = [one for child in children for one in _read_threads(int(child), None).values()]
+        return any(one.is_runnable or one.is_held for one in threads)
+    return False
+
+
 async def kill_hung(process: asyncio.subprocess.Process, name: str, why: str) -> None:
     """Asks a hung process for its stacks, and kills it. The caller waits for its exit."""
     log.error("killing a hung process", extra=fields(child=name, pid=process.pid, why=why))

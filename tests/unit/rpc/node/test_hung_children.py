@@ -146,6 +146,15 @@ def test_a_process_that_is_queued_for_a_file_lock_is_recognized(tmp_path):
     assert waiter.wait(PATIENCE_S) == 0
 
 
+def test_a_process_with_a_busy_child_is_recognized():
+    with subprocess.Popen(["yes"], stdout=subprocess.DEVNULL) as child:
+        try:
+            eventually(lambda: hangs.has_busy_child(os.getpid()))
+            assert not hangs.has_busy_child(child.pid)
+        finally:
+            child.kill()
+
+
 def test_a_child_notices_a_hung_supervisor_and_never_waits_for_it(monkeypatch):
     reading, writing = os.pipe2(os.O_NONBLOCK)
     monkeypatch.setattr(heartbeat, "_pipes", [writing])
