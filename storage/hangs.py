@@ -25,6 +25,7 @@ log = logging.getLogger(__name__)
 # Checks are counted and not timed, so a pause of the whole machine costs only one.
 CHECK_INTERVAL_S = 2.0
 _STALLED_CHECKS_MAX = 30
+_SUSPECT_CHECKS = 5
 _IDLE_CHECKS = 3  # an idle worker sleeps this long, which is not worth a scan of all its threads
 _WORKING_CPU_S = 0.2  # between two checks; waiting for the GIL takes far less
 _STACKS_WAIT_S = 1.0
@@ -64,6 +65,11 @@ class HangDetector:
         self._silent_checks = 0
         self._cpu_s_at_beat = 0.0
         self._threads: dict[int, _Thread] = {}
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether a watched thread has not run for ten seconds, which is too early for a kill."""
+        return max(self._stalled.values(), default=0) >= _SUSPECT_CHECKS
 
     def watch(self, thread_id: int, name: str) -> None:
         """Watches a thread in addition to the main thread."""

@@ -850,7 +850,7 @@ class CoreAccess(_message.Message):
     stopping: _builtins.bool
     """the node was told to stop, and should get no leadership"""
     workers_stalled: _builtins.bool
-    """jobs are running, and no worker makes progress"""
+    """at least half of them make no progress"""
     dns_stalled: _builtins.bool
     """the lookups of all other members' names hang"""
     read_failure: _builtins.str

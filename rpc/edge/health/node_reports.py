@@ -29,6 +29,7 @@ from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.webhooks.dispatch import Dispatch
 from quorepo.storage.disk.schedules import overdue_jobs
 from quorepo.storage.external_calls import stalled
+from quorepo.storage.workers.worker_pool import WorkerPool
 from quorepo.v1 import cluster_pb2
 
 _EDIT_KNOWN_S = 2.0  # by then a node has read its edited file and told its core
@@ -57,6 +58,7 @@ class NodeReports:
         stale_reads: StaleReads,
         url_probe: UrlProbe,
         users_file: UsersFile,
+        workers: WorkerPool,
         config: NodeConfig,
     ) -> None:
         self._core = core
@@ -69,6 +71,7 @@ class NodeReports:
         self._stale_reads = stale_reads
         self._url_probe = url_probe
         self._users_file = users_file
+        self._workers = workers
         self._node = config.node
         self._has_tier = bool(config.tier.url)
         self._setting_digests = shared_digests(config)
@@ -177,6 +180,7 @@ class NodeReports:
         directory = self._directory
         return core_pb2.CoreAccess(
             has_served=self.has_served,
+            workers_stalled=self._workers.is_stalled,
             dns_stalled=self.is_dns_stalled,
             read_failure=self.read_failure,
             certificates=[report() for report in self.certificates],

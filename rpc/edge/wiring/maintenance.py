@@ -120,6 +120,7 @@ class MaintenanceParts(Outbound):
             stale_reads=self.stale_reads,
             url_probe=self.url_probe,
             users_file=self.users_file,
+            workers=self.workers,
             config=config,
         )
         self.node_reports.add_signing_key(self.commit_keys.server.expires_s)

@@ -3,6 +3,7 @@
 import os
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 from support.demo import Demo, standing_still
@@ -39,11 +40,9 @@ def groups(demo, ask):
 
 
 def await_handover(demo, sick, ask, words):
-    began = time.monotonic()
     eventually(
         lambda: not {sick, ""} & {one.leader for one in groups(demo, ask)}, what="a handover"
     )
-    print(f"{words}: handed over after {time.monotonic() - began:.0f} s")
     eventually(lambda: words in demo.cli("cluster", "health", node=ask, check=False).stdout)
 
 
@@ -75,7 +74,7 @@ def test_large_pushes_continue_while_the_leaders_pack_writes_hang(demo, disks, w
 
         work.commit("larger", {"noise": os.urandom(2_000_000)})
         work.git("push", demo.url("n1", "second"), "main")
-        print(first.result())
+        first.result()
     eventually(lambda: readyz(demo, "n2")[0] == 200)
 
 
@@ -90,3 +89,14 @@ def test_a_hung_process_moves_the_leader(demo, sick, process, words):
     lead(demo, sick, ask="n2")
     with standing_still([demo.child_pid(sick, process)]):
         await_handover(demo, sick, "n2", words)
+
+
+@pytest.mark.slow
+def test_stalled_workers_move_the_leader_and_fail_the_probe(demo):
+    lead(demo, "n2", ask="n1")
+    threads = Path(f"/proc/{demo.child_pid('n2', 'edge')}/task")
+    workers = [int(pid) for one in threads.glob("*/children") for pid in one.read_text().split()]
+    with standing_still(workers):
+        await_handover(demo, "n2", "n1", "the worker processes of n2")
+        assert readyz(demo, "n2") == (503, "not ready: its workers hang\n")
+    eventually(lambda: readyz(demo, "n2")[0] == 200)
