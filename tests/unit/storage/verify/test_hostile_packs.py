@@ -469,9 +469,10 @@ def test_a_gitlink_is_not_followed(store: PackStore) -> None:
 def test_another_content_under_a_stored_id(
     store: PackStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # A real collision is expensive; a stored pack whose content reads differently is the same.
+    # A real collision is expensive; a stored pack whose checked content differs is the same.
     packs = type(store.packs)
-    monkeypatch.setattr(packs, "get_at", lambda *_: (BLOB, b"forged"))
+    for method in ("get_at", "get_checked"):
+        monkeypatch.setattr(packs, method, lambda *_: (BLOB, b"forged"))
     assert "COLLISION" in refused(store, written((BLOB, b"a"))).message
 
 
