@@ -27,6 +27,7 @@ from quorepo.storage.logs import fields
 log = logging.getLogger(__name__)
 
 _STEP_S = 0.5
+_FOLLOWER_STEP_S = 1.0
 _SETTLE_S = 10.0  # a preferred node must be fit for this long, or a leader unfit
 _PROBATION_S = 60.0  # some signs end as soon as a node no longer leads
 _PAUSE_S_MAX = 600.0
@@ -93,19 +94,21 @@ class LeaderPlacement:
         self._preferred_moves = _Backoff()
 
     async def run(self) -> None:
+        shown = None
         while True:
             status = self._host.status(self._group)
             fitness = self.assess(status)
-            signs = fitness.signs(self._node)
-            for sign in set(Sign) - TRANSIENT:
-                self._metrics.unfit.labels(sign).set(sign in signs)
+            if (signs := fitness.signs(self._node)) != shown:
+                shown = signs
+                for sign in set(Sign) - TRANSIENT:
+                    self._metrics.unfit.labels(sign).set(sign in signs)
 
             # A follower ranks too: in a rolling restart it may lead, and stop, within one step.
             if (ranks := self.ranks(status, fitness)) != status.successor_ranks:
                 self._host.rank_successors(self._group, ranks)
             if move := self.next_move(status, fitness, time.monotonic()):
                 await self._hand_over(move)
-            await asyncio.sleep(_STEP_S)
+            await asyncio.sleep(_STEP_S if status.role == "leader" else _FOLLOWER_STEP_S)
 
     async def _hand_over(self, move: Move) -> None:
         done = await asyncio.wrap_future(self._host.transfer_leadership(self._group, move.target))

@@ -17,7 +17,7 @@ from pathlib import Path
 
 _WIDTH = 16  # concurrent syncs of one call
 _THREADS_MAX = 3 * _WIDTH  # so that apply does not queue behind uploads and background syncs
-_SLOW_SYNC_S = 0.001
+_SLOW_SYNC_S = 0.002
 _SLOW_SYNCS_MIN = 6  # in a row; a busy CPU delays single ones too
 _SLOW_FOR_S = 10.0
 _OPEN_MAX = 128
