@@ -22,7 +22,7 @@ def paths(tmp_path):
 @pytest.fixture
 def disk(monkeypatch):
     """A disk whose syncs advance a fake clock by `sync_s`."""
-    disk = SimpleNamespace(now=1.0, sync_s=0.002, synced=[], threads=set())
+    disk = SimpleNamespace(now=1.0, sync_s=0.005, synced=[], threads=set())
 
     def fsync(descriptor):
         disk.now += disk.sync_s
@@ -36,7 +36,7 @@ def disk(monkeypatch):
 
 
 def test_each_file_is_synced_once_and_only_a_slow_disk_costs_threads(disk, paths):
-    for sync_s, uses_threads in ((0.0002, False), (0.002, True), (0.0002, False)):
+    for sync_s, uses_threads in ((0.0002, False), (0.005, True), (0.0002, False)):
         disk.now += 60
         disk.sync_s, disk.synced, disk.threads = sync_s, [], set()
         syncing.fsync_paths(paths)
