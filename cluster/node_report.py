@@ -192,6 +192,7 @@ class NodeReport:
     def metrics_text(self) -> bytes:
         """Prometheus text of this process."""
         self.metrics.disk_stalled.set(self.probe.stalled_s())
+        self.metrics.disk_low.set(self.space.low())  # a handover may precede the disk's watch
         if self.members is not None:
             self.metrics.apply_lag.set(self.members.lag_s())
         if self.host is not None:

@@ -14,6 +14,7 @@ import random
 import types
 from collections.abc import Callable
 from concurrent.futures import Future
+from types import SimpleNamespace
 from typing import Any
 
 from quorepo.cluster.backup.archive import blob_copies
@@ -31,6 +32,8 @@ from quorepo.storage.disk import (
 from simulation.disk import Inode, OpenFile, VirtualDisk, VirtualPath
 
 _MOUNTS = "/simulated/"
+# `fsync_paths` opens these like files, and the virtual disk has no entries for folders.
+_PACK_FOLDERS = ("pack", "quarantine")
 
 
 class VirtualOs:
@@ -72,7 +75,7 @@ class VirtualOs:
             return os.open(path, flags, mode)
         name = str(path)
         inode: Inode | None = None
-        if not flags & os.O_DIRECTORY:
+        if not flags & os.O_DIRECTORY and path.name not in _PACK_FOLDERS:
             exists = name in path.disk.names
             new = flags & os.O_CREAT and (not exists or flags & os.O_TRUNC)
             inode = path.disk.create(name) if new else path.disk.inode(name)
@@ -257,6 +260,8 @@ def install(seed: int) -> None:
     vars(placing)["sync_file_system"] = _sync_file_system
     vars(loading).update(uuid=_secrets, shutil=_os)
     vars(syncing)["_threads"] = _AtOnce()
+    # Real time must not decide the order of the syncs.
+    vars(syncing)["_speed"] = SimpleNamespace(is_slow=lambda: seed % 2 == 1, note=lambda _: None)
     vars(recovery)["secrets"] = _secrets
     if not isinstance(vars(journal)["DirectoryLock"], _LockSwitch):
         vars(journal)["DirectoryLock"] = _LockSwitch(durable.DirectoryLock)

@@ -12,7 +12,7 @@ _REPAIR_SHOWN_MS = 7 * 24 * 3600 * 1000
 _GUIDE = 'see "A damaged state" in docs/recovery.md'
 
 
-def state_problems(status: core_pb2.CoreStatus) -> Iterator[StateProblem]:
+def state_problems(status: core_pb2.CoreStatus | core_pb2.CoreNodeView) -> Iterator[StateProblem]:
     """Yields the problems of one node's packs and states."""
     node, condition = status.node, status.condition
     if count := sum(group.packs_damaged for group in status.groups):

@@ -3,6 +3,7 @@
 import errno
 import os
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
@@ -32,7 +33,9 @@ def disk(monkeypatch):
     monkeypatch.setattr(os, "fsync", fsync)
     monkeypatch.setattr(syncing, "time", SimpleNamespace(monotonic=lambda: disk.now))
     monkeypatch.setattr(syncing, "_speed", syncing._DiskSpeed())
-    return disk
+    with ThreadPoolExecutor(16) as threads:  # a simulation in this process replaces the pool
+        monkeypatch.setattr(syncing, "_threads", threads)
+        yield disk
 
 
 def test_each_file_is_synced_once_and_only_a_slow_disk_costs_threads(disk, paths):
