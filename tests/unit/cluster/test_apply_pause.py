@@ -56,9 +56,9 @@ def test_pause_waits_for_the_batch_in_hand_and_forgets_what_is_queued(
     apply.submit(GROUP, log.entries[1:])
     wait = apply._wake.wait
 
-    def wait_for_the_batch() -> None:
+    def wait_for_the_batch(timeout_s=None) -> None:
         store.may_end.set()  # no sooner than somebody waits for it
-        wait()
+        wait(timeout_s)
 
     monkeypatch.setattr(apply._wake, "wait", wait_for_the_batch)
     apply.pause(GROUP)
