@@ -44,7 +44,8 @@ _RUNNING_CORE_JOBS = {
     "watch certificate", "probe the disk", "register", "evict", "fence", "announce address",
     "find moved members", "watch the clock", "known disks", "compare states", "measure the backup",
     "scrub", "compact", "watch the disk", "membership", "watch members", "place leader 0",
-    "place leader 1", "tidy",
+    "place leader 1", "tidy", "watch for stalls",
+    *(f"{job} state {group}" for job in ("check", "suspect", "watch", "expire") for group in "01"),
 }  # fmt: skip
 
 
@@ -142,6 +143,7 @@ class SteppedNode:
             return monotonic() + self.ahead_s * is_ahead
 
         core.Background.spawn, JobRunner._start = spawn_in_core, start_in_edge
+        core.Background.keep = lambda background, work, name: background.spawn(work(), name)
         RepeatedTasks.spawn = lambda _, name, step: self.rounds.update({f"archiver: {name}": step})
         Edge.jobs, time.monotonic = note_edge, now
         uvloop.Loop.add_signal_handler = lambda *_: None  # only the main thread may

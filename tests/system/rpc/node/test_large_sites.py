@@ -26,9 +26,7 @@ SLACK = {"total": 1500, "on_loop": 1500, "batch": 800}
 # These must read everything. They do so in batches, and not on an event loop.
 READ_EVERYTHING = {
     "GetPathUsage of all",
-    "Verify",
     "core: scrub",
-    "core: compare states",
     "core: hourly search for lost packs",
     "core: hourly search for lost packs, first round",
     # Once in a process, and then they follow the changes.
@@ -42,6 +40,8 @@ READ_EVERYTHING = {
 # These do so in one statement, also not on an event loop.
 ONE_STATEMENT = {
     "BackupNow",  # a base is a consistent copy of the state
+    "core: check state 0",  # SQLite's integrity check
+    "core: check state 1",
     "archiver: bases 0, first round",
     "archiver: bases 1, first round",
     "archiver: log 1, first round",  # compares all purges with the archive's notes
