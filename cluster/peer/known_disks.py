@@ -29,6 +29,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import errno
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
@@ -221,14 +222,36 @@ class KnownDisks:
         full disk, it frees spare space only for new starts."""
         async with self._writing:
             disks = {**self._disks, **(starts or {})}
-            if disks == self._saved:
-                return
             data = encode_checked(_document(disks))
+            # A follower's record may not change for months, so damage would last until a start.
+            if disks == self._saved and (
+                not disks or await asyncio.to_thread(_is_intact, self._path, data)
+            ):
+                return
+
             await asyncio.to_thread(_write, self._path, data, needed=bool(starts))
             self._saved = disks
             for replica_id, disk in (starts or {}).items():
                 before = self._disks.get(replica_id, disk)  # it may have promised more meanwhile
                 self._disks[replica_id] = disk.and_also(before.heard)
+
+
+def _is_intact(path: Path, written: bytes) -> bool:
+    """Returns whether the file still has what was written, and logs an error if it has not."""
+    try:
+        if path.read_bytes() == written:
+            return True
+    except OSError as error:
+        if error.errno not in (errno.ENOENT, *BAD_BLOCK):
+            # Such as too many open files. A write would fail too, and stop the node.
+            log.warning("cannot check a file", extra=fields(path=str(path), error=str(error)))
+            return True
+
+    log.error(
+        "the record of the peers' disks is damaged, and is rewritten; check this node's disk",
+        extra=fields(path=str(path)),
+    )
+    return False
 
 
 def _write(path: Path, data: bytes, *, needed: bool) -> None:

@@ -229,6 +229,21 @@ async def test_damaged_memory_begins_again(tmp_path: Path, content: str, caplog)
     assert "check this node's disk" in caplog.text
 
 
+@pytest.mark.parametrize("damage", [Path.unlink, lambda file: file.write_text("[")])
+async def test_a_running_node_rewrites_its_damaged_memory(peer, tmp_path, damage, caplog) -> None:
+    older = start(tmp_path / "disk")
+    await peer.hear(start(tmp_path / "disk"))
+    await peer.disks.save_promises()
+    assert "check this node's disk" not in caplog.text
+
+    damage(tmp_path / "known-disks.json")
+    await peer.disks.save_promises()  # a follower hears no new promises
+    assert "check this node's disk" in caplog.text
+
+    peer.restart()
+    assert await peer.hear(older) == "older-start"
+
+
 async def test_no_wrong_byte_in_the_memory_condemns_a_good_disk(tmp_path: Path) -> None:
     boot = start(tmp_path / "disk")
     await Peer(tmp_path).hear(boot)
