@@ -13,7 +13,7 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import Executor, Future
+from concurrent.futures import FIRST_COMPLETED, Executor, Future, wait
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
@@ -22,7 +22,8 @@ from quorepo.storage.errors import Unavailable
 DNS = "DNS"  # the subject of every lookup, because a user's host names are private
 STALLED_S = 8.0  # below the 10 s after which glibc gives up on a silent name server
 _DNS_REMEMBERED_S = 15.0  # bridges the time from one lookup's timeout to the next one's stall
-_THREADS_MAX = 128  # above real use: each file and each member's name takes at most a few
+_FIRST_RETRY_S = 8.0
+_THREADS_MAX = 512  # above real use: a file that hangs for a year takes 23
 
 _T = TypeVar("_T")
 
@@ -119,6 +120,24 @@ def call_external(subject: str | Path, function: Callable[[], _T]) -> asyncio.Fu
             return function()
 
     return asyncio.wrap_future(_threads.submit(call))
+
+
+def read_external(path: Path, read: Callable[[], _T]) -> _T:
+    """Returns the result of `read`, which must be safe to run several times at once. Blocks.
+
+    A read of a dead mount may never return, even after another mount has taken its place. So within
+    an external call, further attempts start at doubling intervals, and the first to end counts.
+    """
+    if threading.get_ident() not in _waits:
+        return read()
+
+    attempts: list[Future[_T]] = []
+    with waiting_for(path):
+        while True:
+            interval_s = _FIRST_RETRY_S * 2 ** len(attempts)
+            attempts.append(_threads.submit(read))
+            if ended := wait(attempts, interval_s, FIRST_COMPLETED).done:
+                return max(ended, key=attempts.index).result()
 
 
 class ExternalCall(Generic[_T]):

@@ -29,7 +29,7 @@ from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKey
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from quorepo.storage.errors import ConfigError
-from quorepo.storage.external_calls import waiting_for
+from quorepo.storage.external_calls import read_external
 
 EXPIRY_WARNING = datetime.timedelta(days=30)
 AUTHORITY_WARNING = datetime.timedelta(days=365)
@@ -362,8 +362,7 @@ def signer_of(
 
 def _read(path: Path, key: str, section: str = "cluster.tls") -> bytes:
     try:
-        with waiting_for(path):
-            content = path.read_bytes()
+        content = read_external(path, path.read_bytes)
     except OSError as error:
         raise ConfigError(f"cannot read {section}.{key} {str(path)!r}: {error.strerror}") from error
     if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) and b"-----" not in content:
@@ -376,8 +375,7 @@ def read_private(path: Path, key: str, section: str = "cluster.tls") -> bytes:
     content = _read(path, key, section)
     if sys.platform == "win32":  # it has no modes
         return content
-    with waiting_for(path):
-        status = path.stat()
+    status = read_external(path, path.stat)
     if status.st_uid == os.geteuid() and _is_opened_by_volume(path, status):
         with contextlib.suppress(OSError):  # a read-only mount
             path.chmod(0o600)

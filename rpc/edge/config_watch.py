@@ -22,7 +22,7 @@ from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.storage.disk.changed_files import CHECK_INTERVAL_S, file_stamps
 from quorepo.storage.errors import ConfigError
-from quorepo.storage.external_calls import ExternalCall
+from quorepo.storage.external_calls import ExternalCall, read_external
 from quorepo.storage.logs import fields
 from quorepo.storage.verify.fsck_policy import FsckPolicy
 
@@ -86,7 +86,7 @@ class ConfigWatch:
     def _reload(self) -> None:
         metrics = self._metrics
         try:
-            config = load_config(self._path)
+            config = read_external(self._path, lambda: load_config(self._path))
         except ConfigError as error:
             metrics.config_reloads.labels("failed").inc()
             if str(error) != self._problem:

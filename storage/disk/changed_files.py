@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from pathlib import Path
 
-from quorepo.storage.external_calls import waiting_for
+from quorepo.storage.external_calls import read_external
 
 CHECK_INTERVAL_S = 5.0  # between two checks of files that are taken while a node runs
 
@@ -18,8 +18,7 @@ def file_stamps(paths: Iterable[Path]) -> tuple[object, ...]:
     seen: list[object] = []
     for path in paths:
         try:
-            with waiting_for(path):
-                status = path.stat()
+            status = read_external(path, path.stat)
         except OSError as error:
             seen.append(error.errno)
         else:

@@ -205,7 +205,8 @@ def _stalled_calls(node: cluster_pb2.NodeStatus) -> Iterator[Problem]:
             "warning",
             f"reading {', '.join(files)} hangs on {node.name}: it uses what it last read, so "
             "changes such as a removed token do not apply there",
-            f"repair the mount or its server; until then {node.name} may be unable to restart",
+            f"repair the mount or its server; until then {node.name} may be unable to restart. "
+            "If this warning stays although the files are readable again, restart it",
         )
     if DNS in node.stalled_on:
         yield Problem(

@@ -1,10 +1,12 @@
 """Calls that hang take a bounded number of threads, and are named."""
 
+import os
 import threading
 
 import pytest
 from support.waiting import PATIENCE_S, eventually
 
+from quorepo.cluster.peer.certificates import read_private
 from quorepo.storage import external_calls
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.external_calls import DNS, DaemonThreads, ExternalCall, stalled, waiting_for
@@ -52,3 +54,20 @@ def test_a_pool_has_a_limit_and_ends_its_threads():
     answers.set()
     assert all(call.result(PATIENCE_S) for call in calls)
     eventually(lambda: not any(one.is_alive() for one in threads))
+
+
+async def test_a_file_is_read_again_once_it_replaces_one_that_hangs(tmp_path, monkeypatch):
+    monkeypatch.setattr(external_calls, "_FIRST_RETRY_S", 0.01)
+    path, pipe, repaired = tmp_path / "tokens", tmp_path / "pipe", tmp_path / "repaired"
+    os.mkfifo(pipe, 0o600)
+    os.link(pipe, path)
+    repaired.touch(0o600)
+    repaired.write_text("new")
+
+    call = ExternalCall("tokens_file", lambda: read_private(path, "tokens_file"))
+    call.start()
+    with pipe.open("wb"):  # returns once the reader has opened it
+        assert str(path) in stalled()
+        repaired.replace(path)
+        assert await call.run(PATIENCE_S) == b"new"
+        assert str(path) not in stalled()
