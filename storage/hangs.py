@@ -13,7 +13,7 @@ import dataclasses
 import logging
 import math
 import os
-from collections.abc import Set
+from collections.abc import AsyncIterator, Set
 from pathlib import Path
 
 from quorepo.storage.heartbeat import STACKS_SIGNAL
@@ -158,6 +158,23 @@ def has_busy_child(pid: int) -> bool:
         threads = [one for child in children for one in _read_threads(int(child), None).values()]
         return any(one.is_runnable or one.is_held for one in threads)
     return False
+
+
+@contextlib.asynccontextmanager
+async def answer_timeout() -> AsyncIterator[None]:
+    """Raises TimeoutError if the block takes a minute, not counting a pause of the machine."""
+
+    async def expire() -> None:
+        for _ in range(_STALLED_CHECKS_MAX):
+            await asyncio.sleep(CHECK_INTERVAL_S)
+        timeout.reschedule(0)
+
+    async with asyncio.timeout(None) as timeout:
+        counting = asyncio.create_task(expire())
+        try:
+            yield
+        finally:
+            counting.cancel()
 
 
 async def kill_hung(process: asyncio.subprocess.Process, name: str, why: str) -> None:

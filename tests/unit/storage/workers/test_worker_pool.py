@@ -608,3 +608,24 @@ async def test_a_hung_worker_fails_its_job_and_is_replaced(store, tmp_path, monk
                 await ingest(pool, store, small_pack())
         assert await ingest(pool, store, small_pack())
     assert hangs.hung_kills()["worker"] == 1
+
+
+async def test_a_pause_of_the_machine_does_not_time_out_a_starting_worker(monkeypatch) -> None:
+    loop, send = asyncio.get_running_loop(), worker_pool._Worker.send
+    clock = loop.time
+
+    async def send_after_an_hour(*arguments):
+        monkeypatch.setattr(loop, "time", lambda: clock() + 3600)
+        await send(*arguments)
+
+    monkeypatch.setattr(worker_pool._Worker, "send", send_after_an_hour)
+    started = await worker_pool._Worker.start(LIMITS)
+    assert started.process.returncode is None
+    await started.end()
+
+
+async def test_a_worker_that_never_answers_does_not_start(monkeypatch) -> None:
+    monkeypatch.setattr(hangs, "CHECK_INTERVAL_S", 0.001)
+    monkeypatch.setattr(worker_pool._Worker, "send", lambda *_: asyncio.sleep(0))
+    with pytest.raises(TimeoutError):
+        await worker_pool._Worker.start(LIMITS)
