@@ -139,9 +139,18 @@ class LeaderPlacement:
         distances = majority_distances_ms([r.node for r in status.replicas if r.votes], trips)
         distances.pop(self._node, None)
         near_ms = 1.25 * min(distances.values(), default=0.0) + _NOISE_MS
+
+        # A member before 0.12.0, which reports no sync times, cannot see that this node is unfit.
+        # It would hand the leadership back if this node is preferred.
+        older: set[str] = set()
+        if fitness.signs(self._node) - TRANSIENT:
+            answers = self._answers.items()
+            older = {name for name, one in answers if not one.status.condition.HasField("sync_ms")}
+
         keys = {
             name: (
                 not fitness.is_no_worse(name, self._node),
+                name in older,
                 name not in self._preferred,
                 max(distance, near_ms),
             )

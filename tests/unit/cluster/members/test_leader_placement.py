@@ -130,6 +130,13 @@ def test_an_unfit_leader_stays_without_a_better_majority_and_a_fit_successor(hea
     assert not moves(placement(heard, **HUNG), status)
 
 
+def test_an_unfit_leader_avoids_an_older_member_which_would_hand_back():
+    heard = answers()
+    heard["n3"].status.condition.sync_ms = 1
+    assert successor(placement(heard, "n1"), group()) == "n2@d"
+    assert successor(placement(heard, "n1", **HUNG), group()) == "n3@d"
+
+
 def test_a_preferred_node_that_was_an_unfit_leader_waits_for_a_minute():
     placed = placement(heard := answers(**HUNG), "n2")
     assert not moves(placed, dataclasses.replace(group(), role="follower", leader="n2@d"), [0])
