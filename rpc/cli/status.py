@@ -301,7 +301,11 @@ def node_state(node: dict[str, Any], document: dict[str, Any]) -> str:
             state = "waits for a majority"
     if node.get("serves_without_majority"):
         state = f"{'behind or ' if node['ready'] else ''}no majority: old clones only"
-    if (node.get("condition") or {}).get("lease_problem"):
+
+    condition = node.get("condition") or {}
+    if signs := condition.get("unfit"):
+        state += f", unfit: {', '.join(signs).replace('_', ' ')}"
+    if condition.get("lease_problem"):
         state += ", no lease: no writes"
     if node.get("file_users_only"):
         state += ", file users only"

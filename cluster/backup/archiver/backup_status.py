@@ -113,7 +113,8 @@ def _of_nodes(
             yield _warning("backup_failing", what, step)
         if Sign.ARCHIVER_SILENT in signs[node]:
             what = f"the archiver of {node} has been silent for {report.silent_ms // 1000} s"
-            yield _warning("backup_failing", what, f"check the log of {node}")
+            step = f"check the log of {node}; it restarts a hung archiver after about a minute"
+            yield _warning("backup_failing", what, step)
         if report.sweep_held_ms:
             yield _warning(
                 "backup_backlog",

@@ -22,7 +22,8 @@ _TEXTS: dict[str, tuple[str, str]] = {
     Sign.DISK_SLOW: (
         "the disk of {name} takes {sync_ms} ms for a sync, far longer than those of most voters: "
         "requests there are slow",
-        f"{_CHECK_DISK}; check the volume's IOPS limit, and what else uses it",
+        f"{_CHECK_DISK}; check the volume's IOPS limit, and what else uses it. To send "
+        "its clients to the other nodes meanwhile: quorepo node drain {name}",
     ),
     Sign.PACKS_STALLED: (
         "a pack write hangs on {name}: it cannot store large pushes",

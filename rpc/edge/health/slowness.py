@@ -62,10 +62,13 @@ def dead_links(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
 
 def unstable_links(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
     """Yields a problem for each link that keeps breaking, however many of its ends report it."""
+    # A node that waits for its disk reads nothing, so its peers reconnect.
+    stalled = {node.name for node in status.nodes if node.condition.write_stalled_ms}
     links = {
         " and ".join(sorted((node.name, peer)))
         for node in status.nodes
         for peer in node.condition.unstable_peers
+        if not stalled & {node.name, peer}
     }
     for ends in sorted(links):
         yield Problem(

@@ -124,7 +124,8 @@ def _of_node(view: core_pb2.CoreNodeView, for_admin: bool) -> Iterator[pb.TierPr
     node, node_tier = view.node, view.tier
     if node_tier.silent_ms > _SILENT_MS_MAX:
         what = f"the archiver of {node} has been silent for {node_tier.silent_ms // 1000} s"
-        yield _problem("tier_failing", what, f"check the log of {node}")
+        step = f"check the log of {node}; it restarts a hung archiver after about a minute"
+        yield _problem("tier_failing", what, step)
     for one in node_tier.report.problems:
         problem = _problem("tier_failing", f"tier on {node}: {one.what}", one.next_step)
         problem.detail = one.detail if for_admin else ""

@@ -230,7 +230,7 @@ def drain_plan(
                     "back or undrain one first"
                 )
         plan.steps.append(f"{node} transfers its leadership, and is not elected")
-        plan.steps.append("it takes no pushes, ends the running ones, and is not ready")
+        plan.steps.append("it takes no new pushes, finishes the running ones, and is not ready")
     else:
         plan.steps.append(f"{node} may lead, takes pushes, and is ready")
     return plan

@@ -14,6 +14,7 @@ from quorepo.cluster.members.fitness import Fitness
 from quorepo.cluster.members.stall_watch import StallWatch
 from quorepo.cluster.peer import resolver
 from quorepo.internal.v1 import archiver_pb2, core_pb2
+from quorepo.rpc.cli.status import node_state, status_document
 from quorepo.rpc.edge.health.assessment import assess
 from quorepo.rpc.edge.members.member_views import fill_in, group_message
 from quorepo.v1 import cluster_pb2
@@ -127,6 +128,12 @@ def test_health_names_the_node_and_the_cause(report, answers, kind, words, serve
     assert (found.verdict, problem.kind, found.services[2].what) == ("degraded", kind, served)
     assert words in problem.what + problem.next_step
     assert " start " not in problem.next_step
+
+
+def test_the_status_table_does_not_call_an_unfit_node_just_ready():
+    node = {"reachable": True, "ready": True, "condition": {"unfit": ["disk_stalled"]}}
+    document = status_document(cluster_pb2.GetStatusResponse(nodes=[node]))
+    assert node_state(document["nodes"][0], document) == "ready, unfit: disk stalled"
 
 
 @pytest.mark.parametrize(

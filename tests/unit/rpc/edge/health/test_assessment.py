@@ -462,6 +462,14 @@ def test_unstable_links_warn_but_cost_no_vote_and_no_readiness():
     assert "may fail" not in found.next_failure
 
 
+def test_a_hung_disk_is_not_blamed_on_the_network():
+    status = picture()
+    status.nodes[1].condition.unstable_peers.append("n3")
+    status.nodes[2].condition.write_stalled_ms = 20_000
+    kinds = {problem.kind for problem in assess(status).problems}
+    assert kinds & {"disk_stalled", "link_unstable"} == {"disk_stalled"}
+
+
 COPYING = all_of(condition(2, lag_ms=64_000, copying=True), replica(2, match_index=4990))
 
 
