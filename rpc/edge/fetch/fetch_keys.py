@@ -11,6 +11,7 @@ import hashlib
 from collections.abc import Iterable
 
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.storage.git.builder.pack_builder import form_for
 from quorepo.storage.git.protocol.advertise import RefsView
 from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.git.protocol.upload_pack import included_tags
@@ -76,7 +77,7 @@ def source_digest(view: RepositoryView, request: FetchRequest) -> bytes:
 
 def answer_key(source: bytes, request: FetchRequest, negotiation: Negotiation) -> bytes:
     """Returns a pack's cache key, from a `source_digest`. Only the common haves count."""
-    form = [request.ofs_delta, request.thin_pack, request.include_tag, request.filter]
+    form = [*form_for(request, negotiation), request.include_tag, request.filter]
     return _digest(
         [
             b"answer",

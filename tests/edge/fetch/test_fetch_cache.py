@@ -339,7 +339,10 @@ def test_keys_tell_apart_all_that_matters_and_nothing_else() -> None:
         answer_key(b"other", plain, nothing),
         answer_key(seen, FetchRequest(2, (a,), ofs_delta=True), nothing),
         answer_key(seen, FetchRequest(2, (a, b)), nothing),
-        answer_key(seen, FetchRequest(2, (a, b), ofs_delta=True, thin_pack=True), nothing),
+        answer_key(
+            seen, FetchRequest(2, (a, b), ofs_delta=True, thin_pack=True), Negotiation((b,))
+        ),
+        answer_key(seen, FetchRequest(2, (a, b), ofs_delta=True, agent="git/oxide-0.54"), nothing),
         answer_key(seen, FetchRequest(2, (a, b), ofs_delta=True, include_tag=True), nothing),
         answer_key(seen, FetchRequest(2, (a, b), ofs_delta=True, client_shallow=(a,)), nothing),
         answer_key(seen, FetchRequest(2, (a,), ofs_delta=True), Negotiation((b,))),
