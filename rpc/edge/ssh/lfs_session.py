@@ -38,6 +38,9 @@ from quorepo.storage.moments import normalize_address, path_of
 _COMMAND = re.compile(r"(git-lfs-(?:authenticate|transfer)) (.+) (download|upload)")
 _NUMBER = re.compile(r"[0-9]{1,19}")
 _MESSAGE_CHARACTERS_MAX = 4000
+# JGit reuses a login for `expires_in` milliseconds less 500, even a download's login for an upload.
+# With this value it never does. The token lasts longer, because a batch's links carry it too.
+_LOGIN_REUSE_S = 500
 
 
 class TransferDeclined(Rejected):
@@ -143,7 +146,7 @@ class LfsCommand:
             resource = Resource(self.path, "" if view is None else view.repository_id)
             ticket = await self.parts.tokens.header_for(self.identity, resource, self.operation)
         href = lfs_url(self.parts.advertise.base_url, self.path)
-        response = {"href": href, "header": ticket.header, "expires_in": ticket.expires_in_s}
+        response = {"href": href, "header": ticket.header, "expires_in": _LOGIN_REUSE_S}
         return json.dumps(response).encode() + b"\n"
 
 

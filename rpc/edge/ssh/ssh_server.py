@@ -45,6 +45,7 @@ _HANG_UP_S = 1.0  # for a client to take the end of its command; `ssh` fails if 
 _USUAL_LOGIN_S = 10.0  # a client without a prompt needs less, even on a busy node
 _KEY_EXCHANGE_S = 3.0  # it comes before any prompt
 _POLL_INTERVAL_S = 0.02
+_OFFERED_KEYS_MAX = 64  # an agent offers all its keys and certificates in turn
 _MSG_IGNORE = 2  # RFC 4253, section 11.2
 
 
@@ -90,6 +91,7 @@ class SshServer:
             mac_algs=self._algorithms.macs,
             kex_algs=self._algorithms.key_exchanges,
             login_timeout=ssh_config.login_s,
+            max_auth_tries=_OFFERED_KEYS_MAX,
             max_startups=None,  # `_Connection` keeps to ssh.logins_max, and counts refusals
             keepalive_interval=_KEEPALIVE_S,
             keepalive_count_max=_UNANSWERED_MAX,

@@ -133,6 +133,7 @@ def test_the_token_of_authenticate_is_for_one_operation(ssh, path):
         assert told["href"] == f"{ssh.server.edge.config.advertise.http_url}/{path}.git/info/lfs"
         lfs = Lfs(ssh.server.address, path, "")
         lfs.headers = told["header"]
+        assert told["expires_in"] <= 500, "JGit would reuse it for the other operation"
         return lfs
 
     authenticated("write", "upload").upload(b"content")

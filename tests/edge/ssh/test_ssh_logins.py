@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import os
+import shlex
 import socket
 import subprocess
 from pathlib import Path
@@ -146,3 +147,19 @@ def test_as_many_may_log_in_at_once_as_the_configuration_says(tmp_path: Path) ->
         for _ in range(150):
             connection = socket.create_connection(("127.0.0.1", int(ssh.port)))
             assert stack.enter_context(connection).recv(4) == b"SSH-"
+
+
+def test_the_last_of_an_agents_many_keys_logs_in(ssh: SshUnderTest, tmp_path: Path) -> None:
+    others = [tmp_path / f"other{number}" for number in range(40)]
+    for key in others:
+        make_key(key)
+    add = ["ssh-add", *map(str, others), str(ssh.keys["read"])]
+    program, *options = ssh_command(others[0])
+    log_in = [program, "-oIdentitiesOnly=no", *options, "-T", "-p", ssh.port, "git@127.0.0.1"]
+
+    script = f"{shlex.join(add)} && {shlex.join(log_in)}; ssh-agent -k"
+    done = subprocess.run(
+        ["ssh-agent", "sh", "-c", script],
+        stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=60, check=False,
+    )  # fmt: skip
+    assert "Hello reader" in done.stderr
