@@ -72,6 +72,8 @@ def grant(name: str, role: Role, path: str, request_id: str | None, settings: Se
         change = client.access.grant(name, role, path, request_id=request_id)
     if name == "@anyone" and role in ("write", "admin"):
         note(f"warning: every user now has the role {role} on {path}; `read` makes it public")
+    if path == "/" and role != "none":
+        note("a role on / applies to the cluster and to all repositories, including private ones")
     document = {"name": name, "role": role, "path": path}
     emit_change(change, document, settings.output, f"granted {role} on {path} to {name}")
     note_remaining(change, name)

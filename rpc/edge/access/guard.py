@@ -423,12 +423,20 @@ class Guard:
             )
         role = highest((identity.role, granted_role(self._directory, identity, resource)))
         needed = next(each for each in ROLES if action in ALLOWED[each])
-        next_step = f"use a token with the role {needed!r}"
-        if identity.is_replicated:
-            where = resource.path if resource.repository_id else resource.scopes[0]
-            next_step = f"ask an admin for the role {needed!r} on {where!r}"
         has_role = f"user {identity.user!r} has the role {role!r}"
         message = f"{has_role} and may not {what}"
         if resource == EVERYTHING:
             message = f"this operation requires the role {needed!r} on '/', where {has_role}"
-        return PermissionDenied(message, next_step=next_step)
+        return PermissionDenied(message, next_step=_advice(identity, needed, resource))
+
+
+def _advice(identity: Identity, role: str, resource: Resource) -> str:
+    """Returns the next step for a caller that lacks a role, and says what else that role opens."""
+    where = resource.path if resource.repository_id else resource.scopes[0]
+    step = "ask an admin for" if identity.is_replicated else "use a token with"
+    step += f" the role {role!r} on {where!r}"
+    if resource.repository_id:
+        return step
+
+    reach = "all repositories" if where == "/" else "all repositories in that folder"
+    return f"have an admin do this, or {step}, which applies to {reach}, including private ones"

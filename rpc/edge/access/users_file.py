@@ -154,7 +154,7 @@ def ignored_users(path: Path) -> list[str]:
     """Returns a warning for each user whose token is a public key. Raises ConfigError."""
     return [
         f"auth.tokens_file: user {user!r} is ignored, because its token is a public key; write "
-        f'"{user}" = {{ role = "read", ssh_keys = ["KEY"] }}'
+        f'"{user}" = {{ role = "read", ssh_keys = ["KEY"] }}, which reads all repositories'
         for user, value, _keys in _users(path)
         if isinstance(value, str) and holds_public_key(value)
     ]

@@ -58,7 +58,7 @@ class VisibleRefs:
                 raise PermissionDenied(
                     f"deny updating a hidden ref: {shown!r} is one of git.hidden_refs; nothing "
                     "was changed",
-                    next_step="use a token with the role 'admin', or another name",
+                    next_step="use another name, or have an admin of '/' make this change",
                 )
 
 

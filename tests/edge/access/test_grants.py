@@ -2,6 +2,7 @@
 
 import pytest
 from support.access import add_user, create, grant, outcome, reading, rename, revoke
+from support.cli import runner
 from support.git import refs_of
 from support.raw_http import request
 
@@ -122,3 +123,14 @@ def test_grants_are_listed_in_pages_below_a_path(api, team):
     assert listed(path=f"{team}/") == wanted
     assert listed(subject=wanted[1][0]) == [wanted[1]]
     assert [path for _, path in listed(path=f"{team}/app.git")] == [f"{team}/app"]
+
+
+def test_advice_for_a_wide_grant_says_what_it_opens(api, team, tmp_path):
+    reader = add_user(api, "read", f"{team}/")
+    run = runner(tmp_path, api.under_test.edge.config.listen.grpc)
+
+    refused = run("cluster", "health", QUOREPO_TOKEN=reader.token)
+    assert "'read' on '/', which applies to all repositories" in refused.stderr
+    refused = run("repo", "create", f"{team}/app", QUOREPO_TOKEN=reader.token)
+    assert f"on '{team}/', which applies to all repositories in that folder" in refused.stderr
+    assert "all repositories" in run("access", "grant", reader.user, "read", "/").stderr
