@@ -111,7 +111,8 @@ def make_options(
         raise InvalidArgument.unsent("token and token_file were both given")
     if token is None and token_file is None:
         token = os.environ.get("QUOREPO_TOKEN", "").strip() or None
-    if token is not None and not (token.isascii() and token.isprintable() and token.strip()):
+    token = token and token.strip()
+    if token is not None and not (token and token.isascii() and token.isprintable()):
         raise InvalidArgument.unsent("the token is empty or contains invalid characters")
     if timeout_s <= 0 or attempt_timeout_s <= 0:
         raise InvalidArgument.unsent("timeout_s and attempt_timeout_s have to be above 0")

@@ -293,7 +293,7 @@ class Bucket:
             prefix = unquote(url.path).lstrip("/") or None
             make = functools.partial(S3Store, url.netloc, prefix=prefix)
         store: ObjectStore = make(
-            config=config,
+            config=config | (_trimmed_credentials() if url.scheme == "s3" else {}),
             client_options={
                 "allow_http": self.url.allows_http,
                 "read_timeout": timedelta(seconds=silence_s),
@@ -391,3 +391,12 @@ def _words(error: Exception) -> str:
     text = " ".join(str(error).partition("\n\nDebug source")[0].split())
     start, *answer = re.split(r"<\?xml|<Error>", text, maxsplit=1)
     return start + ": ".join(re.findall(r"<(?:Code|Message|Header)>([^<]*)", "".join(answer)))
+
+
+def _trimmed_credentials() -> dict[str, str]:
+    """Returns S3's credentials from the environment as options, without surrounding white space.
+
+    A Kubernetes Secret keeps the final newline of its file, and obstore would sign with it.
+    """
+    names = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN")
+    return {name.lower(): value.strip() for name in names if (value := os.environ.get(name))}

@@ -51,6 +51,7 @@ class Users:
         Raises:
             AlreadyExists
         """
+        token = token and token.strip()
         if token is not None and not re.fullmatch(TOKEN_PREFIX + "[0-9a-f]{48}", token):
             raise InvalidArgument.unsent(f"a token is {TOKEN_PREFIX} and 48 random hex digits")
         request = pb.AddUserRequest(

@@ -69,6 +69,7 @@ _CLIENT_CLAIMS = ("azp", "client_id", "appid")
 _DAY_MS = 86_400_000
 _USUAL_LIFE_S = 3600  # assumed for a minted token that does not say when it was issued
 _NAME_CHARACTERS_MAX = 19  # a longer login name may be a token
+_LINE_ENDS = ("\n", "\r\n")
 _ODD_REST = re.compile(r"[^\w./~+-].*", re.DOTALL)
 
 
@@ -145,6 +146,8 @@ class Logins:
         try:
             return await self._log_in(proofs, is_ours)
         except Unauthenticated:
+            if (stored := self._stored_with_line_end(authorization, proofs[-1])) is not None:
+                return self._replicated(stored)
             if is_ours or not self._may_be_guest(proofs[-1]):
                 raise
             path = repository if isinstance(repository, str) else await repository()
@@ -153,6 +156,16 @@ class Logins:
                 raise
         credential = Credential(token, *login) if token else Credential(*login)
         return await self._identify_guest(credential, path_of(path))
+
+    def _stored_with_line_end(self, authorization: str, refused: Proof) -> Proof | None:
+        """Returns another proof of a refused token, if its whole file's digest is registered."""
+        if not self._directory.is_in_use:
+            return None
+
+        # The header's other part must not count, for the reason that `_log_in` gives.
+        tokens = (each for each in _tokens(authorization) if token_digest(each) == refused.value)
+        proofs = (proof for token in tokens for proof in _with_line_ends(token))
+        return next((p for p in proofs if self._directory.rows(access.owner_of, p.value)), None)
 
     async def for_fetch(self, authorization: str | None, repository: str) -> Identity:
         """Authenticates a fetch over HTTP, which needs no credential for a public repository."""
@@ -229,9 +242,10 @@ class Logins:
                 if issuer == OWN_ISSUER or self._issuer(issuer):
                     return True
             is_name = token == name != password and len(name) <= _NAME_CHARACTERS_MAX
-            is_stored = not is_name and self._directory.rows(access.owner_of, digest)
-            if is_stored or self.users_file.users.find(Proof("token", digest)):
-                return True
+            for proof in (Proof("token", digest), *_with_line_ends(token)):
+                is_stored = not is_name and self._directory.rows(access.owner_of, proof.value)
+                if is_stored or self.users_file.users.find(proof):
+                    return True
         return False
 
     def _in_file(self, proof: Proof) -> Identity | None:
@@ -502,13 +516,20 @@ def _presented(authorization: str) -> tuple[tuple[Proof, ...], bool]:
     tokens = [token for token in _tokens(authorization) if token]
     if not tokens:
         raise Unauthenticated("the token is empty", next_step=_NEXT_STEP)
-    proofs = [Proof("token", token_digest(token)) for token in tokens]  # for the file
+    proofs = [Proof("token", token_digest(token)) for token in tokens]
+    for_file = [*proofs, *(proof for token in tokens for proof in _with_line_ends(token))]
+
     for token, proof in zip(tokens, proofs, strict=True):
         if token.startswith(TOKEN_PREFIX):
-            return (*proofs, proof), True
+            return (*for_file, proof), True
         if token.startswith("ey") and token.count(".") == 2 and token.isascii():
-            return (*proofs, Proof("signed", token.encode())), True
-    return (*proofs, proofs[0]), False
+            return (*for_file, Proof("signed", token.encode())), True
+    return (*for_file, proofs[0]), False
+
+
+def _with_line_ends(token: str) -> list[Proof]:
+    """Returns the proofs of a token whose digest includes a line end, as from `sha256sum FILE`."""
+    return [Proof("token", token_digest(token + end)) for end in _LINE_ENDS]
 
 
 def _tokens(authorization: str) -> list[str]:
@@ -530,10 +551,22 @@ def _tokens(authorization: str) -> list[str]:
             f"authorization scheme {scheme[:32]!r} is not supported", next_step=_NEXT_STEP
         )
     try:
-        decoded = binascii.a2b_base64(value.strip(), strict_mode=True).decode("utf-8")
-    except ValueError as error:  # binascii.Error, UnicodeDecodeError
+        decoded = binascii.a2b_base64(value.strip(), strict_mode=True)
+    except ValueError as error:
         raise Unauthenticated("the basic credential cannot be decoded") from error
-    user, separator, password = decoded.partition(":")
+    user, separator, password = decoded.partition(b":")
     if not separator:
         raise Unauthenticated("the basic credential has no password", next_step=_NEXT_STEP)
-    return [password, user]
+    return [_basic_text(password), _basic_text(user)]
+
+
+def _basic_text(part: bytes) -> str:
+    """Decodes a user name or password, without the line end of the file that it came from.
+
+    Spaces stay, because they may belong to a password that a callback checks.
+    """
+    part = part.rstrip(b"\r\n")
+    try:
+        return part.decode()
+    except UnicodeDecodeError:
+        return part.decode("latin-1")  # as Python's requests sends it

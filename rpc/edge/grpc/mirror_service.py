@@ -153,7 +153,8 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
 
     def _checked(self, request: pb.AddMirrorRequest, resource: Resource) -> MirrorRecord:
         given = request.mirror
-        Source(given.url, request.authorization).check(self.config)
+        authorization = request.authorization.strip()
+        Source(given.url, authorization).check(self.config)
         interval_s = _interval_s(given.interval_s)
         if self.directory.level < OUTSIDE_LEVEL:
             raise MembersTooOld(
@@ -162,7 +163,7 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
             )
         return MirrorRecord(
             url=given.url,
-            authorization=request.authorization,
+            authorization=authorization,
             refs=checked_patterns(given.refs),
             overwrite=given.overwrite,
             interval_s=interval_s,
@@ -233,8 +234,10 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
                 record.url, request.request_id, record.accepted_loss, is_sealed=mirror.is_sealed
             )
         if request.HasField("authorization"):
-            Source(record.url, request.authorization).check(self.config)
-            record = msgspec.structs.replace(record, authorization=request.authorization)
+            # A lone newline comes from a failed script, and must not remove the credential.
+            authorization = request.authorization.strip() or request.authorization
+            Source(record.url, authorization).check(self.config)
+            record = msgspec.structs.replace(record, authorization=authorization)
         if request.HasField("overwrite"):
             if mirror.record.folder and not request.overwrite:
                 raise InvalidArgument("a mirrored folder always follows forced pushes")

@@ -14,7 +14,14 @@ from quorepo.storage.errors import Unauthenticated
 @pytest.fixture(scope="module")
 def log_in(tmp_path_factory):
     with running_edge(edge_config(tmp_path_factory.mktemp("logins") / "data")) as server:
-        server.edge.users_file.users = FileUsers({"alice": "token-of-alice", "bob": "token-of-bob"})
+        server.edge.users_file.users = FileUsers(
+            {
+                "alice": "token-of-alice",
+                "bob": "token-of-bob",
+                "eve": "token-of-eve\n",
+                "unset": "\n",
+            }
+        )
         yield lambda header: server.do(server.edge.logins.by_header(header))
 
 
@@ -30,6 +37,12 @@ def basic(text: str) -> str:
         (basic(":token-of-bob"), "bob"),
         (basic("token-of-bob:"), "bob"),
         (basic("token-of-bob:x-oauth-basic"), "bob"),
+        (basic("git:token-of-bob\n"), "bob"),
+        (basic("git:token-of-bob\r\n"), "bob"),
+        (basic("token-of-bob\n:"), "bob"),
+        (basic("git:token-of-eve\n"), "eve"),
+        ("Bearer token-of-eve", "eve"),
+        ("Basic " + base64.b64encode(b"j\xfcrgen:token-of-bob").decode(), "bob"),
         ("token token-of-bob", "bob"),
         ("Bearer token-of-alice", "alice"),
         ("bearer  token-of-alice ", "alice"),
@@ -49,6 +62,7 @@ def test_the_token_decides_who_it_is(log_in, header: str, user: str) -> None:
         "Basic " + base64.b64encode(b"\xff\xfe").decode(),
         basic("token-of-alice"),
         basic("alice:"),
+        basic("alice:\n"),
         basic("alice:token-of-alice2"),
         "Bearer",
         "Bearer token",

@@ -1,5 +1,6 @@
 """An archive in an S3 store that is unfit, slow, full, refuses, or gives old listings."""
 
+import os
 import threading
 
 import pytest
@@ -79,6 +80,14 @@ def test_a_refusal_does_not_show_the_session_token(store, monkeypatch):
     with pytest.raises(ArchiveUnavailable, match="SignatureDoesNotMatch") as caught:
         Archive.open(store.url).read("timelines/1")
     assert "secret" not in str(caught.value)
+
+
+def test_credentials_may_end_with_a_newline(store, monkeypatch):
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
+        monkeypatch.setenv(name, os.environ[name] + "\n")
+    monkeypatch.setenv("AWS_SESSION_TOKEN", "session\r\n")
+    Archive.open(store.url).create("timelines/1")
+    assert store.objects()
 
 
 def test_an_old_listing_misleads_neither_expiry_nor_purge(store, site, archive):
