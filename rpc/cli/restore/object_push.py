@@ -43,7 +43,8 @@ class ObjectPush:
         self._objects = objects
         self._body = folder / "push"
         self._wants = tuple(map(bytes.fromhex, sorted(plan.lacking)))
-        self._common = self._held_commits() if plan.live and plan.live.pack_count else ()
+        has_packs = plan.live and plan.live.pack_count
+        self._common = self._held_commits() if plan.lacking and has_packs else ()
 
     def _held_commits(self) -> tuple[bytes, ...]:
         reader = CommitReader(self._objects)
@@ -62,7 +63,8 @@ class ObjectPush:
             left = [change for change in changes if change.name not in done]
             if any(change.new_oid and change.name in done for change in changes):
                 return left
-        self._carry()
+        if self._wants:
+            self._carry()
         return left
 
     def _carry(self) -> None:
@@ -96,6 +98,7 @@ class ObjectPush:
         atomic: bool,
     ) -> set[bytes]:
         zero = objects.object_format.zero.hex()
+        # Without `agent`, the node accepts the ref names that it refuses from git.
         options = f"\0report-status object-format={objects.object_format.value}"
         options += " atomic" if atomic else ""
         request = FetchRequest(version=2, wants=wants, done=True, ofs_delta=True)

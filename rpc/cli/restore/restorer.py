@@ -79,7 +79,7 @@ class Restorer:
         self._send_lfs_files(
             plan, folder
         )  # first, because a push must find the files that it names
-        if plan.lacking:
+        if _needs_push(plan):
             left = ObjectPush(self.client, plan, objects, folder).send(atomic=True)
         if left:
             self.revision = self._set_refs(plan.path, left)
@@ -125,8 +125,9 @@ class Restorer:
             )
         restrict(client, self.plan, path)
         left = plan.changes
-        if plan.lacking:
+        if _needs_push(plan):
             left = ObjectPush(client, plan, objects, folder).send(atomic=False)
+        if plan.lacking:
             refs = [(name, bytes.fromhex(oid)) for name, oid in former.refs().items()]
             if found := misnamed(CommitReader(objects), refs):
                 self.plan.notes.append(f"warning: {misnamed_warning(found)}")
@@ -174,6 +175,12 @@ class Restorer:
                 expected_branch=plan.live.head or None,
                 expected_oid=plan.live.detached_head_oid or None,
             )
+
+
+def _needs_push(plan: Plan) -> bool:
+    """Returns whether objects are missing, or a new ref has a name that UpdateRefs may refuse."""
+    created = (change.name for change in plan.changes if not change.old_oid)
+    return bool(plan.lacking) or any(map(check_new_name, created))
 
 
 def _digest(*values: object) -> str:

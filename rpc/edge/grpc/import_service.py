@@ -119,7 +119,7 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
             if not piece:
                 parser.close()
             incoming.push_back(parser.feed(piece))
-        refs = self._new.visible(parser.refs)
+        refs = await self._new.importable(parser.refs, origin)
         content = Content.with_head_id(parser.object_format, refs, parser.head_id)
         is_empty = not parser.refs and parser.head_id is None
         if not is_empty:
@@ -145,7 +145,7 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
             raise InvalidArgument(f"lfs {request.lfs} is unknown")
         operation = await self._imports.start(
             path,
-            Source(request.url, request.authorization),
+            Source(request.url, request.authorization.strip()),
             self._origins.of(request),
             _LFS_MODES[request.lfs],
         )

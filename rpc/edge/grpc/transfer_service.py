@@ -103,7 +103,9 @@ class TransferService(transfer_pb2_grpc.TransferServiceServicer):
                 version = protocol_version(header.git_protocol)
                 advertisement = await self._pushes.advertise(path, version, client="git")
                 return await _send_advertisement(advertisement, reply)
-            return await self._pushes.receive_pack(identity, path, incoming, reply, request_id)
+            return await self._pushes.receive_pack(
+                identity, path, incoming, reply, request_id, by_api=True
+            )
 
         reply = self._reply(RECEIVE_PACK)
         async with contextlib.aclosing(self._run(RECEIVE_PACK, path, request, reply, serve)) as run:

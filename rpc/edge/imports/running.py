@@ -328,7 +328,7 @@ class Imports:
                 self._progress_reporter(operation)(NewRepositories.COMMITTING)
                 empty = Content(fetched.object_format, [], fetched.head)
                 return await self._new.make_empty(operation.path, empty, origin)
-            refs = self._new.visible(fetched.refs)
+            refs = await self._new.importable(fetched.refs, origin)
             content = Content.with_head_id(fetched.object_format, refs, fetched.head_id)
             if any(name == fetched.head for name, _oid in refs):
                 content = dataclasses.replace(content, head=fetched.head)

@@ -207,7 +207,9 @@ class CacheFills:
             named = [c for c in named if c.new != c.expected and not c.name.startswith(BY_ID)]
             named = [c for c in named if mirror.overwrite or c.expected is None]
             # An outdated ref may be in a name's way. Then the object is kept by its id.
-            bad = early_refusals(named, view.refs, None, view.object_format, self.pulls.limits)
+            bad = early_refusals(
+                named, view.refs, None, view.object_format, self.pulls.limits, is_copy=True
+            )
             named = [change for position, change in enumerate(named) if position not in bad]
             rest = set(wants).difference(view.refs_view().table.tips(), (c.new for c in named))
             return named + [RefChange(folder + oid.hex().encode(), oid, None) for oid in rest]

@@ -24,7 +24,10 @@ def absent(state: State) -> set[bytes]:
     """The skipped refs of which the mirror is known to have no value."""
     if state.behind is None:
         return set()
-    return {name.encode() for name, _ in state.left_alone} - state.behind.source_values.keys()
+
+    names = {name.encode() for name, _ in state.left_alone} - state.behind.source_values.keys()
+    # A skipped branch or tag `HEAD` must not fail those who ask for the default branch.
+    return names - {b"refs/heads/HEAD", b"refs/tags/HEAD"}
 
 
 def named_by(state: State, revision: bytes) -> set[bytes]:

@@ -203,6 +203,7 @@ class WritePath(ReadPath):
             reads=self.reads,
             reservations=self.reservations,
             entry_limit=self.entry_limit,
+            git=config.git,
             push_config=config.push,
         )
         self.landings = Landings(

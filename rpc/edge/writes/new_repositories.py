@@ -50,10 +50,13 @@ from quorepo.storage.errors import (
     Rejected,
     Unavailable,
 )
+from quorepo.storage.git.protocol.refnames import check_clonable_name
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
 
 _BRANCHES = b"refs/heads/"
+_SKIPPED_NAMED_MAX = 10
+_SKIPPED_NAME_CHARACTERS_MAX = 100  # the warning must fit into the trailers of a call
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -185,6 +188,26 @@ class NewRepositories:
         """Returns the refs that a push could have stored here."""
         return [(name, oid) for name, oid in refs if self.is_visible(name)]
 
+    async def importable(
+        self, refs: Sequence[tuple[bytes, bytes]], origin: Origin
+    ) -> list[tuple[bytes, bytes]]:
+        """Returns the visible refs without those that would break clones, and warns of these.
+
+        Raises: InvalidArgument if that leaves no ref.
+        """
+
+        def split() -> tuple[list[tuple[bytes, bytes]], list[bytes]]:
+            visible = self.visible(refs)
+            skipped = {name for name, _oid in visible if check_clonable_name(name)}
+            return [ref for ref in visible if ref[0] not in skipped], sorted(skipped)
+
+        kept, skipped = await self._reads.states.in_thread(split)
+        if skipped and not kept:
+            raise InvalidArgument(f"there is nothing to import: {_skipped_warning(skipped)}")
+        if skipped and origin.ctx is not None:
+            origin.ctx.warn(_skipped_warning(skipped))
+        return kept
+
     def is_visible(self, name: bytes) -> bool:
         """Whether a ref is neither hidden nor the target of landings."""
         lands = self._transactions.push_config.lands
@@ -208,7 +231,9 @@ class NewRepositories:
                 limit="limits.refs_per_push_max",
             )
         refused = await self._reads.states.in_thread(
-            lambda: early_refusals(_changes(content), {}, None, content.object_format, limits)
+            lambda: early_refusals(
+                _changes(content), {}, None, content.object_format, limits, is_copy=True
+            )
         )
         for position, reason in refused.items():
             raise InvalidArgument(f"ref {_shown(content.refs[position][0])}: {reason}")
@@ -339,6 +364,7 @@ class NewRepositories:
                     answer=json.dumps(answer).encode(),
                     must_create=True,
                     head=head,
+                    any_names=True,
                 )
         except (AlreadyExists, NotFound) as error:
             if is_staged and (made := await self._made_elsewhere(origin)) is not None:
@@ -475,6 +501,19 @@ def _changes(content: Content) -> list[RefChange]:
 
 def _exists(path: str) -> AlreadyExists:
     return AlreadyExists(f"repository {path!r} already exists; nothing was made")
+
+
+def _skipped_warning(names: Sequence[bytes]) -> str:
+    """Returns the warning about the refs that an import has left out, in ASCII."""
+    texts = (name.decode("ascii", "backslashreplace") for name in names[:_SKIPPED_NAMED_MAX])
+    width = _SKIPPED_NAME_CHARACTERS_MAX
+    shown = [text if len(text) <= width else f"{text[:width]}..." for text in texts]
+    if more := len(names) - len(shown):
+        shown.append(f"and {more} more")
+    return (
+        f"skipped refs whose names would break clones: {', '.join(shown)}; "
+        "push them under other names"
+    )
 
 
 def _shown(name: bytes) -> str:

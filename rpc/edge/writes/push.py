@@ -214,6 +214,8 @@ class Pushes:
         incoming: Incoming,
         reply: Reply,
         request_id: bytes | None = None,
+        *,
+        by_api: bool = False,
     ) -> log_pb2.Revision | None:
         """Serves one push: reads its commands and pack, commits the refs, and writes git's report.
 
@@ -223,6 +225,7 @@ class Pushes:
             path: normalized. It need not exist if the configuration lets a push create it.
             request_id: set by a client that may retry. The push is applied only once, and a retry
                 gets the first report.
+            by_api: the push came through the call ReceivePack.
 
         Returns:
             The repository's revision after the push; None if it is unknown, or there is none.
@@ -236,7 +239,7 @@ class Pushes:
             if (record := current_change()) is not None:
                 record.is_read = True
             return None
-        push = _Push(self, identity, path, incoming, reply, request_id)
+        push = _Push(self, identity, path, incoming, reply, request_id, by_api=by_api)
         started = time.perf_counter()
         try:
             await push.run()
@@ -309,8 +312,11 @@ class _Push:
         incoming: Incoming,
         reply: Reply,
         request_id: bytes | None,
+        *,
+        by_api: bool,
     ) -> None:
         self._pushes = pushes
+        self._by_api = by_api
         self._identity = identity
         self._path = path
         self._incoming = incoming
@@ -570,6 +576,8 @@ class _Push:
             target.object_format,
             self._pushes.limits,
             hidden_prefixes=self._pushes.git.hidden_prefixes,
+            # That is how every release of `quorepo restore` pushes. git names its agent.
+            is_copy=self._by_api and not self._capabilities.agent,
         )
         for index, reason in refused.items():
             self._outcome.statuses[positions[index]] = Ng(reason)

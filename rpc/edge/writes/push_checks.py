@@ -15,7 +15,11 @@ from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.git.protocol.ref_table import RefMap
-from quorepo.storage.git.protocol.refnames import check_new_name, check_ref_name
+from quorepo.storage.git.protocol.refnames import (
+    check_clonable_name,
+    check_new_name,
+    check_ref_name,
+)
 from quorepo.storage.limits import StorageLimits, exceeded_by_name
 from quorepo.storage.objectformat import ObjectFormat
 
@@ -33,8 +37,11 @@ def early_refusals(
     *,
     deny_delete_current: bool = True,
     hidden_prefixes: tuple[bytes, ...] = (),
+    is_copy: bool = False,
 ) -> dict[int, str]:
     """The changes that cannot be applied to `refs`, by position, with the reason for the client.
+
+    `is_copy`: the refs already exist elsewhere, so they keep names that break clones.
 
     Source: the order of checks in git's receive-pack.c, update(): name, current branch, old value;
     then directory/file conflicts as in refs.c, refs_verify_refname_available(), deletions first.
@@ -47,6 +54,8 @@ def early_refusals(
         reason = _name_reason(change, repeated, limits, is_new=is_new)
         if reason is None and is_hidden(change.name, hidden_prefixes):
             reason = HIDDEN_REF
+        if reason is None and is_new and not is_copy:
+            reason = check_clonable_name(change.name)
         if reason is None and change.new is None and deny_delete_current and change.name == head:
             reason = DELETE_CURRENT if change.name in refs else None
         if reason is None:

@@ -105,6 +105,7 @@ class StagedRepositories:
                     answer=json.dumps({**answer, "filled": is_last}).encode(),
                     must_create=not series.is_begun,
                     head=b"" if series.is_begun else head,
+                    any_names=True,
                 )
                 for position, reason in refusal_reasons(
                     result, part, verified.target.object_format

@@ -15,7 +15,9 @@ import math
 import time
 from collections.abc import Awaitable, Callable, Sequence
 
+from quorepo.cluster.state.lookups.history import former_values
 from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.config.git_settings import GitSection, is_hidden
 from quorepo.rpc.config.sections import PushSection
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import RepositoryDeleted, Reverify
@@ -44,6 +46,7 @@ from quorepo.storage.errors import (
     RepositoryNotFound,
     Unavailable,
 )
+from quorepo.storage.git.protocol.refnames import check_new_name
 from quorepo.storage.objectformat import ObjectFormat
 
 _CHECKED_AT_ONCE_MAX = 1000  # names, before other requests get the event loop
@@ -83,6 +86,7 @@ class Transactions:
         reads: Reads,
         reservations: Reservations,
         entry_limit: EntryLimit,
+        git: GitSection,
         push_config: PushSection,
     ) -> None:
         self.backlog = backlog  # asked by each writer before it takes new bytes
@@ -92,6 +96,7 @@ class Transactions:
         self._reads = reads
         self._reservations = reservations
         self._entry_limit = entry_limit
+        self._git = git
         self.push_config = push_config
 
     async def kept(
@@ -188,14 +193,14 @@ class Transactions:
             answer: comes back with the first result, also to a repeated request.
             must_create: the repository must come into being here, with HEAD at the branch `head`
                 (empty: HEAD follows the branches).
-            any_names: new refs may have names that `git branch` refuses, as in git's pushes.
+            any_names: the caller has decided which names new refs may have.
             walks: bounds the gate's jobs for workers, for a caller with many transactions.
 
         Returns:
             Apply's verdict on every change, in their order.
 
         Raises:
-            InvalidArgument: `git branch` or `git tag` refuses the name of a new ref.
+            InvalidArgument: the name of a new ref fails `check_new_name`.
             LimitExceeded: too many changes for one log entry, for any caller.
             NotFound: the repository was deleted in between.
             AlreadyExists: `must_create`, and another request has made it.
@@ -205,13 +210,17 @@ class Transactions:
         self._entry_limit.check_count(len(changes), "ref changes in one transaction")
         if (record := current_change()) is not None and not record.knows_refs:
             record.asked(changes)
+        unusual: list[RefChange] = []
         for start in range(0, len(changes), _CHECKED_AT_ONCE_MAX):
             part = changes[start : start + _CHECKED_AT_ONCE_MAX]
             self._check_stored(part)
             if not any_names:
-                _check_names(part, verified.target.view)
+                unusual += (c for c in part if c.new and check_new_name(c.name))
             if len(changes) > _CHECKED_AT_ONCE_MAX:
                 await asyncio.sleep(0)
+        if unusual:
+            await self._refuse_new_names(unusual, verified.target.view)
+
         reservation = None if series is None else series.reservation
         begun = series.reservation.repository_id if series is not None and series.is_begun else ""
         final_path = "" if series is None else series.final_path
@@ -254,6 +263,26 @@ class Transactions:
                 deletions += 1
             reservation = None
         raise Unavailable("objects are pruned faster than they are checked", next_step="try again")
+
+    async def _refuse_new_names(
+        self, unusual: Sequence[RefChange], view: RepositoryView | None
+    ) -> None:
+        """Raises InvalidArgument for a ref that fails `check_new_name`, unless it exists, is hidden
+        from clones, or gets a former value back, as in a restore from a backup."""
+        refs = () if view is None else view.refs
+        hidden = self._git.hidden_prefixes
+        new = [c for c in unusual if c.name not in refs and not is_hidden(c.name, hidden)]
+
+        former: dict[bytes, set[bytes]] = {}
+        if new and view is not None:
+            names = {change.name for change in new}
+            former = await self._reads.states.in_group(
+                view.group, lambda state: former_values(state, view.repository_id, names)
+            )
+
+        for change in new:
+            if change.new not in former.get(change.name, ()):
+                require_usable_name(change.name)
 
     def _check_stored(self, changes: Sequence[RefChange]) -> None:
         for change in changes:
@@ -334,12 +363,6 @@ def refusal_reason(change: RefChange, ref: log_pb2.RefResult, object_format: Obj
     if ref.status == log_pb2.REF_STATUS_REFUSED:
         return ref.refusal or REFUSED_BEFORE
     return f"refused ({log_pb2.RefStatus.Name(ref.status)})"
-
-
-def _check_names(changes: Sequence[RefChange], view: RepositoryView | None) -> None:
-    for change in changes:
-        if change.new is not None:
-            require_usable_name(change.name, () if view is None else view.refs)
 
 
 def _sets_a_ref(changes: Sequence[RefChange], result: log_pb2.TransactionResult) -> bool:

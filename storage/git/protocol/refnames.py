@@ -10,7 +10,9 @@ import re
 
 # Control characters, DEL and the characters with a meaning in revisions, refspecs and patterns.
 _FORBIDDEN = re.compile(rb"[\x00-\x20\x7f~^:?*\[\\]")
-_PART_BYTES_MAX = 255 - len(".lock")  # a clone stores a ref as a file, which it locks first
+_FILE_NAME_BYTES_MAX = 255
+# A clone stores a ref as a file, which it locks first.
+_PART_BYTES_MAX = _FILE_NAME_BYTES_MAX - len(".lock")
 
 
 def check_ref_name(name: bytes) -> str | None:
@@ -41,21 +43,35 @@ def check_ref_name(name: bytes) -> str | None:
     return None
 
 
+def check_clonable_name(name: bytes) -> str | None:
+    """Returns why a valid full name breaks the clones that fetch it, or None.
+
+    Only for new refs, and only in the edge: apply accepts these names, and repositories have them.
+    """
+    if name in (b"refs/heads/HEAD", b"refs/tags/HEAD"):
+        return "git allows no branch or tag named 'HEAD', which stands for the default branch"
+    if name.startswith(b"refs/heads/HEAD/"):
+        return "git allows no branch below 'HEAD/' in a clone, which has origin/HEAD"
+
+    if len(name) > _PART_BYTES_MAX:
+        parts = (name + b".lock").split(b"/")
+        if max(map(len, parts)) > _FILE_NAME_BYTES_MAX:
+            return f"git allows no ref name with over {_PART_BYTES_MAX} bytes between two slashes"
+    return None
+
+
 def check_new_name(name: bytes) -> str | None:
-    """Why `git branch` or `git tag` refuses a full name that a push may still bring, or why no
-    clone could hold it; else None.
+    """Returns why the API creates no ref with a valid full name, or None.
+
+    Beyond `check_clonable_name`, it refuses some branches and tags that a push may bring.
 
     Source: git's refs.c, check_branch_ref() and check_tag_ref().
     """
     for kind, prefix in (("branch", b"refs/heads/"), ("tag", b"refs/tags/")):
-        if name == prefix + b"HEAD":
-            return f"git allows no {kind} named 'HEAD', which stands for the default branch"
         if name.startswith(prefix + b"-"):
             return f"git allows no {kind} name that starts with '-'"
         if name.startswith(prefix) and max(map(len, name.split(b"/"))) > _PART_BYTES_MAX:
             return (
                 f"git allows no {kind} name with over {_PART_BYTES_MAX} bytes between two slashes"
             )
-    if name.startswith(b"refs/heads/HEAD/"):
-        return "git allows no branch below 'HEAD/' in a clone, which has origin/HEAD"
-    return None
+    return check_clonable_name(name)

@@ -161,3 +161,8 @@ def test_the_source_sends_deltas_in_their_short_form(api, work, path, tmp_path):
     pack, _index = layout.pack_paths(made.repository_id, made.packs_added[0].digest)
     with PackData(pack, object_format=SHA1) as data:
         assert OFS_DELTA in {one.pack_type_num for one in data.iter_unpacked()}
+
+
+def test_a_credential_may_end_with_a_newline(api, source, path, monkeypatch):
+    monkeypatch.setattr(source, "authorization", "Bearer secret")
+    imported(api, path, source.url("app.git"), authorization="Bearer secret\r\n")

@@ -586,3 +586,12 @@ def test_forced_pushes_are_followed_after_a_broken_first_run(old, follow, monkey
         old.work.git("commit", "--amend", "--message=rewritten")
         old.push("main")
     assert refs_of(old.here)[MAIN] == old.work.head()
+
+
+@pytest.mark.parametrize("refuse_stale", [False, True])
+def test_a_skipped_branch_head_does_not_hide_the_default_branch(old, follow, refuse_stale):
+    old.push("main:refs/heads/HEAD")
+    follow(refuse_stale=refuse_stale)
+    assert "refs/heads/HEAD" not in refs_of(old.here)
+    old.work.git("fetch", old.here, "HEAD")
+    assert old.client.blobs.file(old.path, "a").data == b"a"

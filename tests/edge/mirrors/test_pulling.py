@@ -371,3 +371,20 @@ def test_a_branch_named_after_a_commit_is_mirrored_with_a_warning(api, client, o
     done = runner(tmp_path, api.under_test.edge.config.listen.grpc)("mirror", "sync", old.path)
     assert done.exit_code == 0
     assert f"warning: refs/heads/{old.first}" in done.stderr
+
+
+def test_it_skips_and_names_a_new_ref_that_breaks_clones(old):
+    old.push("main:refs/heads/HEAD/x")
+    assert list(old.follow()) == ["refs/heads/HEAD/x"]
+    assert refs_of(old.here).keys() == refs_of(old.url).keys() - {"refs/heads/HEAD/x"}
+
+
+def test_a_credential_may_end_with_a_newline(old):
+    old.served.authorization = "Bearer first"
+    assert old.follow(authorization="Bearer first\n") == {}
+
+    old.served.authorization = "Bearer second"
+    old.client.mirrors.resume(old.path, authorization="Bearer second\r\n")
+    with pytest.raises(errors.InvalidArgument):
+        old.client.mirrors.resume(old.path, authorization="\n")
+    assert old.synced() == {}

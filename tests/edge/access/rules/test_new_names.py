@@ -1,8 +1,11 @@
-"""The API makes no branch or tag with a name that `git branch` or `git tag` refuses."""
+"""No new ref breaks clones, and the API makes none that `git branch` or `git tag` refuses."""
 
 import pytest
-from support.git import clone, refs_of
+from support.cli import runner
+from support.git import clone, git, refs_of
+from support.http_backend import backend, bare_clone
 from support.load.operators import ADA
+from support.ref_names import BREAKING, accepting_all_names
 
 from quorepo.errors import InvalidArgument
 from quorepo.types import FileAction, RefUpdate
@@ -14,10 +17,8 @@ def commit(client, path, branch):
 
 
 @pytest.mark.parametrize("name", ["HEAD", "-x"])
-def test_no_call_makes_such_a_name(api, admin, team, app, work, tmp_path, name):
+def test_no_call_makes_such_a_name(api, admin, team, app, work, name):
     before, head = refs_of(api.under_test.url(app)), work.head()
-    work.git("update-ref", f"refs/heads/{name}", head)
-    work.git("bundle", "create", str(tmp_path / "bundle"), "refs/heads/main", f"refs/heads/{name}")
     for call in (
         lambda: commit(admin, app, name),
         lambda: admin.operations.create_branch(app, f"refs/heads/{name}", "main"),
@@ -26,7 +27,6 @@ def test_no_call_makes_such_a_name(api, admin, team, app, work, tmp_path, name):
         lambda: admin.refs.set_default_branch(app, name),
         lambda: admin.refs.set_head(app, branch=name),
         lambda: admin.repositories.create(f"{team}new", default_branch=name),
-        lambda: admin.imports.from_bundle(f"{team}new", tmp_path / "bundle"),
     ):
         with pytest.raises(InvalidArgument, match="git allows no"):
             call()
@@ -50,3 +50,59 @@ def test_such_a_ref_that_a_push_made_can_be_changed_deleted_and_restored(admin, 
     deleted = admin.operations.delete_branch(app, "-x").revision
     admin.refs.restore(app, before=deleted)
     admin.refs.set_default_branch(app, "-x")
+
+
+@pytest.mark.parametrize("name", BREAKING.values(), ids=BREAKING)
+def test_a_ref_that_breaks_clones_is_refused_unless_it_exists(api, admin, app, work, push, name):
+    url = api.under_test.url(app)
+    [reason] = push(f"main:{name}", "main:refs/heads/good").values()
+    assert reason.startswith("git allows no")
+    assert refs_of(url).keys() & {name, "refs/heads/good"} == {"refs/heads/good"}
+    with pytest.raises(InvalidArgument, match="git allows no"):
+        admin.refs.update(app, [RefUpdate(name, work.head(), None)])
+
+    with accepting_all_names():
+        assert push(f"v1:{name}") == {}
+    assert push(f"+main:{name}") == {}
+    admin.repositories.fork(app, f"{app}2", separate=True)
+    assert name in refs_of(api.under_test.url(f"{app}2"))
+
+    assert push(f":{name}") == {}
+    assert push(f"main:{name}")
+    admin.refs.restore(app, before=admin.repositories.get(app).revision)
+    assert refs_of(url)[name] == work.head()
+
+    # A released `quorepo restore` does this if the repository still has the objects.
+    admin.refs.delete(app, [name])
+    admin.refs.update(app, [RefUpdate(name, work.head(), None)])
+    assert refs_of(url)[name] == work.head()
+
+
+def test_a_push_may_create_unusual_names_that_clones_can_hold(api, app, push, tmp_path):
+    copy = clone(api.under_test.url(app), tmp_path / "copy")
+    names = ["heads/-x", "heads/a/HEAD", "remotes/origin/HEAD", "tags/" + "x" * 250]
+    names.append("heads/" + "x" * 255 + "/a")
+    assert push(*(f"main:refs/{name}" for name in names)) == {}
+    git("pull", cwd=copy)
+
+
+def test_origin_head_does_not_become_the_default_branch(api, admin, team, work, push):
+    refspecs = "main:refs/heads/HEAD", "main:refs/heads/dev"
+    assert list(push(*refspecs, url=api.under_test.url(f"{team}new"))) == ["HEAD"]
+    assert admin.repositories.get(f"{team}new").head == b"refs/heads/dev"
+
+
+def test_imports_skip_and_name_the_refs_that_break_clones(api, app, work, tmp_path):
+    bare_clone(work.path, bare := tmp_path / "served/app.git")
+    for name in ("refs/heads/HEAD/x", "refs/heads/-x"):
+        git("update-ref", name, "main", cwd=bare)
+    git("bundle", "create", bundle := str(tmp_path / "bundle"), "--all", cwd=bare)
+    run = runner(tmp_path, api.under_test.edge.config.listen.grpc)
+
+    with backend(bare.parent) as source:
+        for command, origin in (("import", source.url("app.git")), ("unbundle", bundle)):
+            done = run("repo", command, path := f"{app}-{command}", origin)
+            assert done.exit_code == 0, done.stderr
+            assert "would break clones: refs/heads/HEAD/x;" in done.stderr
+            refs = refs_of(api.under_test.url(path))
+            assert refs.keys() == {*refs_of(api.under_test.url(app)), "refs/heads/-x"}

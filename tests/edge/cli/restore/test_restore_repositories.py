@@ -12,6 +12,7 @@ from support.access import add_user
 from support.git import WorkTree, clone
 from support.levels import raise_level
 from support.lfs_http import Lfs, named
+from support.ref_names import accepting_all_names
 
 from quorepo import errors
 from quorepo.cluster.backup.archive.blob_copies import Blob
@@ -23,6 +24,7 @@ from quorepo.rpc.client.synchronous.backup import Backup
 from quorepo.rpc.client.synchronous.refs import Refs
 from quorepo.rpc.client.synchronous.repositories import Repositories
 from quorepo.rpc.client.synchronous.transfers import Transfers
+from quorepo.rpc.edge.writes import transactions
 
 MAIN, HIDDEN = "refs/heads/main", "refs/internal/keep"
 
@@ -106,11 +108,19 @@ def test_an_empty_repository_keeps_its_kind_of_head(site, work, app, branch, hea
     assert site.client.repositories.get(app).head == b"refs/heads/" + head
 
 
-def test_names_that_the_api_would_not_make_come_back(site, work, app, oids):
-    site.push(work, app, "main:refs/heads/-x", "main:refs/tags/HEAD")
+def test_names_that_the_api_would_not_make_come_back(site, work, app, oids, monkeypatch):
+    with accepting_all_names():
+        site.push(work, app, "main:refs/heads/-x", "main:refs/tags/HEAD")
+    site.set(app, HIDDEN + "x" * 255, oids[1])
     site.client.refs.set_default_branch(app, "-x")
-    site.restore(app, site.moment(), "--as", f"{app}2")
-    assert site.picture(f"{app}2") == site.picture(app)
+    then, at = site.picture(app), site.moment()
+    site.restore(app, at, "--as", f"{app}2")
+    assert site.picture(f"{app}2") == then
+
+    site.push(work, app, ":refs/tags/HEAD")
+    monkeypatch.setattr(transactions, "former_values", lambda *_: {})  # the history has expired
+    site.restore(app, at)
+    assert site.picture(app) == then
 
 
 def test_only_hidden_refs_come_back_without_being_shown(site, app, oids):
