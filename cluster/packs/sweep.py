@@ -459,6 +459,8 @@ class Sweeper:
         layout, watch = self._layouts[group], self._tombstones[group]
         candidates = watch.begin(connection, horizon_ms, self._stores[group].generation)
         waiting, checked = set[str](), 0
+        # Forks have the same packs, and each search may pass all deleted forks.
+        is_in_force = functools.cache(functools.partial(_is_in_force, connection, layout))
         if candidates is None:
             _finish_removals(layout.retired)
             retired = names_in(layout.retired, ".git")
@@ -481,7 +483,7 @@ class Sweeper:
                 folder = layout.retired / f"{key}.git"
                 digests = _digests_in(folder / "objects" / "pack")
                 if key in purged:  # an entry that names such a pack finds the other link
-                    digests = {one for one in digests if not _is_in_force(connection, layout, one)}
+                    digests = {one for one in digests if not is_in_force(one)}
                 yield _Found("retired repository", frozenset(digests), folder=folder)
         watch.end(waiting, checked)
 

@@ -19,14 +19,16 @@ from quorepo.storage.disk.layout import (
     SYNCED_FOLDERS,
     GroupLayout,
     begin_repository,
-    derived_path,
+    derived_name,
     finish_repositories,
+    pack_places,
 )
 from quorepo.storage.disk.links import share
 from quorepo.storage.disk.syncing import fsync_paths
 from quorepo.storage.objectformat import ObjectFormat
 
 _SETTINGS = ("HEAD", "config")
+_DERIVED = "objects/info"
 _PEELED = "peeled"  # storage/git/protocol/peeled_file.py
 
 
@@ -40,7 +42,7 @@ class Fork(NamedTuple):
 
 
 class _File(NamedTuple):
-    path: Path  # in the source
+    path: str  # in the source; making a Path would cost more than the link
     place: str  # below a repository's folder
     name: str  # of its copy, once it has no free links
     digest: bytes = b""  # of a pack or an index
@@ -60,7 +62,7 @@ def make_forks(
     """
     made: dict[Path, Fork] = {}
     files_of = functools.cache(functools.partial(_files_of, layout))
-    unsynced: dict[Path, None] = {}
+    unsynced: dict[Path | str, None] = {}
     sources: dict[str, str] = {}  # of the forks made here, whose own folders are not finished yet
     for fork in forks:
         home = layout.repository(fork.repository_id)
@@ -75,7 +77,7 @@ def make_forks(
         files = files_of(source_id, fork.object_format, fork.digests)
         try:
             for file in files:
-                share(file.path, building / file.place, layout.copies, file.name)
+                share(file.path, f"{building}/{file.place}", layout.copies, file.name)
         except OSError:  # the slow way needs fewer links, and reports what it cannot do
             shutil.rmtree(building)
             continue
@@ -96,12 +98,17 @@ def make_forks(
 def _files_of(
     layout: GroupLayout, source_id: str, object_format: ObjectFormat, digests: tuple[bytes, ...]
 ) -> list[_File]:
-    source = layout.repository(source_id)
-    files = [_File(source / name, name, f"{name}-{object_format.name}") for name in _SETTINGS]
+    source = str(layout.repository(source_id))
+    files = [_File(f"{source}/{name}", name, f"{name}-{object_format.name}") for name in _SETTINGS]
+
+    derived: set[str] = set()
+    with contextlib.suppress(OSError):  # a missing file is derived again
+        derived.update(os.listdir(f"{source}/{_DERIVED}"))
+
     for digest in digests:
-        pack, index = layout.pack_paths(source_id, digest)
-        derived = (derived_path(pack, digest, kind) for kind in DERIVED_KINDS)
-        for path in (pack, index, *filter(Path.exists, derived)):
-            place = f"objects/{path.parent.name}/{path.name}"
-            files.append(_File(path, place, path.name, digest if path in (pack, index) else b""))
+        for place in pack_places(digest):
+            files.append(_File(f"{source}/{place}", place, place.rpartition("/")[2], digest))
+        for kind in DERIVED_KINDS:
+            if (name := derived_name(digest, kind)) in derived:
+                files.append(_File(f"{source}/{_DERIVED}/{name}", f"{_DERIVED}/{name}", name))
     return files

@@ -109,8 +109,8 @@ class GroupLayout:
     def pack_paths(self, repository_id: str, digest: bytes) -> tuple[Path, Path]:
         """The .pack and .idx of a promoted pack."""
         repository = self.repository(repository_id)
-        stem = f"objects/pack/pack-{_checked_hex(digest)}"  # each `/` between paths costs time
-        return repository / f"{stem}.pack", repository / f"{stem}.idx"
+        pack, index = pack_places(digest)  # each `/` between paths costs time
+        return repository / pack, repository / index
 
     def deleted_pack_paths(self, repository_id: str, digest: bytes) -> tuple[Path, Path]:
         """The paths of a pack and its index while the repository is deleted."""
@@ -408,6 +408,12 @@ def _remove_derived(folder: Path, packs: set[str]) -> None:
 def derived_path(pack_path: Path, digest: bytes, kind: str) -> Path:
     """Returns the path of a derived file (derived.py) for a pack in its repository's folder."""
     return pack_path.parent.parent / "info" / derived_name(digest, kind)
+
+
+def pack_places(digest: bytes) -> tuple[str, str]:
+    """Returns the paths of a pack and its index below a repository's folder."""
+    stem = f"objects/pack/pack-{_checked_hex(digest)}"
+    return f"{stem}.pack", f"{stem}.idx"
 
 
 def derived_name(digest: bytes, kind: str) -> str:

@@ -12,6 +12,7 @@ from quorepo.cluster.state.machine.schema.formats import LFS_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.row_checks import (
     check_each,
     check_holders,
+    check_indexed,
     check_rows,
     check_span,
 )
@@ -114,6 +115,7 @@ def live_lfs_page(
         return []
     if only is not None:
         check_holders(connection, "lfs_files_by_oid", only)
+        check_indexed(connection, "lfs_files_by_oid", only)  # the index lacks the size
 
     rows = connection.execute(
         f"SELECT min(repository_id), r.object_format, oid, size {_HOLDERS} WHERE {_LIVE}"

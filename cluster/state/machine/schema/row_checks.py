@@ -124,10 +124,16 @@ def check_indexed(connection: sqlite3.Connection, index: str, *values: str | byt
 
 
 def check_holders(connection: sqlite3.Connection, index: str, digest: bytes) -> None:
-    """Checks a file's entries in an index, their rows, and whether those repositories exist."""
+    """Checks a file's entries in an index, whether those repositories exist, and its removals.
+
+    It skips the rows of `packs` and `lfs_files`, so a query that reads more than their index needs
+    `check_indexed` too. That hashes another range of rows for each fork.
+    """
+    table = CHECKED_INDEXES[index][0]
     check_rows(connection, "position")
     for key in _checked_entries(connection, index, (digest,)):
-        check_rows(connection, CHECKED_INDEXES[index][0], *key)
+        if table not in ("packs", "lfs_files"):
+            check_rows(connection, table, *key)
         check_rows(connection, "repositories", key[0])
         check_rows(connection, "purged", key[0])
 

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 from support.state.state_log import (
@@ -27,6 +28,7 @@ import quorepo.storage.disk.inventory
 import quorepo.storage.disk.layout
 from quorepo.cluster.apply import DiskActions
 from quorepo.cluster.deletion_pause import DeletionPause
+from quorepo.cluster.packs import sweep
 from quorepo.cluster.packs.sweep import Sweeper, sweep_uploads
 from quorepo.cluster.raft.entries import COMMAND, NO_OP
 from quorepo.cluster.raft.interface import Entry
@@ -441,6 +443,19 @@ def test_a_deleted_fork_outlives_the_purge_of_its_source(replica: Replica) -> No
     assert replica.held.has(GROUP, shared)
     replica.commit(log_pb2.UndeleteRepository(repository_id="fork"))
     assert replica.stored(shared, "fork")
+
+
+def test_purged_forks_share_one_search_for_a_packs_holders(replica: Replica) -> None:
+    push(replica, 1)
+    for name in ("one", "two", "three"):
+        replica.commit(log_pb2.ForkRepository(repository_id=name, source_id=REPOSITORY))
+        replica.commit(log_pb2.DeleteRepository(repository_id=name))
+        replica.commit(log_pb2.PurgeRepository(repository_id=name))
+    replica.cut()
+
+    with mock.patch.object(sweep, "pack_holders", wraps=sweep.pack_holders) as search:
+        assert replica.sweep() == 3
+    assert search.call_count == 1
 
 
 def test_a_purged_pack_stays_for_an_entry_that_counts_on_it(replica: Replica) -> None:

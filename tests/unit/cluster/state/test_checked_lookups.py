@@ -177,6 +177,7 @@ STORAGE_LOOKUPS = [
     (history.ref_changes, "app", 2),
     (lfs.lfs_files_among, "app", [FILE]),
     (lfs.lfs_files_page, "app"),
+    (lfs.live_lfs_page, b"", FILE),
     (lfs.disposable_lfs_files, [FILE], LATER_MS, 100),
     (locks.find_lock, "app", "", "big.bin"),
     (locks.find_lock, "app", request_id(1_000_007).hex()),

@@ -4,29 +4,39 @@ from __future__ import annotations
 
 import hashlib
 import os
+import random
+from unittest import mock
 
 import pytest
+from support.forgetful_folder import ForgetfulFolder
 from support.repositories.packing import git_bytes
 from support.state.state_log import REPOSITORY, Log, pack, transaction, update
 from support.state.swept_replica import stage_pack
 
 from quorepo.cluster import apply
 from quorepo.cluster.apply import DiskActions
+from quorepo.cluster.state.machine.lookups.pack_table import is_needed
+from quorepo.cluster.state.sums import checks
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage import failpoints
 from quorepo.storage.errors import FatalError
 
+
+def inline(content):
+    return log_pb2.PackAddition(
+        digest=hashlib.sha256(content).digest(),
+        index_digest=hashlib.sha256(b"index").digest(),
+        pack_bytes=len(content),
+        index_bytes=5,
+        object_count=1,
+        encoding=log_pb2.PACK_ENCODING_INLINE,
+        pack=content,
+        index=b"index",
+    )
+
+
 PACK = pack(1)
-SMALL = log_pb2.PackAddition(
-    digest=hashlib.sha256(b"pack").digest(),
-    index_digest=hashlib.sha256(b"index").digest(),
-    pack_bytes=4,
-    index_bytes=5,
-    object_count=1,
-    encoding=log_pb2.PACK_ENCODING_INLINE,
-    pack=b"pack",
-    index=b"index",
-)
+SMALL = inline(b"pack")
 FORKS = [f"fork{number}" for number in range(10)]
 
 
@@ -53,8 +63,7 @@ def synced(log, layout, monkeypatch):
 
 
 def forks(log):
-    commands = (log_pb2.ForkRepository(repository_id=name, source_id=REPOSITORY) for name in FORKS)
-    return [log.command(command) for command in commands]
+    return [fork(log, name) for name in FORKS]
 
 
 def test_a_batch_of_forks_syncs_no_durable_pack_and_the_parent_folder_last(
@@ -66,6 +75,67 @@ def test_a_batch_of_forks_syncs_no_durable_pack_and_the_parent_folder_last(
         [f"repositories/{name}.tmp{folder}" for name in FORKS for folder in own]
     )
     assert synced[-1] == "repositories"
+
+
+def numbered_push(log, number):
+    change = update(f"refs/heads/b{number}", number + 1)
+    return log.command(transaction(change, packs=[inline(b"small %d" % number)]))
+
+
+def fork(log, name, source_id=REPOSITORY):
+    return log.command(log_pb2.ForkRepository(repository_id=name, source_id=source_id))
+
+
+@pytest.mark.parametrize("durable_by", ["the periodic sync", "an earlier fork"])
+def test_a_fork_of_many_durable_packs_needs_four_syncs(layout, store, log, synced, durable_by):
+    files = DiskActions(layout)
+    store.apply_batch([numbered_push(log, number) for number in range(30)], files)
+    if durable_by == "an earlier fork":
+        store.apply_batch([fork(log, "first")], files)
+    else:
+        files.sync()
+    synced.clear()
+
+    store.apply_batch([fork(log, "later")], files)
+
+    assert len(synced) == 4
+    assert len(os.listdir(layout.repository("later") / "objects/pack")) == 2 * 31
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_first_and_later_forks_survive_a_power_cut(layout, store, tmp_path_factory, seed):
+    log, files = Log(), DiskActions(layout)
+    aside = tmp_path_factory.mktemp("aside")
+    with ForgetfulFolder(layout.state_dir, aside, random.Random(seed)) as disk:
+        for entry in (
+            numbered_push(log, 0),
+            fork(log, "first"),
+            fork(log, "second"),
+            numbered_push(log, 1),
+            fork(log, "third"),
+            fork(log, "nested", "third"),
+        ):
+            store.apply_batch([entry], files)
+        disk.lose_power()
+
+    for name, count in {"first": 1, "second": 1, "third": 2, "nested": 2}.items():
+        for content in (b"small %d" % number for number in range(count)):
+            paths = layout.pack_paths(name, inline(content).digest)
+            assert [path.read_bytes() for path in paths] == [content, b"index"]
+
+
+def test_proving_a_pack_unneeded_hashes_no_forks_list_of_packs(layout, store, log, reader):
+    entries = forks(log)
+    for name in (REPOSITORY, *FORKS):
+        entries.append(log.command(log_pb2.DeleteRepository(repository_id=name)))
+    store.apply_batch(entries, DiskActions(layout))
+
+    with mock.patch.object(checks, "read_rows", wraps=checks.read_rows) as read_rows:
+        assert not reader.read(lambda state: is_needed(state, PACK.digest, 1 << 60))
+
+    hashed = {call.args[1].name for call in read_rows.call_args_list}
+    assert hashed >= {"packs_by_digest", "repositories"}
+    assert "packs" not in hashed
 
 
 def small_push(log, repository_id=REPOSITORY):
