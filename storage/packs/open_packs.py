@@ -21,7 +21,7 @@ def open_newest(objects: PackSet, sizes: Sequence[int]) -> bool:
     """Opens the unopened packs if they are few and small, as those of recent pushes are; else
     returns False. `sizes` has the bytes of every pack."""
     both = zip(objects.packs, sizes, strict=True)
-    missing = [(pack, size) for pack, size in both if not pack.is_open]
+    missing = [(pack, size) for pack, size in both if not pack.shared.is_open]
     total = sum(size for _, size in missing)
     if len(missing) > _OPENED_AT_ONCE_MAX or total > _OPENED_AT_ONCE_BYTES_MAX:
         return False
@@ -38,7 +38,7 @@ def may_open(objects: PackSet) -> bool:
 def open_packs(objects: PackSet) -> None:
     """Opens all unopened packs. Call it in a thread."""
     for pack in objects.packs:
-        if not pack.is_open:
+        if not pack.shared.is_open:
             _open(pack)
 
 
@@ -46,4 +46,4 @@ def _open(pack: PackFile) -> None:
     if pack.object_count:
         first = next(iter(pack.iter_offsets()))
         pack.slice(first, pack.end_of(first))
-    pack.is_open = True
+    pack.shared.is_open = True

@@ -8,7 +8,8 @@ are there fetches are answered in another way. Must not know what is in the file
 The smaller packs of a large repository get a table of changes too, but only once they add up to
 some hundred objects, because a worker process has to start for it.
 
-An evicted pack gets its files after its load, and a damaged pack after its healing.
+An evicted pack gets its files after its load, and a damaged pack after its healing. A fork that
+is older than the files links to those of its source, or of another fork of that source.
 
 A busy repository gets a merged pack every few seconds, and the next merge replaces it. So such a
 repository is looked at only once a minute, or when its changes have stopped.
@@ -116,6 +117,8 @@ class Derivation:
         self._limits = limits
         self._loop = asyncio.get_running_loop()
         self._seen: LRUCache[tuple[object, bytes], None] = LRUCache(_SEEN_MAX)
+        # By source and digest: the source or the fork whose files were made last.
+        self._holders: LRUCache[tuple[str, bytes], str] = LRUCache(_SEEN_MAX)
         self._queue: asyncio.Queue[tuple[Derive, PackSetDescription]] = asyncio.Queue(_QUEUE_MAX)
         self._pauses: dict[str, _Pause] = {}  # by repository id
         self.waiting = 0  # packs that wait for their derived files, or are being given them
@@ -176,7 +179,12 @@ class Derivation:
         started = time.monotonic()
         result = "failed"
         try:
+            own_id = repository.repository_id
+            if source_id := await self._source_of(repository):
+                job.holder_id = self._holders.get((source_id, job.digest), source_id)
+
             await worker.run(job, repository, self._limits.worker_timeout_s)
+            self._holders[source_id or own_id, job.digest] = own_id
             result = "done"
         except QuorepoError as error:
             # The pack may be gone by now. If it is not, the next start tries again.
@@ -185,6 +193,13 @@ class Derivation:
             self.waiting -= 1
             self._metrics.derivations.labels(result).inc()
             self._metrics.derivation_seconds.inc(time.monotonic() - started)
+
+    async def _source_of(self, repository: PackSetDescription) -> str | None:
+        """Returns the id of the repository from which this one was forked, if any."""
+        states = self._reads.states
+        read = partial(states.reader(repository.group).repository, repository.repository_id)
+        row = await states.in_thread(read)
+        return row.forked_from if row else None
 
     def _put(self, repository: PackSetDescription, digests: list[bytes], counter: int) -> None:
         if repository.repository_id not in self._pauses:

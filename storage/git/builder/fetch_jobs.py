@@ -20,6 +20,7 @@ from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.git.protocol.object_info import visible_sizes
 from quorepo.storage.git.tables.commit_graph import commit_graphs
 from quorepo.storage.git.tables.commit_reader import CommitCache, CommitReader
+from quorepo.storage.git.tables.derived import link_derived
 from quorepo.storage.git.tables.entry_types import write_entry_table
 from quorepo.storage.git.tables.pack_changes import pack_changes
 from quorepo.storage.git.tables.pack_changes_build import write_pack_changes
@@ -161,19 +162,26 @@ class Derive(Job[None]):
 
     name = "derive"
     digest: bytes
+    holder_id: str = ""  # a related repository that may have the files already
 
     def run(self, context: JobContext) -> None:
         objects = context.repository.open()
-        for pack in objects.packs:
-            if pack.digest == self.digest:
-                if not pack.is_sound():  # none of the long work would be stored
-                    raise DamagedPack(f"pack {pack.path.name!r} or its index is damaged")
-                write_entry_table(objects, pack)
-                commit_graphs(objects)
-                if pack.object_count >= ROOTS_OBJECTS_MIN:
-                    pack_roots(objects, pack)
-                if pack_changes(objects, pack) is None:
-                    write_pack_changes(objects, pack, context.progress)
+        pack = next((one for one in objects.packs if one.digest == self.digest), None)
+        if pack is None:
+            return
+
+        if self.holder_id:
+            link_derived(context.repository.layout, pack, self.holder_id)
+        is_linked = self.holder_id and pack_changes(objects, pack) is not None
+        if not is_linked and not pack.is_sound():  # none of the long work would be stored
+            raise DamagedPack(f"pack {pack.path.name!r} or its index is damaged")
+
+        write_entry_table(objects, pack)
+        commit_graphs(objects)
+        if pack.object_count >= ROOTS_OBJECTS_MIN:
+            pack_roots(objects, pack)
+        if pack_changes(objects, pack) is None:
+            write_pack_changes(objects, pack, context.progress)
 
 
 def forget_visible() -> None:

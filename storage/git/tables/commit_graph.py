@@ -18,7 +18,6 @@ committers' clocks were set, and it does not depend on which packs hold the comm
 from __future__ import annotations
 
 import hashlib
-import logging
 import mmap
 import struct
 from array import array
@@ -31,19 +30,12 @@ from weakref import WeakKeyDictionary
 
 from quorepo.storage.disk.layout import COMMITS_KIND
 from quorepo.storage.errors import CorruptPack
-from quorepo.storage.git.tables.derived import (
-    has_derived,
-    read_derived,
-    remove_derived,
-    write_derived,
-)
+from quorepo.storage.git.tables.derived import has_derived, read_verified, write_derived
 from quorepo.storage.git.tables.entry_types import entry_types
-from quorepo.storage.logs import fields
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import COMMIT, PackFile
 from quorepo.storage.packs.read_budget import give_up
-
-log = logging.getLogger(__name__)
+from quorepo.storage.packs.shared_pack import SharedPack
 
 _MAGIC = b"QUOCOM\0\1"
 _HEADER = struct.Struct(">8sH32sLL32s")
@@ -77,19 +69,9 @@ class CommitGraph:
         self._sorted: list[bytes] | None = None
 
     @classmethod
-    def from_file(cls, contents: bytes | mmap.mmap, pack: PackFile) -> CommitGraph | None:
-        """Reads a graph from its file; None if the file is damaged or belongs to another pack."""
-        width = pack.object_format.hash_bytes
-        if len(contents) < _HEADER.size + _FANOUT.size:
-            return None
-        magic, hash_bytes, digest, count, parents, checksum = _HEADER.unpack_from(contents)
-        record = _record(width)
-        size = _HEADER.size + _FANOUT.size + count * (width + record.size) + parents * width
-        if (magic, hash_bytes, digest, size) != (_MAGIC, width, pack.digest, len(contents)):
-            return None
-        with memoryview(contents) as view:
-            if hashlib.sha256(view[_HEADER.size :]).digest() != checksum:
-                return None
+    def from_file(cls, contents: mmap.mmap) -> CommitGraph:
+        """Reads a graph from its verified file."""
+        _, width, _, count, _, _ = _HEADER.unpack_from(contents)
         graph = cls({})
         graph.count = count
         graph._commits = mapped = _MappedCommits(contents, width, count)
@@ -187,6 +169,9 @@ class _MappedCommits:
 
 
 _graphs: WeakKeyDictionary[PackFile, CommitGraph] = WeakKeyDictionary()
+# Forks share a pack's parsed commits, but each counts the generations again. Those depend on
+# its other packs, where damage may hide a parent.
+_scanned: WeakKeyDictionary[SharedPack, dict[bytes, Commit]] = WeakKeyDictionary()
 
 
 def commit_graph_of(objects: PackSet, pack: PackFile) -> CommitGraph:
@@ -240,14 +225,25 @@ def _provide(objects: PackSet, missing: Sequence[PackFile]) -> None:
         else:
             _graphs[pack] = graph
             known.append(graph.get)
-    found = {pack: scan_commits(objects, pack) for pack in unread}
+
+    found = {pack: _commits_of(objects, pack) for pack in unread}
     _assign_generations(list(found.values()), known)
+    for pack, commits in found.items():
+        if pack.object_count < GRAPH_OBJECTS_MIN:  # later forks map the file of a larger one
+            _scanned.setdefault(pack.shared, commits)
+
     width = objects.object_format.hash_bytes
     large = [pack for pack in found if pack.object_count >= GRAPH_OBJECTS_MIN]
     if large and are_sources_sound(objects, large):
         for pack in large:
             write_derived(pack, COMMITS_KIND, _encode(pack.digest, width, found[pack]))
     _graphs.update({pack: CommitGraph(commits) for pack, commits in found.items()})
+
+
+def _commits_of(objects: PackSet, pack: PackFile) -> dict[bytes, Commit]:
+    """Returns a new table of a pack's commits, whose generations are still to be assigned."""
+    scanned = _scanned.get(pack.shared)
+    return scan_commits(objects, pack) if scanned is None else dict(scanned)
 
 
 def are_sources_sound(objects: PackSet, packs: Sequence[PackFile]) -> bool:
@@ -306,7 +302,8 @@ def _assign_generations(
             pending.pop()
     for commits in found:
         for oid, commit in commits.items():
-            commits[oid] = Commit(commit.tree, commit.parents, commit.date, generations[oid])
+            if commit.generation != generations[oid]:
+                commits[oid] = Commit(commit.tree, commit.parents, commit.date, generations[oid])
 
 
 def parse_commit(content: bytes, oid: bytes, hash_bytes: int) -> Commit:
@@ -344,14 +341,23 @@ def _record(width: int) -> struct.Struct:
 
 
 def _read(pack: PackFile) -> CommitGraph | None:
-    contents = read_derived(pack, COMMITS_KIND)
-    if contents is None:
-        return None
-    graph = CommitGraph.from_file(contents, pack)
-    if graph is None:
-        log.warning("commit graph is damaged; rebuilding it", extra=fields(pack=pack.path.name))
-        remove_derived(pack, COMMITS_KIND)
-    return graph
+    contents = read_verified(pack, COMMITS_KIND, lambda file: _is_intact(file, pack))
+    return None if contents is None else CommitGraph.from_file(contents)
+
+
+def _is_intact(contents: mmap.mmap, pack: PackFile) -> bool:
+    """Returns whether a graph's file is undamaged and belongs to this pack."""
+    width = pack.object_format.hash_bytes
+    if len(contents) < _HEADER.size + _FANOUT.size:
+        return False
+
+    magic, hash_bytes, digest, count, parents, checksum = _HEADER.unpack_from(contents)
+    size = _HEADER.size + _FANOUT.size + count * (width + _record(width).size) + parents * width
+    if (magic, hash_bytes, digest, size) != (_MAGIC, width, pack.digest, len(contents)):
+        return False
+
+    with memoryview(contents) as view:
+        return bool(hashlib.sha256(view[_HEADER.size :]).digest() == checksum)
 
 
 def encode_closed_graph(digest: bytes, width: int, commits: dict[bytes, Commit]) -> bytes:

@@ -13,12 +13,23 @@ import mmap
 import os
 import time
 import uuid
+from collections.abc import Callable
 from pathlib import Path
 
-from quorepo.storage.disk.layout import DERIVED_PREFIX, FORMER_KINDS, GroupLayout, derived_path
+from quorepo.storage.disk.layout import (
+    CHANGES_KIND,
+    COMMITS_KIND,
+    DERIVED_PREFIX,
+    ENTRIES_KIND,
+    FORMER_KINDS,
+    ROOTS_KIND,
+    GroupLayout,
+    derived_path,
+)
 from quorepo.storage.disk.mapped_files import discard_derived, map_derived
 from quorepo.storage.logs import fields
 from quorepo.storage.packs.packfile import PackFile
+from quorepo.storage.packs.shared_pack import file_identity
 
 log = logging.getLogger(__name__)
 
@@ -29,6 +40,32 @@ _ABANDONED_S = 3600
 def read_derived(pack: PackFile, kind: str) -> mmap.mmap | None:
     """The file of this kind, mapped; None when there is none."""
     return map_derived(_path(pack, kind))
+
+
+def read_verified(
+    pack: PackFile, kind: str, is_intact: Callable[[mmap.mmap], bool]
+) -> mmap.mmap | None:
+    """Like `read_derived`, but removes a damaged file, so that it is derived again.
+
+    A file is mapped and verified once for all forks that link to it.
+    """
+    path = _path(pack, kind)
+    identity = file_identity(path)
+    known = pack.shared.derived.get(kind)
+    if known is not None and known[0] == identity:
+        return known[1]
+
+    contents = map_derived(path)
+    if contents is None:
+        return None
+    if not is_intact(contents):
+        log.warning("derived file is damaged; rebuilding it", extra=fields(path=path))
+        discard_derived(path)
+        return None
+
+    if identity is not None:
+        pack.shared.derived[kind] = identity, contents
+    return contents
 
 
 def has_derived(pack: PackFile, kind: str) -> bool:
@@ -51,6 +88,15 @@ def write_derived(pack: PackFile, kind: str, content: bytes) -> None:
         _sweep(path.parent, pack.path.parent)
     except OSError as error:
         _not_stored(new, path, error)
+
+
+def link_derived(layout: GroupLayout, pack: PackFile, holder_id: str) -> None:
+    """Links the tables that a pack lacks to those of another repository, which may be deleted."""
+    for paths in (layout.pack_paths, layout.deleted_pack_paths):
+        other = paths(holder_id, pack.digest)[0]
+        for kind in (ROOTS_KIND, COMMITS_KIND, ENTRIES_KIND, CHANGES_KIND):
+            with contextlib.suppress(OSError):  # it exists already, or will be derived
+                os.link(derived_path(other, pack.digest, kind), _path(pack, kind))
 
 
 def stage_derived(

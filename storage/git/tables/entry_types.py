@@ -10,21 +10,22 @@ from __future__ import annotations
 from weakref import WeakKeyDictionary
 
 from quorepo.storage.disk.layout import ENTRIES_KIND, GroupLayout
-from quorepo.storage.git.tables.derived import stage_derived, write_derived
+from quorepo.storage.git.tables.derived import has_derived, stage_derived, write_derived
 from quorepo.storage.packs.entry_table import TABLE_OBJECTS_MIN, encode_entries
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import OFS_DELTA, REF_DELTA, PackFile
+from quorepo.storage.packs.shared_pack import SharedPack
 
-_types: WeakKeyDictionary[PackFile, bytes] = WeakKeyDictionary()
+_types: WeakKeyDictionary[SharedPack, bytes] = WeakKeyDictionary()
 
 
 def entry_types(objects: PackSet, pack: PackFile) -> bytes:
     """Types (1-4) of the entries of a pack of `objects`, in the order of the file. A delta is what
     its base is."""
-    types = _types.get(pack)
+    types = _types.get(pack.shared)
     if types is None:
         stored = pack.entry_table().types
-        types = _types[pack] = _find(objects, pack) if stored is None else bytes(stored)
+        types = _types[pack.shared] = _find(objects, pack) if stored is None else bytes(stored)
     return types
 
 
@@ -37,7 +38,11 @@ def stage_entry_table(layout: GroupLayout, pack: PackFile, types: bytes) -> None
 
 def write_entry_table(objects: PackSet, pack: PackFile) -> None:
     """Writes the entry table of a large stored pack, unless the pack has a sound table."""
-    if pack.object_count >= TABLE_OBJECTS_MIN and pack.entry_table().types is None:
+    if pack.object_count < TABLE_OBJECTS_MIN:
+        return
+
+    # The open table may come from the file of another fork.
+    if pack.entry_table().types is None or not has_derived(pack, ENTRIES_KIND):
         content = encode_entries(pack.digest, pack.entry_table(), entry_types(objects, pack))
         if pack.is_sound():
             write_derived(pack, ENTRIES_KIND, content)

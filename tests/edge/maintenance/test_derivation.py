@@ -77,6 +77,28 @@ def test_the_packs_of_a_busy_repository_wait_until_it_is_quiet(server, work, pat
     eventually(lambda: queue.waiting == 4, what="the packs that were put off are in the queue")
 
 
+def test_forks_that_are_older_than_a_table_build_it_once(api, client, work, path, monkeypatch):
+    server = api.under_test
+    work.commit("enough objects for a table", {f"f{n}": b"%d" % n for n in range(70)})
+    work.git("push", "--quiet", server.url(path), "main")
+    forks = [f"{path}-{number}" for number in range(3)]
+    for fork in forks:
+        client.repositories.fork(path, fork)
+    views = [server.do(server.edge.reads.open(fork)) for fork in forks]
+
+    monkeypatch.setattr(derivation, "CHANGES_OBJECTS_MIN", 1)
+    with server.running(server.edge.derivation.job()):
+        for view in views:
+            server.edge.derivation.check(view)
+        done = server.edge.metrics.derivations.labels("done")
+        eventually(lambda: done._value.get() == 3, what="all forks have their tables")
+
+    packs = [(view.repository_id, view.pack_digests[0]) for view in views]
+    layout = views[0].layout
+    tables = [derived_path(layout.pack_paths(*one)[0], one[1], CHANGES_KIND) for one in packs]
+    assert len({table.stat().st_ino for table in tables}) == 1
+
+
 def test_a_clone_shows_progress_while_its_worker_is_silent(tmp_path, work):
     """The worker waits until git has shown the line."""
     work.commit("one")
