@@ -2,15 +2,20 @@
 
     PYTHONPATH=tests python -m bench.tasks rate [SIZE...] [--seconds 30] [--rounds 2] [--keep DIR]
     PYTHONPATH=tests python -m bench.tasks cluster [SIZE]
+    PYTHONPATH=tests python -m bench.tasks template --template CLONE [--seconds 30] [--rounds 2]
 
 `rate` runs one node for each size, in turns. `cluster` measures a failover, a join and the first
 backup on three nodes. Half of a site's repositories are deleted. A million take 32 GB of disk.
+
+The template has one commit. With `--template`, it has the history of a clone's HEAD and 30 later
+pushes. `rate` then forks that one, and `template` compares the two.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import collections
 import contextlib
 import http.client
 import multiprocessing
@@ -38,6 +43,8 @@ from quorepo.cluster.core_calls import CoreCalls
 from quorepo.internal.v1 import core_pb2
 
 _TEMPLATE = "templates/app"
+_REAL_TEMPLATE = "templates/real"
+_LATER_PUSHES = 30
 _AGENTS = 8
 _HOUR_S = 3600
 _AUTHOR = types.Signature("Platform", "platform@example.com")
@@ -47,14 +54,15 @@ _ALLOWED = ("--set", "callbacks.allow_http=true", "--set", "callbacks.allow_priv
 class Platform:
     """Runs tasks as a user who administers the folders of all tenants."""
 
-    def __init__(self, demo: Demo, client: Client) -> None:
+    def __init__(self, demo: Demo, client: Client, template: str = _TEMPLATE) -> None:
+        self._template = template
         self._address, self._client = urlsplit(demo.nodes["n1"].http).netloc, client
-        head = client.commits.get(_TEMPLATE)
+        head = client.commits.get(template)
         self.tree, self.parent = head.tree_oid, head.oid
 
     def begin(self, path: str, number: int) -> None:
         """Forks and pushes. The requests are git's, but its processes would take most CPU."""
-        self._client.repositories.fork(_TEMPLATE, path)
+        self._client.repositories.fork(self._template, path)
         token = self._client.access.mint_token(path, write=True).token
         own = OwnPack.make(self.tree, self.parent, number)
         body = raw_http.commands(f"{raw_http.ZERO} {own.oid.hex()} {TASK_REF}") + own.pack
@@ -135,6 +143,30 @@ def _make_models(demo: Demo, folder: Path) -> tuple[list[str], str, str]:
     return ids, platform.tree, platform.parent
 
 
+@contextlib.contextmanager
+def _template(demo: Demo, clone: Path | None) -> Iterator[str]:
+    """Yields the path of a template with the clone's history, or else of the one-commit one."""
+    if clone is None:
+        yield _TEMPLATE
+        return
+
+    git("-C", str(clone), "push", demo.url("n1", _REAL_TEMPLATE), "HEAD:refs/heads/main")
+    with _client(demo) as admin, contextlib.ExitStack() as stack:
+        stack.callback(admin.repositories.delete, _REAL_TEMPLATE)
+        admin.access.grant("platform", "read", _REAL_TEMPLATE)
+        for number in range(_LATER_PUSHES):
+            change = types.FileAction("write", "later.txt", b"%d\n" % number)
+            admin.operations.commit_files(
+                _REAL_TEMPLATE, "main", [change], message="Later", author=_AUTHOR
+            )
+
+        def has_tables() -> bool:
+            return "\nquorepo_packs_to_derive 0" in demo.metrics("n1")
+
+        eventually(has_tables, timeout_s=_HOUR_S, what="the template's tables are built")
+        yield _REAL_TEMPLATE
+
+
 def _start(demo: Demo, **environment: str) -> float:
     """Starts the killed nodes, and returns the seconds until all are ready."""
 
@@ -178,7 +210,7 @@ def _longest_stalls(address: str, core_socket: Path, flag: Path) -> list[float]:
     return asyncio.run(both())
 
 
-def _round(demo: Demo, seconds: float) -> dict[str, float]:
+def _round(demo: Demo, seconds: float, clone: Path | None) -> dict[str, float]:
     ready_s, node = _start(demo), demo.nodes["n1"]
     with contextlib.ExitStack() as stack:
         token = stack.enter_context(_client(demo)).users.create_token("platform").token
@@ -194,7 +226,10 @@ def _round(demo: Demo, seconds: float) -> dict[str, float]:
         stalls = prober.submit(*probe)
         platform, began_s = Platform(demo, client), time.monotonic()
         platform.begin(f"tasks/t0/{uuid.uuid4()}", 1)
-        first_s, warming = time.monotonic() - began_s, platform.run(5)
+        first_s = time.monotonic() - began_s
+
+        platform = Platform(demo, client, stack.enter_context(_template(demo, clone)))
+        warming = platform.run(5)
         began_s, cpu_s = time.monotonic(), cpu_seconds(family(node.pid))
         done = platform.run(seconds)
         took_s, cpu_s = time.monotonic() - began_s, cpu_seconds(family(node.pid)) - cpu_s
@@ -222,16 +257,45 @@ def _check_clone(demo: Demo, name: str) -> None:
         git("clone", "--config", "transfer.fsckObjects=true", url, folder)
 
 
-def rate(root: Path, sizes: list[int], seconds: float, rounds: int) -> None:
+def rate(root: Path, sizes: list[int], seconds: float, rounds: int, clone: Path | None) -> None:
     """Prints the mean of the rounds, and the longest of their stalls."""
     with contextlib.ExitStack() as stack:
         demos = [stack.enter_context(_site(root / str(size), size, 1)) for size in sizes]
-        results = [[_round(demo, seconds) for demo in demos] for _ in range(rounds)]
+        results = [[_round(demo, seconds, clone) for demo in demos] for _ in range(rounds)]
     print("| repositories |", *(f"{size:,} |" for size in sizes))
     for row in results[0][0]:
         merge = max if "longest" in row else statistics.mean
         cells = (merge(one[row] for one in column) for column in zip(*results, strict=True))
         print(f"| {row} |", *(f"{cell:,.1f} |" for cell in cells))
+
+
+def _cpu_by_process(demo: Demo) -> dict[str, float]:
+    used = {kind: cpu_seconds([demo.child_pid("n1", kind)]) for kind in ("edge", "core")}
+    return {**used, "all processes": cpu_seconds(family(demo.nodes["n1"].pid))}
+
+
+def compare_templates(root: Path, clone: Path, seconds: float, rounds: int) -> None:
+    """Prints a task's CPU time with each template. They take turns on one node."""
+    with contextlib.ExitStack() as stack:
+        demo = stack.enter_context(Demo(root / "templates", nodes=1))
+        demo.wait_until_whole()
+        _make_models(demo, root)
+        token = stack.enter_context(_client(demo)).users.create_token("platform").token
+        client = stack.enter_context(_client(demo, token))
+        real = Platform(demo, client, stack.enter_context(_template(demo, clone)))
+        real.run(5)
+
+        totals = {Platform(demo, client): collections.Counter(), real: collections.Counter()}
+        for _ in range(rounds):
+            for platform, total in totals.items():
+                total.subtract(_cpu_by_process(demo))
+                total["tasks"] += platform.run(seconds)
+                total.update(_cpu_by_process(demo))
+
+    print("| CPU for a task, ms | one commit | real template |")
+    for kind in ("edge", "core", "all processes"):
+        cells = (1000 * total[kind] / total["tasks"] for total in totals.values())
+        print(f"| {kind} |", *(f"{cell:.1f} |" for cell in cells))
 
 
 @contextlib.contextmanager
@@ -269,17 +333,24 @@ def cluster(root: Path, size: int) -> None:
 def main() -> None:
     """The command line."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("part", choices=["rate", "cluster"])
+    parser.add_argument("part", choices=["rate", "cluster", "template"])
     parser.add_argument("sizes", nargs="*", type=int, metavar="SIZE")
     parser.add_argument("--seconds", type=float, default=30, help="of each round")
     parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--keep", type=Path, help="a folder for the sites; `rate` reuses them")
+    parser.add_argument("--template", type=Path, metavar="CLONE", help="a local repository")
     given = parser.parse_args()
+    if given.part == "template" and not given.template:
+        parser.error("`template` needs --template")
+
     with tempfile.TemporaryDirectory(prefix="quorepo-bench-") as scratch:
         root = (given.keep or Path(scratch)).absolute()
         root.mkdir(exist_ok=True)
         if given.part == "rate":
-            rate(root, given.sizes or [10_000, 1_000_000], given.seconds, given.rounds)
+            sizes = given.sizes or [10_000, 1_000_000]
+            rate(root, sizes, given.seconds, given.rounds, given.template)
+        elif given.part == "template":
+            compare_templates(Path(scratch), given.template, given.seconds, given.rounds)
         else:
             for size in given.sizes or [100_000]:
                 cluster(root, size)
