@@ -155,6 +155,7 @@ def test_all_forks_forget_a_damaged_pack_once_it_is_healed(source):
 
 
 def test_a_bad_read_enters_no_forks_derived_files_and_no_later_fork(source, with_derived_files):
+    source.layout.suspects.mkdir(parents=True)  # or the first report would expire all open files
     set_first_type(source, TREE)
     assert source.packs.get(FIRST_BLOB)[0] == TREE
     set_first_type(source, BLOB)
