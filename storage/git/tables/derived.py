@@ -112,11 +112,6 @@ def stage_derived(
         _not_stored(new, path, error)
 
 
-def remove_derived(pack: PackFile, kind: str) -> None:
-    """Removes a damaged file, so that it is derived again."""
-    discard_derived(_path(pack, kind))
-
-
 def _not_stored(new: Path, path: Path, error: OSError) -> None:
     with contextlib.suppress(OSError):
         new.unlink()

@@ -16,7 +16,6 @@ is in the pack; nothing is known here of one that is not. Must not know requests
 from __future__ import annotations
 
 import hashlib
-import logging
 import mmap
 import struct
 import sys
@@ -30,13 +29,10 @@ from weakref import WeakKeyDictionary
 
 from quorepo.storage.disk.layout import CHANGES_KIND
 from quorepo.storage.git.tables.commit_graph import CommitGraph, commit_graph_of
-from quorepo.storage.git.tables.derived import has_derived, read_derived, remove_derived
-from quorepo.storage.logs import fields
+from quorepo.storage.git.tables.derived import has_derived, read_verified
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import PackFile
 from quorepo.storage.packs.read_budget import give_up
-
-log = logging.getLogger(__name__)
 
 # A smaller pack gets a table only in a larger repository, where a fetch may span many such packs.
 CHANGES_OBJECTS_MIN = 2000
@@ -275,15 +271,9 @@ def pack_changes(objects: PackSet, pack: PackFile) -> PackChanges | None:
         if not has_derived(pack, CHANGES_KIND):
             return None
         give_up()
-        contents = read_derived(pack, CHANGES_KIND)
-        if contents is None:
-            return None
         graph = commit_graph_of(objects, pack)
-        if not _checked(contents, pack, graph):
-            log.warning(
-                "a pack's cached table of changes is damaged", extra=fields(pack=pack.path.name)
-            )
-            remove_derived(pack, CHANGES_KIND)
+        contents = read_verified(pack, CHANGES_KIND, lambda file: _checked(file, pack, graph))
+        if contents is None:
             return None
         changes = _changes[pack] = PackChanges(contents, graph)
     return changes

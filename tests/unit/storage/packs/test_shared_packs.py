@@ -189,6 +189,7 @@ def test_forks_share_derived_files_until_one_is_found_damaged(source, with_deriv
     running = fork.packs
     with mock.patch("mmap.mmap", side_effect=AssertionError):
         assert CommitReader(running).get(source.commits[0]) == expected
+        assert pack_changes.pack_changes(running, running.packs[0])
 
     path = derived_path(first_pack(source), source.digests[0], COMMITS_KIND)
     overwrite(path, path.read_bytes().replace(expected.tree, bytes(20)))
