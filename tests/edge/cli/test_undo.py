@@ -35,6 +35,13 @@ def api(tmp_path_factory):
         yield api
 
 
+@pytest.fixture
+def client(endpoint):
+    """Does not retry a slow call, because the retry would overtake `before_proposal`'s action."""
+    with quorepo.Client(endpoint, token=TOKEN, timeout_s=120, attempt_timeout_s=120) as client:
+        yield client
+
+
 @pytest.fixture(scope="module")
 def work(tmp_path_factory):
     work = WorkTree(tmp_path_factory.mktemp("undo") / "work")
@@ -239,8 +246,9 @@ def test_all_attempts_get_the_first_answer(repo, oids, before_proposal):
     assert repo.refs()[MAIN] == oids[1]
 
 
-def test_pruned_objects_are_named(client, repo, oids, before_proposal):
+def test_pruned_objects_are_named(api, client, repo, oids, before_proposal):
     forced = repo.set(MAIN, oids[0])
+    tick(api)  # a prune keeps what a ref reached in the millisecond of the last entry
     repo.set("refs/heads/new", oids[0])
     refs = repo.refs()
     before_proposal(lambda: client.repositories.prune(repo.path, grace_s=0))
