@@ -24,7 +24,7 @@ class PackRow(NamedTuple):
     pack_bytes: int
     index_bytes: int
     object_count: int
-    thin_bytes: int  # where the part that travelled from the client ends
+    thin_bytes: int  # where the client's part ends; for a merged pack, see `merged_thin_bytes`
     thin_object_count: int
     added_counter: int  # revision counter of the transaction that added it, or INHERITED_COUNTER
     arrived_ms: int = 0  # log time at which its youngest object was pushed

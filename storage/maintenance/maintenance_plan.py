@@ -185,6 +185,22 @@ def grouped_by_age(
     return [ages[age] for age in sorted(ages, key=lambda age: (-len(ages[age]), age))]
 
 
+def across_ages(packs: Sequence[PackSize], log_time_ms: int, grace_ms: int) -> list[list[PackSize]]:
+    """Returns the choices for a merge that must mix ages, the better first.
+
+    The oldest group is spared until a prune can take it, and then joins the others. So under
+    repeated merges, each object is in an old pack at some time within two grace times.
+    """
+    ages = sorted(grouped_by_age(packs, log_time_ms, grace_ms), key=lambda age: age[0].arrived_ms)
+    if len(ages) < 2:
+        return []
+
+    oldest, *younger = ages
+    if oldest[0].arrived_ms < log_time_ms - grace_ms or len(younger) == 1:
+        return [list(packs)]
+    return [[pack for age in younger for pack in age], list(packs)]
+
+
 def most_unreachable(packs: Sequence[tuple[PackSize, int]], bytes_max: int) -> list[PackSize]:
     """Chooses the packs to rewrite, given each pack's dead bytes. Packs with the largest dead part
     come first, up to `bytes_max` in total.

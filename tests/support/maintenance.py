@@ -56,3 +56,10 @@ def looked_after(folder: Path, **storage: Any) -> Iterator[EdgeUnderTest]:
 def packs_of(server: EdgeUnderTest, path: str = "r") -> list[bytes]:
     digests: list[bytes] = server.do(server.edge.reads.open(path)).pack_digests
     return digests
+
+
+def shrink_full_repositories(server: EdgeUnderTest) -> None:
+    """Runs the merges that writes under a size limit or quota have asked for."""
+    [job] = (job for job in server.edge.maintenance.jobs() if job.name == "full repositories")
+    while server.edge.rule_checker.full:
+        server.do(job.step())

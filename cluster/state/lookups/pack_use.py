@@ -41,7 +41,8 @@ def _pack_use(
 ) -> list[PackUse]:
     rows = connection.execute(
         f"SELECT repository_id, sum({IS_OWN}), sum(({IS_OWN}) * pack_bytes),"  # noqa: S608
-        f" sum(({IS_OWN}) * max(0, pack_bytes - thin_bytes - 32)), counter,"
+        f" sum(({IS_OWN} AND thin_object_count < object_count)"  # a merged pack needs its bases
+        "  * max(0, pack_bytes - thin_bytes - 32)), counter,"
         f" min(arrived_ms), sum({IS_INHERITED}) FROM packs"
         " JOIN repositories USING (repository_id)"
         f" WHERE {condition} AND deleted_ms IS NULL"

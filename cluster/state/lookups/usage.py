@@ -39,6 +39,14 @@ def counted_bytes(*packs: PackRow | PackAddition) -> int:
     return max(sent, sum(pack.pack_bytes for pack in packs) // _OVERHEAD_FACTOR_MAX)
 
 
+def merged_thin_bytes(new_bytes: int, replaced: Collection[PackRow]) -> int:
+    """Returns `thin_bytes` for a pack of `new_bytes`, without its trailer, that replaces others.
+
+    It may keep a copy of their appended bases, which must not start to count.
+    """
+    return min(new_bytes, sum(pack.thin_bytes for pack in replaced))
+
+
 def living_among(storage: Connection, repository_ids: Collection[str]) -> set[str]:
     """Those of the repositories that exist and are not deleted."""
     query = f"SELECT repository_id FROM repositories WHERE {_AMONG} AND deleted_ms IS NULL"

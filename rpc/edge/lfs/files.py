@@ -268,7 +268,7 @@ class LfsFiles:
             if file.oid in sizes:
                 verdicts[file] = sizes[file.oid] != file.size and file.other_size(sizes[file.oid])
             elif rule is not None and total + file.size > rule.max_repository_bytes:
-                self.rule_checker.note_full(view)
+                self.rule_checker.note_full(view, "limit")
                 verdicts[file] = LimitExceeded(
                     f"with this LFS file, a repository of {total + file.size} bytes "
                     f"(over {rule.max_repository_bytes}) prohibited by {rule.name}",
@@ -281,8 +281,8 @@ class LfsFiles:
         wanted = [file for file, verdict in verdicts.items() if verdict is True]
         key, portions = view.repository_id if view else "", [{f.oid: f.size} for f in wanted]
         refusals = await self.quotas.refusals(path, key, portions)
-        if any(refusals):
-            self.rule_checker.note_full(view)
+        if refusal := next(filter(None, refusals), None):
+            self.rule_checker.note_full(view, "quota", refusal.folder)
         verdicts |= {file: error for file, error in zip(wanted, refusals, strict=True) if error}
         return [verdicts[file] for file in files]
 

@@ -18,6 +18,7 @@ from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from quorepo.cluster.state.lookups.pack_use import shared_packs
+from quorepo.cluster.state.lookups.usage import merged_thin_bytes
 from quorepo.cluster.state.machine.lookups.tier import tier_of
 from quorepo.cluster.state.machine.schema.special_values import INHERITED_COUNTER
 from quorepo.cluster.state.rows import PackRow
@@ -30,6 +31,7 @@ from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import GROUP_STORAGE
 from quorepo.rpc.edge.request.origin import Clock, Origin
+from quorepo.rpc.edge.writes.verification import pack_addition
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.inventory import is_stored
 from quorepo.storage.limits import StorageLimits
@@ -86,6 +88,13 @@ class Run:
 
 def silent(_message: str) -> None:
     """Discards a progress message."""
+
+
+def replacing(replaced: Collection[PackRow], result: IngestResult) -> log_pb2.PackAddition:
+    """Describes a pack that replaces others, for the command of a merge or prune."""
+    addition = pack_addition(result)
+    addition.thin_bytes = merged_thin_bytes(result.thin_bytes, replaced)
+    return addition
 
 
 class PackSwitch:

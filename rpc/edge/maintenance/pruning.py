@@ -44,6 +44,7 @@ from quorepo.rpc.edge.maintenance.pack_switch import (
     MaintenanceOutcome,
     PackSwitch,
     Progress,
+    replacing,
     silent,
 )
 from quorepo.rpc.edge.metrics import EdgeMetrics
@@ -53,7 +54,6 @@ from quorepo.rpc.edge.reads.states import GROUP_STORAGE
 from quorepo.rpc.edge.request.origin import Clock, Origin
 from quorepo.rpc.edge.writes.ref_parts import EntryLimit
 from quorepo.rpc.edge.writes.repository_paths import object_format_message
-from quorepo.rpc.edge.writes.verification import pack_addition
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import NotFound, Unavailable
 from quorepo.storage.lfs_pointer import Pointer
@@ -173,7 +173,7 @@ class Pruning:
             use.repository_id, last_s, interval_s
         )
 
-    async def prune_if_worthwhile(self, use: PackUse, path: str, origin: Origin) -> None:
+    async def prune_if_worthwhile(self, repository_id: str, path: str, origin: Origin) -> None:
         """Prunes a repository if enough of it is unreachable. Raises as `prune`."""
         settings = self._storage_config
         started_s = self._now_s()
@@ -185,7 +185,7 @@ class Pruning:
             is_automatic=True,
         )
         await self._prune(path, origin, options, silent)
-        self._checked_s[use.repository_id] = started_s  # one that failed is tried again before
+        self._checked_s[repository_id] = started_s  # one that failed is tried again before
 
     def leave_out(self, use: PackUse) -> None:
         """Skips the repository's automatic prune until its next interval."""
@@ -332,7 +332,7 @@ class Pruning:
         """Sends the new pack to all reachable replicas, and has them check the prune."""
         progress("Replicas check the new pack")
         if built.result is not None:
-            pack = pack_addition(built.result)
+            pack = replacing(built.removed, built.result)
         elif not built.roots.packs:  # only LFS files, so a replica's check takes no time
             return
         else:
@@ -404,5 +404,5 @@ class Pruning:
             command.level = _LFS_LEVEL
             body.lfs_files.extend(built.files)
         if built.result is not None:
-            body.added.append(pack_addition(built.result))
+            body.added.append(replacing(built.removed, built.result))
         return command

@@ -34,6 +34,7 @@ from quorepo.storage.maintenance.maintenance_plan import (
 )
 from quorepo.storage.maintenance.search_marks import searched_bytes
 
+GAIN_MIN = 0.1  # a new pack costs each replica a check, and the tier and the backup an upload
 _GROWTH = 2  # so all repacks together read at most twice what was pushed
 _CHECKED_PART_MIN = 0.1  # of a repository's objects; a smaller pack cannot slow a clone much
 _CHECKS_KEPT = 20_000
@@ -63,7 +64,7 @@ class Repacks:
         reader, settings = self._states.reader(GROUP_STORAGE), self._settings
         rows = await asyncio.to_thread(reader.packs, repository_id)
         packs = own_packs(await self._pack_switch.sizes(repository_id, rows), settings.packs_max)
-        bound = await self._bound()
+        bound = await self.bound()
 
         def choose() -> list[PackSize]:
             for age in grouped_by_age(
@@ -100,7 +101,7 @@ class Repacks:
             else:
                 mark = await asyncio.to_thread(self._searched_bytes, repository_id, row.digest)
                 is_due = checked_at is None and mark is None
-            if is_due and row.pack_bytes <= (await self._bound()).pack_bytes:
+            if is_due and row.pack_bytes <= (await self.bound()).pack_bytes:
                 due.append(row.digest)
         return due if due and await self._pack_switch.is_here(repository_id) else []
 
@@ -113,7 +114,8 @@ class Repacks:
         """Remembers that a pack needs no other check at this revision."""
         self._checked[view.repository_id, digest] = view.row.counter
 
-    async def _bound(self) -> Bound:
+    async def bound(self) -> Bound:
+        """Returns how much a repack may rewrite now."""
         # The old packs stay on the disk for a while, and pushes must keep their space.
         usable_bytes = (self._disk.free_bytes() - 2 * self._disk.reserve_bytes) // 4
         backlog_budget = await self._pack_switch.backlog_budget()

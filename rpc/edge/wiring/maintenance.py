@@ -23,6 +23,7 @@ from quorepo.rpc.edge.maintenance.pack_switch import PackSwitch
 from quorepo.rpc.edge.maintenance.pruning import Pruning
 from quorepo.rpc.edge.maintenance.repacks import Repacks
 from quorepo.rpc.edge.maintenance.retentions import Retentions
+from quorepo.rpc.edge.maintenance.shrinks import Shrinks
 from quorepo.rpc.edge.maintenance.time_rewind import TimeRewind
 from quorepo.rpc.edge.members.member_changes import Members
 from quorepo.rpc.edge.members.peer_channels import PeerChannels
@@ -62,6 +63,7 @@ class MaintenanceParts(Outbound):
             pack_switch=self.pack_switch,
             pruning=self.pruning,
             repacks=repacks,
+            shrinks=Shrinks(self.pack_switch, repacks, self.quotas, self.states, config.storage),
             full=self.rule_checker.full,
             reads=self.reads,
             origins=self.origins,

@@ -186,6 +186,12 @@ class Quotas:
             self._metrics.rule_refusals.labels(check).inc()
         return found
 
+    async def shared_in(self, folder: str, digests: Collection[bytes]) -> set[bytes]:
+        """Returns those of the files that several repositories in a quota's folder have."""
+        return await self._with_tallies(
+            [folder], lambda: self._tallies.by_folder[folder].more_holders.keys() & digests
+        )
+
     def job(self) -> BackgroundJob:
         """Returns the job that counts the folders with quotas, so that a write finds little to
         count."""

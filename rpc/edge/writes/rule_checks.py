@@ -25,6 +25,7 @@ from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.writes.ambiguous_names import ambiguous
 from quorepo.rpc.edge.writes.new_history import find_faults
 from quorepo.rpc.edge.writes.rule_history import held_under
+from quorepo.rpc.edge.writes.space_requests import Cause, SpaceRequest
 from quorepo.storage.disk.layout import new_repository_id
 from quorepo.storage.errors import PermissionDenied
 from quorepo.storage.history.rule_jobs import FindForced, FindLargeFiles, NewPack, SharesHistory
@@ -71,8 +72,8 @@ class RuleChecker:
     metrics: EdgeMetrics
     git: GitSection
     limits: StorageLimits
-    # The ids of the repositories where a write found no space. Maintenance takes them out.
-    full: set[str] = dataclasses.field(default_factory=set)
+    # By repository id, the oldest request first. Maintenance takes them out.
+    full: dict[str, SpaceRequest] = dataclasses.field(default_factory=dict)
 
     def begin(self, rules: Sequence[RefRule], changes: Sequence[RefChange]) -> RuleChecks:
         """Creates the object that checks these changes against the rules. It checks nothing yet."""
@@ -128,10 +129,11 @@ class RuleChecker:
         packs = counted_bytes(*new, *own_packs)
         return packs + max(0, lfs.bytes - lfs.forked_bytes)
 
-    def note_full(self, view: RepositoryView | None) -> None:
+    def note_full(self, view: RepositoryView | None, cause: Cause, folder: str = "") -> None:
         """Asks maintenance to merge a repository's packs, to free space under a limit or quota."""
-        if view is not None:
-            self.full.add(view.repository_id)
+        if view is None or (cause == "bases" and view.repository_id in self.full):
+            return  # a waiting refusal asks for more
+        self.full[view.repository_id] = SpaceRequest.of(view.pack_rows, cause, folder)
 
 
 class RuleChecks:

@@ -41,6 +41,7 @@ from quorepo.rpc.edge.writes.rule_checks import (
     RuleChecker,
     needs_name_check,
 )
+from quorepo.rpc.edge.writes.space_requests import appended_bytes
 from quorepo.rpc.edge.writes.verification import Verified
 from quorepo.storage.errors import RepositoryNotFound, Unavailable
 from quorepo.storage.history.misnamed_refs import other_id
@@ -254,8 +255,10 @@ class Gate:
             push_bytes=sum(pack.thin_bytes + target.object_format.hash_bytes for pack in packs),
             repository_bytes=size,
         )
-        if checks.is_full or (size and _is_mostly_bases(view)):
-            self._rule_checker.note_full(view)
+        if checks.is_full:
+            self._rule_checker.note_full(view, "limit")
+        elif size and _is_mostly_bases(view):
+            self._rule_checker.note_full(view, "bases")
         if by_name := [change for change in proposal.changes if needs_name_check(change)]:
             refs, head = (view.refs, view.head) if view else ({}, b"")
             is_new = _is_first(proposal, view)
@@ -304,10 +307,10 @@ class Gate:
                     terms.resource.path, proposal.reservation.repository_id, packs
                 )
             except QuotaExceeded as error:
-                self._rule_checker.note_full(view)
+                self._rule_checker.note_full(view, "quota", error.folder)
                 return dict.fromkeys(names, error.why)
             if _is_mostly_bases(view):
-                self._rule_checker.note_full(view)
+                self._rule_checker.note_full(view, "bases")
         return {}
 
     async def _ask_callbacks(
@@ -356,10 +359,10 @@ def _spell_ids(changes: Sequence[RefChange]) -> bool:
 
 
 def _is_mostly_bases(view: RepositoryView | None) -> bool:
-    """Whether appended delta bases are over two thirds of the packs. A part of those counts for
+    """Whether appended delta bases are over twice what clients sent. A part of those counts for
     limits and quotas, so they should be merged before a write is refused for them."""
     rows = view.pack_rows if view else ()
-    return sum(row.pack_bytes - 3 * row.thin_bytes for row in rows) > 0
+    return appended_bytes(rows) > 2 * sum(row.thin_bytes for row in rows)
 
 
 def _is_first(proposal: Proposal, view: RepositoryView | None) -> bool:

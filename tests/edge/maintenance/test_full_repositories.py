@@ -1,10 +1,13 @@
 """The delta bases that a node appends lock nobody out of a size limit or a quota."""
 
 import random
+from unittest import mock
 
 import pytest
 from support.levels import raise_level
-from support.maintenance import packs_of
+from support.maintenance import packs_of, shrink_full_repositories
+
+from quorepo.rpc.edge.maintenance import pack_switch
 
 pytestmark = pytest.mark.parametrize("option", ["max_repository_bytes", "max_total_bytes"])
 
@@ -30,10 +33,13 @@ def push(api, client, team, work, option):
 
 
 def repack(api):
-    edge = api.under_test.edge
-    [job] = (job for job in edge.maintenance.jobs() if job.name == "full repositories")
-    while edge.rule_checker.full:
-        api.under_test.do(job.step())
+    shrink_full_repositories(api.under_test)
+
+
+def merge_as_an_earlier_release(client, path):
+    """Merges the small packs into one whose copy of the base counts."""
+    with mock.patch.object(pack_switch, "merged_thin_bytes", lambda new_bytes, _: new_bytes):
+        client.repositories.optimize(path, incremental=True)
 
 
 def test_bases_count_only_enough_to_bound_the_disk(api, client, team, push):
@@ -45,15 +51,65 @@ def test_bases_count_only_enough_to_bound_the_disk(api, client, team, push):
     assert not push(random.randbytes(LIMIT - len(DATA)))
 
 
-def test_a_refusal_frees_the_base_that_a_partial_merge_kept(api, client, team, push):
+def test_the_base_that_a_partial_merge_keeps_does_not_count(api, client, team, push):
     assert push(b"1")
     assert push(b"2")
-    assert client.rules.usage(team).total_bytes < LIMIT
     client.repositories.optimize(f"{team}/app", incremental=True)
     assert len(packs_of(api.under_test, f"{team}/app")) == 2
+    assert client.rules.usage(team).total_bytes < LIMIT
+    assert push(b"3")
+
+
+def test_a_refusal_frees_a_counted_copy_if_the_disk_has_space(api, client, team, push):
+    client.repositories.fork(f"{team}/app", f"{team}-elsewhere/fork")
+    assert push(b"1")
+    assert push(b"2")
+    merge_as_an_earlier_release(client, f"{team}/app")
     assert not push(b"3")
+
+    disk = api.under_test.edge.disk
+    with mock.patch.object(disk, "free_bytes", return_value=2 * disk.reserve_bytes + 4 * LIMIT):
+        repack(api)
+    assert not push(b"4")
+
     repack(api)
-    assert push(b"4")
+    assert push(b"5")
+
+
+def test_a_fork_does_not_lock_its_source_out(api, client, team, push):
+    [shared] = packs_of(api.under_test, f"{team}/app")
+    client.repositories.fork(f"{team}/app", f"{team}/fork")
+    for number in range(6):
+        assert push(b"%d" % number)
+        repack(api)
+    assert shared in packs_of(api.under_test, f"{team}/app")
+
+
+def test_a_quota_gets_no_second_copy_of_a_shared_pack(api, client, team, push, option):
+    [shared] = packs_of(api.under_test, f"{team}/app")
+    client.repositories.fork(f"{team}/app", f"{team}/fork")
+    assert push(b"1")
+    assert push(b"2")
+    merge_as_an_earlier_release(client, f"{team}/app")
+    assert not push(b"3")
+
+    repack(api)
+    assert (shared in packs_of(api.under_test, f"{team}/app")) == (option == "max_total_bytes")
+
+
+def test_a_merge_that_cannot_help_is_tried_once_and_not_kept(api, client, team, push):
+    client.repositories.fork(f"{team}/app", f"{team}-elsewhere/fork")
+    assert push(b"1")
+    before = packs_of(api.under_test, f"{team}/app")
+
+    switch = api.under_test.edge.pack_switch
+    repack(api)
+    with mock.patch.object(switch, "build", wraps=switch.build) as build:
+        for _ in range(2):
+            assert not push(random.randbytes(LIMIT))
+            repack(api)
+    assert build.call_count == 1
+    assert packs_of(api.under_test, f"{team}/app") == before
 
 
 def test_the_bases_are_merged_before_they_cause_a_refusal(api, push):

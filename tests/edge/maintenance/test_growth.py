@@ -230,8 +230,8 @@ def test_an_automatic_prune_copies_no_pack_that_a_fork_shares(repos, path):
 
     def size_after_a_prune():
         repos.maintain()
-        use = mock.Mock(repository_id=repos.view(fork).repository_id)
-        repos.server.do(edge.pruning.prune_if_worthwhile(use, fork, edge.origins.new("node:n1")))
+        fork_id = repos.view(fork).repository_id
+        repos.server.do(edge.pruning.prune_if_worthwhile(fork_id, fork, edge.origins.new("n1")))
         return repos.size(fork)
 
     assert size_after_a_prune() == repos.size(path, fork) > 2 * SIZE

@@ -156,10 +156,10 @@ def test_an_automatic_prune_stops_if_the_pause_has_begun(work: WorkTree, tmp_pat
     with serving_api(tmp_path / "data", storage={"prune_grace_s": 0}) as api:
         gone = force_away(api, work, "r", 50_000)
         node = api.under_test
-        use = mock.Mock(repository_id=view_of(api, "r").repository_id)
+        key = view_of(api, "r").repository_id
         for pause_s in 60, 0:
             node.core.condition = CoreCondition(deletion_pause_s=pause_s)
-            node.do(node.edge.pruning.prune_if_worthwhile(use, "r", Origin.new("test")))
+            node.do(node.edge.pruning.prune_if_worthwhile(key, "r", Origin.new("test")))
             assert (bytes.fromhex(gone) in view_of(api, "r").packs) == bool(pause_s)
 
 
@@ -253,8 +253,8 @@ def test_forks_with_the_same_refs_and_packs_share_one_walk(work: WorkTree, tmp_p
         work.git("push", "--quiet", server.url("r"), "HEAD:refs/heads/later")  # for log time
         with mock.patch.object(edge.pack_switch, "build", wraps=edge.pack_switch.build) as walks:
             for fork in forks:
-                use = mock.Mock(repository_id=view_of(api, fork).repository_id)
-                server.do(edge.pruning.prune_if_worthwhile(use, fork, edge.origins.new("node:n1")))
+                key = view_of(api, fork).repository_id
+                server.do(edge.pruning.prune_if_worthwhile(key, fork, edge.origins.new("node:n1")))
         assert walks.call_count == 2
         kept = [bytes.fromhex(large) in view_of(api, fork).packs for fork in forks]
         assert kept == [True, True, False]

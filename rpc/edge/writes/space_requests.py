@@ -1,0 +1,38 @@
+"""What a write under a size limit or quota asks of maintenance. Must not know how packs merge."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Literal, NamedTuple
+
+from quorepo.cluster.state.lookups.usage import counted_bytes
+from quorepo.cluster.state.machine.schema.special_values import INHERITED_COUNTER
+from quorepo.cluster.state.rows import PackRow
+
+# `bases`: nothing was refused, but delta bases pile up. Otherwise, what refused a write.
+Cause = Literal["bases", "limit", "quota"]
+
+
+class SpaceRequest(NamedTuple):
+    """A request to merge a repository's packs, so that they count less."""
+
+    cause: Cause
+    folder: str  # of the quota, if that is the cause
+    used_bytes: int  # what the packs counted at the time of the write
+
+    @classmethod
+    def of(cls, packs: Sequence[PackRow], cause: Cause, folder: str) -> SpaceRequest:
+        """Returns the request of a write that found these packs."""
+        request = cls(cause, folder, 0)
+        return request._replace(used_bytes=request.counted_bytes(packs))
+
+    def counted_bytes(self, packs: Sequence[PackRow]) -> int:
+        """Returns what the limit or quota counts for these packs, without inherited ones."""
+        own = [pack for pack in packs if pack.added_counter != INHERITED_COUNTER]
+        return sum(map(counted_bytes, own)) if self.cause == "quota" else counted_bytes(*own)
+
+
+def appended_bytes(packs: Sequence[PackRow]) -> int:
+    """Returns the size of the delta bases in those packs that were pushed and not yet merged."""
+    completed = (pack for pack in packs if pack.thin_object_count < pack.object_count)
+    return sum(pack.pack_bytes - pack.thin_bytes for pack in completed)
