@@ -263,6 +263,7 @@ class LfsFiles:
         sizes = {} if view is None else await self.sizes(view, [file.oid for file in files])
         rule = self._size_rule(path, view)
         total = 0 if rule is None else await self.rule_checker.own_bytes(view, [rule])
+
         verdicts: dict[LfsFile, Verdict] = {}
         for file in dict.fromkeys(files):
             if file.oid in sizes:
@@ -278,6 +279,7 @@ class LfsFiles:
             else:
                 verdicts[file] = self._too_large(file) or self._space_error(file) or True
                 total += file.size if verdicts[file] is True else 0
+
         wanted = [file for file, verdict in verdicts.items() if verdict is True]
         key, portions = view.repository_id if view else "", [{f.oid: f.size} for f in wanted]
         refusals = await self.quotas.refusals(path, key, portions)

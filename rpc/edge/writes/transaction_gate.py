@@ -39,6 +39,7 @@ from quorepo.rpc.edge.writes.reservations import Reservation
 from quorepo.rpc.edge.writes.rule_checks import (
     RefsRefused,
     RuleChecker,
+    RuleChecks,
     needs_name_check,
 )
 from quorepo.rpc.edge.writes.space_requests import appended_bytes
@@ -246,25 +247,19 @@ class Gate:
         walked = proposal.changes if terms.uses_lfs or spell_ids else changes
         if view and view.row.prune_epoch != target.prune_epoch and any(c.new for c in walked):
             raise Reverify("objects were pruned after they were verified")
+
         stored = view.pack_digests if view else ()
         new = [] if proposal.is_begun else [pack for pack in packs if pack.digest not in stored]
         new = [*(proposal.ahead or ()), *new]
-        size = await self._rule_checker.own_bytes(view, terms.rules, new) if new else 0
-        checks = self._rule_checker.begin(terms.rules, changes)
-        checks.without_objects(
-            push_bytes=sum(pack.thin_bytes + target.object_format.hash_bytes for pack in packs),
-            repository_bytes=size,
-        )
-        if checks.is_full:
-            self._rule_checker.note_full(view, "limit")
-        elif size and _is_mostly_bases(view):
-            self._rule_checker.note_full(view, "bases")
+        checks = await self._check_without_objects(proposal, terms, view, changes, new)
+
         if by_name := [change for change in proposal.changes if needs_name_check(change)]:
             refs, head = (view.refs, view.head) if view else ({}, b"")
             is_new = _is_first(proposal, view)
             await self._reads.states.in_thread(
                 lambda: checks.by_names(by_name, refs, head, is_new=is_new)
             )
+
         if not walked:
             return checks.refused
         async with _turn(proposal.walks):
@@ -287,6 +282,28 @@ class Gate:
                     now = dataclasses.replace(target, view=view)
                     refused |= await self._commit_names.refusals(ctx, now, left, new, rules)
                 return refused
+
+    async def _check_without_objects(
+        self,
+        proposal: Proposal,
+        terms: Terms,
+        view: RepositoryView | None,
+        changes: Sequence[RefChange],
+        new: Sequence[log_pb2.PackAddition],
+    ) -> RuleChecks:
+        """Begins the checks of rules, and asks maintenance for space under a size limit."""
+        hash_bytes = proposal.verified.target.object_format.hash_bytes
+        push_bytes = sum(pack.thin_bytes + hash_bytes for pack in proposal.verified.packs)
+        size = await self._rule_checker.own_bytes(view, terms.rules, new) if new else 0
+
+        checks = self._rule_checker.begin(terms.rules, changes)
+        checks.without_objects(push_bytes=push_bytes, repository_bytes=size)
+
+        if checks.is_full:
+            self._rule_checker.note_full(view, "limit")
+        elif size and _is_mostly_bases(view):
+            self._rule_checker.note_full(view, "bases")
+        return checks
 
     async def _over_quota(
         self,
