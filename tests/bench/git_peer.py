@@ -7,6 +7,8 @@ import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
+from support.mock_server import request_body
+
 # By default git's push never syncs and skips the checks that we make.
 CAREFUL = {
     "core.fsync": "all",
@@ -59,17 +61,7 @@ class _CgiHandler(BaseHTTPRequestHandler):
         self._run(b"")
 
     def do_POST(self) -> None:
-        if self.headers.get("Transfer-Encoding", "") == "chunked":
-            body = b"".join(iter(self._chunk, b""))
-        else:
-            body = self.rfile.read(int(self.headers.get("Content-Length", "0")))
-        self._run(body)
-
-    def _chunk(self) -> bytes:
-        size = int(self.rfile.readline().split(b";")[0], 16)
-        data = self.rfile.read(size)
-        self.rfile.readline()
-        return data
+        self._run(request_body(self))
 
     def _run(self, body: bytes) -> None:
         path, _, query = self.path.partition("?")

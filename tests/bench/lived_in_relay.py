@@ -9,12 +9,15 @@ from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler
 
 from support.git import BARE, ENVIRONMENT
-from support.mock_server import MockServer
+from support.mock_server import MockServer, request_body
 
 from bench.lived_in_state import git_lines, refs_of, run_git
 from bench.raw_fetch import WrongAnswer, pack_in, packet
 
 _PORT_OFFSET = 9  # a node does not use the last of its ten ports
+# git checks its login with this before a chunked request. It is not counted: it names no protocol,
+# so upload-pack would read all refs for it.
+_PROBE = b"0000"
 
 
 @dataclass
@@ -135,11 +138,12 @@ class _Handler(BaseHTTPRequestHandler):
         self._answer(None, "advertisement")
 
     def do_POST(self):
-        body = self.rfile.read(int(self.headers["Content-Length"]))
+        body = request_body(self)
         self._answer(gzip.decompress(body) if self.headers["Content-Encoding"] else body, "result")
 
     def _answer(self, body, kind):
-        answer = self.server.ask_both(self.path, body, self.headers.get("Git-Protocol", ""))
+        protocol = self.headers.get("Git-Protocol", "")
+        answer = b"" if body == _PROBE else self.server.ask_both(self.path, body, protocol)
         self.send_response(200)
         self.send_header("Content-Type", f"application/x-git-upload-pack-{kind}")
         self.send_header("Content-Length", str(len(answer)))

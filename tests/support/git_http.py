@@ -45,7 +45,7 @@ from quorepo.storage.packs.pack_set import PackSet, PackSetDescription, describe
 from quorepo.storage.workers.jobs import Job
 from support.git import BARE, ENVIRONMENT, git
 from support.jobs import run_job
-from support.mock_server import MockServer
+from support.mock_server import MockServer, request_body
 
 _names = itertools.count()
 
@@ -243,15 +243,7 @@ class _Handler(BaseHTTPRequestHandler):
         self._send(answer, f"application/x-{service}-result")
 
     def _body(self) -> bytes:
-        if self.headers.get("Transfer-Encoding") == "chunked":
-            pieces = []
-            while size := int(self.rfile.readline(), 16):
-                pieces.append(self.rfile.read(size))
-                self.rfile.readline()
-            self.rfile.readline()
-            body = b"".join(pieces)
-        else:
-            body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        body = request_body(self)
         return gzip.decompress(body) if self.headers.get("Content-Encoding") == "gzip" else body
 
     def _send(self, body: bytes, content_type: str) -> None:
