@@ -9,7 +9,6 @@ from __future__ import annotations
 import gzip
 import io
 import shutil
-import tarfile
 import time
 import zipfile
 from collections.abc import Callable, Sequence
@@ -18,6 +17,7 @@ from typing import IO
 from quorepo.storage.history.archive_files import ArchiveFiles, Export
 from quorepo.storage.history.archive_lfs import LfsContents
 from quorepo.storage.history.history_source import History
+from quorepo.storage.history.tar_writer import TarWriter
 
 FORMATS = ("tar", "tar.gz", "zip")
 _UTF8_NAME = 0x800  # the flag of the ZIP format for a name in UTF-8
@@ -60,46 +60,21 @@ def _write_tar(
     moment: int,
     comment: str,
 ) -> None:
-    headers = {"comment": comment} if comment else {}
-    with tarfile.open(
-        fileobj=out,
-        mode="w|",
-        format=tarfile.PAX_FORMAT,
-        pax_headers=headers,
-        encoding="utf-8",
-        errors="surrogateescape",
-        bufsize=tarfile.RECORDSIZE,
-    ) as archive:
-        for path, mode in _folders_of(prefix):
-            archive.addfile(_tar_entry(path, mode, moment))
-        for entry, content in entries:
-            info = _tar_entry(prefix + entry.path, entry.mode, moment)
-            if not entry.is_blob:
-                archive.addfile(info)
-                continue
-            if not isinstance(content, bytes):
-                info.size = content.size
-                with content:
-                    archive.addfile(info, content)
-            elif entry.mode == 0o120000:
-                info.linkname = content.decode("utf-8", "surrogateescape")
-                archive.addfile(info)
-            else:
-                info.size = len(content)
-                archive.addfile(info, io.BytesIO(content))
+    archive = TarWriter(out.write, moment, comment)
+    for path, mode in _folders_of(prefix):
+        archive.begin(path, mode)
 
-
-def _tar_entry(path: bytes, mode: int, moment: int) -> tarfile.TarInfo:
-    info = tarfile.TarInfo(path.decode("utf-8", "surrogateescape"))
-    info.mtime = moment
-    info.uname = info.gname = "root"
-    if mode in (0o040000, 0o160000):
-        info.type, info.mode = tarfile.DIRTYPE, 0o775
-    elif mode == 0o120000:
-        info.type, info.mode = tarfile.SYMTYPE, 0o777
-    else:
-        info.mode = 0o775 if mode & 0o100 else 0o664
-    return info
+    for (path, mode, _), content in entries:
+        if not isinstance(content, bytes):
+            with content:
+                archive.begin(prefix + path, mode, content.size)
+                shutil.copyfileobj(content, archive)
+        elif mode == 0o120000:
+            archive.begin(prefix + path, mode, link=content)
+        else:
+            archive.begin(prefix + path, mode, len(content))
+            archive.write(content)
+    archive.finish()
 
 
 def _write_zip(

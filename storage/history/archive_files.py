@@ -7,16 +7,19 @@ from collections.abc import Iterator, Sequence
 from msgspec import Struct, field
 
 from quorepo.storage.errors import LimitExceeded
+from quorepo.storage.git.objects.tree_modes import KIND_OF
 from quorepo.storage.history.archive_lfs import LfsContent, LfsContents
 from quorepo.storage.history.attributes import FILE_NAME, Attributes, Values
 from quorepo.storage.history.commit_names import Refs
-from quorepo.storage.history.conversion import Conversion
-from quorepo.storage.history.history_source import History
+from quorepo.storage.history.conversion import CONVERSION_ATTRIBUTES, Conversion
+from quorepo.storage.history.history_source import ENTRIES_PER_STEP, History
 from quorepo.storage.history.substitution import Substitution
 from quorepo.storage.history.trees import Listed, list_tree
 from quorepo.storage.lfs_pointer import parse_pointer
+from quorepo.storage.packs.packfile import BLOB, TREE
 
 _FOLDER, _LINK = 0o040000, 0o120000
+_ATTRIBUTES = CONVERSION_ATTRIBUTES | {b"export-ignore", b"export-subst", b"filter"}
 _HEADER_BYTES = 512
 _BYTES_PER_STEP = 4096
 
@@ -35,10 +38,18 @@ class Export(Struct):
 
 def may_substitute(history: History, tree: bytes) -> bool:
     """Whether any `.gitattributes` of a tree mentions `export-subst`. Raises TooMuchWork."""
-    for entry in list_tree(history, tree, recursive=True):
-        if entry.path.endswith(FILE_NAME) and entry.is_blob:
-            history.spend(history.size(entry.oid) // _BYTES_PER_STEP)
-            if b"export-subst" in history.blob(entry.oid):
+    pending = [tree]
+    seen = {tree}
+    while pending:
+        entries = history.tree(pending.pop())
+        history.spend(len(entries) // ENTRIES_PER_STEP)
+        folders = {oid for mode, oid in entries.values() if KIND_OF[mode] == TREE} - seen
+        seen |= folders
+        pending += folders
+
+        if (found := entries.get(FILE_NAME)) and KIND_OF[found[0]] == BLOB:
+            history.spend(history.size(found[1]) // _BYTES_PER_STEP)
+            if b"export-subst" in history.blob(found[1]):
                 return True
     return False
 
@@ -63,8 +74,12 @@ class ArchiveFiles:
         self._lfs = lfs
         self._history, self._tree, self._paths = history, tree, paths
         self._bytes_max = self._bytes_left = bytes_max
-        self._attributes = Attributes(history, export.root, skips_bom=False) if export else None
+        self._attributes = None
+        if export:
+            self._attributes = Attributes(history, export.root, skips_bom=False, needed=_ATTRIBUTES)
         self._folder = export.folder + b"/" if export and export.folder else b""
+        self._last_values: Values = {}  # most files have the attributes of the one before
+        self._conversion = Conversion()
         self._substitution = None
         if export and export.commit:
             self._substitution = Substitution(history, export.commit, export.refs, self._count)
@@ -107,7 +122,9 @@ class ArchiveFiles:
             return self._lfs.of(pointer, self._folder + entry.path)
         is_converted = bool(values) and entry.mode != _LINK
         if is_converted:
-            content = Conversion.of(values).to_work_tree(content, entry.oid)
+            if values != self._last_values:
+                self._last_values, self._conversion = values, Conversion.of(values)
+            content = self._conversion.to_work_tree(content, entry.oid)
         self._count(len(content))
         if is_converted and self._substitution and values.get(b"export-subst") is True:
             return self._substitution.expand(content)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import codecs
 import functools
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from dataclasses import dataclass
 
 from quorepo.storage.history.history_source import History, is_folder, mode_number
@@ -37,14 +37,12 @@ class _Rule:
     states: _States
 
     @functools.cached_property
-    def _expression(self) -> re.Pattern[bytes]:
-        return compile_wildcards(self.pattern.removesuffix(b"/").removeprefix(b"/"))
+    def names(self) -> frozenset[bytes]:
+        return frozenset(name for name, _ in self.states)
 
-    def matches(self, path: bytes, name: bytes, is_of_folder: bool) -> bool:
-        """Whether the rule matches `path`, which is relative to the folder of the rule's file."""
-        if self.pattern.endswith(b"/") and not is_of_folder:
-            return False
-        return self._expression.match(path if b"/" in self.pattern[:-1] else name) is not None
+    @functools.cached_property
+    def expression(self) -> re.Pattern[bytes]:
+        return compile_wildcards(self.pattern.removesuffix(b"/").removeprefix(b"/"))
 
 
 class _File:
@@ -65,10 +63,10 @@ class _File:
                 rules = self._by_ending.setdefault(ending[1] if ending else None, [])
                 rules.append(_Rule(number, pattern, states))
 
-    def candidates(self, name: bytes) -> list[_Rule]:
-        """The rules that may match a name, the last line first."""
+    def candidates(self, ending: bytes) -> list[_Rule]:
+        """Returns the rules that may match a name with this ending, the last line first."""
         get = self._by_ending.get
-        rules = get(name.rpartition(b".")[2], []) + get(None, [])
+        rules = get(ending, []) + get(None, [])
         return sorted(rules, key=lambda rule: -rule.line)
 
 
@@ -77,37 +75,80 @@ _Folder = tuple[bytes | None, tuple[tuple[int, _File], ...]]
 
 
 class Attributes:
-    """Looks up the git attributes of paths in a tree. It reads only the folders on those paths."""
+    """Looks up the git attributes of paths in a tree. It reads only the folders on those paths.
 
-    def __init__(self, history: History, tree: bytes, *, skips_bom: bool = True) -> None:
+    Not thread-safe.
+    """
+
+    def __init__(
+        self,
+        history: History,
+        tree: bytes,
+        *,
+        skips_bom: bool = True,
+        needed: Set[bytes] | None = None,
+    ) -> None:
         """Reads the root's attributes.
 
         git skips a byte order mark in a work tree's file, but not when it makes an archive.
+        With `needed`, rules that cannot affect these attributes are skipped.
         """
         self._history = history
         self._skips_bom = skips_bom
         root = self._file_in(tree)
         self._macros = {b"binary": _BINARY, **(root.macros if root else {})}
+        self._needed = None if needed is None else {*needed, *self._macros}
+        # Neighbors in a folder mostly have the same candidates, and match the same rules.
+        self._candidates_key: tuple[bytes, bytes] | None = None
+        self._candidates: list[tuple[_Rule, int]] = []
+        self._pattern_bytes = 0
+        self._matched: list[_Rule] = []
+        self._values: Values = {}
         self._folders: dict[bytes, _Folder] = {b"": (tree, ((0, root),) if root else ())}
 
     def of(self, path: bytes, *, is_of_folder: bool = False) -> Values:
         """Returns the attributes of a path, which need not exist. Raises TooMuchWork."""
         start = path.rfind(b"/") + 1
+        key = path[:start], path[start:].rpartition(b".")[2]
+        if key != self._candidates_key:
+            self._candidates = self._candidates_in(*key)
+            self._pattern_bytes = sum(len(rule.pattern) for rule, _ in self._candidates)
+            self._candidates_key = key
+
+        self._history.spend(len(path) * self._pattern_bytes // _COMPARISONS_PER_STEP)
+        matched = [
+            rule
+            for rule, skipped in self._candidates
+            if rule.expression.match(path[skipped:])
+            and (is_of_folder or not rule.pattern.endswith(b"/"))
+        ]
+        if matched != self._matched:
+            self._matched, self._values = matched, self._values_of(matched)
+        return self._values
+
+    def _candidates_in(self, folder: bytes, ending: bytes) -> list[tuple[_Rule, int]]:
+        """Returns the rules that may match a name with this ending, the strongest first.
+
+        With each comes the number of bytes that it skips in a path. A pattern with a slash starts
+        at the folder of its file, and any other at the name.
+        """
+        return [
+            (rule, length if b"/" in rule.pattern[:-1] else len(folder))
+            for length, file in self._files_for(folder)
+            for rule in file.candidates(ending)
+            if self._needed is None or not self._needed.isdisjoint(rule.names)
+        ]
+
+    def _values_of(self, rules: list[_Rule]) -> Values:
+        """Combines the states of rules, the strongest first, and expands their macros."""
         values: dict[bytes, bool | bytes | None] = {}
-        for length, file in self._files_for(path[:start]):
-            name = path[start:]
-            rules = file.candidates(name)
-            comparisons = len(path) * sum(len(rule.pattern) for rule in rules)
-            self._history.spend(comparisons // _COMPARISONS_PER_STEP)
-            for rule in rules:
-                pending = (
-                    list(rule.states) if rule.matches(path[length:], name, is_of_folder) else []
-                )
-                while pending:
-                    key, value = pending.pop()
-                    if key not in values:
-                        values[key] = value
-                        pending += self._macros.get(key, ()) if value is True else ()
+        for rule in rules:
+            pending = list(rule.states)
+            while pending:
+                key, value = pending.pop()
+                if key not in values:
+                    values[key] = value
+                    pending += self._macros.get(key, ()) if value is True else ()
         return values
 
     def _files_for(self, folder: bytes) -> tuple[tuple[int, _File], ...]:

@@ -13,6 +13,9 @@ from dataclasses import dataclass
 from quorepo.storage.history.attributes import Values
 from quorepo.storage.history.encodings import codec_named
 
+# All that `Conversion.of` reads.
+CONVERSION_ATTRIBUTES = frozenset({b"text", b"crlf", b"eol", b"ident", b"working-tree-encoding"})
+
 _CONTROLS = bytes({*range(32), 127} - set(b"\b\t\n\f\r\x1b"))
 # An id with a space inside belongs to another system, and a checkout leaves it alone.
 _OWN_IDENT = re.compile(rb"\$Id(?::(?:[^$\n](?:[^$\n ]*[^$\n])?)?)?\$")

@@ -6,6 +6,7 @@ all revisions of one repository; that an object exists is checked where a query 
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Collection, Hashable, Mapping
 from typing import Any, TypeVar
 
@@ -284,6 +285,7 @@ def is_folder(mode: bytes) -> bool:
     return KIND_OF[mode] == TREE
 
 
+@functools.lru_cache(maxsize=64)
 def mode_number(mode: bytes) -> int:
     """The mode as git reads it (cache.h, canon_mode()): old trees have 0100664 for 0100644."""
     number = int(mode, 8)

@@ -9,7 +9,9 @@ import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from quorepo.storage.git.objects.tree_modes import KIND_OF
 from quorepo.storage.history.history_source import ENTRIES_PER_STEP, History, is_folder, mode_number
+from quorepo.storage.packs.packfile import TREE
 
 _LFS_BYTES_MAX = 1024
 _LFS_VERSION = (
@@ -18,6 +20,7 @@ _LFS_VERSION = (
 )
 _LFS_OID = re.compile(rb"^oid sha256:([0-9a-f]{64})$", re.MULTILINE)
 _LFS_SIZE = re.compile(rb"^size ([0-9]{1,19})$", re.MULTILINE)
+_new_tuple = tuple.__new__  # a named tuple's constructor takes twice as long
 
 
 class Listed(NamedTuple):
@@ -60,18 +63,19 @@ def list_tree(
         after += b"/"  # otherwise `a.c`, which precedes the folder `a`, would be listed again
     stack = [_level(history, tree, prefix)]
     while stack:
-        found = next(stack[-1], None)
-        if found is None:
+        for key, mode, oid in stack[-1]:
+            if KIND_OF[mode] != TREE:
+                if key > after:
+                    yield _new_tuple(Listed, (key, mode_number(mode), oid))
+                continue
+
+            if key > after and (with_folders or not recursive):
+                yield Listed(key[:-1], mode_number(mode), oid)
+            if recursive and (key >= after or after.startswith(key)):
+                stack.append(_level(history, oid, key))
+                break
+        else:
             stack.pop()
-            continue
-        key, mode, oid = found
-        folder_here = is_folder(mode)
-        if recursive and folder_here and (key >= after or after.startswith(key)):
-            stack.append(_level(history, oid, key))
-        if folder_here and recursive and not with_folders:
-            continue
-        if key > after:
-            yield Listed(key[:-1] if folder_here else key, mode_number(mode), oid)
 
 
 def lfs_pointer(history: History, oid: bytes, size: int) -> LfsPointer | None:
@@ -93,7 +97,7 @@ def _level(history: History, tree: bytes, prefix: bytes) -> Iterator[tuple[bytes
     entries = history.tree(tree)
     history.spend(len(entries) // ENTRIES_PER_STEP)
     rows = [
-        (prefix + name + b"/" if is_folder(mode) else prefix + name, mode, oid)
+        (prefix + name + b"/" if KIND_OF[mode] == TREE else prefix + name, mode, oid)
         for name, (mode, oid) in entries.items()
     ]
     return iter(sorted(rows))

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import io
 import struct
+import tarfile
 import zipfile
 import zlib
 from pathlib import Path
 
+import pytest
 from support.repositories.stored_histories import StoredHistory
 
 from quorepo.storage.history.archive import write_archive
+from quorepo.storage.history.tar_writer import TarWriter
 
 _UTF8_NAME = 1 << 11  # APPNOTE.TXT 4.4.4, bit 11
 
@@ -64,3 +67,63 @@ def test_a_zip_can_be_read_as_a_stream(tmp_path: Path) -> None:
             inflater.decompress(rest)
             rest = inflater.unused_data[16:]
     assert names == [b"p/", b"p/d/", b"p/d/empty", b"p/module/"]
+
+
+_TAR_KINDS = {
+    0o100644: (tarfile.REGTYPE, 0o664),
+    0o100755: (tarfile.REGTYPE, 0o775),
+    0o120000: (tarfile.SYMTYPE, 0o777),
+    0o040000: (tarfile.DIRTYPE, 0o775),
+    0o160000: (tarfile.DIRTYPE, 0o775),
+}
+
+
+def assert_written_as_by_tarfile(entries, moment=1, comment=""):
+    records, expected = [], io.BytesIO()
+    writer = TarWriter(records.append, moment, comment)
+    headers = {"comment": comment} if comment else {}
+    with tarfile.open(fileobj=expected, mode="w|", pax_headers=headers, encoding="utf-8") as tar:
+        for path, mode, content in entries:
+            info = tarfile.TarInfo(path.decode(errors="surrogateescape"))
+            info.type, info.mode = _TAR_KINDS[mode]
+            info.uname = info.gname = "root"
+            info.mtime = moment
+            info.size = len(content)
+            info.linkname = info.name if info.issym() else ""
+            tar.addfile(info, io.BytesIO(content))
+            writer.begin(path, mode, len(content), link=path)
+            writer.write(content)
+    writer.finish()
+
+    assert b"".join(records) == expected.getvalue()
+    assert set(map(len, records)) == {tarfile.RECORDSIZE}
+
+
+@pytest.mark.parametrize("moment", [0, 1_700_000_000, -1, 8**11 - 1, 8**11])
+def test_tar_headers_have_the_bytes_of_tarfile(moment):
+    """Packages pin the checksums of archives, which earlier releases wrote with `tarfile`."""
+    names = (b"a", b"d/100%b", b"~" * 99, b"~" * 100, b"~" * 101, "é".encode(), b"caf\xe9")
+    entries = [
+        (name, mode, name if kind == tarfile.REGTYPE else b"")
+        for name in names
+        for mode, (kind, _) in _TAR_KINDS.items()
+    ]
+    assert_written_as_by_tarfile(entries, moment, "c" * 40)
+
+
+def test_a_tar_has_the_padding_of_tarfile():
+    assert_written_as_by_tarfile([])
+    for size in (0, 1, 511, 512, 513, 8703, 8704, 8705, 9728, 600_001):
+        for count in (1, 3):
+            assert_written_as_by_tarfile([(b"file", 0o100644, b"x" * size)] * count)
+
+
+@pytest.mark.parametrize("size", [8**11 - 1, 8**11])
+def test_a_tar_header_holds_the_size_of_a_huge_file(size):
+    out = io.BytesIO()
+    writer = TarWriter(out.write, 1, "")
+    writer.begin(b"huge", 0o100644, size)
+    writer.finish()
+    out.seek(0)
+    with tarfile.open(fileobj=out) as tar:
+        assert tar.next().size == size
