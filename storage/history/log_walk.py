@@ -67,27 +67,6 @@ def count_commits(history: History, query: LogQuery, at_most: int = 0) -> int:
     return sum(1 for _ in (itertools.islice(found, at_most) if at_most else found))
 
 
-def count_diverging(
-    history: History, left: bytes, right: bytes, at_most: int = 0
-) -> tuple[int, int]:
-    """Commits that only the one reaches, and only the other; at most `at_most` of both together."""
-    history.need_graph()
-    if at_most:
-        query = LogQuery((left,), (right,))
-        lefts = count_commits(history, query, at_most)
-        query = LogQuery((right,), (left,))
-        rights = count_commits(history, query, at_most - lefts) if at_most > lefts else 0
-        return lefts, rights
-
-    def tick(_found: int) -> None:
-        history.spend()
-
-    return (
-        len(commits_between(history.reader, (left,), (right,), tick=tick).new),
-        len(commits_between(history.reader, (right,), (left,), tick=tick).new),
-    )
-
-
 def last_commit_for_path(history: History, tip: bytes, path: bytes) -> bytes | None:
     """The newest commit that changed what lies at a path; None when none ever had it."""
     return next(commits_of(history, LogQuery((tip,), paths=(path,))), None)

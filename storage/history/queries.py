@@ -19,6 +19,7 @@ from quorepo.storage.history import log_walk, merge_base
 from quorepo.storage.history.attributes import Attributes
 from quorepo.storage.history.changed_paths import Change, PathFilter, changed_paths
 from quorepo.storage.history.checkup import Findings, check_everything
+from quorepo.storage.history.diverging import count_diverging
 from quorepo.storage.history.history_jobs import Query
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.letter_case import find_in_any_case
@@ -85,7 +86,7 @@ class Diverging(Query[tuple[int, int]]):
     at_most: int
 
     def answer(self, history: History) -> tuple[int, int]:
-        return log_walk.count_diverging(history, self.left, self.right, self.at_most)
+        return count_diverging(history, self.left, self.right, self.at_most)
 
 
 class IsAncestor(Query[bool]):
