@@ -39,6 +39,9 @@ def negotiate(
     reaches, InvalidArgument for an impossible depth.
     """
     check_wants(reader, request.wants, tips, visible)
+    if not (request.haves or request.deepens):
+        return Negotiation()
+
     wants = reader.roots(request.wants)
     excluded = reader.roots(deepen_not).commits
     common = existing(reader.objects, request.haves)
@@ -84,10 +87,10 @@ def negotiate_at_once(
     lookups = len(request.wants) + len(request.haves)
     if lookups * len(objects.packs) > _LOOKUPS_MAX:
         return None
-    if any(want not in objects for want in request.wants):
-        return None
     others = set(request.wants).difference(tips)
     if others and not _are_just_behind(objects, others, tips):
+        return None
+    if any(want not in objects for want in request.wants):
         return None
     shallow = CommitReader(objects).roots(request.wants).commits if request.deepens else []
     return Negotiation(tuple(existing(objects, request.haves)), shallow=tuple(shallow))

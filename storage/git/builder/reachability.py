@@ -6,14 +6,13 @@ deleted or hidden ref reaches passes, and a refusal does not tell whether the ob
 
 from __future__ import annotations
 
-import heapq
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property
 from itertools import chain, islice
 
 from quorepo.storage.errors import NotFound
 from quorepo.storage.git.objects.tree_modes import KIND_OF
-from quorepo.storage.git.tables.commit_graph import commit_graph_of
+from quorepo.storage.git.tables.commit_graph import Commit, commit_graph_of
 from quorepo.storage.git.tables.commit_reader import CommitReader, tree_entry_pattern
 from quorepo.storage.git.tables.pack_changes import CHANGES_OBJECTS_MIN, pack_changes
 from quorepo.storage.git.tables.walk import ancestors
@@ -22,6 +21,9 @@ from quorepo.storage.packs.packfile import COMMIT, TAG, TREE, PackFile
 
 _COMMITS_AT_ONCE = 16
 _CHECKOUT_OBJECTS_MIN = 16
+# These take about as long as parsing so many entries of a tree.
+_LOOKUP_ENTRIES = 32
+_TREE_READ_ENTRIES = 16
 
 
 class _VisibleCommits:
@@ -40,21 +42,28 @@ class _VisibleCommits:
         self._inside: set[bytes] = set()
         self._walk = ancestors(reader, tips, grafts=self._inside)
 
-    def has_any(self, commits: Iterable[bytes]) -> bool:
-        """Whether a tip reaches one of these commits. It walks only if none is known to be."""
-        oids, ranks = set(), []
+    def find(self, commits: Iterable[bytes]) -> bytes | None:
+        """Returns one of these commits that a tip reaches. It walks only if none is known to be."""
+        unknown = []
         for oid in commits:
             if oid in self.found:
-                return True
-            oids.add(oid)
-            if self._closed and (rank := self._closed.rank(oid)) is not None:
-                ranks.append(rank)
-                if self._marks[rank]:
-                    return True
-        while oids and self._advance():
-            if not self.found.isdisjoint(oids) or any(self._marks[rank] for rank in ranks):
-                return True
-        return False
+                return oid
+            rank = self._closed.rank(oid) if self._closed else None
+            if rank is not None and self._marks[rank]:
+                return oid
+            unknown.append((oid, rank))
+
+        while unknown and self._advance():
+            for oid, rank in unknown:
+                if oid in self.found or (rank is not None and self._marks[rank]):
+                    return oid
+        return None
+
+    @cached_property
+    def newest_tip(self) -> bytes | None:
+        """The tip with the highest generation."""
+        generations = [commit.generation for commit in self._reader.get_all(self._tips)]
+        return self._tips[generations.index(max(generations))] if generations else None
 
     @cached_property
     def _marks(self) -> bytearray:
@@ -62,7 +71,7 @@ class _VisibleCommits:
         tip, which lead to most of the history without a visit to each pull request."""
         assert self._closed
         get = self._reader.get
-        line = heapq.nlargest(1, self._tips, key=lambda oid: get(oid).generation)
+        line = [self.newest_tip] if self.newest_tip else []
         while line and self._closed.rank(line[0]) is None:
             self.found.add(line[0])
             line = list(get(line[0]).parents[:1])
@@ -77,6 +86,45 @@ class _VisibleCommits:
                 self._inside.add(oid)
                 self._closed.mark_ancestors(self._marks, [rank])
         return oid is not None
+
+
+class _ReadAhead:
+    """Reads the tree that a client seems to check out, to save a lookup for each file.
+
+    The first guess is the newest tip. The next is the newest commit that brought a wanted object.
+    A guess may be wrong, or the checkout sparse, so reading gets only as much time as the lookups.
+    """
+
+    def __init__(self, reader: CommitReader) -> None:
+        self._reader = reader
+        self._walk: Iterator[list[bytes]] | None = None
+        self._next_guess: Commit | None = None
+        self._entries_left = -_CHECKOUT_OBJECTS_MIN * _LOOKUP_ENTRIES
+
+    def suggest(self, oid: bytes) -> None:
+        """Notes a commit that brought a wanted object. The commit must be visible."""
+        commit = self._reader.get(oid)
+        if self._next_guess is None or commit.generation > self._next_guess.generation:
+            self._next_guess = commit
+
+    def advance(self, commits: _VisibleCommits) -> Iterator[bytes]:
+        """Yields the visible objects that it finds in the time of one lookup."""
+        self._entries_left += _LOOKUP_ENTRIES + len(self._reader.objects.packs)
+        while self._entries_left > 0:
+            if self._walk is None:
+                tip = commits.newest_tip
+                self._walk = self._contents_of(self._reader.get(tip) if tip else None)
+
+            if (step := next(self._walk, None)) is not None:
+                self._entries_left -= _TREE_READ_ENTRIES + len(step)
+                yield from step
+            else:
+                self._walk = self._contents_of(self._next_guess)
+                self._next_guess = None
+                self._entries_left = -_CHECKOUT_OBJECTS_MIN * _LOOKUP_ENTRIES
+
+    def _contents_of(self, commit: Commit | None) -> Iterator[list[bytes]]:
+        return _contents(self._reader.objects, [commit.tree] if commit else [], bool)
 
 
 class VisibleObjects:
@@ -96,7 +144,7 @@ class VisibleObjects:
         trees = (reader.get(oid).tree for oid in ancestors(reader, roots.commits))
         self._full_walk = _contents(reader.objects, chain(roots.trees, trees), bool)
         self._has_all_trees = False
-        self._lookups = 0
+        self._read_ahead = _ReadAhead(reader)
 
     def __len__(self) -> int:
         return len(self._found) + len(self._commits.found if self._commits else ())
@@ -104,9 +152,6 @@ class VisibleObjects:
     def __contains__(self, oid: object) -> bool:
         """Whether a tip reaches the object. It may be newer than this walk's packs."""
         objects = self._reader.objects
-        self._lookups += 1
-        if self._lookups == _CHECKOUT_OBJECTS_MIN:  # most of a checkout is in the newest tree
-            self._found.update(next(self._full_walk, ()))
         if oid in self._found:
             return True
         if not isinstance(oid, bytes) or oid not in objects:
@@ -114,15 +159,21 @@ class VisibleObjects:
         commits = self._commits = self._commits or _VisibleCommits(
             self._reader, self._roots.commits
         )
+        if not self._has_all_trees:
+            self._found.update(self._read_ahead.advance(commits))
+            if oid in self._found:
+                return True
+
         holders = []
         for pack in () if self._has_all_trees else objects.packs:
             if (offset := pack.find(oid)) is not None:
-                if commits.has_any(_brought_by(objects, pack, offset)):
+                if commit := commits.find(_brought_by(objects, pack, offset)):
+                    self._read_ahead.suggest(commit)
                     return True
                 holders.append(pack)
         kind = objects.object_type(oid)
         if kind in (COMMIT, TAG):  # only refs and tags lead to a tag, and those were followed
-            return kind == COMMIT and commits.has_any([oid])
+            return kind == COMMIT and commits.find([oid]) is not None
         for pack in holders:
             if pack not in self._pack_walks:
                 trees = _trees_without_table(self._reader, pack, commits)
@@ -157,29 +208,31 @@ def _trees_without_table(
         return
     for position, oid in enumerate(graph.oids()):
         is_known = changes and changes.is_complete(changes.ranks[position])
-        if not is_known and visible.has_any([oid]):
+        if not is_known and visible.find([oid]):
             yield reader.get(oid).tree
 
 
 def _contents(
     objects: PackSet, roots: Iterable[bytes], enters: Callable[[bytes], object]
 ) -> Iterator[list[bytes]]:
-    """Yields, for each root tree, the objects that are new below it. It reads only the trees that
+    """Yields, tree by tree, the roots and the new objects below them. It reads only the trees that
     `enters` accepts."""
     entries = tree_entry_pattern(objects.object_format.hash_bytes).findall
     seen: set[bytes] = set()
     for root in roots:
-        found, pending = [root], [root]
+        yield [root]
+        pending = [root]
         while pending:
             if not enters(tree := pending.pop()):
                 continue
+            found = []
             for mode, oid in entries(objects.get(tree)[1]):
                 if oid not in seen and KIND_OF[mode] != COMMIT:
                     seen.add(oid)
                     found.append(oid)
                     if KIND_OF[mode] == TREE:
                         pending.append(oid)
-        yield found
+            yield found
 
 
 def check_wants(
@@ -195,8 +248,8 @@ def check_wants(
     for want in wants:
         if want not in reader.objects:
             raise _not_ours(want)
-    tip_set = set(tips)
-    others = [want for want in wants if want not in tip_set]
+    wanted_tips = set(wants).intersection(tips)
+    others = [want for want in wants if want not in wanted_tips]
     if not others:
         return
     if visible is None:

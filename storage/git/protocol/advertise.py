@@ -91,10 +91,14 @@ class RefsView:
 
     def tips(self) -> list[bytes]:
         """The distinct object ids of all refs and of a detached HEAD, in the order of the refs."""
+        return list(self._tips)
+
+    @cached_property
+    def _tips(self) -> tuple[bytes, ...]:
         tips = self.table.tips()
         if self.detached_head is not None:
             tips[self.detached_head] = None
-        return list(tips)
+        return tuple(tips)
 
 
 def advertise_upload_pack_v0(view: RefsView, version: int = 0) -> bytes:

@@ -11,7 +11,8 @@ from support.repositories.merging import consolidate
 from support.repositories.packing import PackStore, PackWriter, commit, git_bytes, object_id, tree
 from support.repositories.thresholds import set_thresholds
 
-from quorepo.storage.git.builder import encoder
+from quorepo.storage.errors import NotFound
+from quorepo.storage.git.builder import encoder, reachability
 from quorepo.storage.git.builder.negotiation import negotiate
 from quorepo.storage.git.builder.pack_builder import build_pack
 from quorepo.storage.git.objects.deltas import make_delta
@@ -132,6 +133,50 @@ def test_an_old_file_is_found_visible_without_the_newer_trees(source, grown, tmp
     changed = git_bytes("diff-tree", "-r", line[age - 1].hex(), line[age].hex(), cwd=source)
     wants = (bytes.fromhex(changed.split()[3].decode()),)
     assert answer_and_reads(store, line[-1], tmp_path, wants)[1] < 15
+
+
+@pytest.fixture
+def wide(tmp_path):
+    """A reader, a line of three commits that each replace all 1,200 files, and those files."""
+    store, writer, line, files = PackStore(tmp_path / "data"), PackWriter(), [], []
+
+    def add(kind, content):
+        writer.whole(kind, content)
+        return object_id(kind, content)
+
+    def folder(mode, oids):
+        return add(TREE, tree(*((mode, b"%02d" % n, oid) for n, oid in enumerate(oids))))
+
+    for version in range(3):
+        files.append([add(BLOB, b"%d %d" % (version, n)) for n in range(1200)])
+        folders = [folder("100644", files[-1][n : n + 30]) for n in range(0, 1200, 30)]
+        line.append(add(COMMIT, commit(folder("40000", folders), line[-1:])))
+    store.add(writer.finish())
+    derive(store)
+    return CommitReader(store.packs), line, files
+
+
+def test_a_sparse_checkout_does_not_read_the_whole_tree(wide):
+    reader, line, files = wide
+    with mock.patch.object(PackSet, "get", autospec=True, side_effect=PackSet.get) as get:
+        reachability.check_wants(reader, files[2][:30], line[2:])
+    assert get.call_count < 20
+
+
+def test_an_old_checkout_is_found_visible_by_its_tree(wide):
+    reader, line, files = wide
+    with mock.patch.object(reachability, "_brought_by", wraps=reachability._brought_by) as lookup:
+        reachability.check_wants(reader, files[0], line[2:])
+    assert lookup.call_count < 200
+
+
+def test_a_checkout_of_a_hidden_commit_makes_none_of_its_files_visible(wide):
+    reader, line, files = wide
+    visible = reachability.VisibleObjects(reader, line[1:2])
+    assert all(oid in visible for oid in files[0][:100])
+    assert not any(oid in visible for oid in files[2])
+    with pytest.raises(NotFound):
+        reachability.check_wants(reader, [*files[0], files[2][0]], line[1:2])
 
 
 def test_unmerged_api_commits_arrive_as_small_deltas(tmp_path):
