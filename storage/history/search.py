@@ -15,9 +15,11 @@ from quorepo.storage.history.history_source import History
 from quorepo.storage.history.patches import is_binary
 from quorepo.storage.history.patterns import Pattern
 from quorepo.storage.history.trees import list_tree
+from quorepo.storage.packs.packfile import BLOB
 from quorepo.storage.workers.cpu_time import CpuBudget
 
 _LINE_BYTES_SHOWN = 1024
+_FILE_MODES = (0o100644, 0o100755)
 
 
 class Match(Struct):
@@ -49,19 +51,25 @@ def search(
     wanted = PathFilter(paths)
     found: list[Match] = []
     left = bytes_max
-    for entry in list_tree(history, tree, recursive=True):
-        if not entry.is_blob or entry.mode == 0o120000 or not wanted.matches(entry.path):
+    objects = history.objects
+    for path, mode, oid in list_tree(history, tree, recursive=True):
+        if mode not in _FILE_MODES or (paths and not wanted.matches(path)):
             continue
-        left -= history.objects.object_size(entry.oid)
+
+        pack, offset = objects.located(oid)
+        left -= objects.size_at(pack, offset)
         if left < 0:
             return found, "bytes"
-        content = history.blob(entry.oid)
+
+        kind, content = objects.get_at(pack, offset)
+        if kind != BLOB:
+            raise history.wrong_kind(oid, kind, BLOB)
         if is_binary(content):
             continue
         for number, column, line in budget.call(_matching_lines, content, pattern, each_line):
             if len(found) == matches_max:
                 return found, "matches"
-            found.append(Match(entry.path, entry.oid, number, column, line[:_LINE_BYTES_SHOWN]))
+            found.append(Match(path, oid, number, column, line[:_LINE_BYTES_SHOWN]))
     return found, ""
 
 
