@@ -6,24 +6,72 @@ deleted or hidden ref reaches passes, and a refusal does not tell whether the ob
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from functools import cached_property
 from itertools import chain, islice
 
 from quorepo.storage.errors import NotFound
 from quorepo.storage.git.objects.tree_modes import KIND_OF
 from quorepo.storage.git.tables.commit_graph import Commit, commit_graph_of
-from quorepo.storage.git.tables.commit_reader import CommitReader, tree_entry_pattern
+from quorepo.storage.git.tables.commit_reader import CommitReader, Roots, tree_entry_pattern
 from quorepo.storage.git.tables.pack_changes import CHANGES_OBJECTS_MIN, pack_changes
 from quorepo.storage.git.tables.walk import ancestors
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import COMMIT, TAG, TREE, PackFile
 
 _COMMITS_AT_ONCE = 16
+_FIRST_TIPS_MAX = 500
+_FIRST_WALK_COMMITS_MAX = 256
 _CHECKOUT_OBJECTS_MIN = 16
 # These take about as long as parsing so many entries of a tree.
-_LOOKUP_ENTRIES = 32
+_LOOKUP_ENTRIES = 16  # and one more for each pack
 _TREE_READ_ENTRIES = 16
+
+
+class _Tips:
+    """Reads the visible tips on demand.
+
+    Most wants lie behind a branch, and refs are sorted, so branches come before thousands of pull
+    requests and tags. The first tips therefore often suffice.
+    """
+
+    def __init__(self, reader: CommitReader, oids: Sequence[bytes]) -> None:
+        self._oids = oids
+        self._reader = reader
+
+    @cached_property
+    def roots(self) -> Roots:
+        """All tips and the targets of their tags, by type."""
+        return self._reader.roots(self._oids)
+
+    @cached_property
+    def peeled(self) -> set[bytes]:
+        """The tags and commits among `roots`."""
+        return {*self.roots.tags, *self.roots.commits}
+
+    @cached_property
+    def newest(self) -> bytes | None:
+        """The newest commit among the first tips."""
+        get = self._reader.get
+        return max(self._first_commits, key=lambda oid: get(oid).generation, default=None)
+
+    @cached_property
+    def _first_commits(self) -> list[bytes]:
+        return self._reader.roots(self._oids[:_FIRST_TIPS_MAX]).commits
+
+    def commits(self, grafts: Container[bytes]) -> Iterator[bytes]:
+        """Yields all visible commits down to `grafts`. Some come twice."""
+        if len(self._oids) > _FIRST_TIPS_MAX:
+            first_walk = ancestors(self._reader, self._first_commits, grafts)
+            yield from islice(first_walk, _FIRST_WALK_COMMITS_MAX)
+        yield from ancestors(self._reader, self.roots.commits, grafts)
+
+    def objects(self) -> Iterator[list[bytes]]:
+        """Yields all visible trees and files, those of the newest commits first."""
+        reader, roots = self._reader, self.roots
+        yield roots.trees + roots.blobs
+        trees = (reader.get(oid).tree for oid in ancestors(reader, roots.commits))
+        yield from _contents(reader.objects, chain(roots.trees, trees), bool)
 
 
 class _VisibleCommits:
@@ -32,21 +80,22 @@ class _VisibleCommits:
     In the largest pack, if that is closed and has a table, it marks ranks instead of walking.
     """
 
-    def __init__(self, reader: CommitReader, tips: Sequence[bytes]) -> None:
-        self.found = set(tips)
+    def __init__(self, reader: CommitReader, tips: _Tips, found: set[bytes]) -> None:
+        """`found` has objects that are known to be visible. It gets the visited commits too."""
+        self._found = found
         pack = max(reader.objects.packs, key=lambda pack: pack.object_count)
         changes = pack_changes(reader.objects, pack)
         self._closed = changes if changes and changes.is_closed else None
         self._reader = reader
         self._tips = tips
         self._inside: set[bytes] = set()
-        self._walk = ancestors(reader, tips, grafts=self._inside)
+        self._walk = tips.commits(grafts=self._inside)
 
     def find(self, commits: Iterable[bytes]) -> bytes | None:
         """Returns one of these commits that a tip reaches. It walks only if none is known to be."""
         unknown = []
         for oid in commits:
-            if oid in self.found:
+            if oid in self._found:
                 return oid
             rank = self._closed.rank(oid) if self._closed else None
             if rank is not None and self._marks[rank]:
@@ -55,15 +104,9 @@ class _VisibleCommits:
 
         while unknown and self._advance():
             for oid, rank in unknown:
-                if oid in self.found or (rank is not None and self._marks[rank]):
+                if oid in self._found or (rank is not None and self._marks[rank]):
                     return oid
         return None
-
-    @cached_property
-    def newest_tip(self) -> bytes | None:
-        """The tip with the highest generation."""
-        generations = [commit.generation for commit in self._reader.get_all(self._tips)]
-        return self._tips[generations.index(max(generations))] if generations else None
 
     @cached_property
     def _marks(self) -> bytearray:
@@ -71,9 +114,9 @@ class _VisibleCommits:
         tip, which lead to most of the history without a visit to each pull request."""
         assert self._closed
         get = self._reader.get
-        line = [self.newest_tip] if self.newest_tip else []
+        line = [self._tips.newest] if self._tips.newest else []
         while line and self._closed.rank(line[0]) is None:
-            self.found.add(line[0])
+            self._found.add(line[0])
             line = list(get(line[0]).parents[:1])
         return self._closed.ancestors(list(self._closed.ranked(line)))
 
@@ -81,7 +124,7 @@ class _VisibleCommits:
         """Visits the next few commits. Returns False if there are none."""
         oid = None
         for oid in islice(self._walk, _COMMITS_AT_ONCE):
-            self.found.add(oid)
+            self._found.add(oid)
             if self._closed and (rank := self._closed.rank(oid)) is not None:
                 self._inside.add(oid)
                 self._closed.mark_ancestors(self._marks, [rank])
@@ -95,8 +138,9 @@ class _ReadAhead:
     A guess may be wrong, or the checkout sparse, so reading gets only as much time as the lookups.
     """
 
-    def __init__(self, reader: CommitReader) -> None:
+    def __init__(self, reader: CommitReader, tips: _Tips) -> None:
         self._reader = reader
+        self._tips = tips
         self._walk: Iterator[list[bytes]] | None = None
         self._next_guess: Commit | None = None
         self._entries_left = -_CHECKOUT_OBJECTS_MIN * _LOOKUP_ENTRIES
@@ -107,12 +151,12 @@ class _ReadAhead:
         if self._next_guess is None or commit.generation > self._next_guess.generation:
             self._next_guess = commit
 
-    def advance(self, commits: _VisibleCommits) -> Iterator[bytes]:
+    def advance(self) -> Iterator[bytes]:
         """Yields the visible objects that it finds in the time of one lookup."""
         self._entries_left += _LOOKUP_ENTRIES + len(self._reader.objects.packs)
         while self._entries_left > 0:
             if self._walk is None:
-                tip = commits.newest_tip
+                tip = self._tips.newest
                 self._walk = self._contents_of(self._reader.get(tip) if tip else None)
 
             if (step := next(self._walk, None)) is not None:
@@ -137,17 +181,16 @@ class VisibleObjects:
 
     def __init__(self, reader: CommitReader, tips: Sequence[bytes]) -> None:
         self._reader = reader
-        self._roots = roots = reader.roots(tips)
-        self._found = {*roots.tags, *roots.commits, *roots.trees, *roots.blobs}
+        self._tips = _Tips(reader, tips)
+        self._found = set(tips)
         self._commits: _VisibleCommits | None = None
         self._pack_walks: dict[PackFile, Iterator[list[bytes]]] = {}
-        trees = (reader.get(oid).tree for oid in ancestors(reader, roots.commits))
-        self._full_walk = _contents(reader.objects, chain(roots.trees, trees), bool)
+        self._full_walk = self._tips.objects()
         self._has_all_trees = False
-        self._read_ahead = _ReadAhead(reader)
+        self._read_ahead = _ReadAhead(reader, self._tips)
 
     def __len__(self) -> int:
-        return len(self._found) + len(self._commits.found if self._commits else ())
+        return len(self._found)
 
     def __contains__(self, oid: object) -> bool:
         """Whether a tip reaches the object. It may be newer than this walk's packs."""
@@ -156,14 +199,15 @@ class VisibleObjects:
             return True
         if not isinstance(oid, bytes) or oid not in objects:
             return False
-        commits = self._commits = self._commits or _VisibleCommits(
-            self._reader, self._roots.commits
-        )
+
         if not self._has_all_trees:
-            self._found.update(self._read_ahead.advance(commits))
+            self._found.update(self._read_ahead.advance())
             if oid in self._found:
                 return True
 
+        commits = self._commits = self._commits or _VisibleCommits(
+            self._reader, self._tips, self._found
+        )
         holders = []
         for pack in () if self._has_all_trees else objects.packs:
             if (offset := pack.find(oid)) is not None:
@@ -171,9 +215,11 @@ class VisibleObjects:
                     self._read_ahead.suggest(commit)
                     return True
                 holders.append(pack)
+
         kind = objects.object_type(oid)
-        if kind in (COMMIT, TAG):  # only refs and tags lead to a tag, and those were followed
-            return kind == COMMIT and commits.find([oid]) is not None
+        if kind in (COMMIT, TAG):  # only refs and tags lead to a tag
+            return oid in self._tips.peeled or (kind == COMMIT and commits.find([oid]) is not None)
+
         for pack in holders:
             if pack not in self._pack_walks:
                 trees = _trees_without_table(self._reader, pack, commits)

@@ -85,11 +85,6 @@ class CommitReader:
             self._cache[oid] = commit
         return commit
 
-    def get_all(self, oids: Iterable[bytes]) -> list[Commit]:
-        """Like `get`, but faster for many commits, such as the tips of all pull requests."""
-        cached = self._cache.get
-        return [cached(oid) or self.get(oid) for oid in oids]
-
     def parents(self, oid: bytes, grafts: Container[bytes]) -> tuple[bytes, ...]:
         """The parents of a commit; none when it is in `grafts`, where a shallow history ends."""
         return () if oid in grafts else self.get(oid).parents
@@ -100,23 +95,23 @@ class CommitReader:
         lists = {COMMIT: found.commits, TREE: found.trees, BLOB: found.blobs, TAG: found.tags}
         kinds = self._cache.kinds
         seen: set[bytes] = set()
-        for start in oids:
-            oid = start
-            while oid not in seen:
-                seen.add(oid)
-                kind = kinds.get(oid) or self._read_kind(oid)
-                lists[kind].append(oid)
-                if kind != TAG:
-                    break
-                oid = self.tag_target(oid)
+        pending = list(oids)
+        pending.reverse()
+        while pending:
+            oid = pending.pop()
+            if oid in seen:
+                continue
+            seen.add(oid)
+            kind = kinds.get(oid)
+            if kind is None:
+                kind = COMMIT if oid in self._cache else self.objects.object_type(oid)
+                if len(kinds) >= COMMITS_CACHED_MAX:
+                    self._cache.clear()
+                kinds[oid] = kind
+            lists[kind].append(oid)
+            if kind == TAG:
+                pending.append(self.tag_target(oid))
         return found
-
-    def _read_kind(self, oid: bytes) -> int:
-        kind = COMMIT if oid in self._cache else self.objects.object_type(oid)
-        if len(self._cache.kinds) >= COMMITS_CACHED_MAX:
-            self._cache.clear()
-        self._cache.kinds[oid] = kind
-        return kind
 
     def tag_target(self, oid: bytes) -> bytes:
         """The object that a tag object names; it may be a tag again."""

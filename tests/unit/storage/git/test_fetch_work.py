@@ -163,11 +163,20 @@ def test_a_sparse_checkout_does_not_read_the_whole_tree(wide):
     assert get.call_count < 20
 
 
+def test_later_tips_are_read_only_if_the_first_do_not_reach_a_file(wide, monkeypatch):
+    reader, line, files = wide
+    monkeypatch.setattr(reachability, "_FIRST_TIPS_MAX", 1)
+    with mock.patch.object(reader, "get", wraps=reader.get) as get:
+        reachability.check_wants(reader, files[0][:30], line[:2])
+    assert mock.call(line[1]) not in get.call_args_list
+    reachability.check_wants(reader, files[1][:30], [line[0], line[2]])
+
+
 def test_an_old_checkout_is_found_visible_by_its_tree(wide):
     reader, line, files = wide
     with mock.patch.object(reachability, "_brought_by", wraps=reachability._brought_by) as lookup:
         reachability.check_wants(reader, files[0], line[2:])
-    assert lookup.call_count < 200
+    assert lookup.call_count < 400
 
 
 def test_a_checkout_of_a_hidden_commit_makes_none_of_its_files_visible(wide):

@@ -7,6 +7,7 @@ from support.git import git
 from support.git_http import StoredRepository
 
 from quorepo.storage.errors import NotFound
+from quorepo.storage.git.builder import reachability
 from quorepo.storage.git.builder.fetch_jobs import Negotiate
 from quorepo.storage.git.builder.negotiation import negotiate
 from quorepo.storage.git.builder.reachability import VisibleObjects, check_wants
@@ -23,7 +24,9 @@ VISIBLE = ("main~6", "main~6^{tree}", "v1.0:docs/a", "v1.0:docs/a/b/c.txt", "v2.
 HIDDEN = ("refs/hidden/secret", "refs/hidden/secret^{tree}", "refs/hidden/secret:secret.txt")
 
 
-def test_visible_objects_are_exactly_the_closure_of_the_tips(stored: StoredRepository) -> None:
+@pytest.mark.parametrize("first_tips", [1, 500])
+def test_visible_objects_are_exactly_the_closure_of_the_tips(stored, monkeypatch, first_tips):
+    monkeypatch.setattr(reachability, "_FIRST_TIPS_MAX", first_tips)
     tips = stored.view().tips()
     listing = git(
         "rev-list", "--objects", "--no-object-names", "--stdin", cwd=stored.source,
