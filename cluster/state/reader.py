@@ -211,13 +211,17 @@ class StateReader:
             now_ms = log_time_ms(connection)
             before = counter_at(connection, repository_id, max(now_ms - age_ms, since_ms))
             moves = connection.execute(
-                "SELECT DISTINCT name, old_oid FROM ref_changes WHERE repository_id = ?"  # noqa: S608
+                "SELECT counter, name, old_oid FROM ref_changes WHERE repository_id = ?"  # noqa: S608
                 f" AND counter > ? AND old_oid {wanted}",
                 (repository_id, before, *(oids or ())),
             ).fetchall()
             if moves:  # they let the caller fetch objects that no ref has now
-                check_history(connection, "ref_changes", repository_id, before)
-            return moves
+                # Before the first move may lie an import's thousands of new refs, which grant
+                # nothing. There, only the place where the search began is checked.
+                check_rows(connection, "ref_changes", repository_id, before + 1, 0)
+                first = min(counter for counter, _, _ in moves)
+                check_history(connection, "ref_changes", repository_id, first - 1)
+            return list(dict.fromkeys((name, oid) for _, name, oid in moves))
 
     def creator(self, repository_id: str) -> str:
         """The actor of a repository's first transaction; empty for an unknown id."""
