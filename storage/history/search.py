@@ -6,7 +6,8 @@ worker process, and with a budget.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from itertools import islice
 
 from msgspec import Struct
 
@@ -20,6 +21,9 @@ from quorepo.storage.workers.cpu_time import CpuBudget
 
 _LINE_BYTES_SHOWN = 1024
 _FILE_MODES = (0o100644, 0o100755)
+_BATCH_BYTES = 64 * 1024
+
+_File = tuple[bytes, bytes, bytes]  # path, id and content
 
 
 class Match(Struct):
@@ -48,40 +52,71 @@ def search(
 
     `each_line`: a file without a match may still have a line that matches. Raises CpuTimeSpent.
     """
-    wanted = PathFilter(paths)
+    files = _TextFiles(history, tree, paths, bytes_max)
     found: list[Match] = []
-    left = bytes_max
-    objects = history.objects
-    for path, mode, oid in list_tree(history, tree, recursive=True):
-        if mode not in _FILE_MODES or (paths and not wanted.matches(path)):
-            continue
-
-        pack, offset = objects.located(oid)
-        left -= objects.size_at(pack, offset)
-        if left < 0:
-            return found, "bytes"
-
-        kind, content = objects.get_at(pack, offset)
-        if kind != BLOB:
-            raise history.wrong_kind(oid, kind, BLOB)
-        if is_binary(content):
-            continue
-        for number, column, line in budget.call(_matching_lines, content, pattern, each_line):
-            if len(found) == matches_max:
-                return found, "matches"
-            found.append(Match(path, oid, number, column, line[:_LINE_BYTES_SHOWN]))
-    return found, ""
+    for batch in files.batches():
+        found += budget.call(_matches_in, batch, pattern, each_line, matches_max + 1 - len(found))
+        if len(found) > matches_max:
+            return found[:matches_max], "matches"
+    return found, "bytes" if files.bytes_left < 0 else ""
 
 
-def _matching_lines(
-    content: bytes, pattern: Pattern, each_line: bool
-) -> list[tuple[int, int, bytes]]:
-    """(number from 1, column from 1, line) of each line with a match."""
-    if not each_line and pattern.search(content) is None:
-        return []
-    result = []
-    for number, line in enumerate(content.split(b"\n"), 1):
+class _TextFiles:
+    """Reads the text files of a tree, and stops before the file that exceeds `bytes_left`."""
+
+    def __init__(
+        self, history: History, tree: bytes, paths: Sequence[bytes], bytes_max: int
+    ) -> None:
+        self.bytes_left = bytes_max
+        self._history = history
+        self._entries = list_tree(history, tree, recursive=True)
+        if paths:
+            wanted = PathFilter(paths)
+            self._entries = (entry for entry in self._entries if wanted.matches(entry.path))
+
+    def batches(self) -> Iterator[list[_File]]:
+        """Yields the files in order. Small ones come together, which saves a few calls for each."""
+        objects = self._history.objects
+        batch: list[_File] = []
+        batch_bytes = 0
+        for path, mode, oid in self._entries:
+            if mode not in _FILE_MODES:
+                continue
+
+            pack, offset = objects.located(oid)
+            size = objects.size_at(pack, offset)
+            self.bytes_left -= size
+            if self.bytes_left < 0:
+                break
+
+            # The matches in earlier files may end the search before a large file is read.
+            if batch_bytes + size > _BATCH_BYTES:
+                yield batch
+                batch, batch_bytes = [], 0
+            batch_bytes += size + len(path)
+
+            kind, content = objects.get_at(pack, offset)
+            if kind != BLOB:
+                raise self._history.wrong_kind(oid, kind, BLOB)
+            if not is_binary(content):
+                batch.append((path, oid, content))
+        yield batch
+
+
+def _matches_in(files: list[_File], pattern: Pattern, each_line: bool, at_most: int) -> list[Match]:
+    matches = (
+        Match(path, oid, number, column, line[:_LINE_BYTES_SHOWN])
+        for path, oid, content in files
+        if each_line or pattern.search(content) is not None
+        for number, column, line in _matching_lines(content, pattern)
+    )
+    return list(islice(matches, at_most))
+
+
+def _matching_lines(content: bytes, pattern: Pattern) -> Iterator[tuple[int, int, bytes]]:
+    """Yields (number from 1, column from 1, line) of each line with a match."""
+    lines = content.split(b"\n")
+    for number, line in enumerate(lines, 1):
         match = pattern.search(line)
-        if match is not None and (line or number <= content.count(b"\n")):
-            result.append((number, match.start() + 1, line))
-    return result
+        if match is not None and (line or number < len(lines)):
+            yield number, match.start() + 1, line

@@ -21,6 +21,7 @@ from quorepo.storage.objectformat import ObjectFormat
 
 _INDEX_MAGIC = b"\xfftOc\x00\x00\x00\x02"
 _FANOUT = struct.Struct(">256L")
+_OFFSET = struct.Struct(">L")
 _NAMES_START = 8 + _FANOUT.size
 _LARGE_OFFSET = 1 << 31
 # Ids with the same first byte of which all are searched.
@@ -66,8 +67,7 @@ class PackIndex:
         return int.from_bytes(self._contents[start : start + 4], "big")
 
     def offset_at(self, position: int) -> int:
-        start = self._offsets + position * 4
-        offset = int.from_bytes(self._contents[start : start + 4], "big")
+        offset: int = _OFFSET.unpack_from(self._contents, self._offsets + position * 4)[0]
         if offset < _LARGE_OFFSET:
             return offset
         start = self._large + (offset - _LARGE_OFFSET) * 8
@@ -89,7 +89,10 @@ class PackIndex:
             guess = low + ((high - low) * (oid[1] << 8 | oid[2]) >> 16)
             # Four standard deviations.
             margin = 2 * isqrt(high - low) + 1
-            start, stop = max(low, guess - margin), min(high, guess + margin)
+            if guess - margin > low:
+                start = guess - margin
+            if guess + margin < high:
+                stop = guess + margin
         names = self._contents[_NAMES_START + start * width : _NAMES_START + stop * width]
         place = names.find(oid)
         while place >= 0 and place % width:
