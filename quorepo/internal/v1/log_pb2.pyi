@@ -1061,7 +1061,9 @@ class PackAddition(_message.Message):
     index_bytes: _builtins.int
     object_count: _builtins.int
     thin_bytes: _builtins.int
-    """where the part that travelled from the client ends, trailer excluded"""
+    """Where the part that travelled from the client ends, trailer excluded. For a pack that replaces
+    others it is no offset, but the bytes that count for size limits.
+    """
     thin_object_count: _builtins.int
     encoding: Global___PackEncoding.ValueType
     pack: _builtins.bytes
