@@ -506,8 +506,8 @@ def _exists(path: str) -> AlreadyExists:
 def _skipped_warning(names: Sequence[bytes]) -> str:
     """Returns the warning about the refs that an import has left out, in ASCII."""
     texts = (name.decode("ascii", "backslashreplace") for name in names[:_SKIPPED_NAMED_MAX])
-    width = _SKIPPED_NAME_CHARACTERS_MAX
-    shown = [text if len(text) <= width else f"{text[:width]}..." for text in texts]
+    half = _SKIPPED_NAME_CHARACTERS_MAX // 2  # long names often differ only at the end
+    shown = [text if len(text) <= 2 * half else f"{text[:half]}...{text[-half:]}" for text in texts]
     if more := len(names) - len(shown):
         shown.append(f"and {more} more")
     return (

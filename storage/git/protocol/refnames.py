@@ -56,7 +56,10 @@ def check_clonable_name(name: bytes) -> str | None:
     if len(name) > _PART_BYTES_MAX:
         parts = (name + b".lock").split(b"/")
         if max(map(len, parts)) > _FILE_NAME_BYTES_MAX:
-            return f"git allows no ref name with over {_PART_BYTES_MAX} bytes between two slashes"
+            return (
+                f"git allows no ref name with over {_PART_BYTES_MAX} bytes after its last slash, "
+                f"or over {_FILE_NAME_BYTES_MAX} between two slashes"
+            )
     return None
 
 
