@@ -38,6 +38,12 @@ class PackSize(NamedTuple):
     arrived_ms: int = 0  # log time at which its youngest object was pushed
     is_inherited: bool = False  # a fork got it from its source
     is_shared: bool = False  # another repository has it too
+    base_bytes: int = 0  # the part of `pack_bytes` that is copies of delta bases
+
+    @property
+    def new_bytes(self) -> int:
+        """The bytes that clients have added with this pack."""
+        return self.pack_bytes - self.base_bytes
 
 
 Choose = Callable[[Sequence[PackSize]], Sequence[PackSize]]
@@ -154,7 +160,14 @@ def keeping_shared(packs: Sequence[PackSize]) -> list[PackSize]:
             sum(pack.pack_bytes for pack in chosen) // _FACTOR,
             sum(pack.object_count for pack in chosen) // _FACTOR,
         )
-        small = [pack for pack in chosen if not pack.is_shared or half.holds([pack])]
+        # A merge drops most delta bases, so they do not make its result twice as large.
+        half_new_bytes = sum(pack.new_bytes for pack in chosen) // _FACTOR
+
+        small = [
+            pack
+            for pack in chosen
+            if not pack.is_shared or (half.holds([pack]) and pack.new_bytes <= half_new_bytes)
+        ]
         if len(small) == len(chosen):
             return chosen
         chosen = small

@@ -184,6 +184,7 @@ class PackSwitch:
             PackSize(
                 row.digest, row.object_count, row.pack_bytes, row.arrived_ms,
                 is_inherited=row.added_counter == INHERITED_COUNTER, is_shared=row.digest in shared,
+                base_bytes=row.pack_bytes - row.thin_bytes,
             )
             for row in rows
         ]  # fmt: skip

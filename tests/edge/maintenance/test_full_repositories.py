@@ -85,6 +85,19 @@ def test_a_fork_does_not_lock_its_source_out(api, client, team, push):
     assert shared in packs_of(api.under_test, f"{team}/app")
 
 
+def test_appended_bases_do_not_justify_a_copy_of_a_shared_pack(api, client, team, push, work):
+    [shared] = packs_of(api.under_test, f"{team}/app")
+    client.repositories.fork(f"{team}/app", f"{team}/fork")
+    for number in range(2):
+        work.commit("more objects than it has", {f"{n}": f"{number} {n}" for n in range(50)})
+        assert push(b"%d" % number)
+
+    client.repositories.optimize(f"{team}/app", incremental=True)
+    packs = packs_of(api.under_test, f"{team}/app")
+    assert (len(packs), shared in packs) == (2, True)
+    assert push(b"2")
+
+
 def test_a_quota_gets_no_second_copy_of_a_shared_pack(api, client, team, push, option):
     [shared] = packs_of(api.under_test, f"{team}/app")
     client.repositories.fork(f"{team}/app", f"{team}/fork")
