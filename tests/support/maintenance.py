@@ -58,8 +58,12 @@ def packs_of(server: EdgeUnderTest, path: str = "r") -> list[bytes]:
     return digests
 
 
+def shrink_job(server: EdgeUnderTest):
+    [job] = (job for job in server.edge.maintenance.jobs() if job.name == "full repositories")
+    return job
+
+
 def shrink_full_repositories(server: EdgeUnderTest) -> None:
     """Runs the merges that writes under a size limit or quota have asked for."""
-    [job] = (job for job in server.edge.maintenance.jobs() if job.name == "full repositories")
     while server.edge.rule_checker.full:
-        server.do(job.step())
+        server.do(shrink_job(server).step())

@@ -5,9 +5,10 @@ from unittest import mock
 
 import pytest
 from support.levels import raise_level
-from support.maintenance import packs_of, shrink_full_repositories
+from support.maintenance import packs_of, shrink_full_repositories, shrink_job
 
 from quorepo.rpc.edge.maintenance import pack_switch
+from quorepo.rpc.edge.maintenance.pace import Pace
 
 pytestmark = pytest.mark.parametrize("option", ["max_repository_bytes", "max_total_bytes"])
 
@@ -96,6 +97,23 @@ def test_a_full_quota_merges_the_packs_that_only_a_fork_keeps(api, client, team,
     repack(api)
     assert len(packs_of(api.under_test, fork)) == (2 if is_quota else 5)
     assert push(b"again")
+
+
+def test_forks_and_refused_writes_take_turns(api, client, team, push):
+    server = api.under_test
+    checker = server.edge.rule_checker
+    repack(api)  # earlier tests share the queue
+    for number in range(3):
+        fork = f"{team}-elsewhere/{number}"
+        client.repositories.fork(f"{team}/app", fork)
+        checker.note_full(server.do(server.edge.reads.open(fork)), "leftovers")
+    assert not push(random.randbytes(LIMIT - len(DATA)))
+
+    with mock.patch.object(Pace, "pause_s", return_value=1.0):  # so a step takes one repository
+        for _ in range(2):
+            server.do(shrink_job(server).step())
+
+    assert [request.cause for request in checker.full.values()] == ["leftovers"] * 2
 
 
 def test_appended_bases_do_not_justify_a_copy_of_a_shared_pack(api, client, team, push, work):
