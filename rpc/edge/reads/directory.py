@@ -20,7 +20,7 @@ from quorepo.cluster.state.lookups.access_changes import AccessChange, changes_a
 from quorepo.cluster.state.lookups.by_key import path_in
 from quorepo.cluster.state.lookups.members import checked_level
 from quorepo.cluster.state.lookups.paths import renamed_from
-from quorepo.cluster.state.machine.rewind_records import rewinds
+from quorepo.cluster.state.machine.rewind_records import CLOCKS_AGREE_MS, rewinds
 from quorepo.cluster.state.machine.schema.recovery import current_timeline, uses_access
 from quorepo.cluster.state.nonblocking_reader import Moment, NonblockingReader
 from quorepo.cluster.state.reader import StateReader
@@ -181,7 +181,10 @@ class Directory:
 
     def now_ms(self) -> int:
         """Returns the later of clock and log time, so that a slow clock keeps no token alive."""
-        return max(self._clock.now_ms(), self._log_time_ms)
+        clock_ms = self._clock.now_ms()
+        if self._log_time_ms > clock_ms + CLOCKS_AGREE_MS and not self.is_cut_off:
+            self._check_for_rewind()
+        return max(clock_ms, self._log_time_ms)
 
     @property
     def age_ms(self) -> int:
@@ -271,6 +274,16 @@ class Directory:
         if number is None or number != self._timed_number:
             log_time_ms = await asyncio.to_thread(self._states.newest_log_time_ms)
             self._log_time_ms, self._timed_number = log_time_ms, number
+
+    def _check_for_rewind(self) -> None:
+        """Reads log time again if the state has changed, because an admin may have set it back.
+
+        Until the next poll, valid tokens would count as expired, and new ones would last too long.
+        """
+        number = self._states.change_number
+        if number is None or number != self._timed_number:
+            with contextlib.suppress(Unavailable):  # without a state, the last known time holds
+                self._log_time_ms, self._timed_number = self._states.newest_log_time_ms(), number
 
     def _seen_before(self) -> int:
         try:

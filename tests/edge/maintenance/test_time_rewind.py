@@ -78,6 +78,21 @@ def test_only_the_credentials_that_should_work_do(api, client, team, endpoint, t
     rewind(client)
 
 
+def test_a_node_uses_the_corrected_time_before_its_next_poll(api, client, team):
+    app, user = client.repositories.create(f"{team}/app").path, add_user(api, "read")
+    with clocks_ahead(api):
+        assert reading(api, app, user.token) == "UNAUTHENTICATED"
+
+    with mock.patch.object(api.under_test.edge.directory, "_read_log_time"):
+        rewind(client)
+        verdict, minted = reading(api, app, user.token), mint(api, app)
+
+    with clocks_ahead(api):
+        a_year_later = reading(api, app, minted)
+    rewind(client)
+    assert (verdict, a_year_later) == ("OK", "UNAUTHENTICATED")
+
+
 def test_what_the_jump_destroyed_is_named(api, client, team, endpoint, tmp_path):
     run = runner(tmp_path, endpoint)
     gone, purged = (client.repositories.create(f"{team}/{name}") for name in ("gone", "purged"))
