@@ -438,7 +438,8 @@ def fork(
 ) -> None:
     """Copies a repository; the copy shares the pack files until either side consolidates.
 
-    The copy keeps the grants of none that override a grant on a folder above both.
+    Whoever a grant of the role 'none' excludes from the source is also excluded from the copy, if
+    that grant overrides one on a folder above both.
 
     \b
     Examples:

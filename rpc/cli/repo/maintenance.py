@@ -57,7 +57,8 @@ def optimize(path: str, incremental: bool, request_id: str | None, settings: Set
     """Merges the packs of a repository into one, and computes missing deltas.
 
     Pushes and clones are not blocked. Waits until all replicas have switched. Without
-    --incremental, a fork stops sharing packs with its source.
+    --incremental, the repository stops sharing packs with its source and its forks, so a quota
+    on their folder counts more.
 
     \b
     Examples:

@@ -25,7 +25,7 @@ from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.writes.ambiguous_names import ambiguous
 from quorepo.rpc.edge.writes.new_history import find_faults
 from quorepo.rpc.edge.writes.rule_history import held_under
-from quorepo.rpc.edge.writes.space_requests import Cause, SpaceRequest
+from quorepo.rpc.edge.writes.space_requests import SPACE_ADVICE, Cause, SpaceRequest
 from quorepo.storage.disk.layout import new_repository_id
 from quorepo.storage.errors import PermissionDenied
 from quorepo.storage.history.rule_jobs import FindForced, FindLargeFiles, NewPack, SharesHistory
@@ -175,7 +175,7 @@ class RuleChecks:
                     self._refuse(change, rule, "push_bytes", what)
                 elif 0 < rule.max_repository_bytes < repository_bytes:
                     what = _over("repository", repository_bytes, rule.max_repository_bytes)
-                    self._refuse(change, rule, "repository_bytes", what)
+                    self._refuse(change, rule, "repository_bytes", what, SPACE_ADVICE)
                     self.is_full = True
         return self.refused
 
@@ -334,10 +334,10 @@ class RuleChecks:
         return await self._checker.workers.run(job, self._objects, timeout_s)
 
     def _refuse(
-        self, change: RefChange, rule: RefRule, check: str, what: str, who: str = ""
+        self, change: RefChange, rule: RefRule, check: str, what: str, advice: str = ""
     ) -> None:
         if change.name not in self.refused:
-            self.refused[change.name] = f"{what} prohibited by {rule.name}{who}"
+            self.refused[change.name] = f"{what} prohibited by {rule.name}{advice}"
             self._checker.metrics.rule_refusals.labels(check).inc()
 
 

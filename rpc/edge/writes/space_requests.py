@@ -16,6 +16,9 @@ Cause = Literal[
     "leftovers",  # a quota is full, and this fork keeps packs that its source has replaced
 ]
 
+# Ends the reason that git shows for a push that a size limit or quota refused.
+SPACE_ADVICE = "; free up space, or retry in a minute, when a repack may have freed some"
+
 
 class SpaceRequest(NamedTuple):
     """A request to merge a repository's packs, so that they count less."""

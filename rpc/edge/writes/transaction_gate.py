@@ -42,7 +42,7 @@ from quorepo.rpc.edge.writes.rule_checks import (
     RuleChecks,
     needs_name_check,
 )
-from quorepo.rpc.edge.writes.space_requests import appended_bytes
+from quorepo.rpc.edge.writes.space_requests import SPACE_ADVICE, appended_bytes
 from quorepo.rpc.edge.writes.verification import Verified
 from quorepo.storage.errors import RepositoryNotFound, Unavailable
 from quorepo.storage.history.misnamed_refs import other_id
@@ -357,7 +357,8 @@ class Gate:
                 )
             except QuotaExceeded as error:
                 self._rule_checker.note_full(view, "quota", error.folder)
-                return dict.fromkeys(names, error.why)
+                advice = SPACE_ADVICE if view is not None and error.excess_bytes else ""
+                return dict.fromkeys(names, error.why + advice)
             if _is_mostly_bases(view):
                 self._rule_checker.note_full(view, "bases")
         return {}

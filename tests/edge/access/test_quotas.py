@@ -118,7 +118,7 @@ def test_over_the_quota_a_push_may_still_do_what_adds_nothing(api, client, team,
     used = client.rules.usage(team).total_bytes
     work.commit("second")
     pushed = work.git("push", url, "main", ":old", check=False)
-    assert f"({used} of 1 are used) prohibited by rule 'other' on '{team}/')" in pushed.stderr
+    assert f"({used} of 1 are used) prohibited by rule 'other' on '{team}/'; free" in pushed.stderr
     refs = refs_of(url)
     assert (refs["refs/heads/main"], refs["refs/heads/new"]) == (first, first)
     assert "refs/heads/old" not in refs

@@ -25,7 +25,7 @@ def push(api, client, team, work, option):
     def push(end):
         work.commit(team, {"data": DATA + end})
         done = work.git("push", api.under_test.url(f"{team}/app"), "main", check=False)
-        assert not done.returncode or "prohibited by rule" in done.stderr
+        assert not done.returncode or "retry in a minute" in done.stderr
         return not done.returncode
 
     work.commit("many objects, which a partial merge spares", {f"{n}": f"{n}" for n in range(50)})
