@@ -32,7 +32,7 @@ from support.nodes.membership import wipe
 from support.nodes.small_disks import Ext4Disks
 from support.waiting import eventually
 
-from prometheus.series import INTERVAL_S, RULES, metrics_in, samples, write_recorded
+from prometheus.series import INTERVAL_S, NOT_RECORDED, RULES, metrics_in, samples, write_recorded
 
 STORAGE = 1
 MIB = 1024 * 1024
@@ -99,7 +99,7 @@ class Drill:
             found = samples(self.demo.nodes[name].metrics, _SCRAPE_TIMEOUT_S)
         except OSError:
             return {f"up{{{target}}}": 0.0}
-        wanted = metrics_in(RULES.read_text())
+        wanted = metrics_in(RULES.read_text()) - NOT_RECORDED
         labelled = {f"up{{{target}}}": 1.0}
         for series, value in found.items():
             metric, _, labels = series.partition("{")

@@ -21,6 +21,21 @@ _SAMPLE = re.compile(r"^(\w+(?:\{.*\})?) ([^ ]+)$", re.MULTILINE)
 GROWING = ("_total", "_bucket", "_sum", "_count")
 # Only a node whose clients use TLS has it, and a demo's do not.
 NOT_IN_A_DEMO = {"quorepo_listener_certificate_expiry_seconds"}
+NOT_RECORDED = {
+    "quorepo_end_overdue_seconds",  # no drill gives a repository an end
+    "quorepo_fronts",  # no drill has any
+    "quorepo_credentials_expiring",  # no drill has a token in its last weeks
+    # No drill lasts for two weeks.
+    "quorepo_level_known",
+    "quorepo_level_cluster",
+    # The alerts on growth wait for an hour.
+    "quorepo_disk_free_bytes",
+    "quorepo_disk_free_inodes",
+    "quorepo_state_bytes",
+    "quorepo_tier_stored_bytes",
+    # A drill is played back in 1970, so its dates cannot be compared with the clock.
+    "quorepo_background_job_success_timestamp_seconds",
+}
 
 
 def metrics_in(text: str) -> set[str]:

@@ -7,7 +7,15 @@ from __future__ import annotations
 
 import pytest
 
-from prometheus.series import FOLDER, GROWING, NOT_IN_A_DEMO, RULES, Recorded, metrics_in
+from prometheus.series import (
+    FOLDER,
+    GROWING,
+    NOT_IN_A_DEMO,
+    NOT_RECORDED,
+    RULES,
+    Recorded,
+    metrics_in,
+)
 from prometheus.tools import check_alerts
 
 MINUTE = 60
@@ -32,7 +40,7 @@ FIRES: dict[str, dict[str, tuple[int, int | None]]] = {
     "disk-full": {"QuorepoDiskBelowReserve": (MINUTE, None), **THEN},
     "no-inodes": {"QuorepoDiskBelowReserve": (MINUTE, None), **THEN},
     "disk-hangs": {"QuorepoDiskStalled": (MINUTE, None), **THEN},
-    "disk-emptied": {"QuorepoNodeWithoutGroup": (5 * MINUTE + 15, None), **THEN},
+    "disk-emptied": {"QuorepoNodeWithoutGroup": (5 * MINUTE + 30, None), **THEN},
     "clock-off": {"QuorepoClockOff": (5 * MINUTE, None)},
     # Planned, or put right in time: nobody is called.
     "disk-replaced": {},
@@ -58,13 +66,4 @@ def test_a_drill_has_what_the_rules_ask_for(drill):
     """An alert that looks at something new could not fire in a drill that was recorded before."""
     written = {series.partition("{")[0] for series in Recorded.read(drill).series}
     asked = {name for name in metrics_in(RULES.read_text()) if not name.endswith(GROWING)}
-    asked.remove("quorepo_end_overdue_seconds")  # no drill gives a repository an end
-    asked -= {"quorepo_level_known", "quorepo_level_cluster"}  # no drill lasts for two weeks
-    # The alerts on growth wait for an hour.
-    asked -= {f"quorepo_{name}_bytes" for name in ("disk_free", "state", "tier_stored")}
-    asked.remove("quorepo_disk_free_inodes")
-    asked.remove("quorepo_fronts")  # no drill has any
-    asked.remove("quorepo_credentials_expiring")  # no drill has a token in its last weeks
-    # A drill is played back in 1970, so its dates cannot be compared with the clock.
-    asked.remove("quorepo_background_job_success_timestamp_seconds")
-    assert asked - written <= {"quorepo_health_problems", *NOT_IN_A_DEMO}
+    assert asked - written <= {"quorepo_health_problems", *NOT_IN_A_DEMO, *NOT_RECORDED}
