@@ -75,6 +75,11 @@ def content_of(path):
         return error.errno
 
 
+def unreadable(folder, names):
+    """Returns the names of the files with a bad block, which earlier repairs have set aside."""
+    return [name for name in names if content_of(Path(folder, name)) == errno.EIO]
+
+
 def empty(folder):
     for path in folder.iterdir():
         shutil.rmtree(path) if path.is_dir() else path.unlink()
@@ -332,7 +337,7 @@ def test_a_node_does_not_start_from_a_damaged_vital_file(site, chance, tmp_path,
     demo.kill(name)
 
     for kind in VITAL:
-        sound = shutil.copytree(data_dir, tmp_path / kind)
+        sound = shutil.copytree(data_dir, tmp_path / kind, ignore=unreadable)
         site.damage(name, chance.choice(site.files(name, kind)), fault, chance)
         said = site.start(name)
         demo.kill(name)
