@@ -371,8 +371,10 @@ class Node(Ledger):
         return read_scope(log_pb2.Command.FromString(data))
 
     def want(self, group: int, needs: Sequence[PackNeed], from_replica: str) -> None:
+        # Slow and failing fetches are faults: with them, catching up can miss its deadline.
+        delay_s_max = 0.04 if self.world.healed else 0.4
         for need in needs:
-            delay_s = self.rng.uniform(0.001, 0.4)
+            delay_s = self.rng.uniform(0.001, delay_s_max)
             fetched = functools.partial(self._fetched, group, need.digest, from_replica, self.life)
             self.events.after(delay_s, fetched)
 
@@ -381,7 +383,7 @@ class Node(Ledger):
         if life != self.life or self.host is None or source is None or not source.life:
             return
         held = source.packs.can_send(group, digest)
-        if held and self.rng.random() >= self.world.setting.fetch_fails:
+        if held and (self.world.healed or self.rng.random() >= self.world.setting.fetch_fails):
             self.packs.stage(group, digest)
             self.host.packs_arrived(group)
             self.wake()

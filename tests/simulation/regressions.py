@@ -39,4 +39,6 @@ REGRESSIONS: dict[int, str] = {
     453327890061: "a leader that had stood still heard first of the term after its own, whose "
     "leader lacked what a later one had committed: it may remove that (the simulator's own rule)",
     239: "compaction and a leader that begins to probe again",
+    1620: "a learner with 500 entries to catch up missed its deadline, because fetches of packs "
+    "stayed slow and unreliable after the faults had ended: a bug of the simulator",
 }
