@@ -42,7 +42,7 @@ from quorepo.cluster.raft import (
 from quorepo.cluster.snapshot import staging
 from quorepo.cluster.state import store
 from quorepo.cluster.state.machine import apply, rewind, tier
-from quorepo.cluster.tier import cached_disk, eviction, expiry, loading, stores, storing
+from quorepo.cluster.tier import cached_disk, eviction, expiry, loading, stores, storing, uploader
 from quorepo.rpc.edge.writes import backlog_limit
 from quorepo.storage.disk import layout
 from simulation.setting import REPAIR_DIGIT, TIER_EVERY
@@ -112,6 +112,12 @@ def _segment_taken_as_it_is() -> None:
         return original(path, tail)
 
     recovery._rewrite = rewrite
+
+
+def _uploads_to_any_place() -> None:
+    """Removes both checks of the tier's id, because either one stops the upload."""
+    source(storing, "store", "stores.check(tier.tier_id, cluster_id)", "pass")()
+    source(uploader.Uploader, "step", "self._stores.check(", "(")()
 
 
 _Appending, _Commands = appending.Appending, proposing.Commands
@@ -411,9 +417,7 @@ MUTATIONS |= {
     "tier S3: stored without the archive": source(
         stores.TierAndArchive, "_store", "if archive is None:", "if True:"
     ),
-    "tier S4: uploads to any place": source(
-        storing, "store", "stores.check(tier.tier_id, cluster_id)", "pass"
-    ),
+    "tier S4: uploads to any place": _uploads_to_any_place,
     "tier S4: evicts by any place": source(
         _Evictor, "_seen_in_the_tier", "await disk.check_threads.read(stores.check,", "(0,"
     ),
@@ -564,8 +568,8 @@ class Catch:
 def hunt(name: str, *, first: int, seeds: int, processes: int) -> Catch:
     """Runs schedules against one mutant until a schedule breaks a rule.
 
-    Raises RuntimeError if schedules failed only with other exceptions: a mutant that cannot run
-    says nothing about the rules.
+    Raises RuntimeError if schedules failed only with other exceptions, or if that schedule also
+    fails without the mutant. Neither shows that the rules detect it.
     """
     from simulation.run import run_in_processes
 
@@ -578,6 +582,8 @@ def hunt(name: str, *, first: int, seeds: int, processes: int) -> Catch:
         raise RuntimeError(f"{name}: {total.failed[-1]}")
     if total.broke_rule:
         seed = min(total.broke_rule)
+        if failed := run_in_processes([seed], processes=1).failed:
+            raise RuntimeError(f"{name}: seed {seed} also fails without the mutant: {failed}")
         return Catch(name, total.schedules, seed, total.failed[seed], total.seconds)
     if total.failed:
         seed = min(total.failed)

@@ -10,7 +10,6 @@ import collections
 import functools
 import random
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import Future
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
@@ -399,18 +398,19 @@ class Node(Ledger):
 
     def _compact(self, group: int, snapshots: Snapshots) -> None:
         durable, pinned = self.states[group].sync(), snapshots.pinned_index(group)
-        first = self.journal.first_index(group)
 
-        def cut(future: Future[int]) -> None:
-            if future.result() > first:
+        def cut(raft: RaftGroup) -> None:
+            first = self.first(group)
+            new_first = raft.snapshots.compact(durable, pinned)
+            if new_first > first:
                 self.world.count("journals cut")
+                # A power cut would show it only if it came before the state's next sync.
+                if new_first > durable:
+                    raise Violation(f"durability: {self} cuts at {new_first}, synced {durable}")
 
         def ask() -> None:
             if self.life == life and self.host is not None:
-                future = self.host.run_on(
-                    group, lambda raft: raft.snapshots.compact(durable, pinned)
-                )
-                future.add_done_callback(cut)
+                self.host.run_on(group, cut)
                 self.wake()
 
         life = self.life

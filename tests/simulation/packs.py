@@ -124,6 +124,7 @@ class PackFiles:
 
     def sync(self) -> None:
         """What the compactor does every second."""
+        self._check_shared_files()
         for group, layout in self.layouts.items():
             sync_packs_now(layout, self.stores[group])
 
@@ -167,6 +168,19 @@ class PackFiles:
         names = self._node.disk.names
         stems = (one[:-4] for one in names if one.startswith(folder) and one.endswith(".idx"))
         return {bytes.fromhex(stem[-64:]) for stem in stems if f"{stem}.pack" in names}
+
+    def _check_shared_files(self) -> None:
+        """Checks that repositories share only synced files.
+
+        After a power cut, a start rewrites a torn pack only where its entry put it.
+        """
+        folder = f"{self.layouts[1].repositories}/"
+        unsynced = set()
+        for name, inode in self._node.disk.names.items():
+            if inode.durable_bytes < len(inode.data) and name.startswith(folder):
+                if inode in unsynced:
+                    raise Violation(f"packs: {self._node} shares {name}, which is not synced")
+                unsynced.add(inode)
 
     def _check_journal(self, group: int) -> None:
         """The first entry is never sent or applied again."""

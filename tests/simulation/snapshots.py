@@ -14,6 +14,7 @@ import contextlib
 import dataclasses
 import functools
 import math
+import random
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any, cast
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from simulation.node import Node
 
 
+_DAMAGE_ODDS = 0.03
 _RETRY_INTERVAL_S = 1.0
 _COPIES_MAX = 2
 
@@ -269,8 +271,25 @@ class Snapshots:
 
     def _verify(self, pull: _Pull) -> None:
         assert pull.staged is not None
+        is_damaged = self._damage_sometimes(pull.staged)
         pull.staged.verify()
+        if is_damaged:
+            raise Violation(f"snapshots: {self._node} accepts a download with a flipped bit")
         self._later(self._fetch, pull)
+
+    def _damage_sometimes(self, staged: Staged) -> bool:
+        """Flips one bit in a few of the downloads, and returns whether it did."""
+        world = self._node.world
+        # A separate generator leaves the other choices of the regression seeds as they were.
+        rng = random.Random(world.events.now)
+        if world.healed or staged.complete or rng.random() >= _DAMAGE_ODDS:
+            return False
+
+        data = bytearray(staged._part.read_bytes())
+        data[rng.randrange(len(data))] ^= 1
+        staged._part.write_bytes(data)
+        world.count("snapshots damaged")
+        return True
 
     def _fetch(self, pull: _Pull) -> None:
         """One pack after another; the source's copy is kept meanwhile."""

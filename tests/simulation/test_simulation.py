@@ -189,6 +189,21 @@ def test_a_mutant_that_cannot_run_is_not_caught(
         hunt("typo", first=1, seeds=1, processes=1)
 
 
+def test_a_schedule_that_also_fails_without_the_mutant_catches_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "sitecustomize.py").write_text(
+        "from simulation.mutations import MUTATIONS, apply_mutation\n"
+        "MUTATIONS['harmless'] = lambda: None\n"
+        "apply_mutation('acknowledges before the sync')\n"
+    )
+    variables = environment()
+    variables["PYTHONPATH"] += os.pathsep + str(tmp_path)
+    monkeypatch.setattr("simulation.run.environment", lambda: variables)
+    with pytest.raises(RuntimeError, match="also fails without the mutant"):
+        hunt("harmless", first=1, seeds=20, processes=1)
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 def test_thousands_of_fresh_schedules_break_no_promise() -> None:
