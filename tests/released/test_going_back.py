@@ -107,6 +107,7 @@ def test_all_nodes_go_back_with_all_that_was_written_meanwhile(release, former, 
         demo.kill("n3")
         return_with_a_new_disk(demo, "n3", former, leader="n1")
         if has_tier:
+            demo.wait_until_whole()  # n1 reconnects to n3's API up to half a second after it serves
             demo.cli("tier", "evict", "kept", "--yes")
         grow(demo, work, 1)
         demo.cli("repo", "optimize", "kept")
