@@ -96,12 +96,17 @@ def _token_of_call(settings: Settings) -> str:
         raise errors.InvalidArgument.unsent(error.cause) from error
 
 
-def failure_of(error: ApiError, settings: Settings) -> Failure:
-    """Converts a call's error into a command's failure, with a next step and an exit code."""
+def failure_of(error: ApiError, settings: Settings, *, done: str = "") -> Failure:
+    """Converts a call's error into a command's failure, with a next step and an exit code.
+
+    `done` describes what the command has changed before, and replaces "nothing was changed".
+    """
     from quorepo import errors
 
     cause, conclusion = split_message(error)
-    if isinstance(error, errors.NotFound | errors.PermissionDenied) and not error.request_id:
+    if done:
+        conclusion = done
+    elif isinstance(error, errors.NotFound | errors.PermissionDenied) and not error.request_id:
         conclusion = conclusion_of_lookup(conclusion)
     elif error.conclusion == "rejected":
         conclusion = conclusion or "nothing was changed"

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import click
 from click.core import ParameterSource
 
-from quorepo.rpc.cli.common.client import api_client
+from quorepo.rpc.cli.common.client import api_client, failure_of
 from quorepo.rpc.cli.common.command_groups import CommandGroup
 from quorepo.rpc.cli.common.completers import complete_repository
 from quorepo.rpc.cli.common.confirm import confirm
@@ -113,11 +113,22 @@ def evict(repository: str, yes: bool, settings: Settings) -> None:
     Example:
       quorepo tier evict team/app
     """
+    from quorepo.errors import Unavailable
+
     again = "repeat the command with --yes"
     confirm(f"free the files of {repository} on all nodes?", yes=yes, again=again)
     source = click.get_current_context().get_parameter_source("timeout_s")
     wait_s = _WAIT_S if source is ParameterSource.DEFAULT else settings.timeout_s
+
     with api_client(settings) as client:
-        nodes = [dataclasses.asdict(one) for one in client.tier.evict(repository, timeout_s=wait_s)]
+        try:
+            evictions = client.tier.evict(repository, timeout_s=wait_s)
+        except Unavailable as error:
+            if error.reason == "TRANSPORT":
+                raise
+            done = "some files may have been uploaded or freed, and a retry is safe"
+            raise failure_of(error, settings, done=done) from error
+
+    nodes = [dataclasses.asdict(one) for one in evictions]
     rows = [(node["node"], size_text(node["evicted_bytes"]), node["problem"]) for node in nodes]
     emit(nodes, settings.output, lambda: print_table("", ("node", "freed", "problem"), rows))

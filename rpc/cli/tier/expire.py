@@ -13,7 +13,7 @@ import click
 
 from quorepo.cluster.backup.archive.store_url import StoreUrl
 from quorepo.rpc.cli.backup.archive_options import archive_failures, as_url, under_way
-from quorepo.rpc.cli.common.client import api_client
+from quorepo.rpc.cli.common.client import api_client, failure_of
 from quorepo.rpc.cli.common.confirm import confirm
 from quorepo.rpc.cli.common.failures import EXIT_FOUND, EXIT_REFUSED, EXIT_UNKNOWN, Failure
 from quorepo.rpc.cli.common.options import Settings, common_options, config_option
@@ -199,17 +199,31 @@ def refill(settings: Settings, wait: bool, dry_run: bool, yes: bool, **where: An
                 store.restore_id(bytes.fromhex(place.tier_id))
 
             # This refusal advises `tier forget`, which needs the id, so the id is restored first.
-            refuse_outdated(store, _own_cluster(client, place))
-            if not dry_run:
-                client.tier.release(place, [])  # a new epoch begins with a check
+            with contextlib.nullcontext() if dry_run else _after_marking(settings):
+                refuse_outdated(store, _own_cluster(client, place))
+                if not dry_run:
+                    client.tier.release(place, [])  # a new epoch begins with a check
 
         text = f"the cluster {'would refill' if dry_run else 'refills'} {location}"
         if location != used:
             text += f" once that is the nodes' tier.url, which is {used}"
         if wait and not dry_run:
-            text = _await_check(client, place, location)
+            with _after_marking(settings):
+                text = _await_check(client, place, location)
 
     emit_done({"dry_run": dry_run, "url": location}, settings.output, text)
+
+
+@contextlib.contextmanager
+def _after_marking(settings: Settings) -> Iterator[None]:
+    """Reports a failed call in the block without claiming that nothing was changed."""
+    from quorepo.errors import ApiError
+
+    try:
+        yield
+    except ApiError as error:
+        done = "the store is already marked as the tier, and a retry is safe"
+        raise failure_of(error, settings, done=done) from error
 
 
 def _require_same_key(place: TierPlace, store: TierStore) -> None:

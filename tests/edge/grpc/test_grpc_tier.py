@@ -5,6 +5,7 @@ import math
 
 import pytest
 from support.access import add_user, unique
+from support.cli import runner
 from support.edge import TOKEN
 from support.git import WorkTree
 from support.grpc_api import serving_api
@@ -13,6 +14,7 @@ from support.pages import Browser
 import quorepo
 from quorepo import errors
 from quorepo.internal.v1 import core_pb2, log_pb2
+from quorepo.storage.errors import Rejected
 from quorepo.v1 import tier_pb2
 
 
@@ -124,7 +126,7 @@ def test_a_push_during_the_eviction_is_stored_too(tiered, admin, app, monkeypatc
     assert admin.tier.status().stored_files == before + 2
 
 
-def test_a_node_that_keeps_files_fails_the_call(tiered, admin, app, monkeypatch):
+def test_a_node_that_keeps_files_fails_the_call(tiered, admin, app, monkeypatch, tmp_path):
     async def evict(request, timeout_s):
         return core_pb2.CoreEvictResponse(why_kept="it is in use")
 
@@ -132,6 +134,25 @@ def test_a_node_that_keeps_files_fails_the_call(tiered, admin, app, monkeypatch)
     monkeypatch.setattr("quorepo.rpc.edge.grpc.tier_service._FREEING_S", 0.0)
     with pytest.raises(errors.Unavailable, match="n1 keeps files of the repository: it is in use"):
         admin.tier.evict(app[0])
+
+    run = runner(tmp_path, str(tiered.under_test.edge.config.listen.grpc))
+    failed = run("tier", "evict", app[0], "--yes", QUOREPO_TOKEN=TOKEN)
+    assert failed.exit_code == 3
+    assert "it is in use; some files may have been uploaded or freed" in failed.stderr
+    assert "nothing was changed" not in failed.stderr
+
+
+def test_a_refill_that_fails_late_says_that_it_has_marked_the_store(tiered, monkeypatch, tmp_path):
+    async def propose(*arguments):
+        raise Rejected("refused")
+
+    monkeypatch.setattr(tiered.under_test.core, "propose", propose)
+    # This check needs a cluster id, which a single edge lacks.
+    monkeypatch.setattr("quorepo.cluster.tier.expiry.refuse_outdated", lambda *_: None)
+    run = runner(tmp_path, str(tiered.under_test.edge.config.listen.grpc))
+    failed = run("tier", "refill", "--yes", "--from", str(tmp_path), QUOREPO_TOKEN=TOKEN)
+    assert "the store is already marked as the tier" in failed.stderr
+    assert "nothing was changed" not in failed.stderr
 
 
 def test_only_an_admin_learns_the_lost_repositories(tiered, admin, app, monkeypatch):
