@@ -1,6 +1,7 @@
 """A sick leader that still sends heartbeats hands over, and health says why."""
 
 import os
+import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -14,6 +15,7 @@ from support.waiting import eventually
 import quorepo
 
 pytestmark = pytest.mark.system
+needs_compiler = pytest.mark.skipif(not shutil.which("cc"), reason="needs a C compiler")
 
 # No election may do the handover's work.
 CALM = ("election_timeout_s_min=3", "election_timeout_s_max=4", "leader_fallback_timeout_s=8")
@@ -21,7 +23,8 @@ CALM = ("election_timeout_s_min=3", "election_timeout_s_max=4", "leader_fallback
 
 @pytest.fixture(scope="module")
 def disks(tmp_path_factory):
-    return SlowDisks(tmp_path_factory.mktemp("unfit") / "disks")
+    """None without a C compiler, which `make test` must not need."""
+    return SlowDisks(tmp_path_factory.mktemp("unfit") / "disks") if shutil.which("cc") else None
 
 
 @pytest.fixture(scope="module")
@@ -29,7 +32,8 @@ def demo(tmp_path_factory, disks):
     folder = tmp_path_factory.mktemp("unfit")
     settings = [f"backup.url={(folder / 'archive').as_uri()}", *(f"raft.{one}" for one in CALM)]
     demo = Demo(folder / "demo", *(word for one in settings for word in ("--set", one)))
-    demo.environment |= disks.environment
+    if disks:
+        demo.environment |= disks.environment
     with demo:
         yield demo
 
@@ -47,6 +51,7 @@ def await_handover(demo, sick, ask, words):
 
 
 @pytest.mark.slow
+@needs_compiler
 def test_a_slow_disk_moves_the_leader_unless_all_disks_are_slow(demo, disks):
     lead(demo, "n1", ask="n2")
     with disks.slow(demo.nodes["n1"].data_dir, 0.25):
@@ -63,6 +68,7 @@ def test_a_slow_disk_moves_the_leader_unless_all_disks_are_slow(demo, disks):
 
 
 @pytest.mark.slow
+@needs_compiler
 def test_large_pushes_continue_while_the_leaders_pack_writes_hang(demo, disks, work):
     lead(demo, "n2", ask="n1")
     work.commit("large", {"noise": os.urandom(2_000_000)})
