@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from quorepo.cluster.repair.peers import Peers
 from quorepo.cluster.repair.replica import Replica
 from quorepo.cluster.repair.scrub import StateScrub
-from quorepo.cluster.repair.verdicts import Comparison, Peer, compare
+from quorepo.cluster.repair.verdicts import Comparison, Peer, Totals, compare
 from quorepo.cluster.state.sums.head import Trust
 from quorepo.cluster.state.sums.tables import SUMS_VERSION
 from quorepo.storage.logs import fields
@@ -32,7 +32,7 @@ class Comparisons:
     async def follow(self, heard: Sequence[Peer]) -> None:
         """Compares with the totals in the peers' regular statuses, and asks again if in doubt."""
         replica = self._replica
-        found = self._compare(heard)
+        found = self._compare(heard, self._totals_back_to(heard))
         is_newly_confirmed = found.is_confirmed and replica.store.trust == Trust.UNCONFIRMED
         is_open = found.differing or found.uncompared or replica.differs_from or is_newly_confirmed
         if is_open and time.monotonic() >= self._ask_at:
@@ -46,7 +46,8 @@ class Comparisons:
             replica.differs_from = []
             return []
 
-        found, store = self._compare(peers), replica.store
+        store = replica.store
+        found = self._compare(peers, dict(store.totals()))
         if found.outvoted_by:
             finding = f"its rows differ from those of {', '.join(found.outvoted_by)}"
             await replica.mark_damaged(replica.epoch, finding, found.outvoted_by)
@@ -70,9 +71,18 @@ class Comparisons:
             self._scrub.request()  # if one side fails its own check, that settles it
         self._replica.differs_from = opponents
 
-    def _compare(self, peers: Sequence[Peer]) -> Comparison:
+    def _totals_back_to(self, peers: Sequence[Peer]) -> Totals:
+        """Returns this replica's totals back to the oldest index that a peer reports.
+
+        To copy all of them every second would be a large part of an idle node's work.
+        """
+        store, group = self._replica.store, self._replica.group
+        applied = store.applied_index
+        oldest = min([applied, *(index for peer in peers for index in peer.state(group).totals)])
+        return dict(store.totals(applied - oldest + 1))  # a batch has at least one entry
+
+    def _compare(self, peers: Sequence[Peer], own: Totals) -> Comparison:
         replica = self._replica
-        own = dict(replica.store.totals())
         states = {peer.node: peer.state(replica.group) for peer in peers} if own else {}
         totals = {
             name: state.totals

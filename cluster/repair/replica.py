@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 import time
 from collections.abc import Callable, Sequence
@@ -158,12 +159,15 @@ class Replica:
         report.differs_from.extend(self.differs_from)
 
         # After a recount the voters get new totals, one after the other.
-        totals = [] if self.is_recounting else self.store.totals()
-        if not all_totals:
-            common = (one for one in totals[-BATCH_ENTRIES_MAX:] if one[0] % BATCH_ENTRIES_MAX == 0)
-            totals = [*common][-1:] + totals[-_NEWEST_TOTALS:]
-        report.totals.update(dict(totals))
+        if not self.is_recounting:
+            report.totals.update(dict(self.store.totals() if all_totals else self._newest_totals()))
         return report
+
+    def _newest_totals(self) -> list[tuple[int, bytes]]:
+        """Returns the last few totals, and the last one at an index where all replicas have one."""
+        recent = self.store.totals(BATCH_ENTRIES_MAX)
+        common = (one for one in reversed(recent) if one[0] % BATCH_ENTRIES_MAX == 0)
+        return [*itertools.islice(common, 1), *recent[-_NEWEST_TOTALS:]]
 
     def _set_reluctance(self) -> None:
         is_damaged = self.damage is not None

@@ -21,7 +21,6 @@ apply.py decides what an entry means, and storage/disk/layout.py how files are m
 
 from __future__ import annotations
 
-import collections
 import contextlib
 import hashlib
 import itertools
@@ -188,7 +187,7 @@ class StateStore:
         self.on_lfs_files: Callable[[Sequence[bytes]], None] = lambda oids: None
         self._position = load_position(connection)
         self._sums = SumsWriter(connection)
-        self._totals: collections.deque[tuple[int, bytes]] = collections.deque(maxlen=_TOTALS_KEPT)
+        self._totals: list[tuple[int, bytes]] = []  # not a deque: other threads take slices
         connection.state_dir = layout.state_dir
 
     @classmethod
@@ -454,9 +453,12 @@ class StateStore:
         """The `Trust` in the state's sums; None if it has none."""
         return None if (head := self._sums.head) is None else head.trust
 
-    def totals(self) -> list[tuple[int, bytes]]:
-        """Returns (applied index, total) of the recent batches, oldest first; none without sums."""
-        return list(self._totals)
+    def totals(self, count: int = _TOTALS_KEPT) -> list[tuple[int, bytes]]:
+        """Returns (applied index, total) of the last `count` batches, oldest first.
+
+        `count` must be positive. A state without sums has no totals.
+        """
+        return self._totals[-count:]
 
     def set_trust(self, trust: Trust) -> None:
         """Records the result of a comparison with the peers."""
@@ -527,6 +529,7 @@ class StateStore:
     def _note_total(self) -> None:
         if (head := self._sums.head) is not None:
             self._totals.append((head.applied_index, head.total))
+            del self._totals[:-_TOTALS_KEPT]
 
     # ---- reading and copying; on connections of their own, so that apply continues
 
