@@ -225,7 +225,7 @@ class Retries:
         ):
             return True
         await self.reads.states.confirm()
-        return repository_id in [one.repository_id for one in await self.reads.results.own(origin)]
+        return origin.actor in [one.actor for one in await self._results_in(origin, repository_id)]
 
     async def check_answer(self, origin: Origin, repository_id: str) -> None:
         """Checks that the caller may see a request's answer. It may be called after a write.
@@ -234,13 +234,25 @@ class Retries:
         OutcomeUnknown.
         """
         try:
-            applied = await self.reads.results.applied(origin)
-            found = [one.result for one in applied if one.repository_id == repository_id]
+            found = [one.result for one in await self._results_in(origin, repository_id)]
             is_foreign = origin.ctx and found and all(map(origin.ctx.is_foreign, found))
             if is_foreign or not await self.may_have_answer(origin, repository_id):
                 raise foreign_request()
         except Unavailable as error:  # as it is, this would say that nothing happened
             raise _no_result(error.message) from error
+
+    async def _results_in(self, origin: Origin, repository_id: str) -> list[StoredResult]:
+        """Returns a request's results in a repository, or just one that is the caller's own.
+
+        Most requests succeed at their first attempt. The full search checks over 80 ranges of rows.
+        """
+        results = self.reads.results
+        for one in await results.first_applied(origin):
+            is_foreign = origin.ctx and origin.ctx.is_foreign(one.result)
+            if (one.repository_id, one.actor) == (repository_id, origin.actor) and not is_foreign:
+                return [one]
+
+        return [one for one in await results.applied(origin) if one.repository_id == repository_id]
 
 
 def _is_missing_or_denied(error: QuorepoError, identity: Identity) -> bool:

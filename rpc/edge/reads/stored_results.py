@@ -6,7 +6,7 @@ This is the edge's only reader of them. It must not know any API call.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from sqlite3 import Connection
 
 from quorepo.cluster.state.lookups.by_key import result_in
@@ -58,6 +58,18 @@ class StoredResults:
                 found += more
                 seen |= ids
             return found
+
+        return await self._effective(read, groups)
+
+    async def first_applied(self, origin: Origin) -> list[StoredResult]:
+        """Returns the part of `applied` that has the request's own id, or its first creation's."""
+        ids = origin.request_id, origin.id_at(Step.CREATE, 0)
+        return await self._effective(lambda connection: stored_results(connection, ids))
+
+    async def _effective(
+        self, read: Callable[[Connection], list[StoredResult]], groups: Sequence[int] = ()
+    ) -> list[StoredResult]:
+        """Runs `read` in the groups (by default all), and returns the results that took effect."""
 
         def read_all() -> list[StoredResult]:
             readers = map(self._states.reader, groups or self._states.groups)

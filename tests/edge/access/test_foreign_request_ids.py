@@ -17,6 +17,7 @@ from support.waiting import meet
 
 import quorepo
 from quorepo import errors
+from quorepo.rpc.edge.reads import stored_results
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.types import FileAction
 
@@ -114,3 +115,19 @@ def test_of_two_that_race_one_is_refused(api, clients, app, monkeypatch, entries
     made = [clients[0].refs.exists(app, f"refs/heads/{branch}") for branch in branches]
     assert [call.exception() is None for call in calls] == made
     assert FOREIGN in str(calls[made.index(False)].exception())
+
+
+@pytest.mark.usefixtures("other")
+@pytest.mark.parametrize("call", ["create", "fork", "rename"])
+def test_the_check_of_a_new_request_looks_up_few_ids(client, monkeypatch, call):
+    """In a large state, each id costs the checksum of another range of rows."""
+    ids, look_up = [], stored_results.stored_results
+
+    def counting(connection, request_ids):
+        ids.extend(request_ids)
+        return look_up(connection, request_ids)
+
+    source = [] if call == "create" else [client.repositories.create(unique("source")).path]
+    monkeypatch.setattr(stored_results, "stored_results", counting)
+    getattr(client.repositories, call)(*source, unique("new"))
+    assert 0 < len(ids) <= 20
