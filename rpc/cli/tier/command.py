@@ -107,7 +107,8 @@ def evict(repository: str, yes: bool, settings: Settings) -> None:
     """Uploads a repository to the tier, and waits until all reachable nodes free its files.
 
     The nodes compact their Raft logs for this, so a node that is down may need a snapshot. The next
-    request loads the repository again. Without --timeout the command waits ten minutes.
+    request loads the repository again. Without --timeout the command waits ten minutes. If the
+    store or a node fails, it exits with 3, even if some files were uploaded or freed.
 
     \b
     Example:
@@ -124,7 +125,7 @@ def evict(repository: str, yes: bool, settings: Settings) -> None:
         try:
             evictions = client.tier.evict(repository, timeout_s=wait_s)
         except Unavailable as error:
-            if error.reason == "TRANSPORT":
+            if "tier" not in error.metadata:
                 raise
             done = "some files may have been uploaded or freed, and a retry is safe"
             raise failure_of(error, settings, done=done) from error

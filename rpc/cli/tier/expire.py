@@ -159,7 +159,9 @@ def forget(
 
 @click.command("refill")
 @click.option(
-    "--wait", is_flag=True, help="Return only when the nodes' store has every stored file."
+    "--wait",
+    is_flag=True,
+    help="Return only when the nodes' store has every stored file, regardless of --timeout.",
 )
 @_options
 def refill(settings: Settings, wait: bool, dry_run: bool, yes: bool, **where: Any) -> None:
@@ -222,7 +224,7 @@ def _after_marking(settings: Settings) -> Iterator[None]:
     try:
         yield
     except ApiError as error:
-        done = "the store is already marked as the tier, and a retry is safe"
+        done = "the store is already marked as the tier"
         raise failure_of(error, settings, done=done) from error
 
 

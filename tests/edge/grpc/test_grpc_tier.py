@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+import socket
 
 import pytest
 from support.access import add_user, unique
@@ -140,6 +141,14 @@ def test_a_node_that_keeps_files_fails_the_call(tiered, admin, app, monkeypatch,
     assert failed.exit_code == 3
     assert "it is in use; some files may have been uploaded or freed" in failed.stderr
     assert "nothing was changed" not in failed.stderr
+
+
+def test_an_eviction_that_reaches_no_node_has_changed_nothing(tmp_path):
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        run = runner(tmp_path, f"127.0.0.1:{closed.getsockname()[1]}")
+        failed = run("tier", "evict", "app", "--yes", "--timeout=0.5")
+    assert "nothing was changed" in failed.stderr
 
 
 def test_a_refill_that_fails_late_says_that_it_has_marked_the_store(tiered, monkeypatch, tmp_path):
