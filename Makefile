@@ -193,7 +193,7 @@ check: $(VENV)/.dev
 # $(call page,GENERATOR,FILE). A generator that fails leaves the page as it was.
 page = $(BIN)/python $(1) > build/page.md && mv build/page.md docs/$(2)
 
-# Makes all generated files: the stubs, the synchronous client and five pages. Tests compare them.
+# Makes all generated files: the stubs, the synchronous client and six pages. Tests compare them.
 generate: $(VENV)/.dev
 	PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m grpc_tools.protoc -I protos \
 	    --python_out=. --mypy_out=. --grpc_python_out=. --mypy_grpc_out=. $(PROTOS)
@@ -202,6 +202,7 @@ generate: $(VENV)/.dev
 	$(call page,-m quorepo.rpc.api_reference,api-reference.md)
 	$(call page,-m quorepo.rpc.cli.reference,cli.md)
 	$(call page,-m quorepo.rpc.config_reference,configuration.md)
+	$(call page,-m quorepo.rpc.health_reference,health.md)
 	$(call page,-m quorepo.rpc.metrics_reference,metrics.md)
 	$(call page,docs/site/limits.py,limits.md)
 

@@ -12,7 +12,7 @@ from support.cli import all_commands
 from prometheus.series import RULES, metrics_in
 from prometheus.tools import promtool
 from quorepo.cluster.core_metrics import ClusterMetrics
-from quorepo.rpc.edge.health.assessment import KINDS
+from quorepo.cluster.problem_kinds import Kind
 from quorepo.rpc.edge.health.process_metrics import ProcessMetrics
 from quorepo.rpc.edge.metrics import EdgeMetrics
 
@@ -75,7 +75,7 @@ def test_every_problem_that_a_node_can_see_has_an_alert():
         "link_unstable": 'max by (job) (max_over_time(quorepo_health_problems{kind="link_unstable"',
     }
     expressions = [" ".join(alert["expr"].split()) for alert in ALERTS]
-    for kind in set(KINDS) - INTENDED:
+    for kind in set(Kind) - INTENDED:
         named = re.compile(
             rf'quorepo_health_problems\{{kind=~?"([a-z_]+\|)*{kind}(\|[a-z_]+)*"\}}\)? > 0'
         )

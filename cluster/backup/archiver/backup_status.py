@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from quorepo.cluster.members.fitness import Sign, own_signs
 from quorepo.cluster.node_phase import NodePhase
+from quorepo.cluster.problem_kinds import Kind
 from quorepo.internal.v1 import archiver_pb2, core_pb2
 from quorepo.v1 import backup_pb2
 
@@ -121,7 +122,7 @@ def _best_informed(reports: _Reports, group: int) -> str:
     return max(known, key=lambda node: (known[node].leading_term, known[node].progress.index))
 
 
-def _warning(kind: str, what: str, next_step: str, detail: str = "") -> backup_pb2.BackupProblem:
+def _warning(kind: Kind, what: str, next_step: str, detail: str = "") -> backup_pb2.BackupProblem:
     return backup_pb2.BackupProblem(
         kind=kind, severity="warning", what=what, next_step=next_step, detail=detail
     )
@@ -137,30 +138,30 @@ def _of_nodes(
             variants.setdefault(view.backup.url, []).append(view.node)
     for node in variants.pop("", ()):
         what = f"{node} has no backup.url: nothing is archived while it leads"
-        yield _warning("backup_differs", what, same)
+        yield _warning(Kind.BACKUP_DIFFERS, what, same)
     if len(variants) > 1:
         sides = " versus ".join(", ".join(nodes) for nodes in variants.values())
-        yield _warning("backup_differs", f"backup.url differs between the nodes: {sides}", same)
+        yield _warning(Kind.BACKUP_DIFFERS, f"backup.url differs between the nodes: {sides}", same)
 
     signs = {view.node: own_signs(view) for view in status.views}
     for node, report in sorted(reports.items()):
         if Sign.ARCHIVE_UNREACHABLE in signs[node] and not report.problems:
             what = f"backup on {node}: reads of the archive hang or fail"
             step = f"on {node}: check the mount, or the network and the credentials, of backup.url"
-            yield _warning("backup_failing", what, step)
+            yield _warning(Kind.BACKUP_FAILING, what, step)
         if Sign.ARCHIVER_SILENT in signs[node]:
             what, step = describe_silent_archiver(node, report.silent_ms)
-            yield _warning("backup_failing", what, step)
+            yield _warning(Kind.BACKUP_FAILING, what, step)
         if report.sweep_held_ms:
             yield _warning(
-                "backup_backlog",
+                Kind.BACKUP_BACKLOG,
                 f"a running base has kept {node} from deleting old files for "
                 f"{math.ceil(report.sweep_held_ms / 60_000)} min, so its disk is filling up",
                 "check the store's speed and the free disk space; the sweep resumes after the base",
             )
         for one in {problem.what: problem for problem in report.problems}.values():
             what, detail = f"backup on {node}: {one.what}", one.detail if for_admin else ""
-            kind = "backup_gap" if one.tells_of_loss else "backup_failing"
+            kind = Kind.BACKUP_GAP if one.tells_of_loss else Kind.BACKUP_FAILING
             yield _warning(kind, what, one.next_step, detail)
 
 
@@ -169,11 +170,13 @@ def _of_gap(
 ) -> Iterator[backup_pb2.BackupProblem]:
     what = f"the archive has a gap: {progress.gap}"
     if progress.gap and progress.broken_ms:
-        yield _warning("backup_gap", what, "quorepo backup now waits for the base that closes it")
+        yield _warning(
+            Kind.BACKUP_GAP, what, "quorepo backup now waits for the base that closes it"
+        )
     elif progress.gap and now_ms - progress.gap_ms < _GAP_SHOWN_MS:
         step = "no action: a new base has closed it; quorepo backup list shows what is restorable"
         yield backup_pb2.BackupProblem(
-            kind="backup_gap", severity="info", what=what, next_step=step
+            kind=Kind.BACKUP_GAP, severity="info", what=what, next_step=step
         )
 
 
@@ -185,11 +188,11 @@ def _of_lag(
         what = f"the backup is {lag_ms / 1000:.0f} s behind"
         if unknown_ms > behind_ms:
             what = f"the backup's progress has been unknown for {lag_ms / 1000:.0f} s"
-        yield _warning("backup_behind", what, "quorepo backup status; check the store's speed")
+        yield _warning(Kind.BACKUP_BEHIND, what, "quorepo backup status; check the store's speed")
     full = sorted(node for node, one in reports.items() if one.journal_used > _JOURNAL_USED_MAX)
     if full and lag_ms > _BACKLOG_MS_MIN:
         yield _warning(
-            "backup_backlog",
+            Kind.BACKUP_BACKLOG,
             f"the journal of {', '.join(full)} is above half of backup.journal_bytes_max; at the "
             "limit the archive gets a gap",
             "bring the store back, or raise backup.journal_bytes_max",
@@ -205,7 +208,7 @@ def _of_verification(
     is_late = age_s > 2 * config.verify_interval_s + _VERIFICATION_GRACE_S
     if survey.verified_ms and not survey.verification_passed:
         what = "the last verification of the backup failed"
-        yield _warning("backup_unsound", what, "quorepo backup now, then quorepo backup verify")
+        yield _warning(Kind.BACKUP_UNSOUND, what, "quorepo backup now, then quorepo backup verify")
     elif config.verify_interval_s and survey.size_bytes and is_late:
         what = f"the backup has not been verified for {age_s / 3600:.0f} hours"
-        yield _warning("backup_unverified", what, "quorepo backup verify")
+        yield _warning(Kind.BACKUP_UNVERIFIED, what, "quorepo backup verify")

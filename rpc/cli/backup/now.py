@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 from click.core import ParameterSource
 
+from quorepo.cluster.problem_kinds import Kind
 from quorepo.rpc.cli.backup.status import backup_document
 from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.failures import EXIT_FOUND, Failure
@@ -34,7 +35,9 @@ def command(settings: Settings, base: bool) -> None:
     with api_client(settings) as client:
         status = client.backup.now(base=base, timeout_s=wait_s)
     sentence = f"everything acknowledged so far is in {status.url} (timeline {status.timeline})"
-    gaps = [one for one in status.problems if (one.kind, one.severity) == ("backup_gap", "warning")]
+    gaps = [
+        one for one in status.problems if (one.kind, one.severity) == (Kind.BACKUP_GAP, "warning")
+    ]
     if gaps:
         sentence += ", except lost files"
     emit_done(backup_document(status), settings.output, sentence)

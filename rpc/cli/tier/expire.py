@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from quorepo.cluster.backup.archive.store_url import StoreUrl
+from quorepo.cluster.problem_kinds import Kind
 from quorepo.rpc.cli.backup.archive_options import archive_failures, as_url, under_way
 from quorepo.rpc.cli.common.client import api_client, failure_of
 from quorepo.rpc.cli.common.confirm import confirm
@@ -250,9 +251,9 @@ def _await_check(client: Client, place: TierPlace, location: str) -> str:
     while True:
         tier = client.tier.status()
         for one in tier.problems:
-            if one.kind == "tier_differs":
+            if one.kind == Kind.TIER_DIFFERS:
                 raise Failure(one.what, next_step=one.next_step, exit_code=EXIT_REFUSED)
-            if one.kind == "tier_failing" and one.what not in reported:
+            if one.kind == Kind.TIER_FAILING and one.what not in reported:
                 note(f"waiting: {one.what}; {one.next_step}")
                 reported.add(one.what)
         if tier.checked_epoch >= epoch:

@@ -12,6 +12,7 @@ import dataclasses
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Literal
 
+from quorepo.cluster.problem_kinds import Kind
 from quorepo.rpc.edge.health.certificate_problems import certificate_problems
 from quorepo.rpc.edge.health.clock_problems import (
     clock_offsets_s,
@@ -26,7 +27,7 @@ from quorepo.rpc.edge.health.member_problems import (
     membership_problems,
     node_problems,
 )
-from quorepo.rpc.edge.health.problem import Problem, Severity, is_member
+from quorepo.rpc.edge.health.problem import SEVERITIES, Problem, is_member
 from quorepo.rpc.edge.health.procedures import leave_old_cluster
 from quorepo.rpc.edge.health.services import Service, service_of
 from quorepo.rpc.edge.health.setting_problems import (
@@ -41,61 +42,11 @@ from quorepo.v1 import cluster_pb2
 
 Verdict = Literal["healthy", "degraded", "unavailable"]
 
-# What a problem is called by programs: the field `kind`, the label of quorepo_health_problems.
-KINDS = (
-    *("no_group", "no_majority", "no_leader", "out_of_service", "second_cluster"),
-    *("superseded", "no_lease", "majority_behind", "nothing_served"),
-    *("log_time_ahead", "deletion_paused"),
-    *("state_damaged", "state_differs", "state_unchecked", "state_repaired", "packs_damaged"),
-    *("next_failure", "node_silent", "node_not_ready", "disk_full", "disk_stalled", "clock_off"),
-    *("packs_missing", "replica_behind", "learner_behind", "disconnected", "versions"),
-    *("certificate_expires", "ca_expires", "certificate_unusable", "handshake_failed"),
-    *("link_slow", "link_long", "node_slow", "leader_misplaced", "url_down", "url_unconfirmed"),
-    *("users_files_differ", "users_file_unusable", "file_users_only", "issuer_keys_old"),
-    *("callback_stopped", "webhook_stuck", "mirror_stuck", "job_failing", "settings_differ"),
-    *("backup_behind", "backup_backlog", "backup_gap", "backup_failing", "backup_differs"),
-    *("backup_unsound", "backup_unverified", "job_overdue"),
-    *("tier_failing", "tier_differs", "tier_backlog", "tier_full", "tier_behind"),
-    *("tier_no_room", "tier_loads_fail", "tier_lost", "tier_shared", "tier_one_copy"),
-    *("file_stalled", "dns_stalled"),
-    *("removed_member", "drained", "learner", "ssh_algorithms_differ", "link_unstable"),
-    *("name_unresolved", "node_unfit"),
-)
-
 _MEANINGS = {
     "healthy": "everything is served, every node answers",
     "degraded": "everything is served, but act before the next failure",
     "unavailable": "pushes or reads are not served",
 }
-_DEGRADED_MEANINGS = {  # the worst first
-    "tier_lost": "stored files are lost, and their repositories cannot be read",
-    "state_differs": "nodes may give different answers",
-    "state_damaged": "a node refuses the requests that need its damaged rows",
-    "majority_behind": "pushes wait for a voter that is behind",
-    "node_unfit": "a node is slow or hangs, so requests there may wait or fail",
-    "url_down": "an advertised URL does not work, so clients may be unable to connect",
-    "tier_full": "some nodes refuse pushes",
-    "tier_loads_fail": "reads of cold repositories have failed",
-    "tier_failing": "the tier fails, so cold repositories may not be served",
-    "tier_differs": "a node without the cluster's tier.url cannot read cold repositories",
-    "tier_no_room": "a node has no disk space to load cold repositories",
-    "callback_stopped": "a stopped callback may refuse the pushes to its path",
-}
-_ORDER: tuple[Severity, ...] = ("critical", "warning", "info")
-_NOT_SERVED = frozenset(
-    {
-        "no_group",
-        "no_majority",
-        "no_leader",
-        "majority_behind",
-        "nothing_served",
-        "out_of_service",
-        "superseded",
-        "no_lease",
-        "log_time_ahead",
-        "tier_full",
-    }
-)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -117,15 +68,16 @@ class Assessment:
             "verdict": self.verdict,
             "served": [dataclasses.asdict(service) for service in self.services],
             "next_failure": self.next_failure,
-            "problems": [dataclasses.asdict(problem) for problem in self.problems],
+            "problems": [problem.document() for problem in self.problems],
         }
 
     @property
     def meaning(self) -> str:
         """What the verdict means."""
-        kinds = {problem.kind for problem in self.problems if self.verdict == "degraded"}
-        special = (text for kind, text in _DEGRADED_MEANINGS.items() if kind in kinds)
-        return next(special, _MEANINGS[self.verdict])
+        headlines = [problem.headline for problem in self.problems if problem.headline]
+        if self.verdict == "degraded" and headlines:
+            return min(headlines).text
+        return _MEANINGS[self.verdict]
 
     @property
     def served(self) -> str:
@@ -148,7 +100,7 @@ def assess(status: cluster_pb2.GetStatusResponse) -> Assessment:
     serves_nothing = bool(services) and not any(service.clones for service in services)
     if serves_nothing and _verdict(problems) != "unavailable":
         step = "after a start or an election, wait a few seconds; otherwise see the other problems"
-        problems.insert(0, Problem("nothing_served", "critical", "no node is serving", step))
+        problems.insert(0, Problem(Kind.NOTHING_SERVED, "critical", "no node is serving", step))
 
     return Assessment(
         verdict=_verdict(problems),
@@ -164,7 +116,7 @@ def _problems(
     """Returns all problems, the worst first. Those of one severity keep the order below."""
     members = list(filter(is_member, status.nodes))
     found = [
-        *_of_states(members),
+        *(Problem.of(one) for node in members for one in node.condition.state_problems),
         *membership_problems(status),
         *fence_problems(status),
         *clock_problems(offsets_s),
@@ -177,14 +129,14 @@ def _problems(
         *slow_links(status),
         *lagging_nodes(status),
         *group_problems(status),
-        *_of_backup(status),
-        *_of_tier(status),
+        *map(Problem.of, status.backup.problems),
+        *map(Problem.of, status.tier.problems),
         *_of_mirrors(status),
         *setting_problems(members),
         *ssh_algorithm_problems(members),
         *access_problems([node for node in members if node.reachable]),
     ]
-    return sorted(found, key=lambda problem: _ORDER.index(problem.severity))
+    return sorted(found, key=lambda problem: SEVERITIES.index(problem.severity))
 
 
 def _services(
@@ -222,7 +174,7 @@ def _of_a_cluster_given_up(
     """
     if not _is_given_up(status):
         return problems
-    first = min(problems, key=lambda p: (p.kind != "superseded", p.kind != "second_cluster"))
+    first = min(problems, key=lambda p: (p.kind != Kind.SUPERSEDED, p.kind != Kind.SECOND_CLUSTER))
     rest = (p for p in problems if p is not first and p.severity != "info")
     return [
         dataclasses.replace(first, next_step=leave_old_cluster(status)),
@@ -242,34 +194,9 @@ def _is_given_up(status: cluster_pb2.GetStatusResponse) -> bool:
 
 def _verdict(problems: Iterable[Problem]) -> Verdict:
     """Returns the overall health. `degraded`: the cluster serves, but an operator should act."""
-    if any(p.severity == "critical" and p.kind in _NOT_SERVED for p in problems):
+    if any(problem.stops_service for problem in problems):
         return "unavailable"
     return "degraded" if any(p.severity != "info" for p in problems) else "healthy"
-
-
-def _of_backup(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
-    """Yields the backup's problems.
-
-    cluster/backup/archiver/backup_status.py finds them, as that needs the node's configuration.
-    """
-    for one in status.backup.problems:
-        severity: Severity = "info" if one.severity == "info" else "warning"
-        yield Problem(one.kind, severity, one.what, one.next_step)
-
-
-def _of_tier(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
-    """Yields the tier's problems, which tier_status.py finds for `quorepo tier status` too."""
-    for one in status.tier.problems:
-        severity = next((known for known in _ORDER if known == one.severity), _ORDER[1])
-        yield Problem(one.kind, severity, one.what, one.next_step)
-
-
-def _of_states(members: Iterable[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
-    """Yields the problems of the members' states, which members/state_problems.py words."""
-    for node in members:
-        for one in node.condition.state_problems:
-            severity = next((known for known in _ORDER if known == one.severity), _ORDER[1])
-            yield Problem(one.kind, severity, one.what, one.next_step)
 
 
 def _of_mirrors(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
@@ -278,4 +205,4 @@ def _of_mirrors(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
         if paths := status.troubled_mirror_paths:
             what += f" ({', '.join(paths)}{', …' if count > len(paths) else ''})"
         advice = "quorepo mirror status [PATH]; it lists them all, with their causes"
-        yield Problem("mirror_stuck", "warning", what, advice)
+        yield Problem(Kind.MIRROR_STUCK, "warning", what, advice)

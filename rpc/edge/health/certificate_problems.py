@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterator, Sequence
 
+from quorepo.cluster.problem_kinds import Kind
 from quorepo.rpc.common.units import DAY_S
 from quorepo.rpc.edge.health.problem import Problem, Severity
 from quorepo.v1 import cluster_pb2
@@ -44,7 +45,7 @@ def certificate_problems(members: Sequence[cluster_pb2.NodeStatus]) -> Iterator[
                     f"the TLS handshake with the {one.port} port of {one.peer} fails: {one.cause}"
                 )
                 step = _HANDSHAKE_STEPS.get(one.port, "quorepo doctor on both nodes")
-                problem = Problem("handshake_failed", "warning", what, step)
+                problem = Problem(Kind.HANDSHAKE_FAILED, "warning", what, step)
                 alike.setdefault(problem, []).append(node.name)
     for problem, nodes in alike.items():
         yield dataclasses.replace(problem, what=f"{', '.join(nodes)}: {problem.what}")
@@ -57,23 +58,23 @@ def _of_certificates(certificates: Sequence[cluster_pb2.CertificateStatus]) -> I
         if one.unusable:
             what = f"the files of {subject} are not usable, so a restart would fail"
             step = "on that node: quorepo config validate --files; the old certificate stays in use"
-            yield Problem("certificate_unusable", "warning", what, step)
+            yield Problem(Kind.CERTIFICATE_UNUSABLE, "warning", what, step)
         elif one.renewal_fails:
             what = f"the automatic renewal of {subject} fails"
             step = 'search the log for "certificate not renewed"; the node keeps retrying'
-            yield Problem("certificate_unusable", "info", what, step)
+            yield Problem(Kind.CERTIFICATE_UNUSABLE, "info", what, step)
         for warning in one.warnings:
             step = (
                 f"check the files of [{one.use}.tls] with quorepo "
                 "config validate --files on that node. A corrected file is loaded within seconds"
             )
-            yield Problem("certificate_unusable", "warning", warning, step)
+            yield Problem(Kind.CERTIFICATE_UNUSABLE, "warning", warning, step)
         is_authority = one.use in _AUTHORITIES
         # A certificate cannot outlast its CA, so then only the CA's extension helps.
         if (severity := _severity(one)) and (is_authority or one.expire_time != authority_end):
             day = f"{one.expire_time.ToDatetime():%Y-%m-%d}"
             yield Problem(
-                "ca_expires" if is_authority else "certificate_expires",
+                Kind.CA_EXPIRES if is_authority else Kind.CERTIFICATE_EXPIRES,
                 severity,
                 f"{subject} {'expires' if one.left_s > 0 else 'expired'} on {day}",
                 _STEPS.get(one.use)

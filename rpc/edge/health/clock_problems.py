@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Mapping
 
+from quorepo.cluster.problem_kinds import Kind
 from quorepo.cluster.state.machine.commands import FIRST_SEEN_AHEAD_MS_MAX, REQUEST_WINDOW_MS
 from quorepo.rpc.edge.health.problem import Problem, is_member
 from quorepo.v1 import cluster_pb2
@@ -52,7 +53,7 @@ def clock_problems(offsets_s: Mapping[str, float]) -> Iterator[Problem]:
         if abs(offset_s) < _CLOCK_OFF_S:
             continue
         yield Problem(
-            "clock_off",
+            Kind.CLOCK_OFF,
             "warning",
             f"the clock of {name} is {clock_text(offset_s)}"
             + (": pushes there are refused" if is_refused(offset_s) else ""),
@@ -75,7 +76,7 @@ def log_time_problems(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem
     pauses = {n.name: left_s for n in status.nodes if (left_s := n.condition.deletion_pause_s)}
     if (ahead_s := log_time_ahead_s(status)) > _CLOCK_OFF_S:
         yield Problem(
-            "log_time_ahead",
+            Kind.LOG_TIME_AHEAD,
             "critical" if is_refused(-ahead_s) else "warning",
             f"log time is {clock_text(ahead_s, 'all nodes')}: tokens expire early"
             + (", and writes are refused" if is_refused(-ahead_s) else ""),
@@ -84,7 +85,7 @@ def log_time_problems(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem
         )
     elif pauses:
         yield Problem(
-            "deletion_paused",
+            Kind.DELETION_PAUSED,
             "info",
             f"time-based deletion pauses on {', '.join(pauses)} for up to "
             f"{math.ceil(max(pauses.values()) / 60)} more minutes, after downtime or a clock jump",

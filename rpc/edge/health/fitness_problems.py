@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from quorepo.cluster.members.fitness import Sign
+from quorepo.cluster.problem_kinds import Kind
 from quorepo.rpc.edge.health.problem import Problem
 from quorepo.v1 import cluster_pb2
 
@@ -54,4 +55,4 @@ def fitness_problems(node: cluster_pb2.NodeStatus) -> Iterator[Problem]:
     for sign in node.condition.unfit:
         if sign in _TEXTS and sign not in explained:
             what, step = (text.format(**values) for text in _TEXTS[sign])
-            yield Problem("node_unfit", "warning", what, step)
+            yield Problem(Kind.NODE_UNFIT, "warning", what, step)

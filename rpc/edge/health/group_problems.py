@@ -9,6 +9,7 @@ import dataclasses
 from collections.abc import Iterator, Sequence
 
 from quorepo.cluster.members.lag import is_lagging
+from quorepo.cluster.problem_kinds import Kind
 from quorepo.rpc.edge.health.problem import Problem, is_member
 from quorepo.rpc.edge.health.procedures import add_new_node, continue_alone
 from quorepo.rpc.edge.health.services import service_of
@@ -118,14 +119,14 @@ def _of_majority(
     votes = _votes(group, status)
     if votes.voters and votes.working < votes.majority:
         yield Problem(
-            "no_majority",
+            Kind.NO_MAJORITY,
             "critical",
             f"no majority ({votes}): pushes and up-to-date reads fail",
             _to_a_majority(votes, status),
         )
     elif not group.leader:
         yield Problem(
-            "no_leader",
+            Kind.NO_LEADER,
             "critical",
             f"no leader ({votes}): pushes wait for an election",
             "an election takes seconds: quorepo status -W; if no leader is elected, the nodes "
@@ -135,7 +136,7 @@ def _of_majority(
         if votes.spare < 0:
             yield _majority_behind(group.leader, votes, status)
         step = f"do not stop another voter until {', '.join(votes.lagging)} has caught up"
-        yield Problem("next_failure", "warning", f"tolerates no further failure ({votes})", step)
+        yield Problem(Kind.NEXT_FAILURE, "warning", f"tolerates no further failure ({votes})", step)
     elif votes.working == votes.majority and len(votes.voters) > 1:
         yield _bare_majority(votes, status)
     elif len(votes.voters) == 1:
@@ -147,11 +148,11 @@ def _bare_majority(votes: _Votes, status: cluster_pb2.GetStatusResponse) -> Prob
     what = f"tolerates no further failure ({votes})"
     away = [*votes.silent, *votes.idle]
     if away:
-        return Problem("next_failure", "warning", what, f"bring back {', '.join(away)}")
+        return Problem(Kind.NEXT_FAILURE, "warning", what, f"bring back {', '.join(away)}")
 
     # All voters work, but there are only two.
     step = f"three voters tolerate one failure, so add a node: {add_new_node(status)}"
-    return Problem("next_failure", "info", what, step)
+    return Problem(Kind.NEXT_FAILURE, "info", what, step)
 
 
 def _majority_behind(leader: str, votes: _Votes, status: cluster_pb2.GetStatusResponse) -> Problem:
@@ -168,7 +169,7 @@ def _majority_behind(leader: str, votes: _Votes, status: cluster_pb2.GetStatusRe
         f"wait until {', '.join(votes.lagging)} has caught up",
     ]
     return Problem(
-        "majority_behind",
+        Kind.MAJORITY_BEHIND,
         "warning" if reads else "critical",
         f"the leader {leader} is waiting for {awaited}: "
         + ("pushes wait too" if reads else "pushes and up-to-date reads fail"),
@@ -188,7 +189,7 @@ def _of_a_lone_voter(name: str, status: cluster_pb2.GetStatusResponse) -> Iterat
     else:
         what += f" (it was restored from a cluster of {status.restored_voters})"
     is_fewer = removed or status.restored_voters > 1
-    yield Problem("next_failure", "warning" if is_fewer else "info", what, step)
+    yield Problem(Kind.NEXT_FAILURE, "warning" if is_fewer else "info", what, step)
 
 
 def _to_a_majority(votes: _Votes, status: cluster_pb2.GetStatusResponse) -> str:
@@ -212,7 +213,7 @@ def _of_replica(
     name, asked = replica.node, status.answered_by
     if not replica.connected and name != asked:
         yield Problem(
-            "disconnected",
+            Kind.DISCONNECTED,
             "warning",
             f"{asked} has no connection to {name}, although {name} is running",
             "check that the peer port is open both ways and that the certificates are from the "
@@ -221,7 +222,7 @@ def _of_replica(
     lag = group.commit_index - replica.applied_index
     if lag > LAG_ENTRIES_MAX:
         yield Problem(
-            "replica_behind",
+            Kind.REPLICA_BEHIND,
             "warning",
             f"{name} is {lag} entries behind",
             f"it should catch up (quorepo status -W); if it does not, check {name}'s disk and log",
@@ -279,7 +280,7 @@ def _doubt_about_spare(status: cluster_pb2.GetStatusResponse) -> str:
     """Returns why the voters left after a failure might form no majority; empty if they would."""
     if any(node.condition.unstable_peers for node in status.nodes):
         return "a link keeps breaking"
-    if any(one.kind == "disconnected" for one in (*group_problems(status), *dead_links(status))):
+    if any(one.kind == Kind.DISCONNECTED for one in (*group_problems(status), *dead_links(status))):
         return "a link is down"
 
     voters = [replica for group in status.groups for replica in group.replicas if replica.votes]

@@ -13,9 +13,10 @@ import time
 from collections.abc import Mapping
 from typing import get_args
 
+from quorepo.cluster.problem_kinds import Kind
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.background import BackgroundJob
-from quorepo.rpc.edge.health.assessment import KINDS, Assessment, Verdict, assess
+from quorepo.rpc.edge.health.assessment import Assessment, Verdict, assess
 from quorepo.rpc.edge.health.clock_problems import clock_offsets_s, clock_text, is_refused
 from quorepo.rpc.edge.health.cluster_status import ClusterStatus
 from quorepo.rpc.edge.health.readiness import Readiness
@@ -74,7 +75,7 @@ class HealthWatch:
         """Assesses the cluster once, for all consumers."""
         status = await self._cluster_status.take()
         assessment = assess(status)
-        kinds = collections.Counter(problem.kind for problem in assessment.problems)
+        kinds = collections.Counter[str](problem.kind for problem in assessment.problems)
         self._count(assessment.verdict, kinds, status.cluster_id)
         self._metrics.backup.status = status.backup
         for field, gauge in self._metrics.tier.items():
@@ -89,7 +90,7 @@ class HealthWatch:
         """Records the number of problems of each kind in the cluster."""
         for name in get_args(Verdict):
             self._metrics.health.labels(name).set(name == verdict)
-        for kind in KINDS:
+        for kind in Kind:
             self._metrics.health_problems.labels(kind).set(kinds.get(kind, 0))
         if cluster_id != self._cluster_id:
             self._metrics.cluster_info.clear()

@@ -10,6 +10,7 @@ from quorepo.cluster.members.cluster_record import FIND_THE_CLUSTER, FIX_THE_REC
 from quorepo.cluster.members.fitness import Sign
 from quorepo.cluster.members.lag import LAG_MS_MAX
 from quorepo.cluster.node_phase import NodePhase
+from quorepo.cluster.problem_kinds import Kind
 from quorepo.rpc.common.loopback import stays_here
 from quorepo.rpc.edge.health.fitness_problems import RESTART_ADVICE, fitness_problems
 from quorepo.rpc.edge.health.group_problems import is_heard
@@ -35,7 +36,7 @@ def membership_problems(status: cluster_pb2.GetStatusResponse) -> Iterator[Probl
         own = next((node for node in status.nodes if node.name == asked), cluster_pb2.NodeStatus())
         phase = own.phase
         yield Problem(
-            "no_group",
+            Kind.NO_GROUP,
             "critical",
             f"{asked} is not in any Raft group ({phase or 'phase unknown'}): it serves nothing",
             _into_a_group(asked, own.peer_address, phase),
@@ -47,7 +48,7 @@ def membership_problems(status: cluster_pb2.GetStatusResponse) -> Iterator[Probl
     if len(versions) > 1:
         listed = "; ".join(f"{', '.join(names)}: {v}" for v, names in sorted(versions.items()))
         yield Problem(
-            "versions",
+            Kind.VERSIONS,
             "warning",
             f"nodes run different versions ({listed})",
             "install the same version on every node, one node at a time",
@@ -75,10 +76,12 @@ def fence_problems(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
     """Yields the problem that the cluster was superseded, or that nodes lack a lease."""
     nodes = [node for node in status.nodes if is_member(node)]
     if later := max((node.condition.superseded_by for node in nodes), default=0):
-        yield Problem("superseded", "critical", superseded_text(later), leave_old_cluster(status))
+        yield Problem(
+            Kind.SUPERSEDED, "critical", superseded_text(later), leave_old_cluster(status)
+        )
     elif without := [node for node in nodes if node.condition.lease_problem]:
         yield Problem(
-            "no_lease",
+            Kind.NO_LEASE,
             "warning" if any(service_of(node).pushes for node in nodes) else "critical",
             f"no lease on {', '.join(node.name for node in without)}, so writes are refused: "
             f"{without[0].condition.lease_problem}",
@@ -92,7 +95,7 @@ def node_problems(
     """Yields one node's problems: its jobs, its membership, its disk and its role."""
     if node.behind_s > _BEHIND_S_MAX:
         yield Problem(
-            "learner_behind",
+            Kind.LEARNER_BEHIND,
             "warning",
             f"the learner {node.name} may be missing the last {node.behind_s:.0f} s of writes",
             f"check the link between {node.name} and the voters, and its disk",
@@ -103,7 +106,7 @@ def node_problems(
 
     if node.unresolved_host and _is_running(node, status):
         yield Problem(
-            "name_unresolved",
+            Kind.NAME_UNRESOLVED,
             "warning",
             f"{status.answered_by} cannot resolve {node.unresolved_host}, which {node.name} "
             "advertises: clients may not reach it, and the nodes may not reconnect after a restart",
@@ -115,7 +118,7 @@ def node_problems(
         yield _second_cluster(node, status)
     elif not is_member(node):
         yield Problem(
-            "removed_member",
+            Kind.REMOVED_MEMBER,
             "info",
             f"{node.name} was removed from this cluster",
             _for_a_removed_node(node, status),
@@ -124,7 +127,7 @@ def node_problems(
         yield from fitness_problems(node)
     elif not node.reachable:
         yield Problem(
-            "node_silent",
+            Kind.NODE_SILENT,
             "warning",
             f"{node.name} does not answer at {node.grpc_address or 'its gRPC address'}",
             _for_a_silent_node(node, status),
@@ -191,7 +194,7 @@ def _of_background_work(node: cluster_pb2.NodeStatus) -> Iterator[Problem]:
     """Yields a member's failing jobs, hanging calls and overdue jobs."""
     if node.failing_jobs:
         yield Problem(
-            "job_failing",
+            Kind.JOB_FAILING,
             "warning",
             f"background jobs keep failing on {node.name}, so their work is not done there: "
             f"{', '.join(node.failing_jobs)}",
@@ -202,7 +205,7 @@ def _of_background_work(node: cluster_pb2.NodeStatus) -> Iterator[Problem]:
 
     if node.overdue_jobs:
         yield Problem(
-            "job_overdue",
+            Kind.JOB_OVERDUE,
             "info",
             f"periodic jobs are overdue on {node.name}: {', '.join(node.overdue_jobs)}",
             "check its log for errors and restarts; for the scrub, raise storage.scrub_bytes_per_s",
@@ -212,7 +215,7 @@ def _of_background_work(node: cluster_pb2.NodeStatus) -> Iterator[Problem]:
 def _stalled_calls(node: cluster_pb2.NodeStatus) -> Iterator[Problem]:
     if files := [subject for subject in node.stalled_on if subject != DNS]:
         yield Problem(
-            "file_stalled",
+            Kind.FILE_STALLED,
             "warning",
             f"reading {', '.join(files)} hangs on {node.name}: it uses what it last read, so "
             "changes such as a removed token do not apply there",
@@ -221,7 +224,7 @@ def _stalled_calls(node: cluster_pb2.NodeStatus) -> Iterator[Problem]:
         )
     if DNS in node.stalled_on:
         yield Problem(
-            "dns_stalled",
+            Kind.DNS_STALLED,
             "warning",
             f"DNS lookups hang on {node.name}: its webhooks, callbacks and mirrors may fail",
             f"check the name servers in /etc/resolv.conf on {node.name}; if they answer, check "
@@ -247,14 +250,14 @@ def _second_cluster(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusR
     else:
         what = f"{node.name} belongs to another cluster ({other}): pushes to it never arrive here"
         step = f"stop {node.name} or {asked}, whichever your users should not push to"
-    return Problem("second_cluster", "critical", what, step)
+    return Problem(Kind.SECOND_CLUSTER, "critical", what, step)
 
 
 def _of_disk(node: cluster_pb2.NodeStatus, *, is_cache: bool) -> Iterator[Problem]:
     name, condition = node.name, node.condition
     if condition.write_stalled_ms:
         yield Problem(
-            "disk_stalled",
+            Kind.DISK_STALLED,
             "warning",
             f"the disk of {name} has not finished a write for "
             f"{condition.write_stalled_ms / 1000:.0f} s: {name} does not count toward the majority",
@@ -268,7 +271,7 @@ def _of_disk(node: cluster_pb2.NodeStatus, *, is_cache: bool) -> Iterator[Proble
             f"{condition.disk_free_inodes} inodes" if inodes else _size(condition.disk_free_bytes)
         )
         yield Problem(
-            "disk_full",
+            Kind.DISK_FULL,
             "warning",
             f"the disk of {name} is full ({left} free, less than "
             f"storage.reserve_{condition.disk_lacks}): {name} refuses pushes"
@@ -285,7 +288,7 @@ def _of_role(
     name = node.name
     if node.draining:
         yield Problem(
-            "drained",
+            Kind.DRAINED,
             "info",
             f"{name} is drained: it leads no group and refuses pushes",
             f"quorepo node undrain {name}, once the work on it is done",
@@ -295,7 +298,7 @@ def _of_role(
     elif node.problem:
         what, _, next_step = node.problem.partition("; ")
         yield Problem(
-            "out_of_service",
+            Kind.OUT_OF_SERVICE,
             "critical" if name == status.answered_by else "warning",
             f"{name} is out of service: {what}",
             next_step,
@@ -304,7 +307,7 @@ def _of_role(
         return  # `state_damaged` has the cause and the advice
     elif node.packs_missing:
         yield Problem(
-            "packs_missing",
+            Kind.PACKS_MISSING,
             "warning",
             f"{name} is missing {node.packs_missing} of {node.packs_total} packs "
             f"({node.missing_bytes / 2**20:.1f} MiB): its disk lost them, and it is fetching them "
@@ -339,7 +342,9 @@ def _of_readiness(
     else:
         return
 
-    yield Problem("node_not_ready", "warning", f"{name} is reachable but not serving ({why})", step)
+    yield Problem(
+        Kind.NODE_NOT_READY, "warning", f"{name} is reachable but not serving ({why})", step
+    )
 
 
 def _has_unexplained_read_failure(node: cluster_pb2.NodeStatus) -> bool:
@@ -356,7 +361,7 @@ def _learner(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse
     elif node.phase == NodePhase.SERVING:  # only a learner that is kept one serves
         step = f"no action if it should remain a learner. To make it a voter: {promote}"
     what = f"{name} is a learner ({how_far}): it does not count toward the majority"
-    return Problem("learner", "info", what, step)
+    return Problem(Kind.LEARNER, "info", what, step)
 
 
 def _size(size_bytes: int) -> str:

@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import Literal
+from typing import Literal, NewType
 
-from quorepo.v1 import cluster_pb2
+from quorepo.cluster.problem_kinds import Headline, Kind
+from quorepo.v1 import backup_pb2, cluster_pb2, tier_pb2
 
 Severity = Literal["critical", "warning", "info"]
+SEVERITIES: tuple[Severity, ...] = ("critical", "warning", "info")
+
+NewerKind = NewType("NewerKind", str)  # only a node of a later release knows it
+_KINDS = {kind.value: kind for kind in Kind}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -18,10 +23,34 @@ class Problem:
     act before the next failure) or info.
     """
 
-    kind: str
+    kind: Kind | NewerKind
     severity: Severity
     what: str
     next_step: str
+
+    @classmethod
+    def of(
+        cls, found: cluster_pb2.StateProblem | backup_pb2.BackupProblem | tier_pb2.TierProblem
+    ) -> Problem:
+        """Returns a problem that the answering node has found and put into its status."""
+        kind = _KINDS.get(found.kind) or NewerKind(found.kind)
+        severity = next((known for known in SEVERITIES if known == found.severity), SEVERITIES[1])
+        return cls(kind, severity, found.what, found.next_step)
+
+    @property
+    def stops_service(self) -> bool:
+        """Whether it makes the cluster `unavailable`."""
+        may_stop = isinstance(self.kind, Kind) and self.kind.properties.stops_service
+        return may_stop and self.severity == "critical"
+
+    @property
+    def headline(self) -> Headline | None:
+        """What the verdict `degraded` says about it, unless everything is still served."""
+        return self.kind.properties.headline if isinstance(self.kind, Kind) else None
+
+    def document(self) -> dict[str, str]:
+        """Returns the problem as `-o json` and `-o yaml` print it."""
+        return {**dataclasses.asdict(self), "kind": str(self.kind)}
 
 
 def is_member(node: cluster_pb2.NodeStatus) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
+from quorepo.cluster.problem_kinds import Kind
 from quorepo.rpc.edge.health.problem import Problem
 from quorepo.v1 import cluster_pb2
 
@@ -27,7 +28,7 @@ def setting_problems(nodes: Sequence[cluster_pb2.NodeStatus]) -> Iterator[Proble
                 "needs a restart, one node at a time, even where the file is already correct"
             )
             what = f"{key} differs between nodes (one value on {listed})"
-            yield Problem("settings_differ", "warning", what, step)
+            yield Problem(Kind.SETTINGS_DIFFER, "warning", what, step)
 
 
 def ssh_algorithm_problems(nodes: Sequence[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
@@ -35,7 +36,7 @@ def ssh_algorithm_problems(nodes: Sequence[cluster_pb2.NodeStatus]) -> Iterator[
     if listed := _disagreement({node.name: node.ssh_algorithms_variant for node in nodes}):
         what = f"nodes offer different SSH algorithms (one set on {listed})"
         step = "to make them equal, set ssh.ciphers, ssh.macs and ssh.key_exchanges on all nodes"
-        yield Problem("ssh_algorithms_differ", "info", what, step)
+        yield Problem(Kind.SSH_ALGORITHMS_DIFFER, "info", what, step)
 
 
 def access_problems(nodes: Sequence[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
@@ -43,7 +44,7 @@ def access_problems(nodes: Sequence[cluster_pb2.NodeStatus]) -> Iterator[Problem
     for node in nodes:
         if node.users_file_unusable:
             yield Problem(
-                "users_file_unusable",
+                Kind.USERS_FILE_UNUSABLE,
                 "warning",
                 f"auth.tokens_file of {node.name} is not usable: the previous users remain in "
                 "effect, and a restart would fail",
@@ -51,7 +52,7 @@ def access_problems(nodes: Sequence[cluster_pb2.NodeStatus]) -> Iterator[Problem
             )
         if node.stuck_webhooks:
             yield Problem(
-                "webhook_stuck",
+                Kind.WEBHOOK_STUCK,
                 "warning",
                 f"webhooks need an admin: {'; '.join(node.stuck_webhooks)}",
                 "quorepo webhook deliveries PATH --id ID; then fix the receiver. If its owner has "
@@ -59,7 +60,7 @@ def access_problems(nodes: Sequence[cluster_pb2.NodeStatus]) -> Iterator[Problem
             )
         if node.stopped_callbacks:
             yield Problem(
-                "callback_stopped",
+                Kind.CALLBACK_STOPPED,
                 "warning",
                 f"stopped callbacks: {node.stopped_callbacks}; pushes to their paths are refused, "
                 "or go unchecked with --fail-open",
@@ -67,7 +68,7 @@ def access_problems(nodes: Sequence[cluster_pb2.NodeStatus]) -> Iterator[Problem
             )
         if node.failing_issuers:
             yield Problem(
-                "issuer_keys_old",
+                Kind.ISSUER_KEYS_OLD,
                 "warning",
                 f"{node.name} has failed to fetch the keys of issuer "
                 f"{', '.join(node.failing_issuers)} for an hour: it may refuse tokens signed with "
@@ -76,7 +77,7 @@ def access_problems(nodes: Sequence[cluster_pb2.NodeStatus]) -> Iterator[Problem
             )
         if node.file_users_only:
             yield Problem(
-                "file_users_only",
+                Kind.FILE_USERS_ONLY,
                 "warning",
                 f"{node.name} has not reached a majority for longer than auth.stale_max_s: only "
                 "the users in auth.tokens_file can log in",
@@ -84,7 +85,7 @@ def access_problems(nodes: Sequence[cluster_pb2.NodeStatus]) -> Iterator[Problem
             )
     if listed := _disagreement({node.name: node.users_file_variant for node in nodes}):
         yield Problem(
-            "users_files_differ",
+            Kind.USERS_FILES_DIFFER,
             "warning",
             f"auth.tokens_file differs between nodes (one set of users on {listed})",
             "copy the right file to every node; no restart is needed",

@@ -9,6 +9,7 @@ from quorepo.cluster.members.fitness import Sign
 from quorepo.cluster.members.lag import LAG_MS_MAX
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.peer.distances import RoundTrips, majority_distances_ms
+from quorepo.cluster.problem_kinds import Kind
 from quorepo.rpc.edge.health.problem import Problem
 from quorepo.v1 import cluster_pb2
 
@@ -32,13 +33,13 @@ def slow_links(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
                     f"{link.narrow_bytes_per_s * 8 / 1e6:.1f} Mbit/s"
                 )
                 step += f", and the disk of {link.peer}"
-                found[*ends] = Problem("link_slow", "warning", what, step)
+                found[*ends] = Problem(Kind.LINK_SLOW, "warning", what, step)
             elif link.slow:
                 what += ", more than raft.election_timeout_s_min"
                 step += "; if the distance is the cause, raise the [raft] timeouts on every node"
-                found.setdefault(tuple(ends), Problem("link_slow", "warning", what, step))
+                found.setdefault(tuple(ends), Problem(Kind.LINK_SLOW, "warning", what, step))
             elif link.round_trip_ms >= _LONG_MS:
-                found.setdefault(tuple(ends), Problem("link_long", "info", what, step))
+                found.setdefault(tuple(ends), Problem(Kind.LINK_LONG, "info", what, step))
     yield from found.values()
 
 
@@ -52,7 +53,7 @@ def dead_links(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
     for one, other in sorted(silent):
         if one < other and (other, one) in silent:
             yield Problem(
-                "disconnected",
+                Kind.DISCONNECTED,
                 "warning",
                 f"the link between {one} and {other} is down, though both answer "
                 f"{status.answered_by}",
@@ -72,7 +73,7 @@ def unstable_links(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
     }
     for ends in sorted(links):
         yield Problem(
-            "link_unstable",
+            Kind.LINK_UNSTABLE,
             "warning",
             f"the link between {ends} keeps breaking",
             f'search the logs of {ends} for "lost the direct connection" and "peer not connected", '
@@ -96,7 +97,7 @@ def lagging_nodes(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
         leaders = sorted({group.leader for group in status.groups} - {node.name, ""})
         links = "".join(f"the link between {leader} and {node.name}, " for leader in leaders)
         yield Problem(
-            "node_slow",
+            Kind.NODE_SLOW,
             "warning",
             f"{node.name} has not applied what was committed {condition.lag_ms / 1000:.0f} s ago: "
             f"requests there may wait; it {copy_text(node)}",
@@ -133,7 +134,7 @@ def misplaced_leader(
     best = min(candidates, key=distances.__getitem__, default=leader)
     if 2 * distances[best] + _FAR_MS < distances[leader] < math.inf:
         yield Problem(
-            "leader_misplaced",
+            Kind.LEADER_MISPLACED,
             "warning",
             f"the leader {leader} is {distances[leader]:.0f} ms away from a majority, {best} only "
             f"{distances[best]:.0f} ms: requests at every node wait for the links of {leader}",
@@ -147,10 +148,10 @@ def _not_preferred(leader: str, preferred: Sequence[str], voters: Sequence[str])
     what = f"{leader} is the leader, but cluster.preferred_leaders names {', '.join(preferred)}"
     if set(preferred) & set(voters):
         step = "leadership moves automatically once a preferred node is healthy and caught up"
-        return Problem("leader_misplaced", "info", what, step)
+        return Problem(Kind.LEADER_MISPLACED, "info", what, step)
 
     step = f"name a voter ({', '.join(voters)}) there, and restart one node at a time"
-    return Problem("leader_misplaced", "warning", what, step)
+    return Problem(Kind.LEADER_MISPLACED, "warning", what, step)
 
 
 def _fit_to_lead(

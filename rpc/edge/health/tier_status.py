@@ -7,6 +7,7 @@ from sqlite3 import Connection
 
 from quorepo.cluster.backup.archiver.backup_status import describe_silent_archiver
 from quorepo.cluster.node_phase import NodePhase
+from quorepo.cluster.problem_kinds import Kind
 from quorepo.cluster.state.machine.lookups.tier import backlog_after, tier_of
 from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.common.units import size_text
@@ -99,7 +100,7 @@ def add_reports(
     if not tier.has_backup:
         what = "there is no backup, so cold data has one copy"
         step = "set backup.url on every node, to a store separate from the tier"
-        tier.problems.add(kind="tier_one_copy", severity="info", what=what, next_step=step)
+        tier.problems.add(kind=Kind.TIER_ONE_COPY, severity="info", what=what, next_step=step)
 
 
 def refusing_pushes(tier: pb.TierStatus) -> list[str]:
@@ -107,7 +108,7 @@ def refusing_pushes(tier: pb.TierStatus) -> list[str]:
     return [node.name for node in tier.nodes if 0 < node.backlog_bytes_max < tier.new_backlog_bytes]
 
 
-def _problem(kind: str, what: str, next_step: str) -> pb.TierProblem:
+def _problem(kind: Kind, what: str, next_step: str) -> pb.TierProblem:
     return pb.TierProblem(kind=kind, severity="warning", what=what, next_step=next_step)
 
 
@@ -124,33 +125,33 @@ def _add_checks(tier: pb.TierStatus, views: _Views) -> None:
 
     files = "1 stored file is" if tier.lost_files == 1 else f"{tier.lost_files} stored files are"
     what = f"{files} lost: neither the tier, a backup nor a reachable node has a good copy"
-    tier.problems.add(kind="tier_lost", severity="critical", what=what, next_step=_AFTER_A_LOSS)
+    tier.problems.add(kind=Kind.TIER_LOST, severity="critical", what=what, next_step=_AFTER_A_LOSS)
 
 
 def _of_location(views: _Views) -> Iterator[pb.TierProblem]:
     """Yields a problem if the nodes disagree on tier.url, or another cluster has used it."""
     step = SAME_SECTION if any(view.tier.url for view in views) else _PUT_IT_BACK
     for what in url_differences(views):
-        yield _problem("tier_differs", what, step)
+        yield _problem(Kind.TIER_DIFFERS, what, step)
 
     if any(view.tier.report.has_copied_cluster for view in views):
         what = "a cluster made from copies of the disks used the tier, so expiry deletes nothing"
         step = 'stop the copy; then see docs/tier.md, "Copies of the cluster"'
-        yield _problem("tier_shared", what, step)
+        yield _problem(Kind.TIER_SHARED, what, step)
 
 
 def _of_node(view: core_pb2.CoreNodeView, for_admin: bool) -> Iterator[pb.TierProblem]:
     node, node_tier = view.node, view.tier
     if node_tier.silent_ms > _SILENT_MS_MAX:
         what, step = describe_silent_archiver(node, node_tier.silent_ms)
-        yield _problem("tier_failing", what, step)
+        yield _problem(Kind.TIER_FAILING, what, step)
     for one in node_tier.report.problems:
-        problem = _problem("tier_failing", f"tier on {node}: {one.what}", one.next_step)
+        problem = _problem(Kind.TIER_FAILING, f"tier on {node}: {one.what}", one.next_step)
         problem.detail = one.detail if for_admin else ""
         yield problem
     if node_tier.eviction_problem:
         yield _problem(
-            "tier_no_room",
+            Kind.TIER_NO_ROOM,
             f"{node} is low on disk space and cannot evict anything: {node_tier.eviction_problem}",
             f"fix that cause, or enlarge the disk; delete nothing in the data directory of {node}",
         )
@@ -159,7 +160,7 @@ def _of_node(view: core_pb2.CoreNodeView, for_admin: bool) -> Iterator[pb.TierPr
         and view.condition.clock_ms - node_tier.load_failed_ms < _FAILED_LOAD_SHOWN_MS
     ):
         yield _problem(
-            "tier_loads_fail",
+            Kind.TIER_LOADS_FAIL,
             f"a load failed on {node} within the last five minutes: {node_tier.load_problem}",
             f"the log of {node} has the details; the next request retries the load",
         )
@@ -175,16 +176,16 @@ def _of_backlog(tier: pb.TierStatus, views: _Views) -> Iterator[pb.TierProblem]:
     if refusing := refusing_pushes(tier):
         what = f"pushes are refused at {', '.join(refusing)}: {figures}"
         severity = "critical" if len(refusing) == len(tier.nodes) else "warning"
-        yield pb.TierProblem(kind="tier_full", severity=severity, what=what, next_step=step)
+        yield pb.TierProblem(kind=Kind.TIER_FULL, severity=severity, what=what, next_step=step)
     elif limit and new > _BACKLOG_SHARE_MAX * limit:
-        yield _problem("tier_backlog", f"pushes will soon be refused: {figures}", step)
+        yield _problem(Kind.TIER_BACKLOG, f"pushes will soon be refused: {figures}", step)
     # The first upload of a large cluster takes days, and is no problem while it moves.
     moves = any(
         view.condition.clock_ms - view.tier.report.stored_ms < _STANDSTILL_MS for view in views
     )
     if tier.backlog_age_s > _WAIT_S_MAX and not moves:
         yield _problem(
-            "tier_behind",
+            Kind.TIER_BEHIND,
             f"a file has waited for the tier for {tier.backlog_age_s / 3600:.0f} hours",
             "check the log of the leader of group 1, which stores the files",
         )

@@ -7,6 +7,7 @@ import enum
 import re
 from collections.abc import Iterator, Sequence
 
+from quorepo.cluster.problem_kinds import Kind
 from quorepo.rpc.edge.health.problem import Problem
 from quorepo.rpc.edge.health.services import service_of
 from quorepo.v1 import cluster_pb2
@@ -51,6 +52,6 @@ def url_problem(url: str, failure: str, *, is_down: bool) -> Problem:
     subject = f"advertise.http_url {re.sub('//.*@', '//', url)}"  # without a password
     step = "check the proxy or balancer there; then, on a client's machine: quorepo cluster check"
     if is_down:
-        return Problem("url_down", "warning", f"{subject} has stopped working ({failure})", step)
+        return Problem(Kind.URL_DOWN, "warning", f"{subject} has stopped working ({failure})", step)
     what = f"{subject} does not work from the node itself ({failure})"
-    return Problem("url_unconfirmed", "info", what, f"if clients cannot connect either, {step}")
+    return Problem(Kind.URL_UNCONFIRMED, "info", what, f"if clients cannot connect either, {step}")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime
 from collections.abc import Iterator
 
+from quorepo.cluster.problem_kinds import Kind
 from quorepo.internal.v1 import core_pb2
 from quorepo.v1.cluster_pb2 import StateProblem
 
@@ -17,7 +18,7 @@ def state_problems(status: core_pb2.CoreStatus | core_pb2.CoreNodeView) -> Itera
     node, condition = status.node, status.condition
     if count := sum(group.packs_damaged for group in status.groups):
         yield StateProblem(
-            kind="packs_damaged",
+            kind=Kind.PACKS_DAMAGED,
             severity="warning",
             what=f"{node} has found no good copy for {count} of its packs and LFS files, so "
             "requests that need them fail there",
@@ -32,7 +33,7 @@ def state_problems(status: core_pb2.CoreStatus | core_pb2.CoreNodeView) -> Itera
             yield _damaged(node, which, state, is_recurring=was_repaired)
         elif state.differs_from:
             yield StateProblem(
-                kind="state_differs",
+                kind=Kind.STATE_DIFFERS,
                 severity="critical",
                 what=f"{which} differs from that of {', '.join(state.differs_from)}, and no "
                 "majority shows which is right",
@@ -40,7 +41,7 @@ def state_problems(status: core_pb2.CoreStatus | core_pb2.CoreNodeView) -> Itera
             )
         elif not state.sums_version:
             yield StateProblem(
-                kind="state_unchecked",
+                kind=Kind.STATE_UNCHECKED,
                 severity="warning",
                 what=f"{which} has no checksums, so damage would go unnoticed",
                 next_step=f"if its disk was full, restart {node}; if its log has a false alarm, "
@@ -72,7 +73,7 @@ def _damaged(
         )
 
     severity = "critical" if state.lacks_source else "warning"
-    return StateProblem(kind="state_damaged", severity=severity, what=what, next_step=step)
+    return StateProblem(kind=Kind.STATE_DAMAGED, severity=severity, what=what, next_step=step)
 
 
 def _repaired(node: str, which: str, state: core_pb2.CoreState) -> StateProblem:
@@ -82,4 +83,4 @@ def _repaired(node: str, which: str, state: core_pb2.CoreState) -> StateProblem:
     if state.differing_refs:
         what += f"; refs that differed: {state.differing_refs}"
         step += '; its log names the refs, under "a ref differed"'
-    return StateProblem(kind="state_repaired", severity="info", what=what, next_step=step)
+    return StateProblem(kind=Kind.STATE_REPAIRED, severity="info", what=what, next_step=step)

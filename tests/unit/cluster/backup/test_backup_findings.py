@@ -13,6 +13,7 @@ from quorepo.cluster.backup.archive.core_feed import ArchiveFeed, FeedSettings
 from quorepo.cluster.backup.archiver.backup_status import backup_status
 from quorepo.cluster.backup.backup_config import BackupSection
 from quorepo.cluster.disk.identity import NodeIdentity
+from quorepo.cluster.problem_kinds import Kind
 from quorepo.cluster.raft.interface import LogExtent
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.cli.backup.status import _print, backup_document
@@ -20,7 +21,6 @@ from quorepo.rpc.cli.doctor.archive_checks import check_archive
 from quorepo.rpc.cli.doctor.findings import Machine
 from quorepo.rpc.client.backup_types import BackupStatus
 from quorepo.rpc.client.by_name import taken
-from quorepo.rpc.edge.health.assessment import KINDS
 from quorepo.rpc.edge.metrics import BackupMetrics
 
 URL, DAY_MS = "file:///hidden", 86_400_000
@@ -61,7 +61,7 @@ def led(**values):
 def test_problems(leader, kinds):
     found = [one.kind for one in backup_status(cluster(**leader), CONFIG).problems]
     assert found == [f"backup_{kind}" for kind in kinds.split()]
-    assert set(found) <= set(KINDS)
+    assert set(found) <= set(Kind)
 
 
 @pytest.mark.parametrize(

@@ -12,13 +12,14 @@ from quorepo.cluster.backup.archiver.archiver_tasks import _problem_of
 from quorepo.cluster.backup.archiver.backup_status import backup_status
 from quorepo.cluster.backup.archiver.led_group import StoredFilesLost
 from quorepo.cluster.backup.backup_config import BackupSection
+from quorepo.cluster.problem_kinds import Kind
 from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.cli.backup import now
 from quorepo.rpc.cli.common.failures import EXIT_FOUND
 from quorepo.rpc.cli.doctor.archive_checks import check_tier
 from quorepo.rpc.cli.doctor.findings import Machine
 from quorepo.rpc.client.attempts import Attempts
-from quorepo.rpc.edge.health.assessment import KINDS, assess
+from quorepo.rpc.edge.health.assessment import assess
 from quorepo.rpc.edge.health.procedures import add_new_node
 from quorepo.rpc.edge.health.tier_status import add_reports
 from quorepo.v1 import cluster_pb2
@@ -70,7 +71,7 @@ def test_each_trouble_has_one_finding(second, figures, kind):
     assessment = judged(second, **figures)
     assert [one.kind for one in assessment.problems] == ([kind] if kind else [])
     assert (assessment.verdict == "healthy") == (not kind)
-    assert all(one.next_step and one.kind in KINDS for one in assessment.problems)
+    assert all(one.next_step and one.kind in set(Kind) for one in assessment.problems)
     assert "hidden" not in str(assessment)
     if kind in ("tier_lost", "tier_failing", "tier_loads_fail", "tier_full"):
         assert "everything is served" not in assessment.meaning

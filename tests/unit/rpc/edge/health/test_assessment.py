@@ -9,7 +9,8 @@ import pytest
 from support.cli import Run
 
 from quorepo.cluster.node_phase import NodePhase
-from quorepo.rpc.edge.health.assessment import KINDS, assess
+from quorepo.cluster.problem_kinds import Kind
+from quorepo.rpc.edge.health.assessment import assess
 from quorepo.v1 import cluster_pb2
 
 HOUR_MS = 3_600_000
@@ -276,7 +277,7 @@ def test_each_situation_has_its_verdict(name):
     found = assess(status)
     assert found.verdict == verdict
     assert {p.kind for p in found.problems if p.severity != "info"} == kinds
-    assert {p.kind for p in found.problems} <= set(KINDS)
+    assert {p.kind for p in found.problems} <= set(Kind)
     assert served in (None, found.served)
     assert next_failure in (None, found.next_failure)
     text = "\n".join(f"{problem.what}\n{problem.next_step}" for problem in found.problems)
