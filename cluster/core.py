@@ -355,6 +355,7 @@ class _Core:
         self._host = self._view.host = host
         self._view.maintenance = maintenance
         self._view.unheard = transport.unheard
+        self._view.broken_links = transport.broken
         self._view.unstable = transport.unstable
         self._view.narrow_links = sender.narrow_links
         self._members.verify_here = maintenance.verify
@@ -578,7 +579,13 @@ class _Core:
             placement = LeaderPlacement(
                 host, group, identity.node, preferred, watch.answers, own_status, self._metrics
             )
+            self._view.placements[group] = placement
             self._background.spawn(placement.run(), f"place leader {group}")
+
+    def _note_connected(self, node: str) -> None:
+        self._clients.revive(node)
+        if self._view.members is not None:
+            self._view.members.note_connected(node)
 
     def _open_admission(
         self, stack: contextlib.AsyncExitStack, disk: NodeDisk, driver: ProposalDriver
@@ -644,7 +651,7 @@ class _Core:
             metrics=self._metrics,
             disks=handshake.disks,
             on_wrong_disk=handshake.refused,
-            on_connected=self._clients.revive,
+            on_connected=self._note_connected,
         )
         self._tls.subscribers.append(transport.use_credentials)
         self._clients.route = transport.route

@@ -235,7 +235,8 @@ class ClusterMetrics:
         self.unfit = new.gauge(
             "unfit", "1 while this node has a sign that makes it unfit to lead.", "sign")
         self.unfit_handovers = new.counter(
-            "unfit_handovers", "Leaderships that this node gave up because it was unfit.")
+            "unfit_handovers",
+            "Leaderships that this node gave up because it was unfit, or had broken links.")
         self.disk_low = new.gauge("disk_low", "1 below the reserve: nothing new is begun here.")
         self.disk_full = new.gauge("disk_full", "1 below half of it: nothing is taken over either.")
     # fmt: on

@@ -17,6 +17,8 @@ from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.deletion_pause import DeletionPause
 from quorepo.cluster.disk.disk_probe import DiskProbe
 from quorepo.cluster.members.formation import Formation
+from quorepo.cluster.members.leader_placement import LeaderPlacement
+from quorepo.cluster.members.links import lacks_majority
 from quorepo.cluster.members.member_watch import MemberWatch
 from quorepo.cluster.members.membership import Membership
 from quorepo.cluster.members.stall_watch import StallWatch
@@ -70,6 +72,9 @@ class NodeReport:
     registered: bool = False
     unheard: Callable[[], Collection[str]] = tuple  # living members that do not reach this node
     unstable: Callable[[], Collection[str]] = tuple  # members whose links keep breaking
+    # The members that this node cannot connect to, and those that do not connect to it.
+    broken_links: Callable[[], tuple[set[str], set[str]]] = lambda: (set(), set())
+    placements: dict[int, LeaderPlacement] = dataclasses.field(default_factory=dict)  # by group
     routes: Callable[[], Iterable[core_pb2.CoreRoute]] = tuple
     _awaits_members_until: float | None = None
 
@@ -133,15 +138,7 @@ class NodeReport:
         self.probe.describe(condition)
         if self.members is not None:
             condition.lag_ms = int(self.members.lag_s() * 1000)
-            condition.silent_peers.extend(sorted(self.members.silent))
-            for peer, answer in sorted(self.members.answers.items()):
-                narrow = self.narrow_links.bytes_per_s(peer, time.monotonic())
-                condition.links.add(
-                    peer=peer,
-                    round_trip_ms=round(answer.round_trip_s * 1000, 2),
-                    slow=answer.round_trip_s > self.slow_round_trip_s or bool(narrow),
-                    narrow_bytes_per_s=narrow,
-                )
+            self._describe_links(condition, self.members)
         if self.states is not None:
             condition.states.extend(self.states.describe())
         if self.fence is not None:
@@ -151,6 +148,28 @@ class NodeReport:
             condition.deletion_pause_s = math.ceil(self.pause.left_s())
             condition.deletion_paused_for_s = int(self.pause.lasted_s())
         return condition
+
+    def _describe_links(self, condition: core_pb2.CoreCondition, members: MemberWatch) -> None:
+        for peer, answer in sorted(members.answers.items()):
+            narrow = self.narrow_links.bytes_per_s(peer, time.monotonic())
+            condition.links.add(
+                peer=peer,
+                round_trip_ms=round(answer.round_trip_s * 1000, 2),
+                slow=answer.round_trip_s > self.slow_round_trip_s or bool(narrow),
+                narrow_bytes_per_s=narrow,
+            )
+
+        unreached, unheard = self.broken_links()
+        condition.silent_peers.extend(sorted(unreached | members.silent()))
+        condition.unheard_peers.extend(sorted(unheard))
+        condition.reports_unheard = True
+
+        if self.host is not None and (condition.silent_peers or unheard):
+            node = self.formation.identity.node
+            reports = {**members.fresh_conditions(), node: condition}
+            storage = self.host.status(max(self.groups))
+            voters = [replica.node for replica in storage.replicas if replica.votes]
+            condition.lacks_majority = lacks_majority(node, reports, voters)
 
     def _phase(self) -> NodePhase:
         if self.wrong_disk is not None:
@@ -188,6 +207,8 @@ class NodeReport:
             group.waits_for = self.membership.waits_for(group.group)
         if self.maintenance is not None:
             self.maintenance.describe(group)
+        if group.group in self.placements:
+            self.placements[group.group].describe(group)
 
     def metrics_text(self) -> bytes:
         """Prometheus text of this process."""

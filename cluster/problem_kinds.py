@@ -79,7 +79,7 @@ class Kind(enum.StrEnum):
     )
     NEXT_FAILURE = "next_failure", Properties(
         Subject.CLUSTER,
-        "One more failure would stop pushes.",
+        "One more failure would stop pushes, or could because links are down.",
     )
     LEADER_MISPLACED = "leader_misplaced", Properties(
         Subject.CLUSTER,
@@ -189,7 +189,8 @@ class Kind(enum.StrEnum):
 
     DISCONNECTED = "disconnected", Properties(
         Subject.LINKS,
-        "The link between two running nodes is down.",
+        "The link between two running nodes is [down](monitoring.md#broken-links), in one or both "
+        "directions.",
     )
     LINK_UNSTABLE = "link_unstable", Properties(
         Subject.LINKS,

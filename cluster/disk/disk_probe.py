@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import collections
 import logging
+import math
 import os
 import statistics
 import time
@@ -24,6 +25,8 @@ log = logging.getLogger(__name__)
 
 _INTERVAL_S = 2.0
 _OVERDUE_S = 3.0  # every push waits for such a write: a slower write hangs
+_QUICK_S = _OVERDUE_S / 2  # so that nearly equal disks are not told apart
+_TICK_S = 0.25
 _BLOCK = bytes(512)
 _SAMPLES = 5
 _DELAY_S = 0.05  # from here on, the probe looks for the cause, and runs twice as often
@@ -52,17 +55,23 @@ class DiskProbe:
         self._was_busy: collections.deque[bool] = collections.deque(maxlen=_SAMPLES)
         self._path = folder / "disk-probe"
         self._monotonic = monotonic
-        self._began_at: float | None = None  # the write under way
+        self._waited_s = 0.0  # for the write under way
+        self._stalled_since: float | None = None  # the start of the first overdue probe in a row
+        self._quick: tuple[float, float] | None = None  # of the first and last quick one in a row
 
     def stalled_s(self) -> float:
         """For how long a write has been waiting for the disk; 0 where none is overdue."""
-        if self._began_at is None:
-            return 0.0
-        taken_s = self._monotonic() - self._began_at
-        return taken_s if taken_s > _OVERDUE_S else 0.0
+        return self._waited_s if self._waited_s >= _OVERDUE_S else 0.0
 
     def describe(self, condition: core_pb2.CoreCondition) -> None:
         """Adds the disk's timings to a status, except for delays that large files explain."""
+        condition.quick_syncs.SetInParent()
+        if self._quick is not None:
+            condition.quick_syncs.first_age_ms = self._age_ms(self._quick[0])
+            condition.quick_syncs.last_age_ms = self._age_ms(self._quick[1])
+        if self._stalled_since is not None:
+            condition.stall_age_ms = self._age_ms(self._stalled_since)
+
         has_samples = len(self._syncs_s) == _SAMPLES
         if has_samples:
             condition.sync_ms = int(statistics.median(self._syncs_s) * 1000)
@@ -81,20 +90,42 @@ class DiskProbe:
 
     async def probe(self) -> None:
         """Makes one test write, without a timeout. Logs a disk that fails or hangs."""
-        self._began_at = self._monotonic()
+        began_at = self._monotonic()
+        write = asyncio.ensure_future(asyncio.to_thread(self._write))
         try:
-            self._syncs_s.append(await asyncio.to_thread(self._write))
+            # Counts ticks instead of reading a clock, so that a pause of the machine is no stall.
+            while not (await asyncio.wait([write], timeout=_TICK_S))[0]:
+                self._note_tick(began_at)
+            self._syncs_s.append(write.result())
         except OSError as error:
             if error.errno not in NO_SPACE:  # which the reserve tells
                 log.error("a test write to the disk failed", extra=fields(error=str(error)))
         finally:
-            taken_s = self._monotonic() - self._began_at
-            self._began_at = None
-        if taken_s > _OVERDUE_S:
-            log.warning("the disk hung", extra=fields(seconds=round(taken_s, 1)))
+            write.cancel()
+            self._note_end(began_at)
 
+        taken_s = self._monotonic() - began_at
         self._is_delayed = max(taken_s, self.oldest_pack_write_s()) > _DELAY_S
         self._was_busy.append(self._is_delayed and await asyncio.to_thread(self._has_large_write))
+
+    def _note_tick(self, began_at: float) -> None:
+        self._waited_s += _TICK_S
+        if self._waited_s >= _QUICK_S:
+            self._quick = None
+        if self.stalled_s() and self._stalled_since is None:
+            self._stalled_since = began_at
+
+    def _note_end(self, began_at: float) -> None:
+        if self.stalled_s():
+            log.warning("the disk hung", extra=fields(seconds=self._waited_s))
+        else:
+            self._stalled_since = None
+        if self._waited_s < _QUICK_S:
+            self._quick = (self._quick[0] if self._quick else began_at, began_at)
+        self._waited_s = 0.0
+
+    def _age_ms(self, moment: float) -> int:
+        return math.ceil((self._monotonic() - moment) * 1000)
 
     def _has_large_write(self) -> bool:
         """Whether a large file is so new that a sound disk may still be flushing it."""

@@ -7,8 +7,10 @@ report is never a sign, and proves nothing against another node.
 from __future__ import annotations
 
 import enum
+import functools
 from collections.abc import Collection, Mapping
 
+from quorepo.cluster.members.links import Links
 from quorepo.cluster.node_phase import DRAIN_PHASES, NodePhase
 from quorepo.internal.v1 import core_pb2
 
@@ -33,6 +35,7 @@ class Sign(enum.StrEnum):
     EDGE_SILENT = "edge_silent"
     WORKERS_STALLED = "workers_stalled"
     LINK_NARROW = "link_narrow"
+    LINKS_DOWN = "links_down"
     DNS_STALLED = "dns_stalled"
     ARCHIVER_SILENT = "archiver_silent"
     ARCHIVE_UNREACHABLE = "archive_unreachable"
@@ -44,7 +47,7 @@ class Sign(enum.StrEnum):
 # These end by themselves. They make a node a poor successor, but move no leader.
 TRANSIENT = frozenset({Sign.STOPPING, Sign.BEHIND, Sign.PACKS_MISSING})
 # These stop only background jobs.
-_MINOR = frozenset({Sign.DNS_STALLED, Sign.ARCHIVER_SILENT, Sign.ARCHIVE_UNREACHABLE})
+MINOR = frozenset({Sign.DNS_STALLED, Sign.ARCHIVER_SILENT, Sign.ARCHIVE_UNREACHABLE})
 
 
 def own_signs(status: Status) -> set[Sign]:
@@ -56,12 +59,13 @@ def own_signs(status: Status) -> set[Sign]:
 
     found = {
         Sign.DISK_LOW: bool(condition.disk_lacks),
-        Sign.DISK_STALLED: bool(condition.write_stalled_ms),
+        Sign.DISK_STALLED: bool(condition.write_stalled_ms or condition.stall_age_ms),
         Sign.STATE_DAMAGED: any(state.damage for state in condition.states),
         Sign.PACKS_STALLED: is_running and condition.pack_write_ms >= _HUNG_MS,
         Sign.APPLY_STALLED: is_running and condition.apply_wait_ms >= _HUNG_MS,
         Sign.EDGE_SILENT: condition.edge_silent_ms >= _HUNG_MS and not access.stopping,
         Sign.WORKERS_STALLED: access.workers_stalled,
+        Sign.LINKS_DOWN: condition.lacks_majority,
         Sign.DNS_STALLED: access.dns_stalled,
         Sign.ARCHIVER_SILENT: backup.silent_ms >= archiver_ms_max and not access.stopping,
         Sign.ARCHIVE_UNREACHABLE: backup.probe.failed,
@@ -73,11 +77,63 @@ def own_signs(status: Status) -> set[Sign]:
 
 
 class Fitness:
-    """The fitness of the members at one moment. `statuses` has those that answer, by name."""
+    """The fitness of the members at one moment."""
 
-    def __init__(self, statuses: Mapping[str, Status], voters: Collection[str]) -> None:
+    def __init__(
+        self,
+        statuses: Mapping[str, Status],
+        voters: Collection[str],
+        learners: Collection[str] = (),
+        ages_s: Mapping[str, float] | None = None,
+    ) -> None:
+        """`statuses` has the members that answer, by name, and `ages_s` the age of each status."""
         self._statuses = statuses
-        self._voters = voters
+        self._ages_s = ages_s or {}
+        self.voters = voters
+        self.members = [*voters, *learners]
+
+    @functools.cached_property
+    def links(self) -> Links:
+        """The picture of the links between the members."""
+        return Links.of({name: status.condition for name, status in self._statuses.items()})
+
+    def condition(self, node: str) -> core_pb2.CoreCondition | None:
+        """Returns a node's measurements; None if it does not answer."""
+        return self._statuses[node].condition if node in self._statuses else None
+
+    def age_ms(self, node: str) -> float:
+        """Returns the age of a node's status."""
+        return self._ages_s.get(node, 0.0) * 1000
+
+    def had_slow_sync(self, node: str, within_s: float) -> bool:
+        """Whether a node reports that its disk has been quick for less than this time."""
+        condition = self.condition(node)
+        if condition is None or not condition.HasField("quick_syncs"):
+            return Sign.DISK_STALLED in self.signs(node)
+        return condition.quick_syncs.first_age_ms < within_s * 1000
+
+    def reaches_all(self, node: str) -> bool:
+        """Whether a node would serve all running members as the leader."""
+        return self.links.reaches_all(node, self.members)
+
+    def can_win(self, node: str) -> bool:
+        """Whether a voter reaches enough voters to be elected."""
+        return self.links.reaches_majority(node, self.voters, len(self.voters))
+
+    def may_lead_for_links(self, node: str) -> bool:
+        """Whether a voter is fit to get the leadership because of its links.
+
+        It may be behind in the other group, whose leader it may not reach. A member before 0.13.0
+        does not report all its broken links, so it could be worse than it seems.
+        """
+        status = self._statuses.get(node)
+        return (
+            status is not None
+            and status.condition.reports_unheard
+            and status.phase == NodePhase.SERVING
+            and self.signs(node) <= {*MINOR, Sign.BEHIND}
+            and self.can_win(node)
+        )
 
     def signs(self, node: str) -> set[Sign]:
         """Returns all signs of a node; none if it does not answer."""
@@ -116,8 +172,8 @@ class Fitness:
             return set()
 
         # An outage of the backup's store on all nodes must not keep a hung leader in office.
-        tolerated = _MINOR if causes - _MINOR else _MINOR & self.signs(leader)
-        return {
+        tolerated = MINOR if causes - MINOR else MINOR & self.signs(leader)
+        better = {
             name
             for name, status in self._other_voters(leader).items()
             if status.phase == NodePhase.SERVING
@@ -125,9 +181,12 @@ class Fitness:
             and all(self._is_free_of(name, sign) for sign in causes)
         }
 
+        # Background jobs are not worth a node that stops serving.
+        return better if causes - MINOR else set(filter(self.reaches_all, better))
+
     def is_no_worse(self, node: str, other: str) -> bool:
         """Whether a node has no signs, apart from minor ones that `other` has too."""
-        return self.signs(node) <= _MINOR & self.signs(other)
+        return self.signs(node) <= MINOR & self.signs(other)
 
     def _is_free_of(self, node: str, sign: Sign) -> bool:
         # A follower rarely uses the archive, so the absence of an error proves nothing.
@@ -156,14 +215,14 @@ class Fitness:
             if {node} == {
                 link.peer
                 for link in other.condition.links
-                if link.narrow_bytes_per_s and link.peer in self._voters
+                if link.narrow_bytes_per_s and link.peer in self.voters
             }
         ]  # fmt: skip
         return self._is_majority(witnesses)
 
     def _other_voters(self, node: str) -> dict[str, Status]:
         statuses = self._statuses.items()
-        return {name: one for name, one in statuses if name != node and name in self._voters}
+        return {name: one for name, one in statuses if name != node and name in self.voters}
 
     def _is_majority(self, voters: Collection[str]) -> bool:
-        return 2 * len(voters) > len(self._voters)
+        return 2 * len(voters) > len(self.voters)

@@ -1,6 +1,7 @@
-"""Decides which node should lead: ranks a leader's successors, replaces an unfit leader, and
-follows `cluster.preferred_leaders`.
+"""Decides when a leader hands over: if it is unfit, if another voter would serve more nodes, or to
+follow `cluster.preferred_leaders`. Also ranks its successors.
 
+`next_move` depends only on the members' reports and the time, so a test can run it on any links.
 It only asks for ordinary leadership transfers. Elections ignore it, so any voter can still win.
 """
 
@@ -12,11 +13,17 @@ import dataclasses
 import logging
 import math
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.members.fitness import TRANSIENT, Fitness, Sign
 from quorepo.cluster.members.member_watch import MemberAnswer
+from quorepo.cluster.members.successors import (
+    Reach,
+    best_connected,
+    better_connected,
+    with_sound_disks,
+)
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.peer.distances import majority_distances_ms
 from quorepo.cluster.raft.host import RaftHost
@@ -29,8 +36,12 @@ log = logging.getLogger(__name__)
 _STEP_S = 0.5
 _FOLLOWER_STEP_S = 1.0
 _SETTLE_S = 10.0  # a preferred node must be fit for this long, or a leader unfit
+# Longer than the members' reports disagree about a node that has just stopped or started.
+_LINKS_SETTLE_S = 8.0
 _PROBATION_S = 60.0  # some signs end as soon as a node no longer leads
 _PAUSE_S_MAX = 600.0
+_STALL_PAUSE_S_MAX = 60.0
+_STALL_KNOWN_S = 6.0  # by then the former leader's status has arrived
 _DISK_RETRY_S = 5.0
 _DAMAGE_RETRY_S = 1.0
 _NOISE_MS = 10.0
@@ -47,7 +58,8 @@ class Move:
 class _Backoff:
     """Doubles the pause between handovers until a calm time, since each one holds up writes."""
 
-    def __init__(self) -> None:
+    def __init__(self, pause_s_max: float = _PAUSE_S_MAX) -> None:
+        self._pause_s_max = pause_s_max
         self._moved_at = -math.inf
         self._pause_s = _SETTLE_S
 
@@ -56,11 +68,27 @@ class _Backoff:
         if now < self._moved_at + self._pause_s:
             return False
 
-        if now > self._moved_at + 2 * _PAUSE_S_MAX:
+        if now > self._moved_at + 2 * self._pause_s_max:
             self._pause_s = _SETTLE_S
         self._moved_at = now
-        self._pause_s = min(2 * self._pause_s, _PAUSE_S_MAX)
+        self._pause_s = min(2 * self._pause_s, self._pause_s_max)
         return True
+
+
+class _Settling:
+    """Remembers since when each node has been a better leader, without a break."""
+
+    def __init__(self, settle_s: float) -> None:
+        self._settle_s = settle_s
+        self._since: dict[str, float] = {}
+
+    def settled(self, better: Iterable[str], now: float) -> set[str]:
+        """Records the nodes that are better now, and returns those that have been long enough."""
+        self._since = {node: self._since.get(node, now) for node in better}
+        return {node for node, since in self._since.items() if now >= since + self._settle_s}
+
+    def clear(self) -> None:
+        self._since = {}
 
 
 class LeaderPlacement:
@@ -85,19 +113,26 @@ class LeaderPlacement:
         self._metrics = metrics
         # Kept while a node is away: a rolling restart may stop this node right after its return.
         self._trips: dict[tuple[str, str], float] = {}
-        self._fit_since: dict[str, float] = {}
+        self._better_connected = _Settling(_LINKS_SETTLE_S)
+        self._preferable = _Settling(_SETTLE_S)
+        self._best_neighbor: Reach | None = None
+        self._leader = self._former_leader = ""  # the last two that were known
+        self._leader_since = -math.inf
         self._unfit_since = math.inf
         self._probation_until: dict[str, float] = {}
         self._commits = collections.deque([0], maxlen=3)  # the indexes of the last second
         self._urgent_retry_at = -math.inf
+        self._stall_moves = _Backoff(_STALL_PAUSE_S_MAX)
         self._unfit_moves = _Backoff()
+        self._link_moves = _Backoff()
         self._preferred_moves = _Backoff()
 
     async def run(self) -> None:
         shown = None
         while True:
             status = self._host.status(self._group)
-            fitness = self.assess(status)
+            now = time.monotonic()
+            fitness = self.assess(status, now)
             if (signs := fitness.signs(self._node)) != shown:
                 shown = signs
                 for sign in set(Sign) - TRANSIENT:
@@ -106,9 +141,15 @@ class LeaderPlacement:
             # A follower ranks too: in a rolling restart it may lead, and stop, within one step.
             if (ranks := self.ranks(status, fitness)) != status.successor_ranks:
                 self._host.rank_successors(self._group, ranks)
-            if move := self.next_move(status, fitness, time.monotonic()):
+            if move := self.next_move(status, fitness, now):
                 await self._hand_over(move)
             await asyncio.sleep(_STEP_S if status.role == "leader" else _FOLLOWER_STEP_S)
+
+    def describe(self, group: core_pb2.CoreGroupStatus) -> None:
+        """Adds the voter to which this node could pass the leadership on."""
+        if self._best_neighbor is not None:
+            group.best_neighbor.node = self._best_neighbor.node
+            group.best_neighbor.members = self._best_neighbor.members
 
     async def _hand_over(self, move: Move) -> None:
         done = await asyncio.wrap_future(self._host.transfer_leadership(self._group, move.target))
@@ -121,14 +162,19 @@ class LeaderPlacement:
         else:
             log.info("leadership offered to a preferred node", extra=fields(**details))
 
-    def assess(self, status: GroupStatus) -> Fitness:
-        """Assesses this node as it is now, and the others as they last answered."""
-        statuses = {name: answer.status for name, answer in self._answers.items()}
+    def assess(self, status: GroupStatus, now: float) -> Fitness:
+        """Assesses this node as it is now, and the others that have answered recently."""
+        fresh = {name: one for name, one in self._answers.items() if one.is_fresh(now)}
+        statuses = {name: answer.status for name, answer in fresh.items()}
         statuses[self._node] = self._own_status()
-        return Fitness(statuses, {one.node for one in status.replicas if one.votes})
+
+        voters = {one.node for one in status.replicas if one.votes}
+        learners = {one.node for one in status.replicas} - voters
+        ages_s = {name: now - answer.asked_at for name, answer in fresh.items()}
+        return Fitness(statuses, voters, learners, ages_s)
 
     def ranks(self, status: GroupStatus, fitness: Fitness) -> dict[str, int]:
-        """Ranks the other voters from 0: by fitness, then preference, then distance to a majority.
+        """Ranks the other voters from 0: by fitness, links, preference, and distance to a majority.
 
         This node counts for that majority, because it mostly hands over for a restart.
         """
@@ -149,7 +195,9 @@ class LeaderPlacement:
 
         keys = {
             name: (
+                not fitness.can_win(name),
                 not fitness.is_no_worse(name, self._node),
+                -fitness.links.reach(name, fitness.members),
                 name in older,
                 name not in self._preferred,
                 max(distance, near_ms),
@@ -161,21 +209,42 @@ class LeaderPlacement:
 
     def next_move(self, status: GroupStatus, fitness: Fitness, now: float) -> Move | None:
         """Returns the handover that is due now, and counts that as an attempt."""
-        self._commits.append(status.commit_index)
-        leader = next((r.node for r in status.replicas if r.replica_id == status.leader), "")
-        if fitness.worse_than_majority(leader):
-            self._probation_until[leader] = now + _PROBATION_S
-
+        self._observe(status, fitness, now)
         if status.role != "leader":
-            self._fit_since.clear()
+            self._better_connected.clear()
+            self._preferable.clear()
+            self._link_moves = _Backoff()
             self._unfit_since = math.inf
             return None
 
         return (
             self._urgent_move(status, fitness, now)
             or self._move_if_unfit(status, fitness, now)
+            or self._move_for_links(status, fitness, now)
             or self._move_to_preferred(status, fitness, now)
         )
+
+    def _observe(self, status: GroupStatus, fitness: Fitness, now: float) -> None:
+        """Records what this node needs once it leads, and what the leader needs from it."""
+        self._commits.append(status.commit_index)
+
+        neighbors = [one.node for one in self._candidates(status, fitness)]
+        self._best_neighbor = best_connected(fitness, neighbors) if fitness.links.broken else None
+
+        leader = next((r.node for r in status.replicas if r.replica_id == status.leader), "")
+        if fitness.worse_than_majority(leader):
+            self._probation_until[leader] = now + _PROBATION_S
+
+        if leader and leader != self._leader:
+            self._former_leader = self._leader
+            self._leader = leader
+            self._leader_since = now
+
+        # Every node counts a handover from a stalled disk. If the load stalls whichever disk leads,
+        # each successor would otherwise pass the leadership on at once.
+        is_recent = now < self._leader_since + _STALL_KNOWN_S
+        if is_recent and fitness.had_slow_sync(self._former_leader, _STALL_KNOWN_S):
+            self._stall_moves.admit(now)
 
     def _urgent_move(self, status: GroupStatus, fitness: Fitness, now: float) -> Move | None:
         """Leaves at once if this leader cannot write. Even a voter that is behind is better."""
@@ -187,12 +256,16 @@ class LeaderPlacement:
         def is_better(replica: ReplicaStatus) -> bool:
             signs = fitness.urgent_signs(replica.node, self._group)
             if is_damaged:
-                return replica.node in self._answers and Sign.STATE_DAMAGED not in signs
+                return Sign.STATE_DAMAGED not in signs
             # Raft's word on the disk space is newer than the status.
             return not replica.disk_low and signs <= {Sign.DISK_LOW}
 
-        able = [one.replica_id for one in self._candidates(status) if is_better(one)]
-        if (target := status.successor(able)) is None:
+        able = list(filter(is_better, self._candidates(status, fitness)))
+        if causes == {Sign.DISK_STALLED}:
+            target = _successor(status, able, with_sound_disks(fitness, self._node))
+            return Move(target, causes) if target and self._stall_moves.admit(now) else None
+
+        if (target := status.successor([one.replica_id for one in able])) is None:
             return None
         self._urgent_retry_at = now + (_DAMAGE_RETRY_S if is_damaged else _DISK_RETRY_S)
         return Move(target, causes)
@@ -204,32 +277,56 @@ class LeaderPlacement:
             return None
 
         better = fitness.better_voters(self._node)
-        target = status.successor(
-            [r.replica_id for r in self._caught_up(status) if r.node in better]
-        )
-        return Move(target, causes) if target and self._unfit_moves.admit(now) else None
+        target = _successor(status, self._caught_up(status, fitness), better)
+        backoff = self._stall_moves if Sign.DISK_STALLED in causes else self._unfit_moves
+        return Move(target, causes) if target and backoff.admit(now) else None
+
+    def _move_for_links(self, status: GroupStatus, fitness: Fitness, now: float) -> Move | None:
+        """Hands over towards the voter that would serve the most nodes.
+
+        Only failed attempts back off, because the next broken link must not wait for minutes.
+        """
+        neighbors = [one.node for one in self._candidates(status, fitness)]
+        better = better_connected(fitness, self._node, neighbors, self._offers())
+        if not better:
+            self._link_moves = _Backoff()
+
+        settled = self._better_connected.settled(better, now)
+        due = [one for one in settled if not self._is_on_probation(one, now)]
+        target = _successor(status, self._caught_up(status, fitness), due)
+        return Move(target, [Sign.LINKS_DOWN]) if target and self._link_moves.admit(now) else None
+
+    def _offers(self) -> dict[str, Reach]:
+        """Returns the voter to which each member could pass the leadership on."""
+        return {
+            name: Reach(group.best_neighbor.members, group.best_neighbor.node)
+            for name, answer in self._answers.items()
+            for group in answer.status.groups
+            if group.group == self._group and group.HasField("best_neighbor")
+        }
 
     def _move_to_preferred(self, status: GroupStatus, fitness: Fitness, now: float) -> Move | None:
         if self._node in self._preferred:
             return None
 
-        voters = {one.node for one in status.replicas if one.votes}
-        self._fit_since = {
-            one.replica_id: self._fit_since.get(one.replica_id, now)
-            for one in self._caught_up(status)
+        caught_up = self._caught_up(status, fitness)
+        eligible = (
+            one.node
+            for one in caught_up
             if one.node in self._preferred
-            and one.node in self._answers
-            and now >= self._probation_until.get(one.node, now)
+            and not self._is_on_probation(one.node, now)
             and fitness.is_no_worse(one.node, self._node)
-            and _would_stay(self._answers[one.node].status, voters)
-        }
-
-        settled = [one for one, since in self._fit_since.items() if now >= since + _SETTLE_S]
-        target = status.successor(settled)
+            and fitness.reaches_all(one.node)
+            and _would_stay(self._answers[one.node].status, fitness.voters)
+        )
+        target = _successor(status, caught_up, self._preferable.settled(eligible, now))
         return Move(target) if target and self._preferred_moves.admit(now) else None
 
-    def _candidates(self, status: GroupStatus) -> list[ReplicaStatus]:
-        """Returns the other replicas to which Raft could transfer the leadership."""
+    def _is_on_probation(self, node: str, now: float) -> bool:
+        return now < self._probation_until.get(node, now)
+
+    def _candidates(self, status: GroupStatus, fitness: Fitness) -> list[ReplicaStatus]:
+        """Returns the other replicas that have reported recently, and could be elected."""
         may_lead = {r.replica_id for r in status.configuration.replicas if r.votes and r.may_lead}
         return [
             one
@@ -238,10 +335,20 @@ class LeaderPlacement:
             and one.replica_id in may_lead
             and one.connected
             and not one.installs_snapshot
+            and fitness.condition(one.node) is not None
+            and fitness.can_win(one.node)
         ]
 
-    def _caught_up(self, status: GroupStatus) -> list[ReplicaStatus]:
-        return [one for one in self._candidates(status) if one.match_index >= self._commits[0]]
+    def _caught_up(self, status: GroupStatus, fitness: Fitness) -> list[ReplicaStatus]:
+        candidates = self._candidates(status, fitness)
+        return [one for one in candidates if one.match_index >= self._commits[0]]
+
+
+def _successor(
+    status: GroupStatus, replicas: Iterable[ReplicaStatus], nodes: Collection[str]
+) -> str | None:
+    """Returns the best of the replicas that are on one of these nodes."""
+    return status.successor([one.replica_id for one in replicas if one.node in nodes])
 
 
 def _would_stay(status: core_pb2.CoreStatus, voters: Collection[str]) -> bool:

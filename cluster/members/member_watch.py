@@ -24,6 +24,7 @@ _SAMPLES_MIN = 3
 _SAMPLES_MAX = 5
 _MISSES_MIN = 3  # a node that was paused misses one answer of every member
 _COMMITS_MAX = 10_000
+_FRESH_S = 3 * INTERVAL_S
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -32,6 +33,11 @@ class MemberAnswer:
 
     status: core_pb2.CoreStatus
     round_trip_s: float
+    asked_at: float  # by the monotonic clock; the status is no older
+
+    def is_fresh(self, now: float) -> bool:
+        """Whether the status is recent enough for a decision. A failing call takes longer."""
+        return now <= self.asked_at + _FRESH_S + 2 * self.round_trip_s
 
 
 class MemberWatch:
@@ -47,7 +53,7 @@ class MemberWatch:
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self.answers: dict[str, MemberAnswer] = {}
-        self.silent: set[str] = set()
+        self._misses = collections.Counter[str]()  # the calls in a row that got no answer
         self._cluster_id = cluster_id
         self._clients = clients
         self._others = others
@@ -68,11 +74,25 @@ class MemberWatch:
                 others = set(self._others())
                 for peer in tasks.keys() - others:
                     tasks.pop(peer).cancel()
-                    self.silent.discard(peer.node)
+                    del self._misses[peer.node]
                     self._forget(peer.node)
                 for peer in others - tasks.keys():
                     tasks[peer] = group.create_task(self._follow(peer))
                 await asyncio.sleep(INTERVAL_S)
+
+    def silent(self) -> set[str]:
+        """Returns the members that answered none of the last few calls."""
+        return {node for node, misses in self._misses.items() if misses >= _MISSES_MIN}
+
+    def note_connected(self, node: str) -> None:
+        """Forgets the calls that failed before Raft connected to a member, as at its start."""
+        del self._misses[node]
+
+    def fresh_conditions(self) -> dict[str, core_pb2.CoreCondition]:
+        """Returns the members' recent reports, by name."""
+        now = self._monotonic()
+        answers = self.answers.items()
+        return {name: one.status.condition for name, one in answers if one.is_fresh(now)}
 
     def round_trip_s(self, node: str) -> float:
         """Returns the round trip to a member; 0 if it is not known."""
@@ -112,7 +132,6 @@ class MemberWatch:
 
     async def _follow(self, peer: PeerAddress) -> None:
         samples: collections.deque[float] = collections.deque(maxlen=_SAMPLES_MAX)
-        misses = 0
         while True:
             began = self._monotonic()
             try:
@@ -120,17 +139,15 @@ class MemberWatch:
             except grpc.RpcError:  # health reports a silent member
                 samples.clear()
                 self._forget(peer.node)
-                if (misses := misses + 1) >= _MISSES_MIN:
-                    self.silent.add(peer.node)
+                self._misses[peer.node] += 1
             else:
-                misses = 0
-                self.silent.discard(peer.node)
+                del self._misses[peer.node]
                 samples.append(self._monotonic() - began)
                 if status.cluster_id == self._cluster_id:
                     self.note_commits(status)
                     self.note_progress(status)
                 if len(samples) >= _SAMPLES_MIN:
-                    self.answers[peer.node] = MemberAnswer(status, min(samples))
+                    self.answers[peer.node] = MemberAnswer(status, min(samples), began)
                     self._round_trips.labels(peer.node).set(min(samples))
             is_new = 0 < len(samples) < _SAMPLES_MIN
             await asyncio.sleep(_FIRST_INTERVAL_S if is_new else INTERVAL_S)

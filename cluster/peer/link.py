@@ -16,6 +16,7 @@ import contextlib
 import dataclasses
 import functools
 import logging
+import math
 import random
 import re
 import threading
@@ -60,6 +61,7 @@ class TransportLimits:
     queue_bytes_max: int = 64 * 1024 * 1024
     queue_messages_max: int = 65_536
     hello_timeout_s: float = 7.0  # four round trips; longer than gRPC's attempt to connect
+    broken_after_s: float = 3.0  # a stream that is down for longer is more than a reconnect
     direct_wait_s: float = 5.0  # for a caller's handshake
     direct_timeout_s: float = 0.5  # plus the time that the hello took; then frames go by the stream
     direct_retry_s: float = 300.0  # at most; for that long an unstable link uses only the stream
@@ -131,6 +133,7 @@ class PeerLink:
         self._incoming = False
         self._outgoing = False
         self._reported = False
+        self._incoming_down_at = self._outgoing_down_at = time.monotonic()  # infinite while up
         self._is_undecided = True  # no attempt has ended yet, or the peer asked for another
         self._last_note = ("", "")
         self._hello_s = 0.0  # how long the last handshake took, a measure of the distance
@@ -177,6 +180,16 @@ class PeerLink:
     def is_up(self) -> bool:
         """Whether this node's stream to the peer is open."""
         return self._outgoing
+
+    @property
+    def is_outgoing_broken(self) -> bool:
+        """Whether this node's stream to the peer has been down for longer than a reconnect."""
+        return time.monotonic() >= self._outgoing_down_at + self._limits.broken_after_s
+
+    @property
+    def is_incoming_broken(self) -> bool:
+        """Whether the peer's stream to this node has been down for longer than a reconnect."""
+        return time.monotonic() >= self._incoming_down_at + self._limits.broken_after_s
 
     @property
     def may_live(self) -> bool:
@@ -241,6 +254,10 @@ class PeerLink:
     def _update(self, cause: str) -> None:
         """Updates the queue after either stream opened or closed, and reports the link as connected
         or disconnected if that has changed."""
+        now = time.monotonic()
+        self._incoming_down_at = math.inf if self._incoming else min(self._incoming_down_at, now)
+        self._outgoing_down_at = math.inf if self._outgoing else min(self._outgoing_down_at, now)
+
         connected = self._incoming and self._outgoing
         with self._lock:
             # With the peer heard, messages may wait for the hello of the stream that is being

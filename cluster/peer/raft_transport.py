@@ -274,6 +274,15 @@ class PeerTransport:
         living = {r for r, link in self._links.items() if r in self._members and link.may_live}
         return living - self._incoming.keys()
 
+    def broken(self) -> tuple[set[str], set[str]]:
+        """Returns the members that this node cannot connect to, and those that do not connect to
+        it, by name. While a node is replaced, the link to either of its replicas is enough."""
+        links = [link for replica, link in self._links.items() if replica in self._members]
+        names = {link.replica.node for link in links}
+        reached = {link.replica.node for link in links if not link.is_outgoing_broken}
+        heard = {link.replica.node for link in links if not link.is_incoming_broken}
+        return names - reached, names - heard
+
     def unstable(self) -> list[str]:
         """Returns the names of the members whose links to this node keep breaking."""
         return sorted({m.node for r, m in self._members.items() if self._stability[r].is_unstable})

@@ -746,6 +746,7 @@ class NodeCondition(_message.Message):
     SILENT_PEERS_FIELD_NUMBER: _builtins.int
     COPYING_FIELD_NUMBER: _builtins.int
     UNSTABLE_PEERS_FIELD_NUMBER: _builtins.int
+    UNHEARD_PEERS_FIELD_NUMBER: _builtins.int
     LOG_TIME_AHEAD_MS_FIELD_NUMBER: _builtins.int
     DELETION_PAUSE_S_FIELD_NUMBER: _builtins.int
     STATE_PROBLEMS_FIELD_NUMBER: _builtins.int
@@ -791,11 +792,17 @@ class NodeCondition(_message.Message):
 
     @_builtins.property
     def silent_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """the members that answered none of its last three calls"""
+        """The members that it cannot connect to: they answered none of its last three calls, or its Raft
+        connection to them has been down for three seconds.
+        """
 
     @_builtins.property
     def unstable_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """the members whose Raft connections with it keep breaking"""
+
+    @_builtins.property
+    def unheard_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the members whose Raft connections to it have been down for three seconds"""
 
     @_builtins.property
     def state_problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___StateProblem]: ...
@@ -821,6 +828,7 @@ class NodeCondition(_message.Message):
         silent_peers: _abc.Iterable[_builtins.str] | None = ...,
         copying: _builtins.bool = ...,
         unstable_peers: _abc.Iterable[_builtins.str] | None = ...,
+        unheard_peers: _abc.Iterable[_builtins.str] | None = ...,
         log_time_ahead_ms: _builtins.int = ...,
         deletion_pause_s: _builtins.int = ...,
         state_problems: _abc.Iterable[Global___StateProblem] | None = ...,
@@ -830,7 +838,7 @@ class NodeCondition(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "disk_free_inodes", b"disk_free_inodes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "clock_offset_ms", b"clock_offset_ms", "copying", b"copying", "deletion_pause_s", b"deletion_pause_s", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "log_time_ahead_ms", b"log_time_ahead_ms", "preferred_leaders", b"preferred_leaders", "read_failure", b"read_failure", "silent_peers", b"silent_peers", "state_problems", b"state_problems", "superseded_by", b"superseded_by", "sync_ms", b"sync_ms", "unfit", b"unfit", "unstable_peers", b"unstable_peers", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "clock_offset_ms", b"clock_offset_ms", "copying", b"copying", "deletion_pause_s", b"deletion_pause_s", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "log_time_ahead_ms", b"log_time_ahead_ms", "preferred_leaders", b"preferred_leaders", "read_failure", b"read_failure", "silent_peers", b"silent_peers", "state_problems", b"state_problems", "superseded_by", b"superseded_by", "sync_ms", b"sync_ms", "unfit", b"unfit", "unheard_peers", b"unheard_peers", "unstable_peers", b"unstable_peers", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_free_inodes: _TypeAlias = _typing.Literal["disk_free_inodes"]  # noqa: Y015
     _WhichOneofArgType__disk_free_inodes: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes"]  # noqa: Y015

@@ -127,7 +127,7 @@ class NodeCondition:
     links: tuple[NodeLink, ...] = added(())
     lag_ms: int = added(0)  # for how long it has known of a commit that it has not applied
     preferred_leaders: tuple[str, ...] = added(())
-    silent_peers: tuple[str, ...] = added(())  # members that do not answer its calls
+    silent_peers: tuple[str, ...] = added(())  # members that it cannot connect to
     copying: bool = added(False)  # files that it lacks are arriving
     log_time_ahead_ms: int = added(0)  # of its clock
     deletion_pause_s: int = added(0)  # the rest of the pause after a jump in time
@@ -136,6 +136,7 @@ class NodeCondition:
     unfit: tuple[str, ...] = added(())  # why it should not lead, such as disk_slow
     sync_ms: int = added(0)  # the typical time of a recent sync of its disk
     read_failure: str = added("")  # why it keeps failing to confirm reads
+    unheard_peers: tuple[str, ...] = added(())  # members that do not connect to it
 
 
 @with_added_fields

@@ -9,7 +9,8 @@ node is killed and started again meanwhile. Logs are cut every few entries, so w
 gets a snapshot. Each answer is compared with what it must be (support/load/owner.py), and where
 several clients fight for the same refs, there has to be one order that explains all answers
 (support/load/ref_rivals.py). Before each cut the links change: they have delay, may be narrow, and
-may lose 1 % of the packets. Needs root.
+may lose 1 % of the packets. Some cuts of a leader's link last until all nodes serve again in spite
+of them. Needs root.
 """
 
 from __future__ import annotations
@@ -33,11 +34,13 @@ from support import git
 from support.load import ref_rivals
 from support.load.owner import check_everywhere, employ
 from support.nodes.sites import Sites
+from support.waiting import eventually
 
 from chaos.mixed_work import EAGER, parser_of
 
 NAMES = ("n1", "n2", "n3")
 _CALLS = 100  # of each of those who fight for the same refs
+_BRIDGED_SHARE = 0.25
 _OWNED_S = 180  # what is under way when the clients are to finish
 
 
@@ -92,6 +95,28 @@ class Cuts:
         rtt_s, mbit, loss = choice([0.002, 0.03, 0.12]), choice([4, 20, 200]), choice([0, 0.01])
         self._machines.link(places, rtt_s=rtt_s, mbit=mbit, loss=loss)
         return f"{places}: {rtt_s * 1000:.0f} ms, {mbit} Mbit/s, {loss:.0%} lost"
+
+    def bridge(self) -> str:
+        """Breaks one of a leader's links until every node serves again; returns what happened."""
+        machines = self._machines
+        machines.link()  # a narrow link would make its node unfit
+        machines.wait_ready(*NAMES)
+        leader = eventually(lambda: self._chance.choice(machines.leaders("n1")))
+        others = [name for name in NAMES if name != leader]
+        other, third = self._chance.sample(others, 2)
+        caller, called = self._chance.sample([leader, other], 2)
+        what, broken = self._chance.choice([
+            (f"{caller} and {called} are cut off", machines.broken_links((caller, called))),
+            (f"{caller} cannot connect to {called}", machines.firewall(caller, called)),
+        ])  # fmt: skip
+
+        began = time.monotonic()
+        with broken:
+            eventually(
+                lambda: machines.leaders(third) == [third, third], what=f"{what}: a handover"
+            )
+            eventually(lambda: all(map(machines.is_ready, NAMES)), what=f"{what}: all nodes ready")
+        return f"{time.monotonic() - began:4.1f} s: {what}, until all serve with {third} leading"
 
     def happen(self) -> str:
         """The next one, from its beginning to its end; what it was."""
@@ -149,7 +174,8 @@ def work(folder: Path, seed: int, seconds: float, owners: int) -> None:
         while time.monotonic() < started + seconds and clients.poll() is None:
             print(f"{time.monotonic() - started:6.1f} s  {cuts.slow_down()}", flush=True)
             time.sleep(chance.uniform(0, 4))  # the load between two cuts
-            print(f"{time.monotonic() - started:6.1f} s  {cuts.happen()}", flush=True)
+            fault = cuts.bridge if chance.random() < _BRIDGED_SHARE else cuts.happen
+            print(f"{time.monotonic() - started:6.1f} s  {fault()}", flush=True)
         machines.link()
         machines.wait_ready(*NAMES)  # the clients end by asking each node
         clients.communicate(timeout=_OWNED_S)

@@ -1066,6 +1066,7 @@ class CoreGroupStatus(_message.Message):
     ELECTIONS_FIELD_NUMBER: _builtins.int
     FETCHING_FIELD_NUMBER: _builtins.int
     PACKS_DAMAGED_FIELD_NUMBER: _builtins.int
+    BEST_NEIGHBOR_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     leader: _builtins.str
     """node name, empty when unknown"""
@@ -1102,6 +1103,10 @@ class CoreGroupStatus(_message.Message):
     def elections(self) -> _containers.RepeatedCompositeFieldContainer[Global___CoreElection]:
         """the last ones since this node started, newest first"""
 
+    @_builtins.property
+    def best_neighbor(self) -> Global___CoreReach:
+        """only while a link is broken; see cluster/members/successors.py"""
+
     def __init__(
         self,
         *,
@@ -1124,14 +1129,39 @@ class CoreGroupStatus(_message.Message):
         elections: _abc.Iterable[Global___CoreElection] | None = ...,
         fetching: _builtins.bool = ...,
         packs_damaged: _builtins.int = ...,
+        best_neighbor: Global___CoreReach | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["catch_up", b"catch_up"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["best_neighbor", b"best_neighbor", "catch_up", b"catch_up"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "catch_up", b"catch_up", "commit_index", b"commit_index", "disk_low", b"disk_low", "elections", b"elections", "fetching", b"fetching", "group", b"group", "last_index", b"last_index", "leader", b"leader", "missing_bytes", b"missing_bytes", "missing_digests", b"missing_digests", "packs_damaged", b"packs_damaged", "packs_missing", b"packs_missing", "packs_total", b"packs_total", "removed_replica_ids", b"removed_replica_ids", "replicas", b"replicas", "role", b"role", "term", b"term", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "best_neighbor", b"best_neighbor", "catch_up", b"catch_up", "commit_index", b"commit_index", "disk_low", b"disk_low", "elections", b"elections", "fetching", b"fetching", "group", b"group", "last_index", b"last_index", "leader", b"leader", "missing_bytes", b"missing_bytes", "missing_digests", b"missing_digests", "packs_damaged", b"packs_damaged", "packs_missing", b"packs_missing", "packs_total", b"packs_total", "removed_replica_ids", b"removed_replica_ids", "replicas", b"replicas", "role", b"role", "term", b"term", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CoreGroupStatus: _TypeAlias = CoreGroupStatus  # noqa: Y015
+
+@_typing.final
+class CoreReach(_message.Message):
+    """A voter that is fit to lead, and the number of members that it is connected to, with itself."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    node: _builtins.str
+    members: _builtins.int
+    def __init__(
+        self,
+        *,
+        node: _builtins.str = ...,
+        members: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["members", b"members", "node", b"node"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CoreReach: _TypeAlias = CoreReach  # noqa: Y015
 
 @_typing.final
 class CoreElection(_message.Message):
@@ -1202,12 +1232,17 @@ class CoreCondition(_message.Message):
     PREFERRED_LEADERS_FIELD_NUMBER: _builtins.int
     SILENT_PEERS_FIELD_NUMBER: _builtins.int
     UNSTABLE_PEERS_FIELD_NUMBER: _builtins.int
+    UNHEARD_PEERS_FIELD_NUMBER: _builtins.int
+    REPORTS_UNHEARD_FIELD_NUMBER: _builtins.int
+    LACKS_MAJORITY_FIELD_NUMBER: _builtins.int
     STATES_FIELD_NUMBER: _builtins.int
     SYNC_MS_FIELD_NUMBER: _builtins.int
     SYNC_MS_MIN_FIELD_NUMBER: _builtins.int
     PACK_WRITE_MS_FIELD_NUMBER: _builtins.int
     APPLY_WAIT_MS_FIELD_NUMBER: _builtins.int
     EDGE_SILENT_MS_FIELD_NUMBER: _builtins.int
+    STALL_AGE_MS_FIELD_NUMBER: _builtins.int
+    QUICK_SYNCS_FIELD_NUMBER: _builtins.int
     LOG_TIME_AHEAD_MS_FIELD_NUMBER: _builtins.int
     DELETION_PAUSE_S_FIELD_NUMBER: _builtins.int
     DELETION_PAUSED_FOR_S_FIELD_NUMBER: _builtins.int
@@ -1236,6 +1271,10 @@ class CoreCondition(_message.Message):
     awaits_archive: _builtins.bool
     """the node has just started, and does not know yet whether it was superseded"""
     lag_ms: _builtins.int
+    reports_unheard: _builtins.bool
+    """false before 0.13.0"""
+    lacks_majority: _builtins.bool
+    """see cluster/members/links.py"""
     sync_ms: _builtins.int
     """For cluster/members/fitness.py. Not set before 0.12.0.
     the median of the disk probe's recent syncs
@@ -1248,6 +1287,10 @@ class CoreCondition(_message.Message):
     """for how long apply has had work, and made no progress"""
     edge_silent_ms: _builtins.int
     """since the edge's last report"""
+    stall_age_ms: _builtins.int
+    """For cluster/members/successors.py. Not set before 0.13.0.
+    since the first of the overdue probes in a row began; 0: the last was not
+    """
     log_time_ahead_ms: _builtins.int
     deletion_pause_s: _builtins.int
     deletion_paused_for_s: _builtins.int
@@ -1263,9 +1306,13 @@ class CoreCondition(_message.Message):
     @_builtins.property
     def unstable_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
+    def unheard_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
     def states(self) -> _containers.RepeatedCompositeFieldContainer[Global___CoreState]:
         """empty before 0.12.0, and while the node starts"""
 
+    @_builtins.property
+    def quick_syncs(self) -> Global___QuickSyncs: ...
     @_builtins.property
     def certificates(self) -> _containers.RepeatedCompositeFieldContainer[Global___CoreCertificate]: ...
     @_builtins.property
@@ -1299,12 +1346,17 @@ class CoreCondition(_message.Message):
         preferred_leaders: _abc.Iterable[_builtins.str] | None = ...,
         silent_peers: _abc.Iterable[_builtins.str] | None = ...,
         unstable_peers: _abc.Iterable[_builtins.str] | None = ...,
+        unheard_peers: _abc.Iterable[_builtins.str] | None = ...,
+        reports_unheard: _builtins.bool = ...,
+        lacks_majority: _builtins.bool = ...,
         states: _abc.Iterable[Global___CoreState] | None = ...,
         sync_ms: _builtins.int | None = ...,
         sync_ms_min: _builtins.int = ...,
         pack_write_ms: _builtins.int = ...,
         apply_wait_ms: _builtins.int = ...,
         edge_silent_ms: _builtins.int = ...,
+        stall_age_ms: _builtins.int = ...,
+        quick_syncs: Global___QuickSyncs | None = ...,
         log_time_ahead_ms: _builtins.int = ...,
         deletion_pause_s: _builtins.int = ...,
         deletion_paused_for_s: _builtins.int = ...,
@@ -1313,9 +1365,9 @@ class CoreCondition(_message.Message):
         stalled_on: _abc.Iterable[_builtins.str] | None = ...,
         routes: _abc.Iterable[Global___CoreRoute] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "_sync_ms", b"_sync_ms", "disk_free_inodes", b"disk_free_inodes", "sync_ms", b"sync_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "_sync_ms", b"_sync_ms", "disk_free_inodes", b"disk_free_inodes", "quick_syncs", b"quick_syncs", "sync_ms", b"sync_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "_sync_ms", b"_sync_ms", "apply_wait_ms", b"apply_wait_ms", "awaits_archive", b"awaits_archive", "certificates", b"certificates", "clock_ms", b"clock_ms", "clock_offset_ms", b"clock_offset_ms", "deletion_pause_s", b"deletion_pause_s", "deletion_paused_for_s", b"deletion_paused_for_s", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "edge_silent_ms", b"edge_silent_ms", "failed_handshakes", b"failed_handshakes", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "log_time_ahead_ms", b"log_time_ahead_ms", "pack_write_ms", b"pack_write_ms", "preferred_leaders", b"preferred_leaders", "routes", b"routes", "silent_peers", b"silent_peers", "stalled_on", b"stalled_on", "states", b"states", "superseded_by", b"superseded_by", "sync_ms", b"sync_ms", "sync_ms_min", b"sync_ms_min", "unstable_peers", b"unstable_peers", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "_sync_ms", b"_sync_ms", "apply_wait_ms", b"apply_wait_ms", "awaits_archive", b"awaits_archive", "certificates", b"certificates", "clock_ms", b"clock_ms", "clock_offset_ms", b"clock_offset_ms", "deletion_pause_s", b"deletion_pause_s", "deletion_paused_for_s", b"deletion_paused_for_s", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "edge_silent_ms", b"edge_silent_ms", "failed_handshakes", b"failed_handshakes", "lacks_majority", b"lacks_majority", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "log_time_ahead_ms", b"log_time_ahead_ms", "pack_write_ms", b"pack_write_ms", "preferred_leaders", b"preferred_leaders", "quick_syncs", b"quick_syncs", "reports_unheard", b"reports_unheard", "routes", b"routes", "silent_peers", b"silent_peers", "stall_age_ms", b"stall_age_ms", "stalled_on", b"stalled_on", "states", b"states", "superseded_by", b"superseded_by", "sync_ms", b"sync_ms", "sync_ms_min", b"sync_ms_min", "unheard_peers", b"unheard_peers", "unstable_peers", b"unstable_peers", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_free_inodes: _TypeAlias = _typing.Literal["disk_free_inodes"]  # noqa: Y015
     _WhichOneofArgType__disk_free_inodes: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes"]  # noqa: Y015
@@ -1327,6 +1379,32 @@ class CoreCondition(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__sync_ms) -> _WhichOneofReturnType__sync_ms | None: ...
 
 Global___CoreCondition: _TypeAlias = CoreCondition  # noqa: Y015
+
+@_typing.final
+class QuickSyncs(_message.Message):
+    """How long ago the first and the last of the disk's latest quick probes in a row began.
+    Both are 0 if the latest probe is or was not quick.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FIRST_AGE_MS_FIELD_NUMBER: _builtins.int
+    LAST_AGE_MS_FIELD_NUMBER: _builtins.int
+    first_age_ms: _builtins.int
+    last_age_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        first_age_ms: _builtins.int = ...,
+        last_age_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_age_ms", b"first_age_ms", "last_age_ms", b"last_age_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___QuickSyncs: _TypeAlias = QuickSyncs  # noqa: Y015
 
 @_typing.final
 class CoreRoute(_message.Message):

@@ -22,6 +22,7 @@ from quorepo.rpc.edge.health.clock_problems import (
     log_time_problems,
 )
 from quorepo.rpc.edge.health.group_problems import group_problems, next_failure_text
+from quorepo.rpc.edge.health.link_problems import broken_links
 from quorepo.rpc.edge.health.member_problems import (
     fence_problems,
     membership_problems,
@@ -35,7 +36,7 @@ from quorepo.rpc.edge.health.setting_problems import (
     setting_problems,
     ssh_algorithm_problems,
 )
-from quorepo.rpc.edge.health.slowness import dead_links, lagging_nodes, slow_links, unstable_links
+from quorepo.rpc.edge.health.slowness import lagging_nodes, slow_links, unstable_links
 from quorepo.rpc.edge.health.tier_status import refusing_pushes
 from quorepo.rpc.edge.health.url_problems import nodes_with_url_down, url_problems
 from quorepo.v1 import cluster_pb2
@@ -124,7 +125,7 @@ def _problems(
         *log_time_problems(status),
         *(problem for node in status.nodes for problem in node_problems(node, status)),
         *url_problems(members),
-        *dead_links(status),
+        *broken_links(status),
         *unstable_links(status),
         *slow_links(status),
         *lagging_nodes(status),

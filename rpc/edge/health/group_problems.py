@@ -9,11 +9,13 @@ import dataclasses
 from collections.abc import Iterator, Sequence
 
 from quorepo.cluster.members.lag import is_lagging
+from quorepo.cluster.members.links import Links
 from quorepo.cluster.problem_kinds import Kind
+from quorepo.rpc.edge.health.link_problems import links_of
 from quorepo.rpc.edge.health.problem import Problem, is_member
 from quorepo.rpc.edge.health.procedures import add_new_node, continue_alone
 from quorepo.rpc.edge.health.services import service_of
-from quorepo.rpc.edge.health.slowness import copy_text, dead_links, misplaced_leader
+from quorepo.rpc.edge.health.slowness import copy_text, misplaced_leader
 from quorepo.rpc.edge.health.tier_status import refusing_pushes
 from quorepo.v1 import cluster_pb2
 
@@ -31,11 +33,32 @@ class _Votes:
     silent: Sequence[str]
     idle: Sequence[str]  # answer, and store nothing
     lagging: Sequence[str]  # work, but acknowledge nothing new until they have caught up
+    links: Links
 
     @property
     def spare(self) -> int:
         """How many more voters may fail without stopping commits."""
         return self.working - len(self.lagging) - self.majority
+
+    @property
+    def current(self) -> list[str]:
+        """The voters that work, and do not lag."""
+        away = {*self.silent, *self.idle, *self.lagging}
+        return [voter for voter in self.voters if voter not in away]
+
+    @property
+    def tolerated(self) -> int:
+        """How many more voters may fail, such that the links of the others let them elect one."""
+        count = self.spare
+        while count > 0 and self.links.fatal_failures(self.current, len(self.voters), count):
+            count -= 1
+        return count
+
+    @property
+    def needed_for_links(self) -> list[str]:
+        """The voters without which the others may elect no leader, if there is one to spare."""
+        fatal = self.links.fatal_failures(self.current, len(self.voters), 1)
+        return [name for (name,) in fatal] if self.spare > 0 else []
 
     @property
     def majority(self) -> int:
@@ -71,7 +94,7 @@ def _votes(group: cluster_pb2.GroupStatus, status: cluster_pb2.GetStatusResponse
             nodes[replica.node].condition.lag_ms, replica.match_index, group.commit_index
         )
     ]
-    return _Votes([replica.node for replica in voters], silent, idle, lagging)
+    return _Votes([replica.node for replica in voters], silent, idle, lagging, links_of(status))
 
 
 def awaited_voters(status: cluster_pb2.GetStatusResponse) -> list[str]:
@@ -109,7 +132,7 @@ def _of_group(
     yield from misplaced_leader(group, status)
     for replica in group.replicas:
         if _answers(replica, status):
-            yield from _of_replica(replica, group, status)
+            yield from _of_replica(replica, group)
 
 
 def _of_majority(
@@ -139,6 +162,10 @@ def _of_majority(
         yield Problem(Kind.NEXT_FAILURE, "warning", f"tolerates no further failure ({votes})", step)
     elif votes.working == votes.majority and len(votes.voters) > 1:
         yield _bare_majority(votes, status)
+    elif needed := votes.needed_for_links:
+        what = f"tolerates no failure of {' or '.join(needed)} while links are down ({votes})"
+        step = f"do not stop {' or '.join(needed)} until the links work again"
+        yield Problem(Kind.NEXT_FAILURE, "warning", what, step)
     elif len(votes.voters) == 1:
         yield from _of_a_lone_voter(votes.voters[0], status)
 
@@ -206,19 +233,9 @@ def _to_a_majority(votes: _Votes, status: cluster_pb2.GetStatusResponse) -> str:
 
 
 def _of_replica(
-    replica: cluster_pb2.ReplicaStatus,
-    group: cluster_pb2.GroupStatus,
-    status: cluster_pb2.GetStatusResponse,
+    replica: cluster_pb2.ReplicaStatus, group: cluster_pb2.GroupStatus
 ) -> Iterator[Problem]:
-    name, asked = replica.node, status.answered_by
-    if not replica.connected and name != asked:
-        yield Problem(
-            Kind.DISCONNECTED,
-            "warning",
-            f"{asked} has no connection to {name}, although {name} is running",
-            "check that the peer port is open both ways and that the certificates are from the "
-            "same CA: run quorepo doctor --config FILE on both nodes",
-        )
+    name = replica.node
     lag = group.commit_index - replica.applied_index
     if lag > LAG_ENTRIES_MAX:
         yield Problem(
@@ -242,10 +259,13 @@ def next_failure_text(status: cluster_pb2.GetStatusResponse) -> str:
     worst = min(votes, key=lambda one: one.spare)
     if worst.spare <= 0:
         return _without_spare_text(worst, status)
+    if needed := sorted({name for one in votes for name in one.needed_for_links}):
+        return f"if {' or '.join(needed)} fails, pushes could stop, because a link is down"
     if doubt := _doubt_about_spare(status):
         return f"if a node fails, pushes could stop, because {doubt}"
 
-    tolerated = "one node" if worst.spare == 1 else f"{worst.spare} nodes"
+    count = min(one.tolerated for one in votes)
+    tolerated = "one node" if count == 1 else f"{count} nodes"
     outlook = "pushes and clones continue"
     if refusing := refusing_pushes(status.tier):
         outlook = f"clones continue, but pushes are already refused at {', '.join(refusing)}"
@@ -271,17 +291,13 @@ def _without_spare_text(votes: _Votes, status: cluster_pb2.GetStatusResponse) ->
     if votes.spare < 0:
         return f"pushes are already waiting for {', '.join(votes.lagging)}"
 
-    away = {*votes.silent, *votes.idle, *votes.lagging}
-    needed = [voter for voter in votes.voters if voter not in away]
-    return f"if {' or '.join(needed)} fails, pushes and up-to-date clones stop"
+    return f"if {' or '.join(votes.current)} fails, pushes and up-to-date clones stop"
 
 
 def _doubt_about_spare(status: cluster_pb2.GetStatusResponse) -> str:
     """Returns why the voters left after a failure might form no majority; empty if they would."""
     if any(node.condition.unstable_peers for node in status.nodes):
         return "a link keeps breaking"
-    if any(one.kind == Kind.DISCONNECTED for one in (*group_problems(status), *dead_links(status))):
-        return "a link is down"
 
     voters = [replica for group in status.groups for replica in group.replicas if replica.votes]
     if any(is_heard(one, status) and not _answers(one, status) for one in voters):

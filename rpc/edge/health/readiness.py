@@ -26,6 +26,8 @@ from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
 from quorepo.rpc.edge.health.node_reports import NodeReports
 from quorepo.rpc.edge.health.own_status import OwnStatus
 from quorepo.rpc.edge.health.services import Service, service_of
+from quorepo.rpc.edge.health.slow_service import SlowService
+from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.rpc.edge.request.slots import PushSlots
@@ -36,6 +38,7 @@ _CONFIRM_TIMEOUT_S = 1.5
 _ANSWER_S = 3.0
 _KEPT_S = 0.5
 _RECHECK_S = 1.0
+_SLOW_RECHECK_S = 0.5
 _READ_FAILURES_MIN = 2  # a single one may be an election
 _ELECTION_S = 2.0  # a node that is unready for less keeps its clients
 _CUT_OFF_S = 10.0
@@ -79,7 +82,9 @@ class Readiness:
         self._checked_at = float("-inf")
         self._caught_up = False
         self._confirmed_terms: list[int] = []
-        self._is_behind = False
+        self._status = core_pb2.CoreStatus()  # at the last check
+        self._is_slow = False
+        self._slow_service = SlowService()
         self._read_failures = 0  # in a row
         self._asking = asyncio.Lock()
         self._answer: Service | None = None
@@ -99,10 +104,26 @@ class Readiness:
         /readyz even if nobody asks for that. It does not affect gRPC's health check."""
 
         async def step() -> None:
-            if self._is_behind or self._read_failures:
+            if Sign.BEHIND in own_signs(self._status) or self._read_failures:
                 await self._try_read()
 
         return BackgroundJob("confirm reads", step, _RECHECK_S)
+
+    def slow_reads_job(self) -> BackgroundJob:
+        """Returns the job that finds out whether a slow node still answers reads in time."""
+
+        async def step() -> None:
+            if not self._is_slow:
+                return
+            try:
+                async with asyncio.timeout(READ_INDEX_TIMEOUT_S):
+                    await self._confirm(partial=True, timeout_s=READ_INDEX_TIMEOUT_S)
+            except (QuorepoError, TimeoutError):  # the probe and health report the failure
+                self._slow_service.reads_in_time = False
+            else:
+                self._slow_service.reads_in_time = self._is_slow
+
+        return BackgroundJob("confirm slow reads", step, _SLOW_RECHECK_S)
 
     def is_cut_off(self) -> bool:
         """Whether this node has had no leader for so long that others may commit without it."""
@@ -113,6 +134,7 @@ class Readiness:
         name = self._node.name
         pushing = {one.node for one in services if one.pushes}
         self.are_others_better = bool(pushing) and name not in pushing
+        self._slow_service.is_outdone = self.are_others_better
 
         # A node that is starting or cut off cannot tell what the others serve.
         is_informed = any(s.node == name and s.clones and not s.may_be_old for s in services)
@@ -143,7 +165,6 @@ class Readiness:
                 self._stale_reads.is_learner = status.kept_learner
                 self._stale_reads.is_superseded = bool(status.condition.superseded_by)
                 await self._node_reports.report_to_core(status, stopping=self.is_leaving)
-                self._is_behind = Sign.BEHIND in own_signs(status)
                 ready = status.ready and not self.is_leaving
                 # A new leader serves nothing until a majority has its whole log.
                 terms = [group.term for group in status.groups]
@@ -157,8 +178,19 @@ class Readiness:
         if not ready:
             self._caught_up = False
         self._checked_at = self._monotonic()
+        self._note_speed(status, ready=ready)
         await self._track(status, ready=ready and not status.draining)
         return ready
+
+    def _note_speed(self, status: core_pb2.CoreStatus, *, ready: bool) -> None:
+        """Records whether this node has a leader, but fails its probe for being slow."""
+        is_quick = ready and not (self._read_failures or status.condition.write_stalled_ms)
+        self._status = status
+        self._is_slow = status.ready and not is_quick
+        if is_quick:
+            self._slow_service.note_quick()
+        elif not status.ready:
+            self._slow_service.reads_in_time = False
 
     async def _track(self, status: core_pb2.CoreStatus, *, ready: bool) -> None:
         """Records how long this node has been unready, and decides whether it sheds its clients."""
@@ -169,7 +201,12 @@ class Readiness:
         is_led = status.ready or (status.groups and all(group.leader for group in status.groups))
         self._leaderless_since = math.inf if is_led else min(self._leaderless_since, now)
         condition = status.condition
-        refuses_pushes = condition.disk_lacks or condition.lease_problem or self._push_slots.problem
+        refuses_pushes = (
+            condition.disk_lacks
+            or condition.lacks_majority
+            or condition.lease_problem
+            or self._push_slots.problem
+        )
         await self._shed(
             wanted=self.is_leaving
             or status.draining
@@ -202,12 +239,19 @@ class Readiness:
             is_ready = service.clones
         elif asked == "best" and service.is_drained:
             is_ready = self._alone_checks >= _ALONE_CHECKS_MIN
+        elif asked == "best" and not service.clones:
+            is_ready = self._stays_although_slow()
         elif asked == "best" and not service.pushes:
             # Equal disks fill together. If all nodes left the balancer then, reads would end too.
-            is_ready = service.clones and not (service.may_be_old or self.are_others_better)
+            is_ready = not (service.may_be_old or self.are_others_better)
         else:
             is_ready = service.pushes
         return None if is_ready else service.why
+
+    def _stays_although_slow(self) -> bool:
+        if self.is_leaving or self._stopping.is_set() or self.was_away():
+            return False
+        return self._slow_service.stays(self._status, has_caught_up=self._node_reports.has_served)
 
     async def _ask(self) -> Service:
         """Returns what this node serves, within a timeout so that the caller does not give up."""
@@ -254,9 +298,9 @@ class Readiness:
         self._read_failures = 0
         self._node_reports.read_failure = ""
 
-    async def _confirm(self, *, partial: bool) -> None:
+    async def _confirm(self, *, partial: bool, timeout_s: float = _CONFIRM_TIMEOUT_S) -> None:
         """Waits for a read index. Raises Unavailable."""
-        lag = (await self._core.read_index(_GROUPS, _CONFIRM_TIMEOUT_S, partial))[GROUP_STORAGE].lag
+        lag = (await self._core.read_index(_GROUPS, timeout_s, partial))[GROUP_STORAGE].lag
         # While a large pack arrives, the node serves the other repositories.
         if lag and (EVERY_SCOPE in lag.repository_ids or not lag.is_copying):
-            await self._core.read_index(_GROUPS, _CONFIRM_TIMEOUT_S)
+            await self._core.read_index(_GROUPS, timeout_s)

@@ -65,6 +65,8 @@ def service_of(
         why = f"its disk is full: fewer free {node.condition.disk_lacks} than its reserve"
     elif Sign.PACKS_STALLED in node.condition.unfit:
         why = "its pack writes hang"
+    elif Sign.LINKS_DOWN in node.condition.unfit:
+        why = "its links reach no majority, so it cannot store large pushes"
     elif node.condition.lease_problem:
         why = "it has no lease from the archive"
     elif is_refused(clock_offset_s):

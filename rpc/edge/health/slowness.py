@@ -1,4 +1,4 @@
-"""Finds slow, unstable and dead links, lagging nodes and misplaced leaders in a status."""
+"""Finds slow and unstable links, lagging nodes and misplaced leaders in a status."""
 
 from __future__ import annotations
 
@@ -41,24 +41,6 @@ def slow_links(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
             elif link.round_trip_ms >= _LONG_MS:
                 found.setdefault(tuple(ends), Problem(Kind.LINK_LONG, "info", what, step))
     yield from found.values()
-
-
-def dead_links(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
-    """Yields each link whose ends both answer the asked node, but not each other.
-
-    One end's report is not enough, because the other may have just started.
-    """
-    others = (node for node in status.nodes if node.name != status.answered_by)
-    silent = {(node.name, peer) for node in others for peer in node.condition.silent_peers}
-    for one, other in sorted(silent):
-        if one < other and (other, one) in silent:
-            yield Problem(
-                Kind.DISCONNECTED,
-                "warning",
-                f"the link between {one} and {other} is down, though both answer "
-                f"{status.answered_by}",
-                f"check the network between {one} and {other}, and the peer port on both",
-            )
 
 
 def unstable_links(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:

@@ -93,6 +93,7 @@ def condition_message(
             for link in own.links
         ],
         silent_peers=own.silent_peers,
+        unheard_peers=own.unheard_peers,
         unstable_peers=own.unstable_peers,
         lag_ms=own.lag_ms,
         copying=any(group.fetching for group in view.groups),

@@ -68,6 +68,7 @@ class Edge(MaintenanceParts):
             *self.fronts.jobs(),
             self.health_watch.job(),
             self.readiness.job(),
+            self.readiness.slow_reads_job(),
             self.access_changes.job(),
             self.issuer_keys.job(),
             *self.maintenance.jobs(),

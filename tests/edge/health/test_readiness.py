@@ -2,6 +2,7 @@
 
 import pytest
 from support.raw_http import request
+from support.waiting import eventually
 
 from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.edge.health.services import Service
@@ -61,6 +62,43 @@ def test_failing_reads_are_reported_to_health_and_leave_the_grpc_check_alone(ser
     server.do(server.edge.readiness.check())
     assert reported() == ""
     assert ready(server)[0] == 200
+
+
+def test_a_slow_node_stays_in_the_balancer_only_while_it_serves_and_none_is_better(
+    server, monkeypatch
+):
+    readiness, name = server.edge.readiness, server.edge.config.node.name
+    read_index, note_services = server.core.read_index, readiness.note_services
+    needs_s = 3
+
+    async def slow(groups, timeout_s, *more):
+        if timeout_s < needs_s:
+            raise Unavailable("too late")
+        return await read_index(groups, timeout_s, *more)
+
+    def probes(*, other_pushes=False):
+        ready(server)
+        server.do(readiness.check())
+        server.do(readiness.slow_reads_job().step())
+        note_services([Service(name, False, False), Service("other", True, other_pushes)])
+        return [ready(server, f"?service={one}")[0] for one in ("best", "git-upload-pack", "")]
+
+    assert ready(server)[0] == 200
+    with monkeypatch.context() as patch:
+        patch.setattr(readiness, "note_services", lambda services: None)
+        patch.setattr(server.core, "read_index", slow)
+        assert probes() == [200, 503, 503]
+        assert probes(other_pushes=True) == [503, 503, 503]
+        assert probes() == [200, 503, 503]
+
+        with monkeypatch.context() as just_started:
+            just_started.setattr(server.edge.node_reports, "has_served", False)
+            just_started.setattr(readiness, "_caught_up", False)
+            assert probes() == [503, 503, 503]
+
+        needs_s = 11
+        eventually(lambda: probes() == [503, 503, 503])
+    eventually(lambda: ready(server)[0] == 200)
 
 
 def test_those_who_ask_at_once_share_one_look(server, monkeypatch):

@@ -162,6 +162,32 @@ class Machines:
         """Takes `silence` back."""
         self._ip(name, f"route del blackhole {self.addresses[other]}/32")
 
+    @contextlib.contextmanager
+    def broken_links(self, *pairs: tuple[str, str]) -> Iterator[None]:
+        """Within the block, all packets between the machines of each pair are lost."""
+        with contextlib.ExitStack() as stack:
+            for one, other in pairs:
+                for ends in (one, other), (other, one):
+                    self.silence(*ends)
+                    stack.callback(self.let_speak, *ends)
+            yield
+
+    @contextlib.contextmanager
+    def firewall(self, caller: str, called: str) -> Iterator[None]:
+        """Within the block, `caller` cannot connect to `called`. The other direction works."""
+        rule = f"to {self.addresses[called]}/32 ipproto tcp dport 7420-7429 blackhole"
+        self._ip(caller, f"rule add {rule}")
+        try:
+            yield
+        finally:
+            self._ip(caller, f"rule del {rule}")
+
+    def is_ready(self, name: str, service: str = "") -> bool:
+        """Whether a node passes a load balancer's probe."""
+        url = f"https://{name}:7420/readyz?service={service}"
+        curl = ("curl", "-f", "--noproxy", "*", "--cacert", str(self.ca()), url)
+        return not self.client(*curl, check=False).returncode
+
     def core_of(self, name: str) -> int:
         """The process id of a node's core."""
 

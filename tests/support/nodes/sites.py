@@ -101,12 +101,14 @@ class Sites(Machines):
         status = self.api(name, "ClusterService/GetStatus", this_node_only=True)
         return [group.get("leader") for group in status["groups"]]
 
-    def lead(self, name):
-        """Makes a node the leader of both groups."""
+    def lead(self, name, group=None):
+        """Makes a node the leader of one group, or of both."""
+        request = {"to_node": name} if group is None else {"to_node": name, "group": group}
 
         def leads():
-            self.api(name, "ClusterService/TransferLeader", check=False, to_node=name)
-            return set(self.leaders(name)) == {name}
+            self.api(name, "ClusterService/TransferLeader", check=False, **request)
+            leaders = self.leaders(name)
+            return set(leaders if group is None else [leaders[group]]) == {name}
 
         eventually(leads, what=f"{name} as the leader")
 

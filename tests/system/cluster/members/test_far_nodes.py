@@ -85,19 +85,7 @@ def test_a_narrow_link_is_named_at_the_leader_and_at_a_follower(tmp_path, far, k
         assert "peer disconnected" not in sites.log(far)
 
 
-def test_a_dead_link_between_two_followers_is_named_at_the_leader(tmp_path):
-    with cluster_at_sites(tmp_path) as sites:
-        sites.silence("n2", "n3")
-        assert "between n2 and n3 is down" in wait_for_problems(sites, "n1", "disconnected")
-        sites.let_speak("n2", "n3")
-        wait_for_problems(sites, "n1")
-
-
 def test_the_tools_tell_the_truth_when_the_leader_dies_during_a_slow_copy(tmp_path):
-    def is_ready(name):
-        curl = ("curl", "-f", "--noproxy", "*", "--cacert", str(sites.ca()))
-        return not sites.client(*curl, f"https://{name}:7420/readyz", check=False).returncode
-
     work = WorkTree(tmp_path / "work")
     work.commit("small")
     with cluster_at_sites(tmp_path) as sites:
@@ -119,5 +107,5 @@ def test_the_tools_tell_the_truth_when_the_leader_dies_during_a_slow_copy(tmp_pa
         assert "next: start n1" in health.stdout
 
         sites.serve("n1")
-        eventually(lambda: is_ready("n3"))
+        eventually(lambda: sites.is_ready("n3"))
         assert status(sites, "n3").nodes[2].condition.lag_ms > 10_000

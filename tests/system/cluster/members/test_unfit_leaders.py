@@ -69,6 +69,39 @@ def test_a_slow_disk_moves_the_leader_unless_all_disks_are_slow(demo, disks):
 
 @pytest.mark.slow
 @needs_compiler
+def test_a_stall_of_the_leaders_disk_moves_it(demo, disks):
+    lead(demo, "n3", ask="n2")
+    with disks.slow(demo.nodes["n3"].data_dir / "disk-probe", 3.5):  # Raft itself notices nothing
+        await_handover(demo, "n3", "n2", "the disk of n3")
+
+
+@pytest.mark.slow
+@needs_compiler
+def test_a_stall_on_all_disks_moves_no_leader_and_leaves_the_balancer_some_nodes(demo, disks, work):
+    work.commit("first")
+    work.git("push", demo.url("n1", "stalled"), "main")
+    terms = [one.term for one in groups(demo, "n2")]
+
+    def is_stalled(name):
+        return readyz(demo, name) == (503, "not ready: its disk hangs\n")
+
+    with disks.hung(demo.directory / "*/disk-probe"):
+        eventually(lambda: all(map(is_stalled, demo.nodes)))
+        eventually(
+            lambda: all(readyz(demo, name, "?service=best")[0] == 200 for name in demo.nodes)
+        )
+        ends = time.monotonic() + 20  # longer than a handover takes
+        while time.monotonic() < ends:
+            for name in demo.nodes:
+                assert readyz(demo, name, "?service=best")[0] == 200
+                assert "refs/heads/main" in work.git("ls-remote", demo.url(name, "stalled")).stdout
+            time.sleep(1)
+    eventually(lambda: not any(map(is_stalled, demo.nodes)))
+    assert [one.term for one in groups(demo, "n2")] == terms
+
+
+@pytest.mark.slow
+@needs_compiler
 def test_large_pushes_continue_while_the_leaders_pack_writes_hang(demo, disks, work):
     lead(demo, "n2", ask="n1")
     work.commit("large", {"noise": os.urandom(2_000_000)})

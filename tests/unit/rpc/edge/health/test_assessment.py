@@ -150,8 +150,8 @@ SITUATIONS = {
         leaderless, "unavailable", {"no_leader"}, None, STOPPED, ["quorepo status -W"],
     ),
     "cut off from one": (
-        replica(2, connected=False), "degraded", {"disconnected"}, SERVED,
-        "if a node fails, pushes could stop, because a link is down",
+        replica(2, connected=False), "degraded", {"disconnected", "next_failure"}, SERVED,
+        "if n2 fails, pushes could stop, because a link is down",
         ["n1 has no connection to n3", "certificates"],
     ),
     "far behind": (
@@ -438,14 +438,22 @@ def test_a_leader_that_is_not_preferred_is_told(name, severity):
     ]
 
 
-def test_a_dead_link_is_named_once_both_ends_report_it():
+def test_a_broken_link_is_named_with_its_direction():
     status = picture()
     status.nodes[1].condition.silent_peers.append("n3")
-    assert not assess(status).problems
+    assert assess(status).problems[0].what.startswith("n2 cannot connect to n3")
     status.nodes[2].condition.silent_peers.append("n2")
-    (problem,) = assess(status).problems
-    assert problem.what == "the link between n2 and n3 is down, though both answer n1"
-    assert "may fail" not in assess(status).next_failure
+    found = assess(status)
+    assert found.problems[0].what == "the link between n2 and n3 is down in both directions"
+    assert "may fail" not in found.next_failure
+
+
+def test_the_links_of_a_node_that_is_down_are_not_named():
+    down(2)(status := picture())
+    for one in status.nodes[:2]:
+        one.condition.silent_peers.append("n3")
+        one.condition.unheard_peers.append("n3")
+    assert {problem.kind for problem in assess(status).problems} == {"node_silent", "next_failure"}
 
 
 def test_unstable_links_warn_but_cost_no_vote_and_no_readiness():

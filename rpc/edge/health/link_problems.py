@@ -1,0 +1,69 @@
+"""The health problems of broken links. Must not count votes."""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+from collections.abc import Iterator
+
+from quorepo.cluster.members.links import Links
+from quorepo.cluster.problem_kinds import Kind
+from quorepo.rpc.edge.health.problem import Problem
+from quorepo.v1 import cluster_pb2
+
+_DOCTOR = "run quorepo doctor --config FILE on both nodes"
+
+
+def links_of(status: cluster_pb2.GetStatusResponse) -> Links:
+    """Returns the picture of the links. It includes those that the asked node has just lost."""
+    links = _reported(status)
+    lost = {(status.answered_by, peer) for peer in _unconnected(status)}
+    return dataclasses.replace(links, broken=links.broken | lost)
+
+
+def broken_links(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
+    """Yields a problem for each broken link between two nodes that take part in Raft."""
+    reported, asked = _reported(status), status.answered_by
+    unconnected = _unconnected(status)
+
+    for one, other in itertools.combinations(_taking_part(status, reported), 2):
+        directions = [pair for pair in ((one, other), (other, one)) if pair in reported.broken]
+        peer = other if one == asked else one
+
+        if len(directions) == 2:
+            what = f"the link between {one} and {other} is down in both directions"
+            step = f"check the network between {one} and {other}, and the peer port on both"
+        elif directions:
+            ((caller, called),) = directions
+            what = f"{caller} cannot connect to {called}, although both are running"
+            step = f"check that the firewalls let {caller} connect to the peer port of {called}"
+        elif asked in (one, other) and peer in unconnected:
+            what = f"{asked} has no connection to {peer}, although {peer} is running"
+            step = "check that the peer port is open both ways"
+        else:
+            continue
+
+        step += f", and that their certificates are from the same CA: {_DOCTOR}"
+        yield Problem(Kind.DISCONNECTED, "warning", what, step)
+
+
+def _reported(status: cluster_pb2.GetStatusResponse) -> Links:
+    return Links.of({node.name: node.condition for node in status.nodes})
+
+
+def _unconnected(status: cluster_pb2.GetStatusResponse) -> set[str]:
+    """Returns the nodes that answer the asked one, but have no Raft connection with it."""
+    replicas = (replica for group in status.groups for replica in group.replicas)
+    return {r.node for r in replicas if r.reachable and not r.connected} - {status.answered_by}
+
+
+def _taking_part(status: cluster_pb2.GetStatusResponse, links: Links) -> list[str]:
+    """Returns the members that run Raft. The links of the others are down for that reason."""
+    out_of_service = {node.name for node in status.nodes if node.problem}
+    running = {
+        replica.node
+        for group in status.groups
+        for replica in group.replicas
+        if replica.reachable or replica.node in (status.answered_by, *links.running)
+    }
+    return sorted(running - out_of_service)

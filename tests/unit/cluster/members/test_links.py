@@ -1,0 +1,344 @@
+"""Leadership, readiness and health on every set of broken links, and on links that change."""
+
+import itertools
+import random
+import re
+
+import pytest
+from support.link_model import GROUPS, Model, both_ways, names, subsets
+
+from quorepo.cluster.members.fitness import Sign, own_signs
+
+THREE, FIVE = names(3), names(5)
+EVERY_CUT = {
+    "directed among three": (THREE, subsets(itertools.permutations(THREE, 2))),
+    "undirected among five": (FIVE, [*map(both_ways, subsets(itertools.combinations(FIVE, 2)))]),
+}
+HUNG = {"edge_silent_ms": 20_000}
+GOAL_S = 30
+
+
+def informed(voters, broken):
+    """Returns a model whose nodes have had time to learn of each other's links."""
+    model = Model(voters, broken)
+    model.exchange(0)
+    model.exchange(0)
+    return model
+
+
+def paths(model):
+    """Returns the series of leaders that follows each possible first one.
+
+    It holds for both groups, because a placement does not read the other group's leader. The
+    reports say that every node is behind, as it may be in the other group.
+    """
+    for node in model.voters:
+        model.step(node, 1, -20)
+    model.exchange(0)
+
+    successors = {}
+    for leader in model.electable():
+        model.leaders[1] = leader
+        successors[leader] = model.step(leader, 1, -10) or model.step(leader, 1, 0)
+
+    found = [[leader] for leader in successors]
+    for path in found:
+        while successor := successors[path[-1]]:  # a KeyError if it cannot be elected
+            assert successor not in path, ("leadership circles", path, sorted(model.broken))
+            path.append(successor)
+    return found
+
+
+def test_the_enumerations_are_complete():
+    assert [len(cuts) for _, cuts in EVERY_CUT.values()] == [64, 1024]
+
+
+@pytest.mark.parametrize("cuts", EVERY_CUT)
+def test_from_every_pair_of_leaders_leadership_settles_where_it_serves_the_most(cuts):
+    voters, every = EVERY_CUT[cuts]
+    for broken in every:
+        model = informed(voters, broken)
+        electable = model.electable()
+
+        for directory, storage in itertools.product(paths(model), repeat=2):
+            story = (sorted(broken), directory, storage)
+            model.leaders = {0: directory[-1], 1: storage[-1]}
+            assert len(model.readers()) == max(len(model.reach(one)) for one in electable), story
+            assert directory[-1] in model.readers(), ("webhooks need both groups", story)
+
+            is_complete = model.readers() == set(voters)
+            assert len(storage) <= (2 if is_complete else 3), story
+            if model.reach(storage[0]) == set(voters):
+                assert len(storage) == 1, story
+
+
+@pytest.mark.parametrize("cuts", EVERY_CUT)
+def test_health_and_the_probe_tell_the_truth(cuts):
+    """Asking n1 is enough, because the enumeration gives it every role."""
+    voters, every = EVERY_CUT[cuts]
+    for broken in every:
+        model = informed(voters, broken)
+        for leader in model.electable()[:1]:
+            model.leaders = dict.fromkeys(GROUPS, leader)
+            check_probes(model)
+            health = model.health("n1")
+            check_named_links(model, health)
+            check_promise(model, health)
+
+
+def check_probes(model):
+    for node in model.readers():
+        passes = Sign.LINKS_DOWN not in own_signs(model.reports[node])
+        assert passes == model.is_majority(model.reach(node)), (node, sorted(model.broken))
+
+
+def check_named_links(model, health):
+    named = set()
+    for problem in health.problems:
+        if problem.kind == "disconnected":
+            ends = tuple(re.findall(r"n\d", problem.what))
+            named |= both_ways([ends]) if "both directions" in problem.what else {ends}
+
+    heard = {node for node in model.nodes if ("n1", node) not in model.broken}
+    running = set().union(*map(model.reach, heard))
+    known = {pair for pair in model.broken if set(pair) <= running and set(pair) & heard}
+    assert named == known, sorted(model.broken)
+    assert (health.verdict == "healthy") == (not model.broken)
+    for service in health.services:
+        assert service.pushes <= model.is_majority(model.reach(service.node))
+
+
+def check_promise(model, health):
+    story = (health.next_failure, sorted(model.broken))
+    promise = re.match(r"any (one|2) nodes? may fail", health.next_failure)
+    promised = {"one": 1, "2": 2}[promise[1]] if promise else 0
+
+    def tolerates(count):
+        survivors = itertools.combinations(model.voters, len(model.voters) - count)
+        return all(map(model.always_elects, survivors))
+
+    assert not promised or tolerates(promised), story
+    if model.reach("n1") == set(model.nodes):
+        assert not tolerates(promised + 1), ("needlessly cautious", story)
+        assert bool(promised) != any(one.kind == "next_failure" for one in health.problems), story
+
+
+def test_health_names_the_direction_and_the_node_that_must_not_stop():
+    model = informed(THREE, {("n2", "n3")})
+    model.leaders = dict.fromkeys(GROUPS, "n1")
+    health = model.health("n1")
+
+    assert health.next_failure == "if n1 fails, pushes could stop, because a link is down"
+    link, margin = health.problems
+    assert link.what == "n2 cannot connect to n3, although both are running"
+    assert margin.next_step == "do not stop n1 until the links work again"
+
+
+def test_a_voter_that_stores_nothing_is_no_part_of_the_majority_for_a_pack():
+    model = informed(FIVE, both_ways([("n5", "n3"), ("n5", "n4")]))
+    assert not model.reports["n5"].condition.lacks_majority
+
+    model.conditions["n2"] = {"disk_full": True}
+    model.exchange(0)
+    model.exchange(0)
+    assert [node for node in FIVE if model.reports[node].condition.lacks_majority] == ["n5"]
+
+
+def test_no_node_fails_the_probe_if_none_reaches_a_majority():
+    model = informed(
+        FIVE, isolated("n5", FIVE) | both_ways([*itertools.product(FIVE[:2], FIVE[2:])])
+    )
+    assert not any(report.condition.lacks_majority for report in model.reports.values())
+
+
+# ---- over time
+
+
+class Run:
+    """Runs a model second by second. Nodes notice changes late, and some polls are slow."""
+
+    def __init__(self, model, seed=0):
+        self.model = model
+        self.now = 0
+        self._chance = random.Random(seed)
+        self._notice_at = {}
+        self.stale = set()  # the nodes that answer no poll, although their links work
+        model.noticed = set(model.broken)
+        model.exchange(0)
+
+    def set_broken(self, broken):
+        for pair in self.model.broken ^ set(broken):
+            delay_s = self._chance.randint(3, 7) if pair in broken else self._chance.randint(0, 5)
+            self._notice_at[pair] = self.now + delay_s
+        self.model.broken = set(broken)
+
+    def advance(self, seconds):
+        for _ in range(seconds):
+            self.now += 1
+            self._notice()
+            self._elect()
+            self._poll()
+            for node, group in self.model.placements:
+                self.model.step(node, group, self.now)
+
+    def _notice(self):
+        model = self.model
+        due = {pair for pair, at in self._notice_at.items() if at <= self.now}
+        model.noticed = (model.noticed - due) | (model.broken & due)
+
+    def _elect(self):
+        electable = self.model.electable()
+        for group, leader in self.model.leaders.items():
+            if leader not in electable:
+                self.model.leaders[group] = self._chance.choice(electable or [""])
+
+    def _poll(self):
+        model = self.model
+        for node in model.nodes:
+            model.report(node, self.now)
+        for number, (node, peer) in enumerate(itertools.permutations(model.nodes, 2)):
+            if (self.now + number) % 2 and peer not in self.stale:
+                model.poll(node, peer, self.now)
+
+    def moves_since(self, moment):
+        return [move for move in self.model.moves if move[0] > moment]
+
+
+def running(voters, leaders, **options):
+    model = Model(voters, **options)
+    model.leaders = dict(zip(GROUPS, leaders, strict=True))
+    run = Run(model)
+    run.advance(4)
+    return run
+
+
+def isolated(node, nodes):
+    return both_ways([(node, other) for other in nodes if other != node])
+
+
+CUT = both_ways([("n1", "n2")])
+
+
+def test_every_cut_is_bridged_in_time_however_many_came_before():
+    run = running(THREE, ["n1", "n2"])
+    for _ in range(8):
+        leader = run.model.leaders[0]
+        run.set_broken(both_ways([(leader, THREE[THREE.index(leader) - 1])]))
+        run.advance(20)
+        assert run.model.readers() == set(THREE)
+
+
+def test_a_learner_counts_among_the_nodes_that_are_served():
+    run = running(THREE, ["n1", "n2"], learners=["far"])
+    run.set_broken(both_ways([("n1", "far"), ("n2", "far")]))
+    run.advance(GOAL_S)
+    assert run.model.leaders == {0: "n3", 1: "n3"}
+
+
+@pytest.mark.parametrize("older", [(), ("n3",), ("n2", "n3")])
+def test_a_node_that_stops_and_returns_moves_no_leader(older):
+    run = running(FIVE, ["n1", "n4"], older=older)
+    for _ in range(3):
+        run.set_broken(isolated("n5", FIVE))
+        run.advance(25)
+        run.set_broken(())
+        run.advance(15)
+    assert not run.model.moves
+
+
+def test_a_successor_needs_a_fresh_report():
+    run = running(THREE, ["n1", "n2"])
+    run.set_broken(CUT)
+    run.advance(7)
+    run.stale = {"n3"}
+    run.advance(60)
+    assert not run.model.moves
+
+    run.stale = set()
+    run.advance(12)
+    assert run.model.readers() == set(THREE)
+
+
+def test_an_older_member_is_not_taken_for_better_because_it_reports_less():
+    run = running(THREE, ["n1", "n1"], older=["n3"])
+    run.set_broken(CUT)
+    run.advance(60)
+    assert not run.model.moves
+
+
+@pytest.mark.parametrize(("preferred", "returns"), [((), []), (("n1",), [0, 1, 2, 4, 7])])
+def test_a_flapping_link_moves_the_leaders_once_or_ever_more_rarely(preferred, returns):
+    run = running(THREE, ["n1", "n1"], preferred=preferred)
+    returned = []
+    for turn in range(8):
+        run.set_broken(CUT)
+        run.advance(25)
+        assert run.model.readers() == set(THREE)
+
+        run.set_broken(())
+        run.advance(25)
+        returned += [turn] if run.model.leaders[1] == "n1" else []
+    assert returned == returns
+    assert len(run.model.moves) <= 2 + 4 * len(returns)
+
+
+@pytest.mark.parametrize(("is_minor", "leader"), [(True, "n3"), (False, "n2")])
+def test_only_a_serious_sign_moves_a_leader_to_a_node_that_serves_fewer(is_minor, leader):
+    run = running(THREE, ["n3", "n3"], broken=CUT)
+    report = run.model.report
+
+    def report_with_sign(node, now):
+        report(node, now)
+        access = run.model.reports[node].access
+        if node == "n3":
+            access.dns_stalled, access.workers_stalled = is_minor, not is_minor
+
+    run.model.report = report_with_sign
+    run.advance(GOAL_S)
+    assert run.model.leaders == {0: leader, 1: leader}
+    run.advance(100)
+    assert len(run.model.moves) == (0 if is_minor else 2)
+
+
+@pytest.mark.parametrize(
+    "seeds", [range(6), pytest.param(range(6, 600), marks=pytest.mark.slow)], ids=["few", "many"]
+)
+def test_after_any_faults_leadership_settles_at_a_fit_node_that_reaches_all(seeds):
+    for seed in seeds:
+        chance = random.Random(seed)
+        run = troubled_run(chance, seed)
+        model = run.model
+
+        # The last faults stay. A node that has led while unfit waits a minute for a new turn.
+        run.stale = set()
+        run.advance(GOAL_S + (60 if model.has_unfit_nodes else 0))
+        fit = [node for node in model.voters if not model.conditions[node]]
+        if any(model.reach(node) == set(model.nodes) for node in fit):
+            assert model.readers() == set(model.nodes), f"seed {seed}"
+
+        # Only a return to a preferred node, or an unfit leader's attempt, may still be backing off.
+        run.advance(30)
+        calm_since = run.now
+        run.advance(40)
+        late = run.moves_since(calm_since)
+        assert len(late) == len({group for _, group, _, _ in late}), f"seed {seed}"
+        for _, _, source, target in late:
+            assert target in model.preferred or source not in fit, f"seed {seed}"
+
+
+def troubled_run(chance, seed):
+    voters = chance.choice([THREE, FIVE])
+    preferred = chance.sample(voters, chance.choice([0, 0, 1, 2]))
+    model = Model(voters, learners=chance.choice([[], [], ["far"]]), preferred=preferred)
+    model.has_unfit_nodes = chance.random() < 0.4
+    run = Run(model, seed)
+
+    pairs = list(itertools.permutations(model.nodes, 2))
+    for _ in range(chance.randint(1, 6)):
+        run.advance(chance.choice([1, 4, 12, 25]))
+        run.set_broken(chance.sample(pairs, chance.randint(0, len(model.nodes))))
+        run.stale = set(chance.sample(model.nodes, chance.choice([0, 0, 1])))
+        if model.has_unfit_nodes:
+            model.conditions.clear()
+            model.conditions[chance.choice(voters)] = HUNG
+    return run
