@@ -18,6 +18,7 @@ from released.test_rolling_upgrade import PATH, Pusher, return_with_a_new_disk
 pytestmark = pytest.mark.system
 
 FINISH = ("cluster", "finish-upgrade", "--yes")
+WITHOUT_SUMS = next(one for one in RELEASES if one.version == "0.11.0")
 
 
 @pytest.fixture
@@ -65,6 +66,7 @@ def maintain(demo, work, folder):
     [
         pytest.param(RELEASES[-1], False, id="newest"),
         pytest.param(RELEASES[-1], True, id="newest with a tier", marks=pytest.mark.slow),
+        pytest.param(WITHOUT_SUMS, False, id="without sums"),
         *[pytest.param(LOWER, False, id="lower level")] * (RELEASES[-1] != LOWER),
     ],
 )
@@ -119,7 +121,7 @@ def test_all_nodes_go_back_with_all_that_was_written_meanwhile(release, former, 
         demo.cli("cluster", "verify")
         demo.cli("backup", "now")
 
-        for name in demo.nodes:  # the release has written without updating the sums
+        for name in demo.nodes:  # a release before 0.12.0 has written without updating the sums
             demo.switch(name, OURS)
         grow(demo, work, 1)
         demo.cli("cluster", "verify")
