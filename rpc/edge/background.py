@@ -13,7 +13,7 @@ import dataclasses
 import logging
 import math
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from quorepo.storage.errors import (
@@ -95,6 +95,33 @@ class BackgroundJob:
         self.succeeded_at, self.failures, self.backoff_s, self.last_error = time.time(), 0, 0.0, ""
         self.hangs_at = time.monotonic() + self.hangs_after_s
 
+    @contextlib.contextmanager
+    def tolerating_waits(self) -> Iterator[None]:
+        """Logs and suppresses a fault of the cluster, as the runner would after a step.
+
+        It serves a step that lasts for long, and would lose its progress by ending.
+        """
+        try:
+            yield
+        except QuorepoError as error:
+            if not _is_wait(error):
+                raise
+            self.log_error(error, is_failure=False)
+            self.hangs_at = time.monotonic() + self.hangs_after_s
+
+    def log_error(self, error: BaseException, *, is_failure: bool) -> None:
+        """Logs an error, unless it repeats the last one."""
+        is_bug = not isinstance(error, QuorepoError)
+        text = repr(error) if is_bug else str(error)
+        if text != self.last_error:  # a node can wait for hours, and its log must still show why
+            self.last_error = text
+            log.log(
+                logging.ERROR if is_failure else logging.INFO,
+                "background job failed" if is_failure else "background job waits",
+                exc_info=error if is_bug else None,
+                extra=fields(name=self.name, error=text),
+            )
+
     def next_interval_s(self) -> float:
         """Returns the pause after a step that did not fail."""
         return self.interval_s() if callable(self.interval_s) else self.interval_s
@@ -105,8 +132,17 @@ async def leads(core: Core, group: int) -> bool:
 
     It serves steps that have work on every node too, or that outlast a leadership.
     """
+    return await term_led(core, group) is not None
+
+
+async def term_led(core: Core, group: int) -> int | None:
+    """Returns the Raft term in which this node leads the group, or None. Raises Unavailable.
+
+    If two calls return the same term, no other node has led in between.
+    """
     status = await core.status(this_node_only=True)
-    return any(one.group == group and one.role == "leader" for one in status.groups)
+    led = (one.term for one in status.groups if one.group == group and one.role == "leader")
+    return next(led, None)
 
 
 async def is_deletion_paused(core: Core, pause_s_max: float = math.inf) -> bool:
@@ -223,16 +259,7 @@ class JobRunner:
 
     def _note_error(self, job: BackgroundJob, error: BaseException) -> None:
         is_failure = not _is_wait(error, job.expected)
-        is_bug = not isinstance(error, QuorepoError)
-        text = repr(error) if is_bug else str(error)
-        if text != job.last_error:  # a node can wait for hours, and its log must still show why
-            job.last_error = text
-            log.log(
-                logging.ERROR if is_failure else logging.INFO,
-                "background job failed" if is_failure else "background job waits",
-                exc_info=error if is_bug else None,
-                extra=fields(name=job.name, error=text),
-            )
+        job.log_error(error, is_failure=is_failure)
         if not _is_wait(error):
             longest_s = max(_BACKOFF_S_MAX, job.next_interval_s())
             job.backoff_s = min(max(2 * job.backoff_s, _BACKOFF_S_MIN), longest_s)
@@ -242,7 +269,7 @@ class JobRunner:
         if isinstance(error, FatalError):
             self.on_fatal(error)
         elif is_failure and job.is_vital and not isinstance(error, NeedsOperator):
-            self.on_fatal(FatalError(f"the background job {job.name!r} failed: {text}"))
+            self.on_fatal(FatalError(f"the background job {job.name!r} failed: {job.last_error}"))
 
 
 def _is_wait(error: BaseException, expected: tuple[type[Exception], ...] = ()) -> bool:

@@ -29,14 +29,18 @@ class OutboundPolicy:
 
         `learner_may`: the request serves this node's own callers, which a learner has too.
         """
+        try:
+            return await self.known_reason(learner_may=learner_may)
+        except QuorepoError as error:
+            return f"this node's core does not answer: {error.message}"
+
+    async def known_reason(self, *, learner_may: bool = False) -> str:
+        """Returns what `reason` does, but raises QuorepoError if the core does not answer."""
         if self.is_rehearsal:
             return "this cluster is a rehearsal"
         if (asked := time.monotonic()) < self._may_send_until:
             return ""
-        try:
-            status = await self._core.status(CORE_TIMEOUT_S, this_node_only=True)
-        except QuorepoError as error:
-            return f"this node's core does not answer: {error.message}"
+        status = await self._core.status(CORE_TIMEOUT_S, this_node_only=True)
         if status.condition.superseded_by:
             return "this cluster was superseded"
         if status.condition.awaits_archive:

@@ -28,7 +28,7 @@ from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.owners import owner_name
-from quorepo.rpc.edge.background import BackgroundJob, is_deletion_paused, leads
+from quorepo.rpc.edge.background import BackgroundJob, is_deletion_paused, term_led
 from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.imports.fetching import SourceFailed
 from quorepo.rpc.edge.metrics import EdgeMetrics
@@ -91,7 +91,7 @@ class _Turn:
     task: asyncio.Task[None] | None = None
 
     def cancel(self) -> None:
-        if self.task is not None:
+        if self.task is not None and not self.task.cancelling():  # or its cleanup would end too
             self.task.cancel()
 
     @property
@@ -170,6 +170,7 @@ class MirrorRunner:
         self._counters: dict[str, int] = {}  # of the repositories with a push mirror
         self._reviewed = self._swept = -math.inf
         self._is_scheduling = False
+        self._term: int | None = None  # in which this node is in charge
         self._followed: set[Key] = set()
         self._turns: dict[Key, _Turn] = {}
         self._heap: list[tuple[float, Key]] = []  # due times; an outdated one only causes a check
@@ -195,16 +196,10 @@ class MirrorRunner:
 
     async def _tick(self) -> None:
         try:
-            await self._poll()
-            if await self._is_in_charge():
+            if await self._update_charge():
                 await self._schedule()
                 self._start_due()
                 await self._sweep()
-            else:
-                self._stop_scheduling()
-        except QuorepoError:  # another node may be in charge by now
-            self._stop_scheduling()
-            raise
         finally:
             await self._spares.end_idle(_SPARE_S)
 
@@ -234,11 +229,34 @@ class MirrorRunner:
         if is_due and not await self._catalog.review(self._running):
             self._reviewed = time.monotonic()
 
-    async def _is_in_charge(self) -> bool:
+    async def _update_charge(self) -> bool:
+        """Polls, and returns whether this node is in charge. Raises QuorepoError if it cannot tell.
+
+        The schedule and the pulls survive that error, since each pull's writes are checked.
+        """
+        try:
+            await self._poll()
+            term = await self._term_in_charge()
+        except QuorepoError:
+            self._postpone_pushes()  # another node may be pushing newer refs by now
+            raise
+
+        if term is None or term != self._term:
+            self._stop_scheduling()
+        self._term = term
+        return term is not None
+
+    async def _term_in_charge(self) -> int | None:
         has_work = self._catalog.mirrors or self._catalog.resting
-        if not has_work or await self.permits.outbound_policy.reason():
-            return False
-        return await leads(self.core, GROUP_STORAGE)
+        if not has_work or await self.permits.outbound_policy.known_reason():
+            return None
+        return await term_led(self.core, GROUP_STORAGE)
+
+    def _postpone_pushes(self) -> None:
+        for turn in self._running.values():
+            if turn.mirror.direction == PUSH and turn.is_running:
+                turn.cancel()
+                turn.due = time.monotonic()
 
     async def _sweep(self) -> None:
         """Removes the mirrors, and so the credentials, of permanently deleted repositories."""
@@ -270,7 +288,7 @@ class MirrorRunner:
             catalog.reset()
             await catalog.update()
             self._is_scheduling = True
-        changed, catalog.changed = catalog.changed, set()
+        changed = set(catalog.changed)
         for number, key in enumerate(changed, 1):
             self._follow(key)
             if number % _FOLLOWED_AT_ONCE == 0:
@@ -281,6 +299,7 @@ class MirrorRunner:
                 self._counters.update(
                     await self.reads.states.in_group(GROUP_STORAGE, lambda s: counters(s, pushed))
                 )
+        catalog.changed -= changed  # only now, so that an error loses no change
 
     def _follow(self, key: Key) -> None:
         """Schedules a mirror, or ends its run if it was removed or changed or must wait."""

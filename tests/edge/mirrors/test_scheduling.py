@@ -1,14 +1,18 @@
 """A tick reads and visits only the mirrors that have changed or are due, and misses none."""
 
+import asyncio
 import functools
 import math
 import time
 
 import pytest
 from support.access import add_user, revoke
+from support.git import git
+from support.http_backend import backend
 
 import quorepo
 from quorepo.rpc.edge.mirrors import catalog, runner
+from quorepo.storage.errors import OutcomeUnknown, Unavailable
 
 
 @pytest.fixture
@@ -78,3 +82,75 @@ def test_the_review_of_rights_reaches_every_mirror(api, endpoint, team, tick, mo
     assert len(tick()[0]) == 2
     tick()
     assert (mirrors.troubled_paths, mirrors._turns) == (paths, {})
+
+
+async def unavailable(*_, **__):
+    raise Unavailable("the disk is slow")
+
+
+@pytest.fixture
+def running(api, client, team, tick, monkeypatch, tmp_path):
+    """Starts a pull and a push that never end, and returns their tasks."""
+    mirrors, tasks = api.under_test.edge.mirror_runner, {}
+
+    async def run(turn):
+        turn.due = time.monotonic() + 1000  # as if a change had started it early
+        tasks[turn.mirror.direction] = asyncio.current_task()
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(mirrors, "_take", run)
+    add(api, client, f"{team}/pushed")
+    git("init", "--quiet", "--bare", str(tmp_path / "source.git"))
+    with backend(tmp_path) as served:
+        client.mirrors.add(f"{team}/pulled", served.url("source.git"), "pull")
+    tick()
+    yield tasks
+    api.under_test.do(mirrors.job().close())
+
+
+def test_a_silent_core_ends_no_pull_and_only_postpones_a_push(api, tick, running, monkeypatch):
+    edge, pull, push = api.under_test.edge, running[runner.PULL], running[runner.PUSH]
+    with monkeypatch.context() as patch:
+        patch.setattr(api.under_test.core, "status", unavailable)
+        patch.setattr(edge.outbound_policy, "_may_send_until", 0)
+        with pytest.raises(Unavailable):
+            tick()
+    assert (pull.cancelling(), push.cancelling()) == (0, 1)
+
+    tick()
+    assert (running[runner.PULL], pull.cancelling()) == (pull, 0)
+    assert running[runner.PUSH] is not push
+
+
+def test_a_slow_write_of_the_runner_ends_no_run(api, tick, running, monkeypatch):
+    async def sweep():
+        raise OutcomeUnknown("the disk is slow")
+
+    monkeypatch.setattr(api.under_test.edge.mirror_runner, "_sweep", sweep)
+    with pytest.raises(OutcomeUnknown):
+        tick()
+    assert not any(task.cancelling() for task in running.values())
+
+
+def test_another_term_ends_all_runs(api, tick, running, monkeypatch):
+    async def later_term(*_):
+        return 7
+
+    tasks = list(running.values())
+    monkeypatch.setattr(runner, "term_led", later_term)
+    tick()
+    assert [task.cancelling() for task in tasks] == [1, 1]
+
+
+def test_a_failed_tick_misses_no_change(api, client, team, tick, monkeypatch):
+    def fail(*_):
+        raise Unavailable("the disk is slow")
+
+    add(api, client, path := f"{team}/app")
+    tick()
+    client.repositories.update(path, description="a new revision")
+    with monkeypatch.context() as patch:
+        patch.setattr(runner, "counters", fail)
+        with pytest.raises(Unavailable):
+            tick()
+    assert tick()[1] == {path}
