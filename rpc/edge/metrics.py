@@ -243,6 +243,14 @@ class EdgeMetrics:
             "Requests to the receivers of webhooks, by result: delivered; failed.",
             "result",
         )
+        self.webhook_slowdowns = self._counter(
+            "quorepo_webhook_slowdowns",
+            "Times that a failed request reduced the concurrency for a webhook's receiver.",
+        )
+        self.webhooks_paused = self._gauge(
+            "quorepo_webhooks_paused",
+            "1 while this node is the sender of webhooks, but cannot confirm that it may send.",
+        )
         self.mirror_reads = self._counter(
             "quorepo_mirror_reads",
             "Reads in mirrored folders that asked the source, by result (fresh, stale, refused).",

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+from contextlib import AbstractContextManager
+
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.rpc.edge.access.grants import former_role_on
 from quorepo.rpc.edge.access.guard import Guard
@@ -22,6 +25,7 @@ from quorepo.v1.event_pb2 import Event
 from quorepo.v1.webhook_pb2 import Delivery
 
 _TIMEOUT_S = 15.0  # the least that Standard Webhooks advises
+_UNOBSERVED = contextlib.nullcontext()
 
 
 class Purged(NotFound):
@@ -98,9 +102,12 @@ class Deliverer:
             return True
         return former_role_on(self._directory, identity.account, resource) != "none"
 
-    async def send(self, webhook: Webhook, due: Due) -> bool:
+    async def send(
+        self, webhook: Webhook, due: Due, around: AbstractContextManager[None] = _UNOBSERVED
+    ) -> bool:
         """Posts an event; returns False if it has no message or the owner may not see it.
 
+        `around` encloses the HTTP request alone, without the time to build its body.
         Raises a QuorepoError that says why the delivery failed.
         """
         repository_id = due.event.repository_id
@@ -131,7 +138,7 @@ class Deliverer:
         if message is None:
             return False
 
-        await self._post(webhook, due.id, message)
+        await self._post(webhook, due.id, message, around)
         return True
 
     async def ping(self, webhook: Webhook, delivery_id: str) -> None:
@@ -139,7 +146,7 @@ class Deliverer:
         if self.owner(webhook) is None:
             raise NotFound("the webhook's repository was deleted")
         message = self._bodies.ping(self.path_of(webhook) or "/", webhook.scope)
-        await self._post(webhook, delivery_id, message)
+        await self._post(webhook, delivery_id, message, _UNOBSERVED)
 
     def path_of(self, webhook: Webhook) -> str:
         """Returns the webhook's path; empty if its repository was deleted."""
@@ -167,13 +174,20 @@ class Deliverer:
             return False
         return self.may_read(owner, resource)
 
-    async def _post(self, webhook: Webhook, delivery_id: str, message: Message) -> None:
+    async def _post(
+        self,
+        webhook: Webhook,
+        delivery_id: str,
+        message: Message,
+        around: AbstractContextManager[None],
+    ) -> None:
         if reason := await self._outbound_policy.reason():
             raise Unavailable(f"nothing is sent, because {reason}")
         stored, now_s = webhook.stored, self._clock.now_ms() // 1000
         headers = signed_headers(message, delivery_id, stored.secret.encode(), now_s)
         try:
-            await self._sender.post(stored.url, headers, message.body, _TIMEOUT_S)
+            with around:
+                await self._sender.post(stored.url, headers, message.body, _TIMEOUT_S)
         except Unavailable:
             self._metrics.webhook_requests.labels("failed").inc()
             raise

@@ -11,7 +11,7 @@ import heapq
 import itertools
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Iterable
 from functools import partial
 
 from quorepo.cluster.state.lookups.purges import last_purge_index, purged_after
@@ -24,18 +24,22 @@ from quorepo.rpc.edge.access.outbound_policy import OutboundPolicy
 from quorepo.rpc.edge.access.owners import has_outlived_token, owner_name
 from quorepo.rpc.edge.access.rechecks import Rechecks, action_key
 from quorepo.rpc.edge.access.users_file import UsersFile
-from quorepo.rpc.edge.background import IDLE, BackgroundJob, leads
+from quorepo.rpc.edge.background import IDLE, BackgroundJob, term_led
 from quorepo.rpc.edge.core_client.client import Core
+from quorepo.rpc.edge.events.event_cursors import CursorOutOfRange
+from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE, States
 from quorepo.rpc.edge.request.origin import Origins
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.webhooks import records
 from quorepo.rpc.edge.webhooks.deliverer import Deliverer
+from quorepo.rpc.edge.webhooks.lease import Lease
 from quorepo.rpc.edge.webhooks.outbox import Outbox
 from quorepo.rpc.edge.webhooks.pages import Pages
 from quorepo.rpc.edge.webhooks.routing import Routing
-from quorepo.storage.errors import NotFound, PermissionDenied, Unavailable
+from quorepo.rpc.edge.webhooks.slots import DeliverySlots
+from quorepo.storage.errors import NotFound, PermissionDenied, QuorepoError, Unavailable
 
 log = logging.getLogger(__name__)
 
@@ -73,6 +77,7 @@ class Dispatch:
         outbound_policy: OutboundPolicy,
         origins: Origins,
         users_file: UsersFile,
+        metrics: EdgeMetrics,
         node: NodeSection,
     ) -> None:
         self._access_changes = access_changes
@@ -83,20 +88,28 @@ class Dispatch:
         self._states = states
         self._outbound_policy = outbound_policy
         self._origins = origins
+        self._metrics = metrics
         self._node = node
         self._users_file = users_file
         self._health_checked_at = -_HEALTH_S
+        self._lease: Lease | None = None  # while this node is the sender
         self.stuck: list[str] = []  # by the saved states, so every node names the same webhooks
+        metrics.webhooks_paused.set_function(lambda: bool(self._lease and not self._lease.is_held))
 
     def job(self) -> BackgroundJob:
-        """Returns the job. After any error it begins again at the saved cursors."""
+        """Returns the job. In a new term, or after a failure, it begins at the saved cursors."""
 
         async def step() -> object:
             if not await self._has_webhooks():
                 self.stuck = []
                 return IDLE
-            if await self._should_deliver():
-                await self._deliver(job.note_success)
+
+            await self._check_health()
+            term = await term_led(self._core, GROUP_DIRECTORY)
+            if term is None or not await self._confirm(term):
+                return None
+            if not await self._outbound_policy.reason():
+                await self._deliver(job, term)
             return None
 
         job = BackgroundJob("webhooks", step, _LEAD_S, starts_at_once=True, stops_first=True)
@@ -105,52 +118,98 @@ class Dispatch:
     async def _has_webhooks(self) -> bool:
         return bool(await self._directory.many_rows(records.stored_keys, 1))
 
-    async def _should_deliver(self) -> bool:
+    async def _check_health(self) -> None:
         directory = self._directory
         if time.monotonic() - self._health_checked_at >= _HEALTH_S:
             stuck = await directory.many_rows(records.stuck, directory.now_ms())
             if more := stuck[_STUCK_NAMED:]:
                 stuck[_STUCK_NAMED:] = [f"{len(more)} more"]
             self.stuck, self._health_checked_at = stuck, time.monotonic()
-        if not await leads(self._core, GROUP_DIRECTORY):
-            return False
-        await self._states.confirm(2 * _LEAD_S)  # fails on a leader that is cut off
-        return not await self._outbound_policy.reason()
 
-    async def _deliver(self, on_saved: Callable[[], None]) -> None:
-        """Delivers events while this node should.
+    async def _confirm(self, term: int) -> bool:
+        """Confirms this node's leadership; returns False as soon as its term is over.
 
-        Always ends by raising, to cancel all requests.
+        Raises Unavailable on a leader that is cut off.
+        """
+        confirming = asyncio.create_task(self._states.confirm(), name="confirm")
+        try:
+            while True:
+                is_done, _ = await asyncio.wait([confirming], timeout=_LEAD_S)
+                # Asked afterwards, because a follower gets confirmations too.
+                if await term_led(self._core, GROUP_DIRECTORY) != term:
+                    return False
+                if is_done:
+                    confirming.result()
+                    return True
+        finally:
+            confirming.cancel()
+            await asyncio.gather(confirming, return_exceptions=True)
+
+    async def _deliver(self, job: BackgroundJob, term: int) -> None:
+        """Delivers events until the term is over. Always ends by raising, to cancel all requests.
+
+        Faults of the cluster only pause it, because the outboxes alone know which deliveries have
+        finished since the oldest pending one.
         """
         stream = await self._pages.stream()
-        async with asyncio.TaskGroup() as tasks:
-            routing = Routing(
-                self._deliverer, self._directory, self._pages, self._states, stream, tasks
-            )
-            tasks.create_task(routing.run())
-            tasks.create_task(self._keep_saving(routing, on_saved))
-            while await self._has_webhooks() and await self._should_deliver():  # noqa: ASYNC110
-                await asyncio.sleep(_LEAD_S)
-            raise Unavailable("this node does not deliver any more")
+        lease = self._lease = Lease()
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                routing = Routing(
+                    self._deliverer,
+                    self._directory,
+                    self._pages,
+                    DeliverySlots(self._metrics),
+                    self._states,
+                    lease,
+                    stream,
+                    tasks,
+                )
+                tasks.create_task(_keep_routing(job, lease, routing))
+                tasks.create_task(self._keep_saving(job, lease, routing))
+                await self._keep_renewing(job, lease, term)
+                raise Unavailable("this node does not deliver any more")
+        finally:
+            self._lease = None
 
-    async def _keep_saving(self, routing: Routing, on_saved: Callable[[], None]) -> None:
+    async def _keep_renewing(self, job: BackgroundJob, lease: Lease, term: int) -> None:
+        """Renews the lease whenever it can, until the term is over or no webhook is left."""
+        while True:
+            with job.tolerating_waits():
+                if not await self._confirm(term):
+                    return
+                if reason := await self._outbound_policy.reason():
+                    raise Unavailable(f"no webhook is sent, because {reason}")
+                lease.renew()
+
+            with job.tolerating_waits():
+                if not await self._has_webhooks():
+                    return
+                await self._check_health()
+
+            await asyncio.sleep(_LEAD_S)
+
+    async def _keep_saving(self, job: BackgroundJob, lease: Lease, routing: Routing) -> None:
         idle_saved = time.monotonic()
         rechecks = Rechecks[Outbox](self._directory, self._users_file, *_NOT_OF_OWNERS)
         purge_index = await self._states.in_group(GROUP_STORAGE, last_purge_index)
         while True:
             await asyncio.sleep(_SAVE_S)
-            purges = await self._states.in_group(
-                GROUP_STORAGE, partial(purged_after, log_index=purge_index)
-            )
-            purge_index = max(purges.values(), default=purge_index)
-            routing.active |= rechecks.pop_due() | rechecks.held.with_any(purges)
-            await self._save_all(routing, rechecks, list(routing.active), with_idle=False)
-            if routing.directory_index and time.monotonic() - idle_saved >= _IDLE_SAVE_S:
-                idle_saved = time.monotonic()
-                await self._save_all(
-                    routing, rechecks, self._plan_idle_save(routing), with_idle=True
+            await lease.wait()
+            with job.tolerating_waits():
+                purges = await self._states.in_group(
+                    GROUP_STORAGE, partial(purged_after, log_index=purge_index)
                 )
-            on_saved()
+                routing.active |= rechecks.pop_due() | rechecks.held.with_any(purges)
+                purge_index = max(purges.values(), default=purge_index)
+
+                await self._save_all(routing, rechecks, list(routing.active), with_idle=False)
+                if routing.directory_index and time.monotonic() - idle_saved >= _IDLE_SAVE_S:
+                    idle_saved = time.monotonic()
+                    await self._save_all(
+                        routing, rechecks, self._plan_idle_save(routing), with_idle=True
+                    )
+                job.note_success()
 
     def _plan_idle_save(self, routing: Routing) -> list[Outbox]:
         """Returns the outboxes whose cursors to save now, and makes a checkpoint for the others."""
@@ -171,27 +230,47 @@ class Dispatch:
     async def _save_all(
         self, routing: Routing, rechecks: Rechecks[Outbox], boxes: list[Outbox], *, with_idle: bool
     ) -> None:
-        notes, size = list[NoteDeliveries.Note](), 0
-        for start in range(0, len(boxes), _NOTED_AT_ONCE):
-            batch = boxes[start : start + _NOTED_AT_ONCE]
-            named = {key for box in batch for key in (box.webhook.scope, *box.repository_ids)}
-            purged = await self._pages.purged(named)
-            for box in batch:
-                rechecks.discard(box)
-                if not routing.is_open(box):
-                    routing.active.discard(box)
-                elif box.webhook.scope in purged:
-                    await self._remove(box.webhook)
-                else:
-                    self._check_owner(box, rechecks)
+        """Saves the progress of outboxes. After an error, the next round saves the rest."""
+        notes, size = dict[Outbox, NoteDeliveries.Note](), 0
+        try:
+            for start in range(0, len(boxes), _NOTED_AT_ONCE):
+                batch = boxes[start : start + _NOTED_AT_ONCE]
+                named = {key for box in batch for key in (box.webhook.scope, *box.repository_ids)}
+                purged = await self._pages.purged(named)
+                for box in batch:
+                    if not await self._review(routing, rechecks, box, purged):
+                        continue
                     if note := _note(routing, box, purged, with_idle):
-                        notes.append(note)
+                        notes[box] = note
                         size += note.ByteSize()
-                if size >= _NOTES_PER_ENTRY_BYTES:
-                    await self._save(notes)
-                    notes, size = [], 0
-        if notes:
-            await self._save(notes)
+                    if size >= _NOTES_PER_ENTRY_BYTES:
+                        await self._save(notes.values())
+                        notes, size = {}, 0
+
+            if notes:
+                await self._save(notes.values())
+        except QuorepoError:
+            for box in notes:
+                box.saved_state = b""
+            routing.active.update(notes)
+            raise
+
+    async def _review(
+        self, routing: Routing, rechecks: Rechecks[Outbox], box: Outbox, purged: set[str]
+    ) -> bool:
+        """Checks an outbox's webhook and owner; returns False if the webhook is gone."""
+        rechecks.discard(box)
+        if not routing.is_open(box):
+            routing.active.discard(box)
+            return False
+
+        routing.active.add(box)  # so that the next round checks it, if this one fails
+        if box.webhook.scope in purged:
+            await self._remove(box.webhook)
+            return False
+
+        self._check_owner(box, rechecks)
+        return True
 
     def _check_owner(self, box: Outbox, rechecks: Rechecks[Outbox]) -> None:
         webhook = box.webhook
@@ -206,7 +285,7 @@ class Dispatch:
             keys += tuple(action_key(one, user) for one in (_MAY_STOP if owner else _MAY_START))
         rechecks.hold(box, user, keys, owner.expires_ms if owner else 0)
 
-    async def _save(self, notes: list[NoteDeliveries.Note]) -> None:
+    async def _save(self, notes: Iterable[NoteDeliveries.Note]) -> None:
         await self._propose(ChangeAccess(note_deliveries=NoteDeliveries(notes=notes)))
 
     async def _remove(self, webhook: records.Webhook) -> None:
@@ -219,13 +298,21 @@ class Dispatch:
         await self._access_changes.propose(change, self._origins.new(f"node:{self._node.name}"))
 
 
+async def _keep_routing(job: BackgroundJob, lease: Lease, routing: Routing) -> None:
+    while True:
+        await lease.wait()
+        try:
+            with job.tolerating_waits():
+                await routing.run()
+        except CursorOutOfRange as error:  # the next start reports the loss
+            raise Unavailable(error.message) from error
+        await asyncio.sleep(_LEAD_S)
+
+
 def _note(
     routing: Routing, box: Outbox, purged: set[str], with_idle: bool
 ) -> NoteDeliveries.Note | None:
-    """Returns an outbox's progress to save, if any, and marks it as saved already.
-
-    If the log entry fails, all outboxes begin again from the directory.
-    """
+    """Returns an outbox's progress to save, if any, and marks it as saved already."""
     cursor, message = routing.cursor_of(box), box.state(purged)
     if routing.checkpoint.cursor and box is next(iter(routing.outboxes.values())):
         message.checkpoint.CopyFrom(routing.checkpoint)

@@ -6,18 +6,22 @@ The outbox holds only a part of a long backlog. The rest stays in the history.
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import functools
 import itertools
 import logging
 import random
 import uuid
 from collections import deque
-from collections.abc import Container
+from collections.abc import Container, Iterator
 
 from quorepo.internal.v1.webhook_pb2 import WebhookState
 from quorepo.rpc.edge.callbacks.callback_sender import NotDelivered
 from quorepo.rpc.edge.events.event_cursors import Cursor
 from quorepo.rpc.edge.webhooks.deliverer import Deliverer, Purged, delivery_of
+from quorepo.rpc.edge.webhooks.lease import Lease, LeaseExpired
 from quorepo.rpc.edge.webhooks.pages import Due
+from quorepo.rpc.edge.webhooks.receivers import Receiver
 from quorepo.rpc.edge.webhooks.records import Webhook, encoded
 from quorepo.rpc.edge.webhooks.slots import DeliverySlots
 from quorepo.storage.errors import FatalError, QuorepoError
@@ -29,7 +33,6 @@ log = logging.getLogger(__name__)
 _WAITING_MAX = 1000
 _PAUSE_S, _PAUSE_MAX_S = 0.5, 60.0
 _ASKED_PAUSE_MAX_S = 300.0  # a repaired receiver cannot take back its Retry-After
-_SKIP_POLL_S = 1.0
 _LISTED = 20
 
 
@@ -40,6 +43,7 @@ class Outbox:
         self,
         deliverer: Deliverer,
         slots: DeliverySlots,
+        lease: Lease,
         tasks: asyncio.TaskGroup,
         skips: Container[str],
         webhook: Webhook,
@@ -48,6 +52,7 @@ class Outbox:
     ) -> None:
         self._deliverer = deliverer
         self._slots = slots
+        self._lease = lease
         self._tasks = tasks
         self._skips = skips
         self.webhook = webhook
@@ -62,6 +67,11 @@ class Outbox:
         self._waiting: dict[str, Due] = {}  # by id, in the order of the history
         self._failing: dict[str, WebhookState.Entry] = {}
         self._lanes: dict[str, tuple[deque[Due], asyncio.Task[None]]] = {}  # by repository
+        self._interrupts: dict[str, asyncio.Timeout] = {}  # by id, for each lane's first delivery
+
+    @functools.cached_property
+    def _receiver(self) -> Receiver:
+        return self._slots.receiver_of(self.webhook)
 
     @property
     def has_capacity(self) -> bool:
@@ -103,6 +113,12 @@ class Outbox:
         for _, task in self._lanes.values():
             task.cancel()
 
+    def apply_skips(self) -> None:
+        """Ends the deliveries that were skipped, whatever they wait for."""
+        for key, interrupt in self._interrupts.items():
+            if key in self._skips and not interrupt.expired():
+                interrupt.reschedule(0)
+
     def note_loss(self, cause: str, time_ms: int) -> None:
         """Records lost events under a new id, so that a skip acknowledges no later loss."""
         why = f"{cause} took events that were not delivered"
@@ -142,13 +158,26 @@ class Outbox:
 
     async def _deliver(self, due: Due, entry: WebhookState.Entry) -> bool:
         """Retries a delivery until it succeeds or is skipped; False if there is nothing to send."""
+        if due.id not in self._skips:
+            try:
+                async with asyncio.timeout(None) as self._interrupts[due.id]:
+                    return await self._retry(due, entry)
+            except TimeoutError:
+                pass  # from `apply_skips`
+            finally:
+                del self._interrupts[due.id]
+
+        entry.delivery.state = "skipped"
+        return True
+
+    async def _retry(self, due: Due, entry: WebhookState.Entry) -> bool:
         delivery, pause_s = entry.delivery, _PAUSE_S
-        while due.id not in self._skips:
+        failures = 0  # only those of the receiver
+        while True:
             delivery.attempts += 1
             asked_s = 0.0
             try:
-                async with self._slots.take(self.webhook, due.event.path):
-                    was_sent = await self._deliverer.send(self.webhook, due)
+                was_sent = await self._attempt(due, failures)
                 delivery.state, delivery.error = "delivered", ""
                 return was_sent
             except FatalError:
@@ -158,6 +187,7 @@ class Outbox:
                 return False
             except NotDelivered as error:
                 why, asked_s = error.message, min(error.wait_s, _ASKED_PAUSE_MAX_S)
+                failures += 1
             except QuorepoError as error:
                 why = error.message
             except Exception:  # one odd event must not end the other webhooks
@@ -170,13 +200,21 @@ class Outbox:
                 log.warning("delivery failed", extra=log_fields)
             delivery.state, delivery.error = "failing", why
             self._failing[due.id] = entry
-            await self._pause(due, max(asked_s, pause_s * random.uniform(0.75, 1)))  # noqa: S311
+            await asyncio.sleep(max(asked_s, pause_s * random.uniform(0.75, 1)))  # noqa: S311
             pause_s = min(2 * pause_s, _PAUSE_MAX_S)
-        delivery.state = "skipped"
-        return True
 
-    async def _pause(self, due: Due, left_s: float) -> None:
-        """Sleeps for `left_s`, or until the delivery is skipped."""
-        while left_s > 0 and due.id not in self._skips:
-            await asyncio.sleep(min(left_s, _SKIP_POLL_S))
-            left_s -= _SKIP_POLL_S
+    async def _attempt(self, due: Due, failures: int) -> bool:
+        """Sends a delivery once it has its slots and the lease. Returns and raises as `send`."""
+        async with self._slots.take(self.webhook, self._receiver, due.event.path, failures):
+            while True:
+                await self._lease.wait()
+                # The owner's rights may change during a pause, so the body is built again.
+                with contextlib.suppress(LeaseExpired):
+                    return await self._deliverer.send(self.webhook, due, self._request(failures))
+
+    @contextlib.contextmanager
+    def _request(self, failures: int) -> Iterator[None]:
+        if not self._lease.is_held:
+            raise LeaseExpired
+        with self._receiver.observe(self.webhook.id, is_retry=failures > 0):
+            yield

@@ -14,10 +14,10 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, States
 from quorepo.rpc.edge.webhooks import checkpoints, records
 from quorepo.rpc.edge.webhooks.deliverer import Deliverer
+from quorepo.rpc.edge.webhooks.lease import Lease
 from quorepo.rpc.edge.webhooks.outbox import Outbox
 from quorepo.rpc.edge.webhooks.pages import Item, Page, Pages
 from quorepo.rpc.edge.webhooks.slots import DeliverySlots
-from quorepo.storage.errors import Unavailable
 
 _POLL_S = 0.025
 _UNRELATED_POLL_S = 0.2  # after changes that concerned no webhook, so that more share one read
@@ -36,13 +36,15 @@ class Routing:
         deliverer: Deliverer,
         directory: Directory,
         pages: Pages,
+        slots: DeliverySlots,
         states: States,
+        lease: Lease,
         stream: EventStream,
         tasks: asyncio.TaskGroup,
     ) -> None:
         self._directory, self._pages, self._states, self._stream = directory, pages, states, stream
         self._skips: set[str] = set()
-        self._new_outbox = partial(Outbox, deliverer, DeliverySlots(), tasks, self._skips)
+        self._new_outbox = partial(Outbox, deliverer, slots, lease, tasks, self._skips)
         self._by_scope = KeyIndex[Outbox]()
         self._was_wanted = False  # the last page had events for a webhook
         self.head = stream.cursor
@@ -63,15 +65,17 @@ class Routing:
         return box.cursor
 
     async def run(self) -> None:
-        """Fills the outboxes until it is cancelled. Raises Unavailable."""
+        """Fills the outboxes until it is cancelled.
+
+        Raises:
+            Unavailable: nothing is lost, and another call continues.
+            CursorOutOfRange: a cut of the history has overtaken `head`.
+        """
         seen = None
         while True:
             number, before, has_more = self._states.change_number, self.head, False
             if number is None or number != seen:
-                try:
-                    has_more = await self._advance()
-                except CursorOutOfRange as error:  # the next term reports the loss
-                    raise Unavailable(error.message) from error
+                has_more = await self._advance()
                 seen = None if has_more else number
             if starts := {box.read_to for box in self.behind if box.has_capacity}:
                 # The oldest collects the others on its way. The newest need not wait for that.
@@ -95,6 +99,8 @@ class Routing:
             keys = list({*self.outboxes, *await self._directory.many_rows(records.stored_keys)})
         if changes is None or any(each.action == f"{WEBHOOK_SKIP} set" for each in changes):
             self._skips.update(await self._directory.many_rows(records.skipped))
+            for box in self.active:
+                box.apply_skips()
         point = Checkpoint()
         if not self.directory_index:  # after the keys, so that it knows each new webhook among them
             point = self.checkpoint = await self._states.in_group(

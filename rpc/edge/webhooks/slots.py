@@ -10,8 +10,11 @@ from urllib.parse import urlsplit
 from weakref import WeakValueDictionary
 
 from quorepo.rpc.edge.access.owners import owner_name
+from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.request.request_context import counted_as, share_of_owner
+from quorepo.rpc.edge.webhooks.receivers import Receiver
 from quorepo.rpc.edge.webhooks.records import Webhook
+from quorepo.rpc.edge.webhooks.window import Window
 from quorepo.storage.workers.shares import FairSemaphore
 
 _OF_A_WEBHOOK_MAX = 32
@@ -19,6 +22,7 @@ _OF_A_SERVER_MAX = 64  # for each owner, so that nobody can take another's slots
 _OF_AN_OWNER_MAX = 256
 _OF_A_FOLDER_MAX, _OF_A_FOLDER_AT_A_SERVER_MAX = 96, 48  # an owner's folders may be its tenants
 _OF_THE_NODE_MAX = 1024
+_RETRY_QUEUES = 3  # by failures, so that a first retry need not wait for all that keep failing
 
 
 class DeliverySlots:
@@ -27,22 +31,41 @@ class DeliverySlots:
     Lives in the edge's event loop. A delivery waits for a free slot without a timeout.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, metrics: EdgeMetrics) -> None:
+        self._metrics = metrics
+        self._receivers: WeakValueDictionary[object, Receiver] = WeakValueDictionary()
         self._bounds: WeakValueDictionary[object, asyncio.Semaphore] = WeakValueDictionary()
         self._node = FairSemaphore(
             _OF_THE_NODE_MAX, sys.maxsize, "deliveries wait", extra=0, patience_s=0
         )
 
+    def receiver_of(self, webhook: Webhook) -> Receiver:
+        """Returns a webhook's receiver. Its window is remembered while somebody keeps the result.
+
+        An owner's webhooks share it if their URLs differ at most in the query.
+        """
+        key = owner_name(webhook.stored.owner), webhook.stored.url.partition("?")[0]
+        new = Receiver(Window(_OF_A_SERVER_MAX), self._metrics)
+        return self._receivers.setdefault(key, new)
+
     @contextlib.asynccontextmanager
-    async def take(self, webhook: Webhook, path: str) -> AsyncIterator[None]:
+    async def take(
+        self, webhook: Webhook, receiver: Receiver, path: str, failures: int
+    ) -> AsyncIterator[None]:
         """Holds a slot of each bound, for an event of the repository at `path`. The narrowest comes
-        first, so a waiter holds no wider one."""
+        first, so a waiter holds no wider one.
+
+        `failures` says how often the receiver has failed this delivery.
+        """
         owner, server = owner_name(webhook.stored.owner), urlsplit(webhook.stored.url).netloc
         caller = share_of_owner(owner, path)
+        retry_queue = caller, min(failures, _RETRY_QUEUES)
         async with (
+            receiver.retries.slot(retry_queue) if failures else contextlib.nullcontext(),
             self._bound(_OF_A_WEBHOOK_MAX, "webhook", webhook.scope, webhook.id),
             self._bound(_OF_A_FOLDER_AT_A_SERVER_MAX, "folder", caller, server),
             self._bound(_OF_A_FOLDER_MAX, "folder", caller),
+            receiver.requests.slot(caller),
             self._bound(_OF_A_SERVER_MAX, "server", owner, server),
             self._bound(_OF_AN_OWNER_MAX, "owner", owner),
             self._node.slot(caller),

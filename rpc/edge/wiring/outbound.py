@@ -184,5 +184,6 @@ class Outbound(WritePath):
             outbound_policy=self.outbound_policy,
             origins=self.origins,
             users_file=self.users_file,
+            metrics=self.metrics,
             node=config.node,
         )

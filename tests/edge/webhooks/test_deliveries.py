@@ -1,7 +1,9 @@
 """A webhook gets every event after its creation, in order, whatever its receiver does meanwhile."""
 
+import asyncio
 import contextlib
 import logging
+import math
 import re
 import socket
 import subprocess
@@ -27,6 +29,7 @@ from support.webhook_receiver import ANSWER, LISTENING, SECRET, receiving
 import quorepo
 from quorepo import errors
 from quorepo.internal.v1.core_pb2 import CoreCondition, CoreStatus
+from quorepo.internal.v1.webhook_pb2 import WebhookState
 from quorepo.rpc.cli import mirror, webhook
 from quorepo.rpc.cli.access.callback import read_secret
 from quorepo.rpc.cli.repo import import_export
@@ -34,6 +37,7 @@ from quorepo.rpc.edge.grpc.webhook_service import WebhookService
 from quorepo.rpc.edge.health.assessment import assess
 from quorepo.rpc.edge.webhooks import deliverer, dispatch, outbox, records, slots
 from quorepo.rpc.request_ids import new_request_uuid
+from quorepo.storage.errors import OutcomeUnknown, Unavailable
 from quorepo.types import RefUpdate
 from quorepo.v1.cluster_pb2 import GetStatusRequest, GetStatusResponse
 from quorepo.v1.cluster_pb2_grpc import ClusterServiceStub
@@ -67,8 +71,6 @@ def delivering(api):
 @pytest.fixture
 def receiver(api, client, monkeypatch):
     # A timeout makes the node send again, and the tests expect each delivery once.
-    states, confirm = api.under_test.edge.states, api.under_test.edge.states.confirm
-    monkeypatch.setattr(states, "confirm", lambda *_, **__: confirm(PATIENCE_S))
     monkeypatch.setattr(deliverer, "_TIMEOUT_S", PATIENCE_S)
     for name in ("_SAVE_S", "_LEAD_S", "_HEALTH_S"):
         monkeypatch.setattr(dispatch, name, 0.1)
@@ -157,6 +159,101 @@ def add(endpoint):
     return lambda *words, secret=SECRET: CliRunner().invoke(
         webhook.add, words, input=secret.encode(), env=environment
     )
+
+
+@pytest.mark.parametrize(
+    ("part", "call", "error"),
+    [
+        ("states", "confirm", Unavailable),
+        ("core", "status", Unavailable),
+        ("access_changes", "propose", OutcomeUnknown),
+        ("webhook_pages", "erased", Unavailable),
+    ],
+)
+def test_a_passing_fault_repeats_no_acknowledged_event(
+    api, client, team, receiver, push, monkeypatch, part, call, error
+):
+    folder, faults = f"{team}/", []
+
+    async def fail(*_, **__):
+        faults.append(call)
+        raise error("the disk is slow")
+
+    def saved():
+        return [each.ref.removeprefix("refs/heads/") for each in client.webhooks.deliveries(folder)]
+
+    client.webhooks.add(folder, receiver.url, secret=SECRET)
+    receiver.status = lambda body: 422 if body["ref"] == "refs/heads/refused" else 202
+    push(f"{team}/odd", "refused")
+    for name in ("b1", "b2"):
+        push(f"{team}/app", name)
+    with delivering(api):
+        until(lambda: len(saved()) == 3)
+        with monkeypatch.context() as patch:
+            patch.setattr(getattr(api.under_test.edge, part), call, fail)
+            if call == "erased":
+                push(f"{team}/app", "b3")
+            until(lambda: len(faults) >= 3)
+        if call != "erased":
+            push(f"{team}/app", "b3")
+        until(lambda: "b3" in saved())
+    assert names(receiver.wait(3)) == ["b1", "b2", "b3"]
+
+
+def test_progress_that_could_not_be_saved_is_saved_later(
+    api, client, team, receiver, push, monkeypatch
+):
+    changes, failed = api.under_test.edge.access_changes, []
+    propose = changes.propose
+
+    async def fail_once(change, *more):
+        [note] = change.note_deliveries.notes
+        if not failed and WebhookState.FromString(note.state).finished:
+            failed.append(note)
+            raise Unavailable("the disk is slow")
+        return await propose(change, *more)
+
+    client.webhooks.add(f"{team}/", receiver.url, secret=SECRET)
+    push(f"{team}/app", "main")
+    monkeypatch.setattr(changes, "propose", fail_once)
+    monkeypatch.setattr(dispatch, "_IDLE_SAVE_S", math.inf)
+    with delivering(api):
+        until(lambda: client.webhooks.deliveries(f"{team}/"))
+    assert (len(failed), len(receiver.requests)) == (1, 1)
+
+
+def test_a_leader_that_is_cut_off_stops_sending(api, client, team, receiver, push, monkeypatch):
+    edge, core, checks = api.under_test.edge, api.under_test.core, []
+    status, is_cut_off = core.status, threading.Event()
+
+    async def hang():
+        is_cut_off.set()
+        await asyncio.Event().wait()
+
+    async def counted(*arguments, **options):
+        checks.append(None)
+        return await status(*arguments, **options)
+
+    def is_paused():
+        return edge.metrics.registry.get_sample_value("quorepo_webhooks_paused")
+
+    client.webhooks.add(f"{team}/", receiver.url, secret=SECRET)
+    receiver.status = lambda _: 503
+    push(f"{team}/app", "main")
+    posts, post = [], edge.webhook_sender.post
+    monkeypatch.setattr(edge.webhook_sender, "post", lambda *it: posts.append(it) or post(*it))
+    monkeypatch.setattr(core, "status", counted)
+    with delivering(api):
+        receiver.wait(1, 503)
+        monkeypatch.setattr(edge.states, "confirm", hang)
+        until(lambda: is_cut_off.is_set() and is_paused())
+        before = len(posts)
+        checks.clear()
+        until(lambda: len(checks) >= 5)  # longer than the pause between retries
+        assert len(posts) == before
+
+        monkeypatch.setattr(core, "has_leader", False)  # it steps down, with no answer yet
+        until(lambda: not is_paused())
 
 
 def test_each_ref_option_counts_and_a_replacement_keeps_what_it_does_not_name(

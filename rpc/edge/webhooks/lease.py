@@ -1,0 +1,40 @@
+"""The permission to send webhooks, which expires unless the node's leadership is confirmed."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+
+_LEASE_S = 1.5
+
+
+class LeaseExpired(Exception):
+    """Raised instead of sending a request. The delivery waits, and has not failed."""
+
+
+class Lease:
+    """Pauses the deliveries of a leader that may be cut off. Lives in the edge's event loop.
+
+    It expires by itself, so deliveries also pause if whatever renews it hangs.
+    """
+
+    def __init__(self) -> None:
+        self._clock = asyncio.get_running_loop().time
+        self._expires_at = -math.inf
+        self._renewed = asyncio.Event()
+
+    @property
+    def is_held(self) -> bool:
+        """Whether requests may begin now."""
+        return self._clock() < self._expires_at
+
+    def renew(self) -> None:
+        """Extends the lease after a confirmation, and wakes those who wait for it."""
+        self._expires_at = self._clock() + _LEASE_S
+        self._renewed.set()
+
+    async def wait(self) -> None:
+        """Waits until the lease is held."""
+        while not self.is_held:
+            self._renewed.clear()
+            await self._renewed.wait()
