@@ -232,7 +232,8 @@ class LeaderPlacement:
         self._best_neighbor = best_connected(fitness, neighbors) if fitness.links.broken else None
 
         leader = next((r.node for r in status.replicas if r.replica_id == status.leader), "")
-        if fitness.worse_than_majority(leader):
+        # A follower's broken links show too, so their end needs no further proof.
+        if fitness.worse_than_majority(leader) - {Sign.LINKS_DOWN}:
             self._probation_until[leader] = now + _PROBATION_S
 
         if leader and leader != self._leader:
