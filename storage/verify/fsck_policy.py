@@ -7,6 +7,7 @@ let through. Knows nothing of objects.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from typing import Final, Literal, cast
 
@@ -119,10 +120,11 @@ def can_be_relaxed(message_id: str) -> bool:
 
 
 def way_out(path: str, message_id: str) -> str:
-    """The end of a refusal, with the setting that allows this flaw; empty if none does."""
+    """Returns the next step after a refusal: the setting that allows this flaw, if one does."""
     if not message_id or not can_be_relaxed(message_id):
         return ""
-    return f'; an operator can allow it: git.fsck = {{ "{path}" = {{ {message_id} = "warn" }} }}'
+    key = json.dumps(path, ensure_ascii=False)  # TOML quotes in the same way
+    return f'an operator can allow it: git.fsck = {{ {key} = {{ {message_id} = "warn" }} }}'
 
 
 class FsckPolicy:
@@ -151,3 +153,7 @@ class FsckPolicy:
     def severity(self, message_id: str) -> Severity:
         """What to do about a message with this id, spelled as git does."""
         return self._severities[message_id]
+
+    def allowed(self) -> dict[str, Severity]:
+        """Returns the messages that are no errors, with their severities."""
+        return {key: severity for key, severity in self._severities.items() if severity != "error"}

@@ -6,6 +6,7 @@ import struct
 import zlib
 from collections.abc import Sequence
 from pathlib import Path
+from urllib.parse import quote
 
 from quorepo import Client
 from quorepo.rpc.cli.restore.live_repository import lacking_objects
@@ -34,12 +35,16 @@ class ObjectPush:
     """Pushes to the running cluster the objects that a repository needs for its restore.
 
     `objects` holds the packs that were fetched from the backup. The body of the push request is
-    written to a file in `folder`.
+    written to a file in `folder`. The node checks the objects for `final_path`, which the
+    repository gets when it is complete.
     """
 
-    def __init__(self, client: Client, plan: Plan, objects: PackSet, folder: Path) -> None:
+    def __init__(
+        self, client: Client, plan: Plan, objects: PackSet, folder: Path, final_path: str
+    ) -> None:
         self._client = client
         self._plan = plan
+        self._final_path = final_path
         self._objects = objects
         self._body = folder / "push"
         self._wants = tuple(map(bytes.fromhex, sorted(plan.lacking)))
@@ -100,6 +105,7 @@ class ObjectPush:
         zero = objects.object_format.zero.hex()
         # Without `agent`, the node accepts the ref names that it refuses from git.
         options = f"\0report-status object-format={objects.object_format.value}"
+        options += f" restore-to={quote(self._final_path)}"  # older nodes ignore it
         options += " atomic" if atomic else ""
         request = FetchRequest(version=2, wants=wants, done=True, ofs_delta=True)
         negotiation = Negotiation(common=self._common)

@@ -155,19 +155,31 @@ def _run(client: Client, items: Sequence[_Item], scratch: Path) -> None:
 
 def _failure(error: QuorepoError | errors.ApiError) -> Failure:
     """Replaces the advice that is meant for a git client or for a caller of the API."""
-    step = error.next_step or "fix the cause and rerun the command"
     cause = split_message(error)[0]
     if error.conclusion == "unknown":
         return Failure(cause, next_step=_RETRY_ADVICE, exit_code=EXIT_UNKNOWN)
     if may_pass(error) or isinstance(error, errors.Unavailable):
         return Failure(cause, next_step=_RETRY_ADVICE, exit_code=EXIT_UNAVAILABLE)
+    return Failure(cause, next_step=_way_out(error, cause))
+
+
+def _way_out(error: QuorepoError | errors.ApiError, cause: str) -> str:
+    """Returns the next step after a refusal. It reads the text, as a push reports no more."""
     if isinstance(error, errors.ReferenceMismatch) or "stale info" in cause:
-        step = "a ref moved meanwhile; repeat the command for a new plan"
-    elif re.search(r"refs_per_transaction_max|command_bytes_max", cause):
-        step = "one transaction cannot change so many refs; give a free path with --as"
-    elif key := re.search(r"\b(limits\.\w+_max|git\.fsck)\b", cause):
-        step = f"change {key[0]} on the nodes, and repeat the command"
-    return Failure(cause, next_step=step)
+        return "a ref moved meanwhile; repeat the command for a new plan"
+    if re.search(r"prohibited by|declined by the callback", cause):
+        return "give --as a path where this does not apply, or have an admin lift it and repeat"
+    if re.search(r"refs_per_transaction_max|command_bytes_max", cause):
+        return "one transaction cannot change so many refs; give a free path with --as"
+    if key := re.search(r"\blimits\.\w+", cause):
+        return f"change {key[0]} on the nodes, restart them, and repeat the command"
+    if "git.fsck" in cause:
+        return "add that entry to git.fsck on every node, and repeat the command"
+    if "only an admin of '/'" in cause:
+        return "repeat the command as an admin of '/'"
+    if cause.startswith("repository path"):
+        return "give another path with --as; an unfinished copy's name takes 36 bytes"
+    return error.next_step or "fix the cause and rerun the command"
 
 
 def _report(

@@ -80,7 +80,7 @@ class Restorer:
             plan, folder
         )  # first, because a push must find the files that it names
         if _needs_push(plan):
-            left = ObjectPush(self.client, plan, objects, folder).send(atomic=True)
+            left = ObjectPush(self.client, plan, objects, folder, plan.path).send(atomic=True)
         if left:
             self.revision = self._set_refs(plan.path, left)
         elif plan.changes:
@@ -126,7 +126,7 @@ class Restorer:
         restrict(client, self.plan, path)
         left = plan.changes
         if _needs_push(plan):
-            left = ObjectPush(client, plan, objects, folder).send(atomic=False)
+            left = ObjectPush(client, plan, objects, folder, self.plan.path).send(atomic=False)
         if plan.lacking:
             refs = [(name, bytes.fromhex(oid)) for name, oid in former.refs().items()]
             if found := misnamed(CommitReader(objects), refs):

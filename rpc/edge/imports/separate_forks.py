@@ -92,7 +92,12 @@ class SeparateForks:
             lambda: ForkRefs.choose(source, patterns or ["*"], self.git.hidden_prefixes)
         )
         content = Content(
-            source.object_format, list(refs.items()), choice.head, source.revision, transfer
+            source.object_format,
+            list(refs.items()),
+            choice.head,
+            source.revision,
+            transfer,
+            source_path=source.path,
         )
         await new.check_refs(content)
         new.check_space()

@@ -381,7 +381,7 @@ class Fill:
                 for half in bisect(wants, lambda oid: not heads.isdisjoint(wants[oid])):
                     await self._bisect({oid: wants[oid] for oid in half})
                 return
-            refused = dict.fromkeys(wants, explain(self._mirror.path, fault))
+            refused = dict.fromkeys(wants, explain(fault))
             pause_s = pause_after(fault, _RETRY_S)
         if refused:
             raise await self._refusal(wants, refused, pause_s)

@@ -357,7 +357,7 @@ class _Pull:
     ) -> dict[RefChange, str]:
         """Returns why each refused suspect was refused. A download's fault refuses them all."""
         if fault:
-            return dict.fromkeys(suspects, explain(self._view.path, fault, len(suspects)))
+            return dict.fromkeys(suspects, explain(fault, len(suspects)))
         return {change: self._left[change.name] for change in suspects if change.name in self._left}
 
     def _reopen(self, changes: list[RefChange]) -> None:

@@ -11,7 +11,6 @@ from typing import TypeVar
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.limits import MIB
-from quorepo.storage.verify.fsck_policy import way_out
 
 _T = TypeVar("_T")
 
@@ -26,10 +25,10 @@ def bisect(suspects: Iterable[_T], is_head: Callable[[_T], bool]) -> tuple[list[
     return order[:middle], order[middle:]
 
 
-def explain(path: str, fault: QuorepoError, refs: int = 1) -> str:
+def explain(fault: QuorepoError, refs: int = 1) -> str:
     """Returns the reason for each ref of a refused download, with advice."""
     shared = f"one of {refs} refs that came together was refused: " if refs > 1 else ""
-    return f"{shared}{fault}{way_out(path, fault.metadata.get('message_id', ''))}"
+    return f"{shared}{fault}"
 
 
 def pause_after(fault: QuorepoError | None, usual_s: float) -> float:

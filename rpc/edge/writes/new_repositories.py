@@ -38,7 +38,7 @@ from quorepo.rpc.edge.writes.repository_paths import object_format_message
 from quorepo.rpc.edge.writes.reservations import Reservation, Reservations
 from quorepo.rpc.edge.writes.staged_repositories import StagedRepositories
 from quorepo.rpc.edge.writes.transactions import Series, Transactions, refusal_reasons
-from quorepo.rpc.edge.writes.verification import Target, Verification, Verified, Verifier
+from quorepo.rpc.edge.writes.verification import FsckTerms, Target, Verification, Verified, Verifier
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import (
     AlreadyExists,
@@ -68,6 +68,7 @@ class Content:
     head: bytes = b""  # a branch; empty: the likeliest one, see `default_branch`
     source: log_pb2.Revision | None = None  # of the repository that a separate fork copies
     transfer: Transfer | None = None  # the restrictions that it keeps
+    source_path: str = ""  # of a separate fork, which may have the flaws that are allowed there
 
     @classmethod
     def with_head_id(
@@ -269,7 +270,9 @@ class NewRepositories:
         target = Target(path, None, content.object_format, content.transfer)
         changes = _changes(content)
 
-        verification = self._verifier.begin(changes, notify)
+        source = content.source_path
+        allowed = self._verifier.fsck.policy(source).allowed() if source else {}
+        verification = self._verifier.begin(changes, notify, FsckTerms(path, allowed))
         async with self._push_slots.take():
             with _naming_shallow_sources():
                 verified = await verification.verify_upload(target, pack)

@@ -67,7 +67,7 @@ from quorepo.rpc.edge.writes.ref_parts import EntryLimit
 from quorepo.rpc.edge.writes.repository_paths import Repositories
 from quorepo.rpc.edge.writes.rule_checks import RefsRefused, RuleChecker
 from quorepo.rpc.edge.writes.transactions import Series, Transactions
-from quorepo.rpc.edge.writes.verification import Target, Verification, Verified, Verifier
+from quorepo.rpc.edge.writes.verification import FsckTerms, Target, Verification, Verified, Verifier
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import (
     AlreadyExists,
@@ -100,9 +100,9 @@ from quorepo.storage.git.protocol.receive_pack import (
 )
 from quorepo.storage.git.tables.pack_changes import CHANGES_OBJECTS_MIN
 from quorepo.storage.limits import StorageLimits
-from quorepo.storage.names import last_argument
+from quorepo.storage.names import last_argument, normalize_path
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.verify.fsck_policy import way_out
+from quorepo.storage.verify.fsck_policy import HARMLESS
 
 log = logging.getLogger(__name__)
 
@@ -329,6 +329,7 @@ class _Push:
         self._asked: Sequence[RefChange] = ()  # under the names that the client gave
         self._capabilities = PushCapabilities()
         self._push_options: list[str] = []
+        self._restore_terms: FsckTerms | None = None  # only for a restore by an admin of `/`
         self._is_shallow = False  # the client's repository ends somewhere
         self._expects_pack = False
         self._proposed = False
@@ -568,7 +569,7 @@ class _Push:
         elif await self._lost_its_base(target, error):
             self._outcome.settle(Ng(_DELETED.format(path=self._path)))
         else:
-            self._refuse_pack(f"{error}{self._way_out(error)}")
+            self._refuse_pack(self._pack_refusal(error))
 
     async def _check_first_push(self, target: Target) -> Target:
         """Authorizes a creation, and returns the target with the restrictions that it keeps."""
@@ -642,11 +643,16 @@ class _Push:
         """Receives the pack if an open ref needs it, verifies the objects, and commits the refs."""
         changes = [self._changes[i] for i in self._outcome.open()]
 
+        # Anybody can claim to restore, so only the caller's role relaxes the checks.
+        final_path = self._capabilities.restore_to
+        if final_path and self._pushes.guard.may(self._identity, "admin"):
+            self._restore_terms = FsckTerms(normalize_path(final_path), HARMLESS)
+
         # HTTP/1.1 has no answer before the request was read to its end. So `alive`, which sends
         # keepalives, is entered only when no pack is left to read.
         alive = Liveness(self._reply, KEEPALIVE if self._capabilities.side_band_64k else b"")
         say = self._progress(alive)
-        verification = self._pushes.verifier.begin(changes, say)
+        verification = self._pushes.verifier.begin(changes, say, self._restore_terms)
 
         needs_pack = self._expects_pack and any(change.new for change in changes)
         if not needs_pack:
@@ -825,9 +831,15 @@ class _Push:
         )
         self._outcome.settle(Unknown())
 
-    def _way_out(self, error: QuorepoError) -> str:
-        """Names the setting with which an operator can allow such objects."""
-        return way_out(self._path, error.metadata.get("message_id", ""))
+    def _pack_refusal(self, error: QuorepoError) -> str:
+        """Words a refused pack with its way out, because git's report has no place for metadata."""
+        is_restore = bool(self._capabilities.restore_to)
+        if "message_id" in error.metadata and is_restore and self._restore_terms is None:
+            # The setting would be for a temporary path.
+            return f"{error.message}; only an admin of '/' can restore such an object"
+
+        limit = error.metadata.get("limit", "")
+        return str(error) if limit in str(error) else f"{error}; see {limit}"
 
     def _refuse_pack(self, reason: str) -> None:
         self._outcome.unpack = reason

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from quorepo.internal.v1 import log_pb2
@@ -23,13 +23,13 @@ from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.writes.batching import Batches
 from quorepo.storage.disk.layout import new_repository_id
 from quorepo.storage.disk.links import CopyFailed, share
-from quorepo.storage.errors import QuorepoError, Unavailable
+from quorepo.storage.errors import CorruptPack, QuorepoError, Unavailable
 from quorepo.storage.git.tables.fork_reach import Without
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import PackSet, PackSetDescription, describe
 from quorepo.storage.verify.connectivity import check_tips
-from quorepo.storage.verify.fsck_policy import HARMLESS
+from quorepo.storage.verify.fsck_policy import HARMLESS, Severity, way_out
 from quorepo.storage.verify.ingest import IngestResult
 from quorepo.storage.verify.ingest_job import Ingest, Ingested, IngestSeveral
 from quorepo.storage.workers.worker_pool import WorkerPool
@@ -82,6 +82,15 @@ class Verified:
     largest_file_bytes: int | None = None  # no file that the new values reach is larger
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class FsckTerms:
+    """The fsck policy for objects whose repository is not at its final path yet, or that the
+    cluster has accepted before."""
+
+    path: str  # whose entries of `[git.fsck]` apply
+    allowed: Mapping[str, Severity] = dataclasses.field(default_factory=dict)  # despite those
+
+
 @dataclasses.dataclass(eq=False, repr=False)
 class Verifier:
     """Runs the object checks of pushes and imports in workers, and batches the small ones."""
@@ -97,10 +106,16 @@ class Verifier:
         self._batches = Batches(_in_jobs, self._ingest_together)
 
     def begin(
-        self, changes: Sequence[RefChange], on_progress: Callable[[str], None]
+        self,
+        changes: Sequence[RefChange],
+        on_progress: Callable[[str], None],
+        terms: FsckTerms | None = None,
     ) -> Verification:
-        """Creates the object that verifies these changes' objects. It verifies nothing yet."""
-        return Verification(self, changes, on_progress)
+        """Creates the object that verifies these changes' objects. It verifies nothing yet.
+
+        Without `terms`, the target's path decides how strict fsck is.
+        """
+        return Verification(self, changes, on_progress, terms)
 
     async def ingest(
         self, job: Ingest, target: Target, on_progress: Callable[[str], None]
@@ -150,10 +165,12 @@ class Verification:
         verifier: Verifier,
         changes: Sequence[RefChange],
         on_progress: Callable[[str], None],
+        terms: FsckTerms | None = None,
         *,
         is_for_cache: bool = False,
     ) -> None:
         self._verifier = verifier
+        self._terms = terms
         self._lenient = HARMLESS if is_for_cache else {}
         self._verified = functools.partial(Verified, is_for_cache=is_for_cache)
         self._tips = [(c.name, c.new) for c in changes if c.new is not None]
@@ -177,14 +194,24 @@ class Verification:
             CorruptPack, LimitExceeded, StorageFull: in git's words; nothing is left behind.
             Unavailable: the workers are busy.
         """
-        fsck = self._lenient | self._verifier.fsck.policy(target.path).overrides
+        terms = self._terms or FsckTerms(target.path)
+        configured = self._verifier.fsck.policy(terms.path).overrides
+        fsck = {**self._lenient, **configured, **terms.allowed}
+
         reads, view, fork = self._verifier.reads, target.view, None
         if view is not None and reads.loads.is_on:
             await reads.loads.need(view.describe(), self._on_progress)
         if view is not None and view.row.forked_from:
             fork = await reads.states.in_thread(lambda: reads.forks.values(view))
+
         job = Ingest(upload, self._tips, fsck, each_ref=refused is not None, fork=fork, held=held)
-        done = await self._verifier.ingest(job, target, self._on_progress)
+        try:
+            done = await self._verifier.ingest(job, target, self._on_progress)
+        except CorruptPack as error:
+            message_id = error.metadata.get("message_id", "")
+            error.next_step = way_out(terms.path, message_id) or error.next_step
+            raise
+
         self._ingested = done.pack
         if refused is not None:
             refused.update(done.refused)

@@ -11,6 +11,7 @@ import binascii
 from binascii import unhexlify
 from collections.abc import Sequence
 from dataclasses import dataclass
+from urllib.parse import unquote
 
 from quorepo.storage.errors import InvalidArgument, LimitExceeded
 from quorepo.storage.git.protocol.fetch_answer import BAND_ERROR, BAND_PACK, BAND_PROGRESS, sideband
@@ -56,6 +57,7 @@ class PushCapabilities:
     ofs_delta: bool = False
     push_options: bool = False
     agent: str = ""
+    restore_to: str = ""  # our own: `quorepo restore` names the repository's final path
 
 
 @dataclass(frozen=True)
@@ -295,10 +297,13 @@ def _check_format(features: bytes, object_format: ObjectFormat) -> None:
 
 def _parse_capabilities(features: bytes) -> PushCapabilities:
     words = features.rstrip(b"\n").split(b" ")
-    agent = ""
+    agent = restore_to = ""
     for word in words:
-        if word.startswith(b"agent="):
-            agent = _shown(word[6:])
+        name, _, value = word.partition(b"=")
+        if name == b"agent":
+            agent = _shown(value)
+        elif name == b"restore-to":
+            restore_to = unquote(value)
     return PushCapabilities(
         report_status=b"report-status" in words,
         report_status_v2=b"report-status-v2" in words,
@@ -308,6 +313,7 @@ def _parse_capabilities(features: bytes) -> PushCapabilities:
         ofs_delta=b"ofs-delta" in words,
         push_options=b"push-options" in words,
         agent=agent,
+        restore_to=restore_to,
     )
 
 

@@ -105,7 +105,7 @@ def site(tmp_path_factory):
     with (
         serving_api(
             folder / "data",
-            git={"hidden_refs": ["refs/internal"], "fsck": {"lax/*": {"missingEmail": "ignore"}}},
+            git={"hidden_refs": ["refs/internal"]},
             limits={"refs_per_transaction_max": 8, "push_bytes_max": 500_000},
             api={"batch_objects_max": 4},
         ) as api,

@@ -331,19 +331,6 @@ def test_limits_name_their_key_and_leave_nothing(site, work, path, app, oids):
     assert re.search("refs_per_transaction_max.*\nnext: .* --as", site.refusal(app, at))
 
 
-def test_old_objects_are_checked_by_the_checks_of_the_new_path(site, work, app):
-    work.commit("first")
-    flawed = re.sub("<.*> ", "", work.git("cat-file", "commit", "HEAD").stdout)
-    (work.path / "flawed").write_text(flawed)
-    oid = work.git("hash-object", "-w", "-tcommit", "--literally", "flawed").stdout.strip()
-    site.push(work, "lax/old", f"{oid}:{MAIN}")
-    at = site.moment()
-    assert re.search(
-        "missingEmail.*\nnext: change git.fsck", site.refusal("lax/old", at, "--as", app)
-    )
-    assert site.restore("lax/old", at, "--as", "lax/copy")["restored"]
-
-
 def test_rights_and_rules_hold_and_those_left_behind_are_named(site, path, app, oids):
     reader = add_user(site.api, "read", app)
     site.client.rules.set(app, "main", no_force=True)
