@@ -8,14 +8,17 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import ipaddress
+import re
 import socket
 import time
 from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
 from urllib.parse import quote, unquote
 
 from quorepo.storage.external_calls import DNS, STALLED_S, call_external
 
 _SLOW_S = 0.25  # a lookup that takes longer delays nobody who has an address to try
+_NSSWITCH = Path("/etc/nsswitch.conf")
 
 
 def host_of(address: str) -> str:
@@ -40,6 +43,22 @@ def grpc_target(address: str, ips: Sequence[str]) -> str:
     port = address.rpartition(":")[2]
     mapped = (quote(ip, safe=":") if ":" in ip else f"::ffff:{ip}" for ip in ips)
     return "ipv6:" + ",".join(f"[{ip}]:{port}" for ip in mapped)
+
+
+def is_name_gone(error: OSError) -> bool:
+    """Returns whether a failed lookup proves that its name does not exist. Blocks.
+
+    glibc reports only the result of the last source that it has asked. So where another source
+    follows `dns`, as `myhostname` does on RHEL, an outage looks like an unknown name.
+    """
+    if error.errno != socket.EAI_NONAME:
+        return False
+
+    try:
+        sources = _NSSWITCH.read_text(errors="replace")
+    except OSError:  # as with musl, which asks DNS last
+        return True
+    return not re.search(r"(?m)^\s*hosts:[^#\n]*\bdns[ \t]*(\[[^]]*\][ \t]*|[ \t])\w", sources)
 
 
 @dataclasses.dataclass(slots=True)
@@ -120,7 +139,7 @@ def _look_up(host: str, name: _Name) -> None:
         name.failure = "not a valid host name"
     except OSError as error:
         name.failure = error.strerror or str(error)
-        if error.errno == socket.EAI_NONAME:
+        if is_name_gone(error):
             # A pod's name vanishes with its address. Waiting there would delay the next pod.
             name.ips = ()
     else:

@@ -29,6 +29,7 @@ import cachetools
 from pydantic import AfterValidator, BaseModel, StrictBool, ValidationError
 from yarl import URL
 
+from quorepo.cluster.peer.resolver import is_name_gone
 from quorepo.rpc.common.client_tls import client_context
 from quorepo.rpc.common.retry_after import retry_after_s
 from quorepo.rpc.config.sections import CallbacksSection, NodeSection
@@ -287,14 +288,23 @@ class Sender:
         try:
             async with asyncio.timeout(min(_SLOW_LOOKUP_S, timeout_s / 2) if last else None):
                 return await self._threads.run(lambda: self._prepare_and_remember(url))
-        except OSError as error:
-            if last and (isinstance(error, TimeoutError) or error.errno == socket.EAI_AGAIN):
-                return last
-            raise
+        except (TimeoutError, socket.gaierror):
+            with self._routes_lock:
+                last = self._routes.get(url.netloc)  # the lookup may have found the name gone
+            if last is None:
+                raise
+            return last
 
     def _prepare_and_remember(self, url: SplitResult) -> _Route:
         # In the thread, so that an answer that comes too late still serves the next request.
-        route = self._prepare(url)
+        try:
+            route = self._prepare(url)
+        except socket.gaierror as error:
+            if is_name_gone(error):
+                with self._routes_lock:
+                    self._routes.pop(url.netloc, None)
+            raise
+
         with self._routes_lock:
             self._routes[url.netloc] = route
         return route

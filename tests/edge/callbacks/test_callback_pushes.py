@@ -303,6 +303,16 @@ def test_a_name_is_resolved_once_and_must_be_in_the_certificate(
         finally:
             answers.set()
 
+        def unknown(*_):
+            raise socket.gaierror(socket.EAI_NONAME, "unknown")
+
+        monkeypatch.setattr(socket, "getaddrinfo", unknown)
+        monkeypatch.setattr("quorepo.cluster.peer.resolver._NSSWITCH", tmp_path / "nsswitch.conf")
+        (tmp_path / "nsswitch.conf").write_text("hosts: files dns myhostname")
+        assert "[new branch]" in push("main:rhel").stderr, "this may be an outage"
+        (tmp_path / "nsswitch.conf").write_text("hosts: files dns")
+        assert "not resolved" in push("main:debian", check=False).stderr
+
 
 def test_a_plain_openssl_ca_is_trusted_also_with_the_defaults_of_python_3_13(
     edge, admin, push, team, monkeypatch, tmp_path, caplog

@@ -131,9 +131,23 @@ async def test_a_call_to_another_address_of_a_node_does_not_follow_its_link(pair
 
 
 @pytest.mark.parametrize(
-    ("error", "kept"), [(socket.EAI_AGAIN, ["127.0.0.1"]), (socket.EAI_NONAME, [])]
+    ("sources", "error", "kept"),
+    [
+        ("files dns", socket.EAI_AGAIN, ["127.0.0.1"]),
+        ("files dns # myhostname", socket.EAI_NONAME, []),
+        ("files myhostname resolve [!UNAVAIL=return] dns", socket.EAI_NONAME, []),
+        (None, socket.EAI_NONAME, []),
+        # glibc reports the last source's result, so here an outage looks like an unknown name.
+        ("files dns myhostname", socket.EAI_NONAME, ["127.0.0.1"]),
+        ("dns [NOTFOUND=return] files", socket.EAI_NONAME, ["127.0.0.1"]),
+    ],
 )
-async def test_an_answer_outlives_an_outage_but_not_its_name(dns, error, kept):
+async def test_an_answer_outlives_an_outage_but_not_its_name(
+    dns, tmp_path, monkeypatch, sources, error, kept
+):
+    monkeypatch.setattr("quorepo.cluster.peer.resolver._NSSWITCH", tmp_path / "nsswitch.conf")
+    if sources:
+        (tmp_path / "nsswitch.conf").write_text(f"#hosts: dns files\nhosts:\t{sources}\nrpc: db\n")
     resolver = Resolver()
     await resolver.resolve(NAME, 30)
 
