@@ -57,7 +57,13 @@ _REFUSALS = (
     (
         r"/latest/api/token|/latest/meta-data/|/computeMetadata/|/metadata/identity/",
         "the environment has no credentials, and the machine has no role",
-        _CREDENTIALS,
+        f"{_CREDENTIALS}; a container on EC2 gets the role only with a metadata hop limit of 2",
+    ),
+    (
+        r"sts\.amazonaws\.com/doc[^>]*>"
+        r"(AccessDenied|ExpiredToken|IDPRejectedClaim|InvalidIdentityToken)",
+        "the token service (STS) refuses the role",
+        "check AWS_ROLE_ARN, the role's trust policy, and the account's OpenID Connect provider",
     ),
     (
         r"InvalidAccessKeyId|SignatureDoesNotMatch|ExpiredToken|InvalidToken|AuthenticationFailed"
@@ -123,6 +129,26 @@ _REFUSALS = (
         "the folder's file system has no hard links",
         "use another file system, or a bucket",
     ),
+    (
+        r"InvalidCertificate\(UnknownIssuer",
+        "this machine does not trust the CA of the store's TLS certificate",
+        "add the CA to the system's CAs, or to the file in SSL_CERT_FILE, and restart the nodes",
+    ),
+    (
+        r"InvalidCertificate\(NotValidForName",
+        "the store's TLS certificate is for another name",
+        "correct the endpoint in the URL, or the certificate",
+    ),
+    (
+        r"InvalidCertificate\(",
+        "the store's TLS certificate is not valid",
+        "check the certificate, and this machine's clock",
+    ),
+)
+# Why a connection failed, in obstore's debug text: a certificate, a lookup, or a system call.
+_CONNECTION_FAULT = re.compile(
+    r'InvalidCertificate\(\s*(?P<certificate>\w+)|"(?P<lookup>failed to lookup address[^"]*)"'
+    r'|Os \{[^}]*message: "(?P<call>[^"]*)"'
 )
 
 
@@ -211,7 +237,12 @@ class Bucket:
 
     def exists(self, name: str) -> bool:
         with self._doing(f"look for {name} in"), _unless_absent():
-            obstore.head(self._store, name)
+            try:
+                obstore.head(self._store, name)
+            except BaseError as error:
+                if "400 Bad Request" not in str(error):
+                    raise
+                obstore.get(self._store, name)  # only a body names the cause, such as expired keys
             return True
         return False
 
@@ -229,11 +260,13 @@ class Bucket:
 
     def listing(self, folder: str = "", after: str | None = None) -> Iterator[Listed]:
         """The objects below `folder` whose names sort after `after`. The listing has no order,
-        and may be out of date."""
+        and may be out of date. It leaves out hidden files, such as a Mac's `._NAME`."""
         with self._doing(f"list {folder}/ in"):
             for page in obstore.list(self._store, folder or None, offset=after, chunk_size=1000):
                 for one in page:
                     if one["path"] == folder:  # S3's console makes an empty object for a folder
+                        continue
+                    if "/." in f"/{one['path']}":
                         continue
                     yield Listed(
                         one["path"], one["size"], int(one["last_modified"].timestamp() * 1000)
@@ -387,10 +420,20 @@ def store_error(attempt: str, error: Exception) -> ArchiveUnavailable:
 
 
 def _words(error: Exception) -> str:
-    """Keeps only code and message of a store's XML, because the rest may quote a session token."""
-    text = " ".join(str(error).partition("\n\nDebug source")[0].split())
-    start, *answer = re.split(r"<\?xml|<Error>", text, maxsplit=1)
-    return start + ": ".join(re.findall(r"<(?:Code|Message|Header)>([^<]*)", "".join(answer)))
+    """Returns the store's error without what may quote a session token.
+
+    It keeps the code and message of an XML answer, and of the debug text why a connection failed.
+    """
+    summary, _, debug = str(error).partition("\n\nDebug source")
+    start, *answer = re.split(r"<\?xml|<Error>", " ".join(summary.split()), maxsplit=1)
+    words = start + ": ".join(re.findall(r"<(?:Code|Message|Header)>([^<]*)", "".join(answer)))
+
+    fault = _CONNECTION_FAULT.search(debug) if "HTTP error" in start else None
+    if fault is None:
+        return words
+    if fault["certificate"]:
+        return f"{words}: InvalidCertificate({fault['certificate']})"
+    return f"{words}: {fault['lookup'] or fault['call']}"
 
 
 def _trimmed_credentials() -> dict[str, str]:

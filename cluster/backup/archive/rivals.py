@@ -34,7 +34,8 @@ def record_rival(archive: Archive) -> None:
 
 def refuse_rivals(archive: Archive) -> list[str]:
     """Raises ArchiveUnusable if a rival cluster was noted recently. Returns older notes' names."""
-    signs = list(archive.bucket.listing(_RIVALS))
+    listed = archive.bucket.listing(_RIVALS)
+    signs = [one for one in listed if one.name.rpartition("/")[2].isdecimal()]
     if any(one.modified_ms > now_ms() - _SIGN_VALID_MS for one in signs):
         raise ArchiveUnusable(
             "two clusters with one id use this archive: one was started from copies of the other's "

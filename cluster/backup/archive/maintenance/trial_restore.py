@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import random
+import re
 import tempfile
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -31,7 +32,7 @@ from quorepo.cluster.backup.archive.maintenance.base_intervals import (
     base_intervals,
     logs_of,
 )
-from quorepo.cluster.backup.archive.maintenance.marked_objects import listed_copies
+from quorepo.cluster.backup.archive.maintenance.marked_objects import COPY, listed_copies
 from quorepo.cluster.backup.archive.maintenance.trial_report import VERIFICATIONS, Finding, Report
 from quorepo.cluster.backup.archive.needed_files import is_lfs
 from quorepo.cluster.backup.archive.replay import Rebuilt, rebuild, starts, timeline_at
@@ -52,6 +53,8 @@ from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import PackFile
 
 _CLOCK_SKEW_MS = 60_000  # between the store and the nodes
+# The last part of a record's name: an id, a number, a stamp, a verification or a cut.
+_RECORD_END = re.compile(r"[0-9a-f]{32}|[0-9]+(-[0-9]+-[0-9]+|-passed|-failed)?|cut")
 _PIECES_AT_ONCE = 8
 
 
@@ -312,7 +315,8 @@ class _Trial:
             names += [log.cut_name for log in logs]
             stamps = (f"{log.folder}/{kind}" for log in logs for kind in ("receipts", "floors"))
             for folder in (*stamps, MARKS, VERIFICATIONS, "purges", "leases"):
-                names += [one.name for one in archive.bucket.listing(folder)]
+                listed = (one.name for one in archive.bucket.listing(folder))
+                names += filter(_is_record, listed)
         for name, fault in zip(names, parallel_map(self._fault_of, names), strict=True):
             # An outdated listing names objects that have expired.
             if fault and (name.startswith("timelines/") or archive.bucket.exists(name)):
@@ -386,3 +390,9 @@ def _unreachable(rebuilt: Rebuilt, repository_id: str, sources: list[Source], fo
     except (CorruptPack, DamagedPack) as fault:
         return fault.message
     return ""
+
+
+def _is_record(name: str) -> bool:
+    """Returns whether a listed name is that of a record or a mark, and not of a stray file."""
+    marked = name.removeprefix(f"{MARKS}/")
+    return bool(COPY.fullmatch(marked) or _RECORD_END.fullmatch(name.rpartition("/")[2]))

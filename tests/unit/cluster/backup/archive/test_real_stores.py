@@ -4,19 +4,27 @@ import collections
 import json
 import os
 import re
+import socket
+import ssl
+import threading
 import time
+from datetime import timedelta
+from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 
 import pytest
 from support.backup.archived_cluster import DAY_MS, now_ms
 from support.backup.s3_servers import fake_s3, use_keys
 from support.cli import runner
+from support.mock_server import MockServer
+from support.peer_certificates import authority, now
 
 from quorepo.cluster.backup.archive.bucket import Bucket, store_error
-from quorepo.cluster.backup.archive.faults import ArchiveRefused
+from quorepo.cluster.backup.archive.faults import ArchiveRefused, ArchiveUnavailable
 from quorepo.cluster.backup.archive.maintenance.archive_expiry import expire, plan_expiry
 from quorepo.cluster.backup.archive.vault import Archive, parallel_map
 from quorepo.cluster.backup.archiver.archiver_tasks import _problem_of
+from quorepo.cluster.peer.authority import issue_listener_certificate
 from quorepo.rpc.cli.common.failures import EXIT_FAILED
 
 PAGE = Path(__file__).parents[5] / "docs/backup.md"
@@ -141,6 +149,75 @@ def test_missing_credentials_are_named():
     """The words are those of the library's source; no test lets it look for credentials."""
     error = OSError("Error performing PUT http://host/latest/api/token in 1s - HTTP error")
     assert re.search("no credentials.*export-credentials", str(store_error("cannot read", error)))
+
+
+def test_an_expired_session_is_named_although_a_head_request_gets_no_body(store, backup):
+    store.refusal = lambda *_: (400, "ExpiredToken")
+    assert "have expired" in backup("expire --keep 9d --yes", EXIT_FAILED)
+
+
+class _Absent(BaseHTTPRequestHandler):
+    """A store without objects."""
+
+    def do_GET(self):
+        self.send_error(404)
+
+    def log_message(self, *_):
+        pass
+
+
+def test_an_untrusted_certificate_is_named_with_a_way_to_trust_it(tmp_path, monkeypatch):
+    issued = issue_listener_certificate(authority(), ["127.0.0.1"], now(), timedelta(days=1))
+    (tmp_path / "own.pem").write_bytes(issued.certificate_pem + issued.key_pem)
+    (tmp_path / "ca.pem").write_bytes(authority().certificate_pem)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(tmp_path / "own.pem")
+    use_keys(monkeypatch, "operator")
+
+    with MockServer(("127.0.0.1", 0), _Absent) as server:
+        server.socket = tls.wrap_socket(server.socket, server_side=True)
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        url = f"s3://backup?endpoint=https://127.0.0.1:{server.server_port}"
+        try:
+            with pytest.raises(ArchiveRefused, match=r"does not trust.*SSL_CERT_FILE"):
+                Bucket(url, timeout_s=4).get("name")
+
+            monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
+            assert Bucket(url).get("name") is None
+            with pytest.raises(ArchiveRefused, match="is for another name"):
+                Bucket(url.replace("127.0.0.1", "localhost"), timeout_s=4).get("name")
+        finally:
+            server.shutdown()
+
+
+def test_a_refused_port_is_named_and_counts_as_an_outage(monkeypatch):
+    use_keys(monkeypatch, "operator")
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        url = f"s3://backup?endpoint=http://127.0.0.1:{closed.getsockname()[1]}"
+        with pytest.raises(ArchiveUnavailable, match="Connection refused") as caught:
+            Bucket(url, timeout_s=1).get("name")
+    assert not isinstance(caught.value, ArchiveRefused)
+
+
+def test_an_unknown_host_is_named():
+    """The words are those of the library."""
+    why = "failed to lookup address information: Name or service not known"
+    debug = f'ConnectError(\n "dns error",\n Custom {{\n kind: Uncategorized,\n error: "{why}",'
+    error = OSError(f"HTTP error: error sending request\n\nDebug source:\n{debug}")
+    assert why in str(store_error("cannot read", error))
+
+
+@pytest.mark.parametrize(
+    ("code", "is_refusal"),
+    [("InvalidIdentityToken", True), ("AccessDenied", True), ("IDPCommunicationError", False)],
+)
+def test_a_refused_role_is_named(code, is_refusal):
+    """The words are those of the library for an answer of STS."""
+    answer = '<ErrorResponse xmlns="https://sts.amazonaws.com/doc/2011-06-15/"><Error>'
+    error = OSError(f"Error performing POST REDACTED: {answer}<Code>{code}</Code></Error>")
+    named = store_error("cannot read", error)
+    assert isinstance(named, ArchiveRefused) == ("refuses the role" in str(named)) == is_refusal
 
 
 def test_a_full_store_is_named():

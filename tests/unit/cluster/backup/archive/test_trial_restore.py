@@ -1,16 +1,18 @@
 """A trial restore finds every harm to an archive, and the next base heals the present."""
 
 import dataclasses
+import itertools
 import os
 import random
 
 import pytest
-from support.backup.archived_cluster import ALL, id_of
+from support.backup.archived_cluster import ALL, DAY_MS, id_of, now_ms
 from support.backup.archives import flip_byte
 from support.state.state_log import update
 
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog
 from quorepo.cluster.backup.archive.maintenance import overview
+from quorepo.cluster.backup.archive.maintenance.archive_expiry import expire, plan_expiry
 from quorepo.cluster.backup.archive.maintenance.trial_restore import Scope, verify
 from quorepo.cluster.backup.archive.replay import time_text
 from quorepo.storage.disk.disk_space import DiskReserve
@@ -19,6 +21,31 @@ from quorepo.storage.errors import NotFound, StorageFull
 
 def told(report):
     return "\n".join(finding.text for finding in report.findings)
+
+
+def test_stray_files_are_no_damage_and_stop_no_expiry(site):
+    site.work()
+    site.archive.note_purge(id_of("unknown"))
+    site.archive.create("leases/1/30000")
+    site.verify(record=True)
+
+    def planned():
+        return plan_expiry(site.archive, site.folder, now_ms=now_ms(), keep_ms=30 * DAY_MS)
+
+    expire(site.archive, planned())
+    assert site.archive.marks()
+    spans = overview.overview(site.archive).timelines[0].spans
+
+    forms = ("._{}", ".AppleDouble/{}", "Thumbs.db", "{}.bak", "{} (copy)")
+    for own, form in itertools.product([*site.files(), site.root / "rivals/1"], forms):
+        path = own.parent / form.format(own.name)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(b"not ours")
+
+    assert not site.verify().findings
+    assert overview.overview(site.archive).timelines[0].spans == spans
+    expire(site.archive, planned())
+    assert b"last" in site.restored("app")
 
 
 def test_the_scope_chooses_the_repositories(site):
