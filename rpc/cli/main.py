@@ -20,6 +20,7 @@ from quorepo.rpc.cli.common.platforms import (
     explain_undecodable_input,
     use_unix_streams,
 )
+from quorepo.storage.core_dumps import forbid_core_dumps
 from quorepo.storage.garbage import collect_seldom
 
 _CODES = "\n".join(f"  {code:<4} {meaning}" for code, meaning in EXIT_CODES.items())
@@ -147,6 +148,7 @@ def root(context: click.Context, /, **options: object) -> None:
 
 def main() -> None:
     """Entry point of the console script and of `python -m quorepo`."""
+    forbid_core_dumps()  # a node's processes inherit this
     collect_seldom()
     use_unix_streams()
     escape_unencodable_output()

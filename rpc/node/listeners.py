@@ -14,11 +14,11 @@ from quorepo.storage.errors import ConfigError, FatalError
 from quorepo.storage.process import EXIT_UNAVAILABLE
 
 
-def check_listeners(listen: ListenSection) -> None:
+def check_listeners(listen: ListenSection, *, may_be_in_use: bool = False) -> None:
     """Binds each address for a moment.
 
     Raises:
-        ConfigError: this process may not use the port.
+        ConfigError: this process may not use the port, or another one uses it.
         FatalError: the machine lacks the address or cannot resolve it; a later start may succeed.
     """
     for key in ("http", "grpc", "metrics", "peer", "raft", "ssh"):
@@ -35,9 +35,14 @@ def check_listeners(listen: ListenSection) -> None:
                 "AmbientCapabilities= and CapabilityBoundingSet=",
             ) from error
         except OSError as error:
-            if error.errno != errno.EADDRINUSE:  # the listeners wait a little for a predecessor
+            if error.errno != errno.EADDRINUSE:
                 raise FatalError(
                     f"{what}: {error.strerror}; start the node again when this machine has the "
                     f"address, as systemd does, or correct listen.{key}",
                     exit_code=EXIT_UNAVAILABLE,
+                ) from error
+            if not may_be_in_use:
+                raise ConfigError(
+                    f"{what}: the port is in use",
+                    next_step=f"stop what listens there, or change listen.{key}",
                 ) from error

@@ -53,8 +53,8 @@ _WHY = {
         "then start the node again"
     ),
     FatalError.EXIT_CONFIG: (
-        "stopped because the configuration is wrong or the data directory is incompatible or "
-        "damaged; the line above says what"
+        "stopped because the configuration is wrong or the data directory is in use, incompatible "
+        "or damaged; the line above says what"
     ),
 }
 
@@ -152,7 +152,8 @@ def _serve(config_argument: str, stops_on_hangup: bool, last: contextlib.ExitSta
         code = asyncio.run(_supervise(supervisor, config))
 
     if code == FatalError.EXIT_CONFIG:
-        check_listeners(config.listen)  # a restarted child may have missed an address that returns
+        # The child may have met a port in use, or have missed an address that returns.
+        check_listeners(config.listen)
 
     if watch.note is not None:
         unnoted = "" if watch.is_settled else "; the note is not durable, and a start may miss it"
@@ -184,7 +185,7 @@ def prepare(config: NodeConfig, path: Path) -> Credentials:
         if ServerKeys(config.git).expires_s <= time.time():
             log.warning(f"the key in git.signing_key_file has expired; {RENEW_KEY}")
     check_algorithms(config.ssh)
-    check_listeners(config.listen)
+    check_listeners(config.listen, may_be_in_use=True)  # the listeners wait for a predecessor
     enrol(config, path)
     credentials = load_peer_credentials(config)
     load_tokens(config.auth.tokens_file)

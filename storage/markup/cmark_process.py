@@ -34,7 +34,6 @@ def _main(cpu_s: float, length_max: int) -> int:
     except ImportError:  # optional where it has no wheel; `quorepo doctor` reports that
         return _EXIT_NO_PARSER
 
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     inherited, hard = resource.getrlimit(resource.RLIMIT_DATA)
     if inherited == resource.RLIM_INFINITY or inherited > _MEMORY_BYTES_MAX:
         resource.setrlimit(resource.RLIMIT_DATA, (_MEMORY_BYTES_MAX, hard))

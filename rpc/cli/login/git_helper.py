@@ -17,6 +17,7 @@ from quorepo.rpc.cli.common.saved_login import (
     load_login,
     make_refresh_due,
 )
+from quorepo.storage.core_dumps import forbid_core_dumps
 
 _STATE = "state[]=quorepo:"
 # git-lfs asks again after every refusal, without end. So many in quick succession stop it.
@@ -79,4 +80,5 @@ def _stop_a_loop(path: Path, refusals: Path) -> None:
 
 
 if __name__ == "__main__":
+    forbid_core_dumps()
     main(*sys.argv[1:])

@@ -185,7 +185,6 @@ def _limit_memory(bytes_max: int) -> None:
     _soft, hard = resource.getrlimit(resource.RLIMIT_DATA)
     wanted = bytes_max if hard == resource.RLIM_INFINITY else min(bytes_max, hard)
     resource.setrlimit(resource.RLIMIT_DATA, (wanted, hard))
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 
 
 if __name__ == "__main__":

@@ -3,10 +3,12 @@
 import contextlib
 import os
 import re
+import resource
 import signal
 import socket
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 from support.demo import free_base_port
@@ -91,6 +93,19 @@ def test_a_hangup_stops_a_node_on_a_terminal(config):
     assert journal.read_text().startswith("time=")  # the variable named another stream
 
 
+def test_no_process_would_dump_its_keys(config):
+    """A pipe in `core_pattern` ignores the limit, so the filter must leave out all memory too."""
+    allowing = 'ulimit -Sc "$(ulimit -Hc)" && echo 0x33 > /proc/$$/coredump_filter && exec "$@"'
+    with unit(config, "sh", "-c", allowing, "sh") as (node, manager, journal):
+        assert next_state(manager).startswith(b"READY=1\n")
+        children = re.findall(r"process started.* pid=(\d+)", journal.read_text())
+        assert len(children) >= 2
+
+        for pid in (node.pid, *map(int, children)):
+            assert resource.prlimit(pid, resource.RLIMIT_CORE)[0] == 0
+            assert int(Path(f"/proc/{pid}/coredump_filter").read_text(), 16) == 0
+
+
 @as_root
 @pytest.mark.parametrize(
     ("address", "code", "cure"),
@@ -102,3 +117,16 @@ def test_only_a_passing_failure_to_listen_is_tried_again(config, address, code, 
     with unit(config, *wrapper, QUOREPO_LISTEN__GRPC=address) as (node, _, journal):
         assert node.wait(60) == code
     assert re.search(rf"(?m)^<3>quorepo serve: listen\.grpc .*{cure}", journal.read_text())
+
+
+@pytest.mark.parametrize(
+    "key", ["grpc", *(pytest.param(key, marks=pytest.mark.slow) for key in ("http", "peer"))]
+)
+def test_a_start_on_a_port_in_use_ends_by_saying_so(config, key):
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        address = f"127.0.0.1:{other.getsockname()[1]}"
+        with unit(config, **{f"QUOREPO_LISTEN__{key.upper()}": address}) as (node, _, journal):
+            assert node.wait(60) == 78
+
+    last_line = journal.read_text().splitlines()[-1]
+    assert f"listen.{key} '{address}' cannot be bound: the port is in use" in last_line
