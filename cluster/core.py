@@ -198,6 +198,8 @@ class _Core:
         expiry, record = self._metrics.peer_certificate_expiry, settings.formation.record
         self._tls = CertificateWatch(settings.tls_files, settings.credentials, expiry, record)
         self._tls.subscribers.append(self._clients.use_credentials)
+        lifetime = self._metrics.peer_certificate_lifetime
+        lifetime.set_function(lambda: self._tls.credentials.lifetime.total_seconds())
         self._formation = Formation(
             NodeIdentity.open(settings.data_dir, settings.node),
             settings.data_dir,

@@ -146,6 +146,9 @@ class ClusterMetrics:
         self.peer_certificate_expiry = new.gauge(
             "peer_certificate_expiry_seconds",
             "Seconds until the certificate of this node, or its CA, expires.")
+        self.peer_certificate_lifetime = new.gauge(
+            "peer_certificate_lifetime_seconds",
+            "Seconds from the start of this node's certificate to its expiry.")
         self.join_tokens = new.counter(
             "join_tokens_total", "Join tokens: created, used, refused.", "outcome")
         self.join_tokens.labels("refused")  # an alert cannot see a new series increase

@@ -19,7 +19,6 @@ from quorepo.cluster.members.cluster_record import ClusterRecord
 from quorepo.cluster.members.enrolment import TlsFiles, renew_if_due
 from quorepo.cluster.peer.certificates import (
     AUTHORITY_WARNING,
-    EXPIRY_WARNING,
     Credentials,
     load_credentials,
     signer_of,
@@ -132,7 +131,7 @@ class CertificateWatch:
 
     def _warn_daily(self) -> None:
         now, expires_at = self._now(), self.credentials.expires_at
-        if expires_at - now >= EXPIRY_WARNING:
+        if expires_at - now >= self.credentials.warning_period:
             expires_at = self._authority.not_valid_after_utc
         left = expires_at - now
         if left < AUTHORITY_WARNING and self._warned_on != now.date():

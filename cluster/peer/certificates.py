@@ -91,6 +91,28 @@ class Credentials:
         """The CAs, the key and the certificate, in the order of gRPC's arguments."""
         return self.ca_pem, self.key_pem, self.certificate_pem
 
+    @property
+    def lifetime(self) -> datetime.timedelta:
+        """The time from the start of the certificate's validity to `expires_at`."""
+        certificate = x509.load_pem_x509_certificate(self.certificate_pem)
+        return self.expires_at - certificate.not_valid_before_utc
+
+    @property
+    def warning_period(self) -> datetime.timedelta:
+        """How long before `expires_at` to warn. The end of the CA always gets the full period."""
+        certificate = x509.load_pem_x509_certificate(self.certificate_pem)
+        signer = signer_of(certificate, x509.load_pem_x509_certificates(self.ca_pem))
+        ends_with_ca = signer is not None and signer.not_valid_after_utc <= self.expires_at
+        return EXPIRY_WARNING if ends_with_ca else warning_period(self.lifetime)
+
+
+def warning_period(lifetime: datetime.timedelta) -> datetime.timedelta:
+    """Returns how long before its expiry to warn of a certificate.
+
+    Issuers of short-lived certificates renew them before their last third.
+    """
+    return min(EXPIRY_WARNING, lifetime / 3)
+
 
 # ---- making
 

@@ -354,6 +354,11 @@ class EdgeMetrics:
             "Seconds until the certificate of a listener, or the OpenPGP key (`signing`), expires.",
             "listener",
         )
+        self.listener_certificate_lifetime = self._gauge(
+            "quorepo_listener_certificate_lifetime_seconds",
+            "Seconds from the start of a listener's certificate to its expiry.",
+            "listener",
+        )
         self.certificate_reloads = self._counter(
             "quorepo_listener_certificate_reloads",
             "Reloads of a listener's certificate, by result: ok, failed (the previous certificate"

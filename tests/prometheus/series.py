@@ -19,10 +19,14 @@ _CONTINUED = 100  # scrapes after the last recorded one: 25 minutes
 _METRIC = re.compile(r"\bquorepo_[a-z0-9_]+")
 _SAMPLE = re.compile(r"^(\w+(?:\{.*\})?) ([^ ]+)$", re.MULTILINE)
 GROWING = ("_total", "_bucket", "_sum", "_count")
-# Only a node whose clients use TLS has it, and a demo's do not.
-NOT_IN_A_DEMO = {"quorepo_listener_certificate_expiry_seconds"}
+# Only a node whose clients use TLS has them, and a demo's do not.
+NOT_IN_A_DEMO = {
+    "quorepo_listener_certificate_expiry_seconds",
+    "quorepo_listener_certificate_lifetime_seconds",
+}
 NOT_RECORDED = {
     "quorepo_end_overdue_seconds",  # no drill gives a repository an end
+    "quorepo_peer_certificate_lifetime_seconds",  # no drill's certificate nears its end
     "quorepo_fronts",  # no drill has any
     "quorepo_credentials_expiring",  # no drill has a token in its last weeks
     # No drill lasts for two weeks.

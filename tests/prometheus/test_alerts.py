@@ -333,3 +333,18 @@ def test_growth_fires_an_alert_before_the_disk_is_full(tmp_path, values, alerts)
         group = ',group="1"' * (name == "state_bytes")
         series[f'quorepo_{name}{{instance="n1",job="quorepo"{group}}}'] = f"{value}x400"
     check_alerts(tmp_path, series, dict.fromkeys(alerts, (0, None)), begins_s=61 * MINUTE)
+
+
+@pytest.mark.parametrize(
+    ("left_h", "lifetime_h", "fires"), [(159, 160, False), (20, 160, True), (300, None, True)]
+)
+def test_a_certificates_alert_scales_with_its_lifetime(tmp_path, left_h, lifetime_h, fires):
+    """An older node, and a signing key, report no lifetime."""
+    values = {}
+    for kind in ("peer", "listener"):
+        values[f"quorepo_{kind}_certificate_expiry_seconds"] = left_h * 3600
+        if lifetime_h:
+            values[f"quorepo_{kind}_certificate_lifetime_seconds"] = lifetime_h * 3600
+
+    alerts = ("QuorepoCertificateExpires", "QuorepoListenerCertificateExpires") if fires else ()
+    check_alerts(tmp_path, node("n1", **values), dict.fromkeys(alerts, (0, None)))

@@ -114,6 +114,7 @@ def check_peer_certificate(machine: Machine) -> Iterator[Finding]:
         f"{node_dns_name(credentials.node)}",
         credentials.expires_at,
         f"quorepo certificate show says how to renew {tls.certificate_file} or its CA",
+        credentials.warning_period,
     )
 
 
@@ -145,14 +146,19 @@ def check_listener_certificates(machine: Machine) -> Iterator[Finding]:
         step = f"put a new one into {name}.tls.certificate_file; it is reloaded without a restart"
         if getattr(machine.config, name).tls.certificate_file is None:
             step = EXTEND_CA  # it was signed just now
-        yield _expiry(8, f"{name}", now + datetime.timedelta(seconds=left), step)
+        end = now + datetime.timedelta(seconds=left)
+        yield _expiry(8, f"{name}", end, step, certificate.warning_period())
 
 
-def _expiry(number: int, what: str, end: datetime.datetime, step: str) -> Finding:
+def _expiry(
+    number: int,
+    what: str,
+    end: datetime.datetime,
+    step: str,
+    warning: datetime.timedelta = EXPIRY_WARNING,
+) -> Finding:
     left = end - datetime.datetime.now(datetime.UTC)
     text = f"{what}: valid until {end:%Y-%m-%d}, {left.days} days"
-    return (
-        Finding(number, "warning", text, step)
-        if left < EXPIRY_WARNING
-        else (Finding(number, "ok", text))
-    )
+    if left < warning:
+        return Finding(number, "warning", text, step)
+    return Finding(number, "ok", text)

@@ -38,6 +38,9 @@ _PEM_END = b"-----END CERTIFICATE-----"
 _PUBLIC_POLICIES = "2.23.140.1."
 _NAMES_SHOWN_MAX = 5
 _USE_FULL_CHAIN = "put the certificate and then its intermediate CAs into the file (fullchain.pem)"
+_COMPLETE_OR_TRUST = (
+    f"{_USE_FULL_CHAIN}; if that issuer is a root, add it to the listener's ca_file"
+)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -57,6 +60,7 @@ class Authorities:
         configured = _parse_bundle(pem)
         self.of_cluster = _parse_bundle(cluster_pem)
         self.of_others = configured | _parse_bundle(system_pem)
+        self.has_system_cas = bool(system_pem.strip())
         self.has_listener_ca = bool(configured - self.of_cluster)
 
         self._by_name: dict[str, list[x509.Certificate]] = {}
@@ -163,16 +167,18 @@ class Chain:
         is_alone = len(self._path) == 1
         is_known = bool(self._known.issuers_of(self._path[-1]))
         has_wrong_chain = is_alone and len(self._sent) > 1 and not is_known
-        is_public = is_alone and _is_public(self._leaf)
+        # A public chain may need several intermediates. Only the system's roots show where it ends.
+        is_public = _is_public(self._leaf) and (is_alone or self._known.has_system_cas)
 
         if has_wrong_chain or is_public or any(map(self._lacks_intermediate_of, earlier)):
             what = f"has an incomplete chain: it lacks the intermediate CA {self.ca_name!r}"
-            yield Defect(what, _USE_FULL_CHAIN, is_evident=True)
+            step = _USE_FULL_CHAIN if is_alone else _COMPLETE_OR_TRUST
+            yield Defect(what, step, is_evident=True)
         elif is_alone or is_known:
             yield Defect(
                 f"may have an incomplete chain: its issuer {self.ca_name!r} is neither in the file "
                 "nor a root CA that this node knows",
-                f"{_USE_FULL_CHAIN}; if that issuer is a root, add it to the listener's ca_file",
+                _COMPLETE_OR_TRUST,
             )
 
     def _lacks_intermediate_of(self, earlier: Chain) -> bool:

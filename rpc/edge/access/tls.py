@@ -30,6 +30,7 @@ from quorepo.cluster.peer.certificates import (
     checked_key,
     read_certificates,
     strict_pem,
+    warning_period,
 )
 from quorepo.cluster.peer.clients import reloading_server_credentials
 from quorepo.internal.v1 import core_pb2
@@ -147,6 +148,8 @@ class ListenerCertificate:
         self._serve(self._served.credentials(self._client_ca_pem))
         expiry = metrics.listener_certificate_expiry.labels(name)
         expiry.set_function(lambda: (self._assessment.expires_at - now()).total_seconds())
+        lifetime = metrics.listener_certificate_lifetime.labels(name)
+        lifetime.set_function(lambda: self._lifetime().total_seconds())
 
     # ---- what servers take
 
@@ -195,6 +198,15 @@ class ListenerCertificate:
         """Returns each reason why clients may refuse the certificate in use, with its fix."""
         what = f"{self._section}.certificate_file {str(self._tls.certificate_file)!r}"
         return [(f"{what} {one.what}", one.next_step) for one in self._assessment.defects]
+
+    def warning_period(self) -> datetime.timedelta:
+        """Returns how long before its expiry to warn of the certificate in use."""
+        if self._tls.certificate_file is None:  # it is short only if the cluster's CA ends
+            return EXPIRY_WARNING
+        return warning_period(self._lifetime())
+
+    def _lifetime(self) -> datetime.timedelta:
+        return self._assessment.expires_at - self._served.chain[0].not_valid_before_utc
 
     def _describe(self, defect: Defect) -> str:
         return f"the {self.name} certificate {defect.what}"
@@ -296,7 +308,7 @@ class ListenerCertificate:
     def _warn_of_expiry(self) -> None:
         now = self._now()
         left = self._assessment.expires_at - now
-        if left < EXPIRY_WARNING and abs(now - self._warned_at) > _DAY:
+        if left < self.warning_period() and abs(now - self._warned_at) > _DAY:
             self._warned_at = now
             log.log(
                 logging.WARNING if left > datetime.timedelta() else logging.ERROR,

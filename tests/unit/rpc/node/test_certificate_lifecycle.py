@@ -283,6 +283,15 @@ def test_validate_and_doctor_warn_of_what_clients_refuse(node, tmp_path, name, c
     assert words in str(list(check_listener_certificates(machine)))
 
 
+@pytest.mark.parametrize(("days", "warns"), [((-1, 6), False), ((-6, 1), True), ((-70, 25), True)])
+def test_doctors_warning_scales_with_a_certificates_lifetime(node, tmp_path, days, warns):
+    node.found()
+    install(tmp_path, MID.server(days=days), MID)
+    config = load_config(node.path, listener_variables(tmp_path, "http"))
+    findings = check_listener_certificates(types.SimpleNamespace(config=config))
+    assert ("put a new one" in str(list(findings))) == warns
+
+
 @pytest.mark.parametrize(
     ("host", "is_covered"),
     [("Git.Example.com", True), ("a.git.example.com", False), ("example.com", False)],

@@ -463,7 +463,10 @@ groups:
           summary: "{{ $labels.instance }} has not reached a majority for {{ humanizeDuration $value }}: it misses revocations, and after auth.stale_max_s only the users in auth.tokens_file can log in"
           action: "quorepo cluster health on that node, with a token from that file, shows which nodes it cannot reach"
       - alert: QuorepoCertificateExpires
-        expr: quorepo_peer_certificate_expiry_seconds < 30 * 86400
+        # A short-lived certificate counts only in the last sixth of its lifetime, as in health.
+        expr: >-
+          quorepo_peer_certificate_expiry_seconds < 30 * 86400
+          unless quorepo_peer_certificate_expiry_seconds > quorepo_peer_certificate_lifetime_seconds / 6
         labels: {severity: warning}
         annotations:
           summary: "the peer certificate of {{ $labels.instance }} expires in {{ humanizeDuration $value }}"
@@ -483,7 +486,9 @@ groups:
           summary: "a node of {{ $labels.job }} cannot load or renew a certificate, has one that clients may refuse, or refuses another node's"
           action: "quorepo cluster health names the node and the fix"
       - alert: QuorepoListenerCertificateExpires
-        expr: quorepo_listener_certificate_expiry_seconds < 14 * 86400
+        expr: >-
+          quorepo_listener_certificate_expiry_seconds < 14 * 86400
+          unless quorepo_listener_certificate_expiry_seconds > quorepo_listener_certificate_lifetime_seconds / 6
         labels: {severity: warning}
         annotations:
           summary: "the {{ $labels.listener }} certificate of {{ $labels.instance }} expires in {{ humanizeDuration $value }}"

@@ -249,6 +249,45 @@ def test_a_missing_upper_intermediate_is_noticed(tmp_path, known):
     assert listener.serves(*chain) == bool(known)
 
 
+def test_a_public_chain_needs_its_second_intermediate_too(tmp_path, monkeypatch):
+    """Let's Encrypt's chains pass through a new root, which the old one has signed."""
+    monkeypatch.setattr("quorepo.rpc.edge.access.tls.system_cas", lambda: ROOT.pem)
+    crossed = Certificate("new root", ROOT)
+    issuer = Certificate("YR1", crossed)
+    half = [issuer.server(extension=PUBLIC), issuer]
+
+    listener = Listener(tmp_path)
+    listener.renew(*half)
+    assert listener.serves(FIRST, MID)
+    assert "lacks the intermediate CA 'CN=new root'" in listener.health()
+
+    restarted = Listener(tmp_path, chain=half)
+    assert "incomplete chain" in restarted.health()
+    restarted.renew(*half, crossed)
+    assert restarted.serves(*half, crossed)
+    assert not restarted.warnings()
+
+
+@pytest.mark.parametrize(("system", "known"), [([], []), ([ROOT], [OTHER_ROOT])])
+def test_a_public_chain_is_taken_without_system_cas_or_with_its_root_in_ca_file(
+    tmp_path, monkeypatch, system, known
+):
+    monkeypatch.setattr("quorepo.rpc.edge.access.tls.system_cas", lambda: pem_of(system) + b"\n")
+    chain = [OTHER_MID.server(extension=PUBLIC), OTHER_MID]
+    listener = Listener(tmp_path, known)
+    listener.renew(*chain)
+    assert listener.serves(*chain)
+
+
+def test_a_short_lived_certificate_is_not_said_to_expire_soon_from_its_start(tmp_path, caplog):
+    listener = Listener(tmp_path, chain=[MID.server(days=(0, 6)), MID])
+    listener.wait(days=3)
+    assert "expires soon" not in caplog.text
+
+    listener.wait(days=1.5)
+    assert "expires soon" in caplog.text
+
+
 def test_an_expired_cross_signature_above_a_known_root_does_no_harm(tmp_path):
     crossed = Certificate("root", OTHER_ROOT, key=ROOT.key, days=(-30, -1))
     listener = Listener(tmp_path, [ROOT])
