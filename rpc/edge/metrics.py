@@ -153,6 +153,13 @@ class EdgeMetrics:
         pushes = ("push.waiting_max", "push.wait_s", "deadline")
         for limit in (*pushes, "limits.worker_timeout_s", "workers.queue_max", "pages"):
             self.busy_refusals.labels(limit)
+        self.queue_overtakes = self._counter(
+            "quorepo_queue_overtakes",
+            "Requests served before older ones, because clients timed out after a long wait. The"
+            " queue is workers, queries, fetches, pushes, branches, rules, callbacks, downloads or"
+            " lfs.",
+            "queue",
+        )
 
     def _declare_jobs(self) -> None:
         self.job_failures = self._counter(

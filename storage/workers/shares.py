@@ -2,7 +2,8 @@
 
 A caller is a user, or one of a user's names (`named`). The waiting user that holds the fewest
 slots is next, and users that hold equally many take turns. A user's names share its slots in the
-same way, so more names bring no more slots. Must not know what a slot is.
+same way, so more names bring no more slots. `queue_order.py` has the order in detail. Must not know
+what a slot is.
 """
 
 from __future__ import annotations
@@ -12,11 +13,13 @@ import collections
 import contextlib
 import contextvars
 import dataclasses
+import math
 import sys
 from collections.abc import AsyncIterator, Callable, Collection, Iterator
-from typing import Final, Generic, TypeVar
+from typing import Final, Generic, NamedTuple, TypeVar
 
 from quorepo.storage.errors import Unavailable
+from quorepo.storage.workers.queue_order import QueueOrder, Scope
 
 _FOR_OTHERS: Final = 4  # one slot in a line of so many is left to others
 _BEFORE_NAME: Final = "\n"
@@ -112,35 +115,103 @@ class Shares(_Tally):
         self.add(caller, -1)
 
 
+def is_cancelled() -> bool:
+    """Returns whether the running task is being cancelled, as when its client has left."""
+    task = asyncio.current_task()
+    return task is not None and task.cancelling() > 0
+
+
+class LineHooks(NamedTuple):
+    """Connects a line to the server that uses it."""
+
+    has_client_left: Callable[[], bool] = is_cancelled  # asked by the task that frees a slot
+    on_overtake: Callable[[], None] = lambda: None  # a slot was given to the newest request
+
+
+NO_HOOKS: Final = LineHooks()
+
+
 @dataclasses.dataclass(slots=True, eq=False)
 class Waiter(Generic[_Slot]):
-    """A caller's queued request for a slot."""
+    """A caller's queued request for a slot. Times are by the loop's clock."""
 
     caller: str
     given: asyncio.Future[_Slot]
+    scope: Scope
+    joined_s: float
     about: str = ""  # helps the owner of the line to choose a slot
     is_admitted: bool = False
+    # These two are set when it gets its slot.
+    started_s: float = math.inf
+    behind: Scope = ()  # the requests that kept it waiting
+
+
+class _CallerQueue(Generic[_Slot]):
+    """One caller's waiters in a line, in order of arrival."""
+
+    def __init__(self) -> None:
+        self.waiters: collections.OrderedDict[Waiter[_Slot], None] = collections.OrderedDict()
+        # When the caller, and any name of its user, last freed a slot.
+        self.caller_ended_s = self.user_ended_s = -math.inf
+
+    def ends(self, among: Callable[[Waiter[_Slot]], bool] | None) -> list[Waiter[_Slot]]:
+        """Returns the oldest and the newest of the waiters that `among` accepts."""
+        found = []
+        for waiters in (self.waiters, reversed(self.waiters)):
+            for waiter in waiters:
+                if not waiter.given.done() and (among is None or among(waiter)):
+                    found.append(waiter)
+                    break
+            if not found or len(self.waiters) == 1:
+                break
+        return found
+
+    def ahead_of(self, waiter: Waiter[_Slot]) -> Scope:
+        """Returns the narrowest scope whose requests were served while the waiter waited."""
+        if self.caller_ended_s > waiter.joined_s:
+            return waiter.scope
+        return waiter.scope[:1] if self.user_ended_s > waiter.joined_s else ()
 
 
 class Line(Generic[_Slot]):
     """A fair queue for slots: the waiting user that holds the fewest slots is next."""
 
     def __init__(
-        self, each_max: int, waiting_max: int, on_refusal: Callable[[], None] = lambda: None
+        self,
+        each_max: int,
+        waiting_max: int,
+        on_refusal: Callable[[], None] = lambda: None,
+        hooks: LineHooks = NO_HOOKS,
     ) -> None:
         """Creates a queue for slots, of which one user holds at most `each_max` at a time."""
         self._each_max = each_max
         self._waiting_max = waiting_max
         self._on_refusal = on_refusal
+        self._hooks = hooks
+        self._order = QueueOrder()
+        self._queues: dict[str, _CallerQueue[_Slot]] = {}  # in the order of their callers' turns
         self.held = _Tally()
-        self.waiting: list[Waiter[_Slot]] = []
+        self.length = 0
+
+    @property
+    def waiting(self) -> list[Waiter[_Slot]]:
+        """All waiters."""
+        return [waiter for queue in self._queues.values() for waiter in queue.waiters]
 
     def join(self, caller: str, about: str = "") -> Waiter[_Slot]:
-        """Adds a waiter at the end of the line."""
+        """Adds a new waiter at the end of the line."""
         given: asyncio.Future[_Slot] = asyncio.get_running_loop().create_future()
-        waiter = Waiter(caller, given, about, _is_admitted.get())
-        self.waiting.append(waiter)
+        scope = user_of(caller), caller
+        waiter = Waiter(caller, given, scope, _now_s(), about, _is_admitted.get())
+        self.add(waiter)
         return waiter
+
+    def add(self, waiter: Waiter[_Slot]) -> None:
+        """Adds a waiter at the end of the line. It may wait in another line too."""
+        if waiter.caller not in self._queues:
+            self._queues[waiter.caller] = _CallerQueue()
+        self._queues[waiter.caller].waiters[waiter] = None
+        self.length += 1
 
     def check_capacity(self, waiter: Waiter[_Slot], what: str) -> None:
         """Removes the waiter and raises Unavailable if the line is full. `what` names the waiters
@@ -162,9 +233,17 @@ class Line(Generic[_Slot]):
             raise Unavailable(why, next_step="try again in a few seconds, or try another node")
 
     def leave(self, waiter: Waiter[_Slot]) -> None:
-        """Removes the waiter from the line."""
-        with contextlib.suppress(ValueError):
-            self.waiting.remove(waiter)
+        """Removes the waiter from the line, if it is there."""
+        queue = self._queues.get(waiter.caller)
+        if queue is None or waiter not in queue.waiters:
+            return
+
+        del queue.waiters[waiter]
+        self.length -= 1
+        if not queue.waiters:
+            del self._queues[waiter.caller]
+        if not self.length:
+            self._order.reset()
 
     def first(
         self,
@@ -175,20 +254,19 @@ class Line(Generic[_Slot]):
 
         `has_capacity` filters the callers, and `among` the waiters.
         """
-        if not self.waiting:
+        waiters = [
+            waiter
+            for caller, queue in self._queues.items()
+            if has_capacity is None or has_capacity(caller)
+            for waiter in queue.ends(among)
+        ]
+        if not waiters:
             return None
-        firsts: dict[str, Waiter[_Slot]] = {}  # of each caller
-        for waiter in filter(among, self.waiting):
-            if waiter.caller not in firsts and not waiter.given.done():
-                firsts[waiter.caller] = waiter
-        callers = list(filter(has_capacity, firsts) if has_capacity else firsts)
-        if not callers:
-            return None
-        # `min` returns the first of equals.
-        user = min(map(user_of, callers), key=self.held.of)
-        if self.held.of(user) >= self._each_max:
-            return None
-        return firsts[min((each for each in callers if user_of(each) == user), key=self.held.of)]
+
+        chosen = waiters[0]
+        if len(waiters) > 1:
+            chosen = self._order.choose(waiters, self.held.of, _now_s())
+        return chosen if self.held.of(user_of(chosen.caller)) < self._each_max else None
 
     def next(self) -> Waiter[_Slot] | None:
         """Gives a slot to the first waiter; None if no waiter may have one."""
@@ -198,27 +276,57 @@ class Line(Generic[_Slot]):
 
     def take(self, waiter: Waiter[_Slot]) -> None:
         """Gives the waiter a slot."""
-        self.waiting.remove(waiter)
+        waiter.started_s = _now_s()
+        waiter.behind = self._queues[waiter.caller].ahead_of(waiter)
+        if self._overtakes(waiter):
+            self._hooks.on_overtake()
+
+        self._order.note_turn(waiter.scope, waiter.started_s)
+        self.leave(waiter)
         self.held.add(waiter.caller, 1)
 
-    def ended(self, caller: str) -> None:
-        """Frees a slot that `next` gave, and moves the caller's waiters behind all others."""
-        self.waiting.sort(key=lambda waiter: nearness(waiter.caller, caller))
-        self.held.add(caller, -1)
+    def ended(self, waiter: Waiter[_Slot], *, has_timed_out: bool = False) -> None:
+        """Frees the waiter's slot, and moves its caller behind all others.
+
+        The holder's own task should call this, so that the line notices if the client has left.
+        `has_timed_out`: the holder gave up, at a time limit that includes its wait.
+        """
+        self.held.add(waiter.caller, -1)
+        if not self.length:
+            return
+
+        now_s = _now_s()
+        if has_timed_out or self._hooks.has_client_left():
+            waited_s = waiter.started_s - waiter.joined_s
+            self._order.note_abandoned(waiter.behind, waited_s, now_s - waiter.started_s, now_s)
+
+        user = user_of(waiter.caller)
+        names = [caller for caller in self._queues if user_of(caller) == user]
+        for name in sorted(names, key=lambda name: name == waiter.caller):
+            queue = self._queues[name] = self._queues.pop(name)
+            queue.user_ended_s = now_s
+            if name == waiter.caller:
+                queue.caller_ended_s = now_s
+
+    def _overtakes(self, waiter: Waiter[_Slot]) -> bool:
+        """Returns whether the waiter, which has just got its slot, got it for being new."""
+        waited_s = waiter.started_s - waiter.joined_s
+        if waited_s >= self._order.patient_after_s(waiter.scope, waiter.started_s):
+            return False
+        return any(next(iter(q.waiters)).joined_s < waiter.joined_s for q in self._queues.values())
 
 
-def nearness(other: str, caller: str) -> int:
-    """Ranks `other`: 2 if it is the caller, 1 if it is another name of the same user, else 0."""
-    return 2 if other == caller else int(user_of(other) == user_of(caller))
+def _now_s() -> float:
+    return asyncio.get_running_loop().time()
 
 
 class Slots:
     """A semaphore that shares its slots fairly among callers, as `Shares` does, with no limit on
     the queue or the wait. One event loop owns it."""
 
-    def __init__(self, count_max: int) -> None:
+    def __init__(self, count_max: int, hooks: LineHooks = NO_HOOKS) -> None:
         self.shares = Shares(count_max)
-        self.line: Line[None] = Line(sys.maxsize, sys.maxsize)
+        self.line: Line[None] = Line(sys.maxsize, sys.maxsize, hooks=hooks)
 
     def ask(self, caller: str) -> Waiter[None]:
         """Requests a slot and returns the waiter, which the caller must later pass to `end`."""
@@ -234,7 +342,7 @@ class Slots:
             self.line.leave(waiter)
             return
         self.shares.give_back(waiter.caller)
-        self.line.ended(waiter.caller)
+        self.line.ended(waiter)
         while (first := self.line.first(self.shares.has_capacity)) is not None:
             self._give(first)
 
@@ -268,6 +376,7 @@ class FairSemaphore:
         extra: int,
         patience_s: float,
         on_refusal: Callable[[], None] = lambda: None,
+        hooks: LineHooks = NO_HOOKS,
     ) -> None:
         """Creates `count` regular slots and `extra` more. `what` names the waiters in errors.
 
@@ -276,10 +385,10 @@ class FairSemaphore:
         no slot `about` the same thing may have a further one, but not the last.
         """
         self._free, self._extra_free = count, extra
-        self._line: Line[bool] = Line(count + extra, waiting_max, on_refusal)
+        self._line: Line[bool] = Line(count + extra, waiting_max, on_refusal, hooks)
         self._what = what
         self._patience_s = patience_s
-        self._impatient: list[Waiter[bool]] = []
+        self._impatient: set[Waiter[bool]] = set()
         self._extras = _Tally()
         self._holders: set[Waiter[bool]] = set()
 
@@ -297,29 +406,30 @@ class FairSemaphore:
             timer.cancel()
             self._forget(waiter)
             if waiter.given.done() and not waiter.given.cancelled():
-                self._ended(caller, is_extra=waiter.given.result())
+                self._ended(waiter, is_extra=waiter.given.result())
 
     def _waited(self, waiter: Waiter[bool]) -> None:
         if not waiter.given.done():
-            self._impatient.append(waiter)
+            self._impatient.add(waiter)
             self._serve()
 
     def _forget(self, waiter: Waiter[bool]) -> None:
         self._line.leave(waiter)
         self._holders.discard(waiter)
-        with contextlib.suppress(ValueError):
-            self._impatient.remove(waiter)
+        self._impatient.discard(waiter)
 
-    def _ended(self, caller: str, *, is_extra: bool) -> None:
-        self._line.ended(caller)
+    def _ended(self, waiter: Waiter[bool], *, is_extra: bool) -> None:
+        self._line.ended(waiter)
         if is_extra:
             self._extra_free += 1
-            self._extras.add(caller, -1)
+            self._extras.add(waiter.caller, -1)
         else:
             self._free += 1
         self._serve()
 
     def _may_have_extra(self, waiter: Waiter[bool]) -> bool:
+        if waiter not in self._impatient:
+            return False
         caller, user = waiter.caller, user_of(waiter.caller)
         if not self._extras.of(user) and (caller == user or not self._line.held.of(caller)):
             return True
@@ -336,13 +446,12 @@ class FairSemaphore:
             self._free -= 1
             self._holders.add(waiter)
             waiter.given.set_result(False)
-        for waiter in list(self._impatient):
-            if waiter.given.done():
-                self._impatient.remove(waiter)
-            elif self._extra_free and self._may_have_extra(waiter):
-                self._impatient.remove(waiter)
-                self._extra_free -= 1
-                self._extras.add(waiter.caller, 1)
-                self._holders.add(waiter)
-                self._line.take(waiter)
-                waiter.given.set_result(True)
+
+        while self._extra_free and self._impatient:
+            if (waiter := self._line.first(among=self._may_have_extra)) is None:
+                break
+            self._extra_free -= 1
+            self._extras.add(waiter.caller, 1)
+            self._holders.add(waiter)
+            self._line.take(waiter)
+            waiter.given.set_result(True)

@@ -38,10 +38,11 @@ from quorepo.rpc.edge.http_resolvers import CheckedTargets, ConfiguredHosts
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.request.origin import Clock
 from quorepo.rpc.edge.request.phases import Phase
-from quorepo.rpc.edge.request.slots import FairThreads
+from quorepo.rpc.edge.request.slots import FairThreads, line_hooks
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.external_calls import waiting_for
 from quorepo.storage.logs import fields
+from quorepo.storage.workers.shares import Slots
 
 log = logging.getLogger(__name__)
 
@@ -131,7 +132,8 @@ class Sender:
         self._proxy_resolver = ConfiguredHosts()
         self._routes: cachetools.LRUCache[str, _Route] = cachetools.LRUCache(_ROUTES_MAX)
         self._routes_lock = threading.Lock()
-        self._turns: WeakValueDictionary[tuple[str, str], asyncio.Semaphore] = WeakValueDictionary()
+        self._turns: WeakValueDictionary[tuple[str, str], Slots] = WeakValueDictionary()
+        self._hooks = line_hooks(metrics, "callbacks")
         self._tls: ssl.SSLContext | None = None
 
     def close(self) -> None:
@@ -201,21 +203,21 @@ class Sender:
 
         That is no failure of the callback, or a flood would get past `fail_open`.
         """
-        new = asyncio.Semaphore(self._config.concurrent_max)
+        new = Slots(self._config.concurrent_max, self._hooks)
         turns = self._turns.setdefault((callback.scope, kind), new)
-        try:
-            async with asyncio.timeout(callback.timeout_s):
-                await turns.acquire()
-        except TimeoutError:
-            self._metrics.callbacks.labels(kind, "busy").inc()
-            raise Unavailable(
-                f"too many requests queued for the callback of {path!r} (callbacks.concurrent_max)",
-                next_step="try again later",
-            ) from None
-        try:
+        async with contextlib.AsyncExitStack() as stack:
+            try:
+                async with asyncio.timeout(callback.timeout_s):
+                    # As one caller, because a reserve for others would exceed the limit.
+                    await stack.enter_async_context(turns.slot(""))
+            except TimeoutError:
+                self._metrics.callbacks.labels(kind, "busy").inc()
+                raise Unavailable(
+                    f"too many requests queued for the callback of {path!r} "
+                    "(callbacks.concurrent_max)",
+                    next_step="try again later",
+                ) from None
             yield
-        finally:
-            turns.release()
 
     async def get(self, url: str, timeout_s: float, bytes_max: int) -> bytes:
         """Fetches a URL under the address checks of callbacks.

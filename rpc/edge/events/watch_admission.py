@@ -19,7 +19,7 @@ class WatchAdmission:
     """
 
     def __init__(self) -> None:
-        self._first_of_user = OwnSlots(1)
+        self._first_of_user = OwnSlots(asyncio.Lock)
         self._turn = asyncio.Lock()
         self._arrivals = 0
 

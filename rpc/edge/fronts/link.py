@@ -18,7 +18,7 @@ import pkgutil
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from pathlib import Path
-from typing import Any, Generic, Literal, NoReturn, TypeVar, get_args
+from typing import Any, Generic, Literal, TypeVar, get_args
 
 from msgspec import Raw, Struct, msgpack
 
@@ -27,6 +27,7 @@ from quorepo.rpc.edge.request.phases import Phases, current_phases
 from quorepo.rpc.edge.request.request_context import (
     counted_as,
     cpu_account,
+    has_client_left,
     other_account,
     user_served,
 )
@@ -36,7 +37,7 @@ from quorepo.storage.errors import FatalError, QuorepoError, Unavailable
 log = logging.getLogger(__name__)
 
 _T = TypeVar("_T")
-_Kind = Literal["call", "cancel", "result", "error", "tell", "cpu", "enter", "leave"]
+_Kind = Literal["call", "cancel", "release", "result", "error", "tell", "cpu", "enter", "leave"]
 _SIZE_BYTES = 4
 _decode_call = msgpack.Decoder(tuple[str, str, Raw]).decode
 
@@ -56,11 +57,17 @@ class Call(Phases):
         """Sends a line for the caller's client."""
         self._link.send("tell", self._number, text.encode(errors="backslashreplace"))
 
-    async def hold(self, result: object = None) -> NoReturn:
-        """Answers a `Link.holding`, and waits to be cancelled at the end of the caller's block."""
-        self._link.send("result", self._number, result)
-        while True:
-            await asyncio.Future()
+    async def hold(self, result: object = None) -> None:
+        """Answers a `Link.holding`, and returns at the end of the caller's block.
+
+        It is cancelled instead if the caller's client has left, which a queue needs to know.
+        """
+        released = self._link.holds[self._number] = asyncio.Event()
+        try:
+            self._link.send("result", self._number, result)
+            await released.wait()
+        finally:
+            del self._link.holds[self._number]
 
     def enter(self, name: str, now: float) -> None:
         self._link.send("enter", self._number, name)
@@ -103,6 +110,7 @@ class Link:
         self._numbers = itertools.count(1)  # negated for a call that gets no answer
         self._waiters: dict[int, _Waiter] = {}
         self._served: dict[int, asyncio.Task[None]] = {}
+        self.holds: dict[int, asyncio.Event] = {}  # the served calls that are in `Call.hold`
 
     async def call(self, message: Message[_T], notify: Notify | None = None) -> _T:
         """Returns a call's result. Raises its error, or Unavailable if the other process ends."""
@@ -117,10 +125,13 @@ class Link:
     async def holding(self, message: Message[_T]) -> AsyncIterator[_T]:
         """Makes a call whose handler holds something until the block or this process ends."""
         number = next(self._numbers)
+        is_held = False
         try:
-            yield await self._call(number, message, None)
+            result = await self._call(number, message, None)
+            is_held = True
+            yield result
         finally:
-            self.send("cancel", number)
+            self.send("release" if is_held and not has_client_left() else "cancel", number)
 
     def notify(self, message: Message[None]) -> None:
         """Makes a call that gets no answer. Calls start in the order in which they were made."""
@@ -189,6 +200,9 @@ class Link:
             elif kind == "cancel":
                 if number in self._served:  # a variable would keep the task's frames
                     self._served[number].cancel()
+            elif kind == "release":
+                if number in self.holds:
+                    self.holds[number].set()
             elif (waiter := self._waiters.get(number)) and not waiter.result.done():
                 if kind == "result":
                     waiter.result.set_result(body)

@@ -75,7 +75,7 @@ class EventService(event_pb2_grpc.EventServiceServicer):
         # Each watcher may have its own connection, and pushes need descriptors too.
         self._at_most = min(api.watchers_max, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2)
         self._watchers = Shares(self._at_most)
-        self._turns = OwnSlots(_READS_PER_USER)
+        self._turns = OwnSlots(lambda: asyncio.Semaphore(_READS_PER_USER))
         self._admission = WatchAdmission()
         metrics.watchers.set_function(lambda: self._watchers.taken)
         metrics.watch_lag_entries.set_function(self._feed.lag_entries)

@@ -33,7 +33,7 @@ from quorepo.rpc.edge.request.origin import Origin, Origins, parse_request_id
 from quorepo.rpc.edge.request.record import Change, RefChange, current_change
 from quorepo.rpc.edge.request.request_context import note_repository
 from quorepo.rpc.edge.request.rights import Identity
-from quorepo.rpc.edge.request.slots import OwnSlots
+from quorepo.rpc.edge.request.slots import walk_slots
 from quorepo.rpc.edge.shared_rounds import Rounds
 from quorepo.rpc.edge.writes.ref_parts import EntryLimit
 from quorepo.rpc.edge.writes.transaction_gate import REFUSED_BEFORE
@@ -118,7 +118,7 @@ class RefUpdates:
         self._config = config
         self._limits = limits
         # A batch has more transactions than the workers' queue has slots.
-        self._walks = OwnSlots(workers_config.count)
+        self._walks = walk_slots(workers_config.count, metrics)
         self._checks: Rounds[Sequence[_Request], Sequence[_Ready | QuorepoError]]
         self._checks = Rounds(self._check)
 

@@ -21,7 +21,7 @@ from quorepo.storage.errors import DeadlineExceeded, LimitExceeded, QuorepoError
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.workers.jobs import Job
-from quorepo.storage.workers.shares import FairSemaphore
+from quorepo.storage.workers.shares import NO_HOOKS, FairSemaphore, LineHooks
 from quorepo.storage.workers.worker_pool import WorkerPool
 
 _OWN_PROCESSES: Final = 3  # at a time; each costs half a second of CPU, and 20 MB
@@ -59,6 +59,7 @@ class QueryWorkers:
         queue_max: int,
         limits: StorageLimits,
         on_refusal: Callable[[], None],
+        hooks: LineHooks = NO_HOOKS,
     ) -> None:
         """`workers` is the node's pool, of size `count`; at most `queue_max` queries wait."""
         self._workers = workers
@@ -66,10 +67,10 @@ class QueryWorkers:
         self._own_pools: set[WorkerPool] = set()
         what = "queries wait for a worker"
         self._semaphore = FairSemaphore(
-            max(1, count - 1), queue_max, what, _OWN_PROCESSES, _PATIENCE_S, on_refusal
+            max(1, count - 1), queue_max, what, _OWN_PROCESSES, _PATIENCE_S, on_refusal, hooks
         )
         self._anonymous = FairSemaphore(
-            anonymous_slots(count), queue_max, what, 1, _PATIENCE_S, on_refusal
+            anonymous_slots(count), queue_max, what, 1, _PATIENCE_S, on_refusal, hooks
         )
 
     @contextlib.asynccontextmanager

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 from collections.abc import AsyncIterator
 from typing import Literal, NamedTuple
 
@@ -11,7 +12,7 @@ from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.request_context import current_request, user_served
 from quorepo.rpc.edge.request.rights import ANYONE
 from quorepo.storage.errors import Unavailable
-from quorepo.storage.workers.shares import FairSemaphore
+from quorepo.storage.workers.shares import NO_HOOKS, FairSemaphore, LineHooks
 
 ReadKind = Literal["pages", "large files", "archives", "LFS files"]
 
@@ -41,23 +42,27 @@ class ReadSlots:
     downloads, an equally large reserve serves further addresses, with one slot for each address.
     """
 
-    def __init__(self, calls_max: int, anonymous_pages_max: int) -> None:
+    def __init__(
+        self, calls_max: int, anonymous_pages_max: int, hooks: LineHooks = NO_HOOKS
+    ) -> None:
+        semaphore = functools.partial(FairSemaphore, hooks=hooks)
+
         def anonymous(count: int) -> FairSemaphore:
-            return FairSemaphore(count, _WAITING_MAX, "downloads wait", count, _PATIENCE_S)
+            return semaphore(count, _WAITING_MAX, "downloads wait", count, _PATIENCE_S)
 
         self._limits: dict[ReadKind, _Limit] = {
             "pages": _Limit(
-                FairSemaphore(anonymous_pages_max, _PAGES_WAITING_MAX, "pages wait", 1, _PATIENCE_S)
+                semaphore(anonymous_pages_max, _PAGES_WAITING_MAX, "pages wait", 1, _PATIENCE_S)
             ),
             "large files": _Limit(
                 anonymous(_LARGE_FILES_MAX // 2),
-                FairSemaphore(
+                semaphore(
                     _LARGE_FILES_MAX, 2 * calls_max, "large blobs wait", extra=2, patience_s=5
                 ),
             ),
             "archives": _Limit(
                 anonymous(_ARCHIVES_MAX // 2),
-                FairSemaphore(_ARCHIVES_MAX, calls_max, "archives wait", extra=4, patience_s=5),
+                semaphore(_ARCHIVES_MAX, calls_max, "archives wait", extra=4, patience_s=5),
             ),
             "LFS files": _Limit(anonymous(_ANONYMOUS_LFS_FILES_MAX)),
         }

@@ -27,7 +27,7 @@ from quorepo.rpc.edge.request.rights import ANYONE, Action, Identity, Resource
 from quorepo.rpc.edge.request.usage import RecentUsage, Used
 from quorepo.storage.errors import CancelledByAdmin, QuorepoError, RepositoryNotFound
 from quorepo.storage.moments import Moment
-from quorepo.storage.workers.shares import named
+from quorepo.storage.workers.shares import is_cancelled, named
 
 _WARNINGS_MAX = 5  # they must fit into gRPC's trailers
 _DIGEST_BYTES = 16
@@ -37,6 +37,7 @@ _LAST_WORDS_S = 10.0  # how long a cancelled request may take to tell its client
 # A CI job's token may last five minutes, and a transfer cannot present a new one.
 _TRANSFERS = frozenset({"fetch", "push", "bundle", "lfs_download", "lfs_upload"})
 _OVERTIME_MS = 3_600_000
+_DEADLINE_SLACK_S = 0.05  # handlers compute their own timeouts from the same deadline
 _ONE_REQUEST = Used(requests=1)
 
 # The random start keeps a number from before a restart from naming another request.
@@ -73,6 +74,14 @@ def user_served() -> str:
     if ":" in name and sum(limit.is_minted for limit in identity.limits) > 1:
         name = name.partition(":")[0]
     return named(identity.minted_by, name)
+
+
+def has_client_left() -> bool:
+    """Returns whether the running task is cancelled, or its request has reached its deadline."""
+    if is_cancelled():
+        return True
+    ctx = _current.get()
+    return ctx is not None and ctx.deadline <= asyncio.get_running_loop().time() + _DEADLINE_SLACK_S
 
 
 def share_of_owner(owner: str, path: str) -> str:

@@ -8,15 +8,20 @@ import math
 import time
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
+from typing import Generic, TypeVar
 from weakref import WeakValueDictionary
 
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.request.phases import Phase
-from quorepo.rpc.edge.request.request_context import RequestContext, current_request, user_served
+from quorepo.rpc.edge.request.request_context import (
+    RequestContext,
+    current_request,
+    has_client_left,
+    user_served,
+)
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.external_calls import DaemonThreads
-from quorepo.storage.workers.shares import Shares, Slots, Waiter, admitted
+from quorepo.storage.workers.shares import LineHooks, Shares, Slots, Waiter, admitted
 
 _REVIEW_INTERVAL_S = 1.0  # so soon a waiting push notices a stop or a lost grant
 _TRY_LATER = "try again later, or try another node"
@@ -26,6 +31,11 @@ _T = TypeVar("_T")
 
 class NotAcceptingWork(Unavailable):
     """Raised when this node refuses new work, because it is drained or is stopping."""
+
+
+def line_hooks(metrics: EdgeMetrics, queue: str) -> LineHooks:
+    """Returns the hooks for a queue of requests. `queue` is its label in the metrics."""
+    return LineHooks(has_client_left, metrics.queue_overtakes.labels(queue).inc)
 
 
 class FairThreads:
@@ -64,26 +74,31 @@ class FairThreads:
             del call  # a traceback may keep this frame, and must not keep the result
 
 
-class OwnSlots:
+class OwnSlots(Generic[_T]):
     """Limits each caller's concurrent work with a separate semaphore.
 
     Fairness among callers is left to the queue that the work enters next.
     """
 
-    def __init__(self, count: int) -> None:
-        self._count = count
-        self._semaphores: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+    def __init__(self, new_semaphore: Callable[[], _T]) -> None:
+        self._new_semaphore = new_semaphore
+        self._semaphores: WeakValueDictionary[str, _T] = WeakValueDictionary()
 
-    def mine(self, caller: str = "") -> asyncio.Semaphore:
+    def mine(self, caller: str = "") -> _T:
         """Returns the semaphore of a caller, by default the current one."""
-        return self._semaphores.setdefault(caller or user_served(), asyncio.Semaphore(self._count))
+        return self._semaphores.setdefault(caller or user_served(), self._new_semaphore())
+
+
+def walk_slots(workers: int, metrics: EdgeMetrics) -> OwnSlots[Slots]:
+    """Returns the slots that limit each caller's checks of rules to one for each worker."""
+    hooks = line_hooks(metrics, "rules")
+    return OwnSlots(lambda: Slots(workers, hooks))
 
 
 class RequestSlots:
     """Limits how many requests run at a time. Fetches use this class, and pushes a subclass.
 
-    The others wait, because git does not retry. The user with the fewest slots is next, and one
-    user's requests keep their order.
+    The others wait, because git does not retry. The user with the fewest slots is next.
     """
 
     _ONE, _MANY, _WAIT_KEY, _OUTCOME = "fetch", "fetches", "limits.worker_timeout_s", ""
@@ -96,7 +111,7 @@ class RequestSlots:
         waiting_max: int,
         wait_s: float,
     ) -> None:
-        self._slots = Slots(count_max)
+        self._slots = Slots(count_max, line_hooks(metrics, self._MANY))
         self._waiting = Shares(waiting_max)
         self._stopping = stopping
         self._metrics = metrics
@@ -110,7 +125,7 @@ class RequestSlots:
     @property
     def waiting(self) -> int:
         """Requests that wait for a slot."""
-        return len(self._slots.line.waiting)
+        return self._slots.line.length
 
     def check_open(self) -> None:
         """Raises Unavailable when this node takes no such request, even if a slot is free."""

@@ -28,7 +28,7 @@ from quorepo.rpc.edge.reads.query_workers import QueryWorkers, anonymous_slots
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.read_slots import ReadSlots
 from quorepo.rpc.edge.request.request_context import cpu_account, user_served
-from quorepo.rpc.edge.request.slots import PushSlots, RequestSlots
+from quorepo.rpc.edge.request.slots import PushSlots, RequestSlots, line_hooks
 from quorepo.rpc.edge.wiring.read_path import ReadPath
 from quorepo.rpc.edge.writes.backlog_limit import BacklogLimit
 from quorepo.rpc.edge.writes.commit_names import CommitNames
@@ -103,8 +103,16 @@ class WritePath(ReadPath):
             waiting=lambda: Phase("queue"),
             around=self.loads.held,
             has_spares=count > 1,
+            hooks=line_hooks(self.metrics, "workers"),
         )
-        self.queries = QueryWorkers(self.workers, count, queue_max, config.limits, on_refusal)
+        self.queries = QueryWorkers(
+            self.workers,
+            count,
+            queue_max,
+            config.limits,
+            on_refusal,
+            line_hooks(self.metrics, "queries"),
+        )
         self.builds = EdgeBuilds(
             cache=self.fetch_cache,
             disk=self.disk,
@@ -114,7 +122,9 @@ class WritePath(ReadPath):
             metrics=self.metrics,
             limits=config.limits,
         )
-        self.read_slots = ReadSlots(config.api.calls_max, anonymous_slots(count))
+        self.read_slots = ReadSlots(
+            config.api.calls_max, anonymous_slots(count), line_hooks(self.metrics, "downloads")
+        )
         self.transfer_slots = TransferSlots(queue_max, self.metrics)
 
     def _wire_access(self, config: NodeConfig) -> None:

@@ -8,7 +8,6 @@ slow lies between the last check and the proposal.
 
 from __future__ import annotations
 
-import asyncio
 import collections
 import contextlib
 import copy
@@ -46,7 +45,7 @@ from quorepo.rpc.edge.writes.space_requests import SPACE_ADVICE, appended_bytes
 from quorepo.rpc.edge.writes.verification import Verified
 from quorepo.storage.errors import RepositoryNotFound, Unavailable
 from quorepo.storage.history.misnamed_refs import other_id
-from quorepo.storage.workers.shares import admitted
+from quorepo.storage.workers.shares import Slots, admitted
 
 REFUSED_BEFORE = "refused when this request was first made"
 _ROUNDS_MAX = 5
@@ -64,7 +63,7 @@ class Proposal:
     push_options: Sequence[str]
     is_begun: bool  # an earlier part of the request has stored the packs
     final_path: str  # of an import, which may fill a temporary path; else empty
-    walks: asyncio.Semaphore | None  # held while a worker examines the objects
+    walks: Slots | None  # held while a worker examines the objects
     # Of a landing: the packs of the landings before it in its entry. It is checked as if its ref
     # had the expected value already, which apply compares.
     ahead: Sequence[log_pb2.PackAddition] | None = None
@@ -391,17 +390,20 @@ class Gate:
 
 
 @contextlib.asynccontextmanager
-async def _turn(walks: asyncio.Semaphore | None) -> AsyncIterator[None]:
+async def _turn(walks: Slots | None) -> AsyncIterator[None]:
     """Holds a slot of `walks`, which has one per worker, and times a wait as phase `queue`."""
     if walks is None:
         yield
         return
-    with Phase("queue") if walks.locked() else contextlib.nullcontext():
-        await walks.acquire()
+
+    waiter = walks.ask("")
     try:
+        if not waiter.given.done():
+            with Phase("queue"):
+                await waiter.given
         yield
     finally:
-        walks.release()
+        walks.end(waiter)
 
 
 def _authorize(ctx: RequestContext, proposal: Proposal, present_path: str) -> Resource:

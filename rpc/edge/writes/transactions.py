@@ -48,6 +48,7 @@ from quorepo.storage.errors import (
 )
 from quorepo.storage.git.protocol.refnames import check_new_name
 from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.workers.shares import Slots
 
 _CHECKED_AT_ONCE_MAX = 1000  # names, before other requests get the event loop
 _ATTEMPTS_MAX = 4  # of prunes or deletions that come between verifying and applying
@@ -180,7 +181,7 @@ class Transactions:
         must_create: bool = False,
         head: bytes = b"",
         any_names: bool = False,
-        walks: asyncio.Semaphore | None = None,
+        walks: Slots | None = None,
     ) -> log_pb2.TransactionResult:
         """Proposes one transaction; all attempts at one verification carry one request id.
 

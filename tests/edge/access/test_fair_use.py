@@ -108,7 +108,7 @@ async def test_another_user_has_a_thread_while_a_flood_blocks_its_own():
 
 
 def test_no_user_waits_for_the_checks_of_another_users_changes():
-    walks = OwnSlots(2)
+    walks = OwnSlots(asyncio.Lock)
     with counted_as("flood"):
         of_flood = walks.mine()
         assert walks.mine() is of_flood

@@ -21,6 +21,7 @@ import quorepo
 from quorepo.rpc.edge.request.phases import Ended, Phase, Phases, current_phases
 from quorepo.rpc.edge.request.timings import Timings
 from quorepo.rpc.edge.writes.transaction_gate import _turn
+from quorepo.storage.workers.shares import Slots
 from quorepo.types import RefUpdate
 from quorepo.v1 import event_pb2
 
@@ -178,7 +179,7 @@ def test_calls_and_lfs_transfers_have_phases(api, client, pushed, lines):
 
 def test_a_call_tells_of_its_wait_for_a_place_at_the_workers():
     async def phases_while_waiting():
-        phases, walks = Phases(), asyncio.Semaphore(1)
+        phases, walks = Phases(), Slots(1)
         current_phases.set([phases])
 
         async def walk():
@@ -189,9 +190,9 @@ def test_a_call_tells_of_its_wait_for_a_place_at_the_workers():
             second = asyncio.create_task(walk())
             await asyncio.sleep(0)
             waiting = phases.current
-        return waiting, await second, walks.locked()
+        return waiting, await second, walks.shares.taken
 
-    assert asyncio.run(phases_while_waiting()) == ("queue", "other", False)
+    assert asyncio.run(phases_while_waiting()) == ("queue", "other", 0)
 
 
 def test_a_watch_is_never_slow(api, caplog):

@@ -11,6 +11,7 @@ from support.access import add_user, create, revoke, revoke_token
 from support.edge import TOKEN
 from support.git import git, refs_of, through_the_api
 from support.grpc_api import serving_api
+from support.load.virtual_bursts import QueueClock
 from support.raw_http import (
     AUTHORIZATION,
     PUSH_TYPE,
@@ -136,18 +137,46 @@ def test_users_take_turns_and_a_full_queue_keeps_a_place_for_others(api):
     assert b'busy_refusals_total{limit="push.waiting_max"} 1.0' in edge.metrics.text()
 
 
-def test_a_client_that_leaves_gives_up_its_place(api, path):
-    server, body = api.under_test, tag_push("left")
-    create(api, path)
+@contextlib.contextmanager
+def pushing(server, path, body, unsent=0):
+    """Sends a push but for its last `unsent` bytes, and leaves at the end of the block."""
     host, port = server.address.split(":")
+    with socket.create_connection((host, int(port))) as connection:
+        connection.sendall(
+            f"POST /{path}/git-receive-pack HTTP/1.1\r\nHost: x\r\n"
+            f"Content-Type: {PUSH_TYPE}\r\nAuthorization: {AUTHORIZATION}\r\n"
+            f"Content-Length: {len(body) + unsent}\r\n\r\n".encode()
+            + body
+        )
+        yield
+
+
+def test_the_newest_push_is_next_once_a_client_left_after_a_long_wait(api, path, monkeypatch):
+    server, clock = api.under_test, QueueClock(monkeypatch)
+    create(api, path)
+    contents = {"older": b"older", "newer": b"newer"}
+    with ThreadPoolExecutor(2) as threads, contextlib.ExitStack() as late:
+        with server.push_slots_held():
+            late.enter_context(pushing(server, path, tag_push("late")[:-1], unsent=1))
+            eventually(lambda: waiting(server) == 1, what="the first push waits")
+            clock.now_s = 7
+            for count, content in enumerate(contents.values(), 2):
+                body = commands(f"{ZERO} {blob_id(content)} refs/tags/first")
+                threads.submit(push, server, path, body + pack(blob_entry(content)))
+                eventually(lambda count=count: waiting(server) == count, what="the next one waits")
+
+        eventually(lambda: waiting(server) == 2, what="the first push runs")
+        clock.now_s = 8
+
+    assert refs_of(server.url(path)) == {"refs/tags/first": blob_id(contents["newer"])}
+    assert b'queue_overtakes_total{queue="pushes"} 1.0' in server.edge.metrics.text()
+
+
+def test_a_client_that_leaves_gives_up_its_place(api, path):
+    server = api.under_test
+    create(api, path)
     with server.push_slots_held():
-        with socket.create_connection((host, int(port))) as connection:
-            connection.sendall(
-                f"POST /{path}/git-receive-pack HTTP/1.1\r\nHost: x\r\n"
-                f"Content-Type: {PUSH_TYPE}\r\nAuthorization: {AUTHORIZATION}\r\n"
-                f"Content-Length: {len(body)}\r\n\r\n".encode()
-                + body
-            )
+        with pushing(server, path, tag_push("left")):
             eventually(lambda: waiting(server), what="the push waits")
         eventually(lambda: not waiting(server), what="the push has left")
     server.settle()

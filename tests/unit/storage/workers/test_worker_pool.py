@@ -19,6 +19,7 @@ from typing import Any
 import pytest
 from msgspec import Raw
 from support.jobs import UnknownJob, sent
+from support.load.virtual_bursts import QueueClock
 from support.repositories.packing import PackStore, PackWriter, object_id, tree
 
 from quorepo.storage import hangs, worker
@@ -550,6 +551,32 @@ async def test_no_caller_has_all_workers(store: PackStore) -> None:
         assert pool.running == pool.queued == 0
     finally:
         await pool.close()
+
+
+async def test_the_newest_job_is_next_once_a_client_left_after_a_long_wait(
+    store: PackStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock, served = QueueClock(monkeypatch), []
+
+    async def job(name: str) -> None:
+        await ingest(pool, store, small_pack(name.encode()))
+        served.append(name)
+
+    async with running() as pool:
+        blocker = await pool._acquire("")
+        late = asyncio.create_task(job("late"))
+        await until(lambda: pool.queued == 1)
+        clock.now_s = 7
+        others = [asyncio.create_task(job(name)) for name in ("older", "newer")]
+        await until(lambda: pool.queued == 3)
+
+        with stopped(*children()):
+            pool._release(blocker)
+            await until(lambda: pool.queued == 2)
+            clock.now_s = 8
+            late.cancel()
+        await asyncio.gather(*others)
+    assert served == ["newer", "older"]
 
 
 @contextlib.asynccontextmanager
