@@ -7,7 +7,8 @@ still. Most faults hit a leader. Each round has every kind of fault, and a run e
 round. A fault lasts up to a sixth of --seconds and at most 90 s, so only long runs reach handovers
 and the killing of hung processes. Each answer is compared with what it must be
 (support/load/owner.py), and calls for the same refs must be linearizable
-(support/load/ref_rivals.py). Needs a C compiler.
+(support/load/ref_rivals.py). Last comes a burst of fetches that time out and retry, after which the
+former load must work again (support/load/bursts.py). Needs a C compiler.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from support.demo import Demo
 from support.git import WorkTree
 from support.leave_nothing import descendants
 from support.load import ref_rivals
+from support.load.bursts import Bursts
 from support.load.owner import check_everywhere, employ
 from support.nodes.slow_disks import SlowDisks
 from support.waiting import eventually
@@ -117,10 +119,11 @@ def _contest(demo: Demo, tree: WorkTree, ended: threading.Event) -> int:
     return calls
 
 
-def work(folder: Path, seed: int, seconds: float, owners: int) -> None:
+def work(folder: Path, seed: int, seconds: float, owners: int, *, burst: bool = True) -> None:
     """Raises what went wrong."""
     disks, demo = SlowDisks(folder / "disks"), Demo(folder / "demo")
-    demo.environment = EAGER | IMPORTS | disks.environment
+    bursts = Bursts(folder / "bursts", seed)
+    demo.environment = EAGER | IMPORTS | disks.environment | (bursts.environment if burst else {})
     with demo, ThreadPoolExecutor(1) as pool:
         faults, ended = Faults(demo, disks, seed), threading.Event()
         people = employ(demo, owners, seed, folder)
@@ -135,6 +138,10 @@ def work(folder: Path, seed: int, seconds: float, owners: int) -> None:
                     break
         finally:
             ended.set()
+
+        if burst and not any(person.failure for person in people):
+            demo.wait_until_whole()
+            print(bursts.check(demo), flush=True)  # the owners are its patient clients
 
         for person in people:
             person.finish()

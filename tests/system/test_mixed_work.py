@@ -49,4 +49,4 @@ def test_every_answer_is_right_whatever_the_network_does(
     ("seed", "seconds"), [(1, 20), pytest.param(2, 540, marks=pytest.mark.slow)]
 )
 def test_slow_disks_and_hung_processes_change_no_answer(tmp_path, seed, seconds):
-    sick_nodes.work(tmp_path, seed, seconds, owners=2)
+    sick_nodes.work(tmp_path, seed, seconds, owners=2, burst=seconds > 20)  # a burst takes 90 s
