@@ -70,7 +70,7 @@ class CallFacts(_message.Message):
     effect: Global___Effect.ValueType
     quick: _builtins.bool
     """True: a node responds immediately, so a client fails over from an unresponsive node. False: the call may
-    be slow, so a client waits while the node is alive.
+    be slow, as when it waits for a callback or a queue, so a client waits while the node is alive.
     """
     timeout_s: _builtins.int
     """A client's default for all attempts together. 0: the client's own timeout; for a response stream, an

@@ -103,8 +103,8 @@ def method_taking(request: object) -> Method | None:
     """The method that takes this message; None: the object is no request of the API."""
     method = _method_taking(request.DESCRIPTOR) if isinstance(request, Message) else None
     if method and getattr(getattr(request, "fork_target", None), "separate", False):
-        # This option copies a repository. A retry after a quick call's time would start over.
-        return dataclasses.replace(method, quick=False, timeout_s=_COPY_TIMEOUT_S)
+        # This option copies a repository, which takes longer than a client's usual timeout.
+        return dataclasses.replace(method, timeout_s=_COPY_TIMEOUT_S)
     return method
 
 

@@ -164,7 +164,7 @@ function checkedMs(ms?: number): number | undefined {
 }
 
 function timesOf(method: DescMethod, request: any): { quick: boolean; limitMs?: number } {
-  // This option copies a repository. A repeat after a quick call's time would begin anew.
+  // This option copies a repository, which takes longer than the usual timeout.
   if (request?.separate || request?.forkTarget?.separate) return { quick: false, limitMs: HOUR_MS };
   const { quick = false, timeoutS, endless } = getOption(method, callFacts);
   const usualMs = method.methodKind === "server_streaming" ? HOUR_MS : undefined;

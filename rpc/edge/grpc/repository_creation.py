@@ -6,6 +6,7 @@ path before the repository is created.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from functools import partial
 from typing import Any
@@ -47,6 +48,7 @@ from quorepo.rpc.edge.writes.fork_space import ForkSpace
 from quorepo.rpc.edge.writes.repository_expiries import RepositoryExpiries
 from quorepo.rpc.edge.writes.repository_paths import Repositories
 from quorepo.rpc.edge.writes.repository_rules import RepositoryRules
+from quorepo.rpc.edge.writes.unattended_forks import UnattendedForks
 from quorepo.storage.errors import (
     InvalidArgument,
     Unavailable,
@@ -96,6 +98,7 @@ class CreationCalls:
         self._views = views
         self._visible_refs = visible_refs
         self._tasks = tasks
+        self._unattended = UnattendedForks(tasks)
         self._origins = origins
         self._limits = limits
 
@@ -136,7 +139,7 @@ class CreationCalls:
     async def ForkRepository(
         self, request: repository_pb2.ForkRepositoryRequest, context: Context
     ) -> repository_pb2.ForkRepositoryResponse:
-        """Forks a repository. A separate fork continues when its client goes away."""
+        """Forks a repository. The fork continues when its client goes away."""
         new_path = _target_path(request, "new_path", "fork_target")
         await self._guard.authorize("read", request.path)
         await self._guard.authorize("create", new_path)
@@ -153,7 +156,8 @@ class CreationCalls:
             work = self._separate_fork(view, transfer, only, origin, expiry)
             made = await self._tasks.finish(work, f"separate fork {new_path}")
         else:
-            made = await self._sharing_fork(view, transfer, only, origin, expiry, context)
+            fork = partial(self._sharing_fork, view, transfer, only, origin, expiry)
+            made = await self._unattended.run(origin, fork)
             await self._commit_names.warn_of_stored(new_path, made.repository_id)
         resource = Resource(new_path, made.repository_id)
         return repository_pb2.ForkRepositoryResponse(
@@ -188,7 +192,6 @@ class CreationCalls:
         only: Sequence[str],
         origin: Origin,
         expiry: log_pb2.End | None,
-        context: Context,
     ) -> log_pb2.RepositoryResult:
         """Forks by linking the source's packs: reserves the path, then proposes one log entry."""
         new_path = transfer.target.path
@@ -207,7 +210,7 @@ class CreationCalls:
 
         try:
             async with self._fork_space.taken(view, new_path):
-                timeout_s = time_left_s(context, PROPOSE_TIMEOUT_S)
+                timeout_s = _propose_timeout_s(origin)
                 result = await self._repositories.reservations.make(
                     new_path, origin, command_for, timeout_s, view.repository_id, transfer=transfer
                 )
@@ -242,6 +245,13 @@ class CreationCalls:
             return None
         resource = Resource(normalize_path(path))
         return await self._minter.prepare(caller(), resource, request.mint, refs)
+
+
+def _propose_timeout_s(origin: Origin) -> float:
+    """Returns the time for a fork's proposals. The deadline counts only while the client waits."""
+    assert origin.ctx is not None
+    left_s = origin.ctx.deadline - asyncio.get_running_loop().time()
+    return max(0.001, min(PROPOSE_TIMEOUT_S, left_s))
 
 
 def _target_path(request: Any, plain: str, target: str) -> str:

@@ -24,12 +24,15 @@ class Tasks:
 
     async def finish(self, work: Coroutine[Any, Any, _T], name: str) -> _T:
         """Spawns work and awaits it. If the client leaves, the record waits for the work."""
+        return await shielded(self.begin(work, name))
+
+    def begin(self, work: Coroutine[Any, Any, _T], name: str) -> asyncio.Task[_T]:
+        """Spawns work of the current request, whose record waits for it."""
         task = self.spawn(work, name)
         change = current_change()
         if change is not None:
             change.follow(task)
-        result: _T = await shielded(task)
-        return result
+        return task
 
     def spawn(self, work: Coroutine[Any, Any, Any], name: str) -> asyncio.Task[Any]:
         """Starts work that must come to its end even when its client goes away."""

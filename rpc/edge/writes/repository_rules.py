@@ -23,7 +23,7 @@ from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.request.origin import Origin, Step
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.request.request_context import RequestContext, current_request
 from quorepo.rpc.edge.request.rights import Resource
@@ -182,6 +182,13 @@ class RepositoryRules:
         last check, which passes only the id at that path: apply makes no fork with an existing id.
         Raises as `check_rename` and `ForkRefs.choose`.
         """
+        # The retry of a fork that was made skips the checks, which may outlast its client.
+        if made := await self._reads.results.own(origin, Step.FORK):
+            taken = await self._reads.find(new_path, consistency="local")
+            if taken is not None and taken.repository_id == made[0].repository_id:
+                problem = f"{new_path!r} changed during the retry of its fork"
+                return _only_id(taken.repository_id, Unavailable(problem, next_step="try again"))
+
         try:
             only, hidden = None, self._rule_checker.git.hidden_prefixes
             if patterns:
@@ -197,12 +204,7 @@ class RepositoryRules:
         taken = await self._reads.find(new_path, consistency="local")
         if taken is None:
             raise refusal
-
-        def check(command: log_pb2.ForkRepository) -> None:
-            if command.repository_id != taken.repository_id:
-                raise refusal
-
-        return check
+        return _only_id(taken.repository_id, refusal)
 
     async def _check_arrival(
         self,
@@ -349,6 +351,16 @@ class RepositoryRules:
             raise PermissionDenied(
                 f"the rename of {source.path!r} was {reason}; nothing was changed"
             )
+
+
+def _only_id(repository_id: str, refusal: Exception) -> Callable[[log_pb2.ForkRepository], None]:
+    """Returns a check of a fork's command that passes only the id of an existing repository."""
+
+    def check(command: log_pb2.ForkRepository) -> None:
+        if command.repository_id != repository_id:
+            raise refusal
+
+    return check
 
 
 def _request_context() -> RequestContext:

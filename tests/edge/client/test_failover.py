@@ -71,9 +71,12 @@ class Health(health.HealthServicer):  # type: ignore[misc]
     def __init__(self) -> None:
         super().__init__()
         self.asked: Callable[[], None] = lambda: None
+        self.is_hung: Callable[[], bool] = lambda: False
 
     def Check(self, request: Any, context: Any) -> Any:
         self.asked()
+        if self.is_hung():
+            context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, "no answer")
         return super().Check(request, context)
 
 
@@ -196,8 +199,9 @@ class Node(
     def ReadBlob(
         self, request: blob_pb2.ReadBlobRequest, context: grpc.ServicerContext
     ) -> Iterator[blob_pb2.ReadBlobResponse]:
-        """Says nothing, and ends with the call."""
+        """Says nothing, nor to probes meanwhile, and ends with the call."""
         self.requests.append(request)
+        self.health.is_hung = context.is_active
         left = threading.Event()
         context.add_callback(left.set)
         left.wait()
