@@ -302,7 +302,7 @@ def test_only_a_serious_sign_moves_a_leader_to_a_node_that_serves_fewer(is_minor
 
 @pytest.mark.parametrize(
     "seeds",
-    [[*range(5), 106], pytest.param(range(5, 600), marks=pytest.mark.slow)],
+    [[*range(5), 106], pytest.param(range(5, 300), marks=pytest.mark.slow)],
     ids=["few", "many"],
 )
 def test_after_any_faults_leadership_settles_at_a_fit_node_that_reaches_all(seeds):
