@@ -7,11 +7,11 @@ import time
 from collections.abc import Sequence
 
 from quorepo.cluster.repair.peers import Peers
-from quorepo.cluster.repair.replica import Replica
+from quorepo.cluster.repair.replica import Replica, describe_state
 from quorepo.cluster.repair.scrub import StateScrub
 from quorepo.cluster.repair.verdicts import Comparison, Peer, Totals, compare
+from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.state.sums.head import Trust
-from quorepo.cluster.state.sums.tables import SUMS_VERSION
 from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
@@ -33,7 +33,7 @@ class Comparisons:
         """Compares with the totals in the peers' regular statuses, and asks again if in doubt."""
         replica = self._replica
         found = self._compare(heard, self._totals_back_to(heard))
-        is_newly_confirmed = found.is_confirmed and replica.store.trust == Trust.UNCONFIRMED
+        is_newly_confirmed = found.is_confirmed and _awaits_confirmation(replica.store)
         is_open = found.differing or found.uncompared or replica.differs_from or is_newly_confirmed
         if is_open and time.monotonic() >= self._ask_at:
             self._ask_at = time.monotonic() + _ASK_INTERVAL_S
@@ -51,15 +51,13 @@ class Comparisons:
         if found.outvoted_by:
             finding = f"its rows differ from those of {', '.join(found.outvoted_by)}"
             await replica.mark_damaged(replica.epoch, finding, found.outvoted_by)
-        elif found.is_confirmed:
-            replica.differs_from = []
-            if store.trust == Trust.UNCONFIRMED:
-                await replica.use_store(
-                    lambda now: now.set_trust(Trust.CONFIRMED) if now is store else None
-                )
-        else:
-            still_open = set(found.uncompared).intersection(replica.differs_from)
-            self._dispute(sorted(replica.voters() & {*found.differing, *still_open}))
+            return found.uncompared
+
+        self._dispute(found.opponents)
+        if found.is_confirmed and _awaits_confirmation(store):
+            await replica.use_store(
+                lambda now: now.set_trust(Trust.CONFIRMED) if now is store else None
+            )
         return found.uncompared
 
     def _dispute(self, opponents: list[str]) -> None:
@@ -83,10 +81,15 @@ class Comparisons:
 
     def _compare(self, peers: Sequence[Peer], own: Totals) -> Comparison:
         replica = self._replica
-        states = {peer.node: peer.state(replica.group) for peer in peers} if own else {}
-        totals = {
-            name: state.totals
-            for name, state in states.items()
-            if state.sums_version == SUMS_VERSION and not state.damage
-        }
-        return compare(self._node, own, totals, replica.voters())
+        report = describe_state(replica.group, replica.record, replica.store)
+        report.totals.update(own)
+        report.differs_from.extend(replica.differs_from)
+
+        states = {peer.node: peer.state(replica.group) for peer in peers}
+        return compare(self._node, {**states, self._node: report}, replica.voters())
+
+
+def _awaits_confirmation(store: StateStore) -> bool:
+    """Returns whether a state has new sums, or is a copy that does not count as a witness yet."""
+    is_copy = store.trust == Trust.CONFIRMED and store.origin is not None
+    return store.trust == Trust.UNCONFIRMED or is_copy

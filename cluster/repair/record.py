@@ -20,6 +20,7 @@ import msgspec
 
 from quorepo.cluster.state.database import connect_writer, finding_damage
 from quorepo.cluster.state.generations import (
+    Origin,
     current_generation,
     install,
     out_of_service_file,
@@ -144,7 +145,7 @@ def accept_state(layout: GroupLayout) -> None:
             drop_sums(accepted)
             accepted.execute("REINDEX")
             check_structure(accepted)
-        install(layout, layout.group, copy)
+        install(layout, layout.group, copy, Origin.ACCEPTED)
     finally:
         copy.unlink(missing_ok=True)
 

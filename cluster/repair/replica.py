@@ -20,6 +20,7 @@ from quorepo.cluster.repair.record import (
     save_record,
     set_in_service,
 )
+from quorepo.cluster.state.generations import Origin
 from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.state.sums.head import Trust
 from quorepo.cluster.state.sums.tables import SUMS_VERSION
@@ -42,6 +43,8 @@ def describe_state(
         report.applied_index = store.applied_index
         report.sums_version = 0 if store.trust is None else SUMS_VERSION
         report.confirmed = store.trust == Trust.CONFIRMED
+        report.copied = store.origin is Origin.COPIED
+        report.accepted = store.origin is Origin.ACCEPTED
     if record.damage is not None:
         report.damage = record.damage.finding
     if record.repair is not None:

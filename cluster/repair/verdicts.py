@@ -1,4 +1,8 @@
-"""Decides from the members' reports who is right, and who may repair. Pure functions."""
+"""Decides from the members' reports who is right, and who may repair. Pure functions.
+
+No state is replaced from a worse one. Only a majority of independent witnesses condemns a state
+that passes its own checks, and only a confirmed state that nobody disputes is a source.
+"""
 
 from __future__ import annotations
 
@@ -9,9 +13,11 @@ from typing import NamedTuple
 
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.peer.clients import PeerAddress
+from quorepo.cluster.state.sums.tables import SUMS_VERSION
 from quorepo.internal.v1 import core_pb2
 
 Totals = Mapping[int, bytes]  # by log index
+States = Mapping[str, core_pb2.CoreState]  # the reports on one group, by node
 
 
 class Peer(NamedTuple):
@@ -36,8 +42,9 @@ class Comparison:
 
     differing: list[str]  # the peers with another total at the newest common index
     uncompared: list[str]  # the peers without a common index
-    is_confirmed: bool  # a majority of the voters has this replica's total
+    is_confirmed: bool  # enough voters have this replica's total
     outvoted_by: list[str]  # a majority of the voters that has one other total
+    opponents: list[str]  # the voters that differ, if this replica is neither of the two
 
 
 def is_majority(nodes: Iterable[str], voters: Collection[str]) -> bool:
@@ -45,27 +52,61 @@ def is_majority(nodes: Iterable[str], voters: Collection[str]) -> bool:
     return 2 * len(set(nodes).intersection(voters)) > len(voters)
 
 
-def compare(
-    node: str, own: Totals, peers: Mapping[str, Totals], voters: Collection[str]
-) -> Comparison:
-    """Compares the totals of the replica on `node` with those of its peers."""
+def compare(node: str, states: States, voters: Collection[str]) -> Comparison:
+    """Compares the state on `node` with the others. `states` has those of all that answer."""
+    own = states[node]
+    peers = {
+        name: state
+        for name, state in sorted(states.items())
+        if name != node and own.totals and state.sums_version == SUMS_VERSION and not state.damage
+    }
     agreeing, differing, uncompared = {}, [], []
-    for name, totals in sorted(peers.items()):
-        newest = max((index for index in totals if index in own), default=None)
+    for name, state in peers.items():
+        newest = max((index for index in state.totals if index in own.totals), default=None)
         if newest is None:
             uncompared.append(name)
-        elif totals[newest] == own[newest]:
+        elif state.totals[newest] == own.totals[newest]:
             agreeing[name] = newest
         else:
             differing.append(name)
 
-    opponents = {name: peers[name] for name in differing if name in voters}
-    outvoted_by = _majority_against(own, opponents, voters)
+    against = {name: peers[name].totals for name in differing if name in voters}
+    witnesses = {name: totals for name, totals in against.items() if _is_witness(peers[name], own)}
+    if outvoted_by := _majority_against(own.totals, witnesses, voters):
+        return Comparison(differing, uncompared, False, outvoted_by, [])
 
     # A peer that has not reached a difference agrees with both sides, and so confirms neither.
-    disputed_at = max((_first_difference(own, totals) for totals in opponents.values()), default=0)
-    witnesses = [name for name, index in agreeing.items() if index >= disputed_at]
-    return Comparison(differing, uncompared, is_majority([node, *witnesses], voters), outvoted_by)
+    disputed_at = max((_first_difference(own.totals, one) for one in against.values()), default=0)
+    equal = {node, *(name for name, index in agreeing.items() if index >= disputed_at)}
+    if _is_confirmed(own, states, equal, differing, voters):
+        return Comparison(differing, uncompared, True, [], [])
+
+    still_open = set(uncompared).intersection(own.differs_from, voters)
+    return Comparison(differing, uncompared, False, [], sorted({*against, *still_open}))
+
+
+def _is_witness(state: core_pb2.CoreState, own: core_pb2.CoreState) -> bool:
+    """Returns whether a state counts for or against `own`. A copy only repeats its source, so it
+    counts only where that source is better anyway."""
+    return not state.copied or (state.confirmed and not own.confirmed)
+
+
+def _is_confirmed(
+    own: core_pb2.CoreState,
+    states: States,
+    equal: Collection[str],
+    differing: Iterable[str],
+    voters: Collection[str],
+) -> bool:
+    """Returns whether `own` has a majority, or no voter is left that could have better rows."""
+    if is_majority((name for name in equal if _is_witness(states[name], own)), voters):
+        return True
+
+    # Damaged voters may have the right value of a row that is wrong here. Only the operator may
+    # give that up, and not while a learner has a confirmed state that can repair them.
+    may_overrule = own.accepted and not any(states[name].confirmed for name in differing)
+    overruled = {name for name, state in states.items() if state.damage and may_overrule}
+    return bool(voters) and overruled.union(equal).issuperset(voters)
 
 
 def _first_difference(own: Totals, other: Totals) -> int:

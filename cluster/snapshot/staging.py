@@ -31,7 +31,7 @@ from google.protobuf.message import DecodeError
 
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.state.database import check_file, check_format, connect_reader
-from quorepo.cluster.state.generations import install
+from quorepo.cluster.state.generations import Origin, install
 from quorepo.cluster.state.lookups.stored_files import outside_tier, stored_files
 from quorepo.cluster.state.machine.apply import load_position
 from quorepo.cluster.state.machine.lookups.pack_table import PackLocation, is_deleted, live_packs
@@ -215,7 +215,7 @@ class StagedSnapshot:
         write_durably(self._folder / "SWITCH", self.manifest.SerializeToString())
         self._promote(self.packs(), lost)
         failpoint("snapshot.switch.before_install")
-        install(self._layout, self._layout.group, self.database)
+        install(self._layout, self._layout.group, self.database, Origin.COPIED)
         failpoint("snapshot.switch.after_install")
 
     def _promote(self, packs: Iterable[PackLocation], lost: Container[bytes]) -> None:

@@ -11,6 +11,7 @@ Knows nothing of what a state means.
 
 from __future__ import annotations
 
+import enum
 import os
 import re
 import sqlite3
@@ -33,6 +34,17 @@ _CURRENT_PATTERN = re.compile(rb"state\.([1-9][0-9]{0,17})\.sqlite3\n")
 _CURRENT_BYTES_MAX = 4096  # of a damaged one as much as says so
 _SIDE_FILES = ("-wal", "-shm", "-journal")
 _BUSY_TIMEOUT_S = 5.0
+
+
+class Origin(enum.Enum):
+    """Where a generation's rows came from, until the voters have confirmed them.
+
+    The value is the suffix of an empty file beside the state. Inside it, the mark would travel
+    with snapshots, also to older releases.
+    """
+
+    COPIED = "-copied"  # from another replica
+    ACCEPTED = "-accepted"  # by the operator
 
 
 def state_path(layout: GroupLayout, generation: int) -> Path:
@@ -62,6 +74,17 @@ def current_generation(layout: GroupLayout) -> int | None:
             exit_code=FatalError.EXIT_IO_ERROR,
         )
     return int(match.group(1))
+
+
+def read_origin(path: Path) -> Origin | None:
+    """Returns the origin that `install` noted for a state file, unless it was forgotten."""
+    return next((one for one in Origin if os.path.exists(f"{path}{one.value}")), None)
+
+
+def forget_origin(path: Path) -> None:
+    """Removes the note on a state file's origin. If a crash brings it back, it is removed again."""
+    for origin in Origin:
+        Path(f"{path}{origin.value}").unlink(missing_ok=True)
 
 
 def out_of_service_file(layout: GroupLayout) -> str:
@@ -121,7 +144,7 @@ def _is_untouched(path: Path, group: int) -> bool:
     return applied == 0
 
 
-def install(layout: GroupLayout, group: int, database: Path) -> int:
+def install(layout: GroupLayout, group: int, database: Path, origin: Origin | None = None) -> int:
     """Makes `database`, a complete closed state file on the same filesystem, the next generation.
 
     The caller has verified its digest. The file is moved; opened stores and readers keep the old
@@ -131,7 +154,11 @@ def install(layout: GroupLayout, group: int, database: Path) -> int:
     _check_sound(database, group)
     fsync_file(database)
     generation = max([current_generation(layout) or 0, *_generations(layout)]) + 1
-    os.rename(database, state_path(layout, generation))
+    path = state_path(layout, generation)
+    os.rename(database, path)
+    forget_origin(path)
+    if origin is not None:
+        Path(f"{path}{origin.value}").touch()
     fsync_dir(layout.state_dir)
     failpoint("state.install.before_current")
     _write_current(layout, generation)
@@ -172,5 +199,6 @@ def remove_stale(layout: GroupLayout, generation: int) -> None:
 
 
 def _remove_database(path: Path) -> None:
+    forget_origin(path)
     for suffix in ("", *_SIDE_FILES):
         path.with_name(path.name + suffix).unlink(missing_ok=True)

@@ -44,6 +44,8 @@ from quorepo.cluster.state.database import (
 from quorepo.cluster.state.generations import (
     create_first,
     current_generation,
+    forget_origin,
+    read_origin,
     refuse_out_of_service,
     remove_stale,
     state_path,
@@ -188,6 +190,7 @@ class StateStore:
         self._position = load_position(connection)
         self._sums = SumsWriter(connection)
         self._totals: list[tuple[int, bytes]] = []  # not a deque: other threads take slices
+        self.origin = read_origin(self.path)
         connection.state_dir = layout.state_dir
 
     @classmethod
@@ -463,6 +466,9 @@ class StateStore:
     def set_trust(self, trust: Trust) -> None:
         """Records the result of a comparison with the peers."""
         self._change_sums(lambda: self._sums.set_trust(trust))
+        if self.trust == Trust.CONFIRMED:
+            forget_origin(self.path)
+            self.origin = None
 
     def rebuild_sums(self, trust: Trust) -> None:
         """Replaces the sums by those of the rows as they are, which hides any damage."""

@@ -1470,6 +1470,8 @@ class CoreState(_message.Message):
     REPAIRED_MS_FIELD_NUMBER: _builtins.int
     REPAIRED_DAMAGE_FIELD_NUMBER: _builtins.int
     DIFFERING_REFS_FIELD_NUMBER: _builtins.int
+    COPIED_FIELD_NUMBER: _builtins.int
+    ACCEPTED_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     applied_index: _builtins.int
     sums_version: _builtins.int
@@ -1489,6 +1491,10 @@ class CoreState(_message.Message):
     repaired_damage: _builtins.str
     differing_refs: _builtins.int
     """that the last repair changed"""
+    copied: _builtins.bool
+    """it came as a snapshot, and is no independent witness yet"""
+    accepted: _builtins.bool
+    """the operator has accepted its rows, and it is not confirmed yet"""
     @_builtins.property
     def totals(self) -> _containers.ScalarMap[_builtins.int, _builtins.bytes]:
         """of its sums after recent batches, by applied index"""
@@ -1513,10 +1519,12 @@ class CoreState(_message.Message):
         repaired_ms: _builtins.int = ...,
         repaired_damage: _builtins.str = ...,
         differing_refs: _builtins.int = ...,
+        copied: _builtins.bool = ...,
+        accepted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "confirmed", b"confirmed", "damage", b"damage", "differing_refs", b"differing_refs", "differs_from", b"differs_from", "group", b"group", "lacks_source", b"lacks_source", "repair_error", b"repair_error", "repaired_damage", b"repaired_damage", "repaired_ms", b"repaired_ms", "repairing", b"repairing", "sums_version", b"sums_version", "totals", b"totals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "applied_index", b"applied_index", "confirmed", b"confirmed", "copied", b"copied", "damage", b"damage", "differing_refs", b"differing_refs", "differs_from", b"differs_from", "group", b"group", "lacks_source", b"lacks_source", "repair_error", b"repair_error", "repaired_damage", b"repaired_damage", "repaired_ms", b"repaired_ms", "repairing", b"repairing", "sums_version", b"sums_version", "totals", b"totals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -39,7 +39,8 @@ _SMALL_TEST = "unit/cluster/disk/test_small_files.py"  # only a tier or a large 
 KINDS = {
     "state": Kind(rf"{_GROUP}state\.\d+\.sqlite3(-wal|-shm)?", REPAIRED, tested_by=_STATE_TEST),
     "state's repair": Kind(
-        rf"{_GROUP}(damage\.json|state-suspect|out-of-service|damaged-state(/.*)?)",
+        rf"{_GROUP}(damage\.json|state-suspect|out-of-service|damaged-state(/.*)?)"
+        rf"|{_GROUP}state\.\d+\.sqlite3-(copied|accepted)",
         HARMLESS,
         tested_by=_STATE_TEST,
     ),

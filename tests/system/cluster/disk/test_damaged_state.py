@@ -32,6 +32,7 @@ from support.state.damage import flip_bit, lose_write, page_of, pages_by_name, z
 from support.waiting import eventually
 
 from quorepo.cluster.repair.record import kept_folder, read_record
+from quorepo.cluster.state.generations import read_origin
 
 pytestmark = [pytest.mark.system, pytest.mark.damages_state]
 
@@ -65,6 +66,8 @@ def demo(reused_cluster, work, path):
             demo.restart(name)
     demo.wait_until_whole()
     push(demo, work, path)
+    states = [state_of(demo, name, group) for name in demo.nodes for group in (0, 1)]
+    eventually(lambda: not any(map(read_origin, states)), what="all states are witnesses")
     return demo
 
 

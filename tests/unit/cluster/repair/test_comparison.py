@@ -9,6 +9,7 @@ from support.state.state_log import Log, RecordingFiles, transaction, update
 
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.repair import comparison
+from quorepo.cluster.repair.record import DamageRecord
 from quorepo.cluster.repair.verdicts import Peer
 from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.state.sums.tables import SUMS_VERSION
@@ -37,11 +38,13 @@ async def test_it_reaches_back_just_to_the_slowest_peer(store, behind, agrees, c
     total = dict(store.totals())[index] if agrees else b"other"
     status = CoreStatus(node="b")
     status.condition.states.add(group=1, sums_version=SUMS_VERSION, totals={index: total})
-    replica = SimpleNamespace(store=store, group=1, differs_from=[], voters=lambda: {"a", "b"})
+    replica = SimpleNamespace(
+        store=store, group=1, record=DamageRecord(), differs_from=[], voters=lambda: {"a", "b"}
+    )
     comparisons = comparison.Comparisons("a", replica, mock.AsyncMock(), None)
     comparisons.decide = mock.AsyncMock()
 
     with mock.patch.object(comparison, "compare", wraps=comparison.compare) as compare:
         await comparisons.follow([Peer(PeerAddress("b", ""), status)])
     assert comparisons.decide.called != agrees
-    assert len(compare.call_args.args[1]) == copied
+    assert len(compare.call_args.args[1]["a"].totals) == copied

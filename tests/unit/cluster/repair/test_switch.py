@@ -28,8 +28,9 @@ from quorepo.cluster.repair.record import (
 )
 from quorepo.cluster.repair.switch import finish_repair
 from quorepo.cluster.snapshot.staging import StagedSnapshot
-from quorepo.cluster.state.generations import current_generation, state_path
+from quorepo.cluster.state.generations import Origin, current_generation, state_path
 from quorepo.cluster.state.store import StateStore
+from quorepo.cluster.state.sums.head import Trust
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage import failpoints
 from quorepo.storage.disk.disk_space import DiskReserve
@@ -218,3 +219,16 @@ def test_a_flipped_bit_invents_no_record(tmp_path):
     for at, byte in enumerate(content):
         file.write_bytes(content[:at] + bytes([byte ^ 1]) + content[at + 1 :])
         assert read_record(layout) in (saved, DamageRecord())
+
+
+def test_a_snapshot_counts_as_a_copy_until_it_is_confirmed_also_after_a_restart(tmp_path):
+    layout = damaged(tmp_path, 6)
+    finish_repair(layout)
+
+    origins = []
+    for trust in (Trust.UNCONFIRMED, Trust.CONFIRMED, Trust.UNCONFIRMED):
+        with contextlib.closing(StateStore.open(layout)) as store:
+            origins.append(store.origin)
+            store.set_trust(trust)
+
+    assert origins == [Origin.COPIED, Origin.COPIED, None]

@@ -8,7 +8,8 @@ from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.repair.peers import Peers
 from quorepo.cluster.repair.recount import verdicts
 from quorepo.cluster.repair.verdicts import Peer, can_do_without, compare, sound_peers
-from quorepo.internal.v1.core_pb2 import CoreStatus, Recount
+from quorepo.cluster.state.sums.tables import SUMS_VERSION
+from quorepo.internal.v1.core_pb2 import CoreState, CoreStatus, Recount
 
 THREE, FIVE = "abc", "abcde"  # voters; the replica itself is `a`
 OWN = {5: b"old", 6: b"mine", 7: b"mine too"}
@@ -41,8 +42,54 @@ def peer(name, voters=THREE, version="1", phase="serving", **state):
     ],
 )
 def test_only_a_majority_of_all_voters_decides(peers, voters, is_confirmed, outvoted_by):
-    found = compare("a", OWN, peers, set(voters))
+    states = {
+        name: CoreState(sums_version=SUMS_VERSION, totals=totals)
+        for name, totals in {"a": OWN, **peers}.items()
+    }
+    found = compare("a", states, set(voters))
     assert (found.is_confirmed, "".join(found.outvoted_by)) == (is_confirmed, outvoted_by)
+
+
+def state(words):
+    """Returns a report from its total, followed by its flags."""
+    total, *flags = words.split()
+    report = CoreState(sums_version=SUMS_VERSION, totals={6: total.encode()})
+    for flag in flags:
+        setattr(report, flag, "rows" if flag == "damage" else True)
+    return report
+
+
+@pytest.mark.parametrize(
+    ("reports", "expected"),
+    [
+        (("x confirmed", "y", "y copied"), "disputed"),
+        (("x confirmed", "y confirmed", "y confirmed copied"), "disputed"),
+        (("x", "y", "y copied"), "disputed"),
+        (("x", "y confirmed", "y confirmed copied"), "outvoted"),
+        (("x copied", "y", "y"), "outvoted"),
+        (("x", "x copied"), "open"),
+        (("x copied", "x"), "open"),
+        (("x", "x confirmed copied"), "confirmed"),
+        (("x confirmed", "x confirmed copied", "y confirmed"), "disputed"),
+        (("x copied", "x", "x"), "confirmed"),
+        (("x copied", "x copied", "x"), "confirmed"),
+        (("x", "y damage", "y damage"), "open"),
+        (("x accepted", "y damage"), "open"),
+        (("x accepted", "y damage", "y damage"), "confirmed"),
+        (("x accepted", "x copied", "y damage"), "confirmed"),
+        (("x accepted", "y damage", "y confirmed"), "disputed"),
+        (("x accepted", "y damage", "y damage", "y confirmed"), "open"),  # the last is a learner
+    ],
+)
+def test_a_copy_is_no_witness_and_only_the_operator_overrules_damaged_voters(reports, expected):
+    found = compare("a", dict(zip("abcd", map(state, reports), strict=False)), set(THREE))
+
+    verdicts = {
+        "confirmed": found.is_confirmed,
+        "outvoted": found.outvoted_by,
+        "disputed": found.opponents,
+    }
+    assert ([name for name, holds in verdicts.items() if holds] or ["open"]) == [expected]
 
 
 @pytest.mark.parametrize(
