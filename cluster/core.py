@@ -334,7 +334,8 @@ class _Core:
         stack.push_async_callback(checks.close)
         files, sender, receiver = self._make_exchange(disk, checks, transport)
         apply = ApplyThread(disk.stores, disk.layouts, _end_process, self._metrics, disk.held)
-        handshake.on_change = apply.on_change = settings.on_change
+        handshake.on_change = settings.on_change
+        apply.on_change = lambda: settings.on_change(disk.stores.values())
         maintenance = ReplicaMaintenance(
             replica_id=identity.replica_id,
             founding=founding,

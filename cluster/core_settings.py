@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from quorepo.cluster.backup.archive.core_feed import FeedSettings
@@ -15,6 +15,7 @@ from quorepo.cluster.packs.sweep import Retention
 from quorepo.cluster.peer.certificates import Credentials
 from quorepo.cluster.raft.interface import RaftConfig
 from quorepo.cluster.state.changes import Changes
+from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.tier.cached_disk import Stores
 from quorepo.storage.limits import StorageLimits
 
@@ -53,7 +54,10 @@ class CoreSettings:
     fence: FenceSettings = dataclasses.field(default_factory=FenceSettings)
     changes: Changes | None = None  # shared with the edge
 
-    def on_change(self) -> None:
-        """Announces that a state has changed."""
-        if self.changes is not None:
-            self.changes.count()
+    def on_change(self, stores: Iterable[StateStore] = ()) -> None:
+        """Announces that a state has changed, and how far these stores have got."""
+        if self.changes is None:
+            return
+        for store in stores:
+            self.changes.note_applied(store.group, store.generation, store.applied_index)
+        self.changes.count()

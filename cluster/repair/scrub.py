@@ -16,7 +16,14 @@ from quorepo.cluster.state.database import connect_reader, finding_damage, reade
 from quorepo.cluster.state.generations import check_current
 from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
 from quorepo.cluster.state.machine.schema.row_checks import Key
-from quorepo.cluster.state.sums.checks import check_head, check_piece, check_structure, check_total
+from quorepo.cluster.state.store import StateStore
+from quorepo.cluster.state.sums.checks import (
+    check_applied,
+    check_head,
+    check_piece,
+    check_structure,
+    check_total,
+)
 from quorepo.cluster.state.sums.connection import SUSPECT_FILE
 from quorepo.cluster.state.sums.head import read_head
 from quorepo.cluster.state.sums.tables import tables_in
@@ -102,9 +109,7 @@ class StateScrub:
             store, epoch = replica.store, replica.epoch
             try:
                 with finding_damage():
-                    connection = await replica.use_store(
-                        lambda current: connect_reader(current.path, _BUSY_TIMEOUT_S)
-                    )
+                    connection = await replica.use_store(_connect)
                     await _check(connection, with_structure=with_structure, is_urgent=is_urgent)
             except DamagedState as error:
                 await replica.mark_damaged(epoch, error.finding)
@@ -116,6 +121,17 @@ class StateScrub:
                 await asyncio.sleep(_POLL_S)
             else:
                 return
+
+
+def _connect(store: StateStore) -> sqlite3.Connection:
+    """Opens a state for a pass, and checks that it has all that the core has applied. Blocks."""
+    connection = connect_reader(store.path, _BUSY_TIMEOUT_S)
+    try:
+        check_applied(connection, store.applied_index)
+    except BaseException:
+        connection.close()
+        raise
+    return connection
 
 
 async def _check(connection: sqlite3.Connection, *, with_structure: bool, is_urgent: bool) -> None:

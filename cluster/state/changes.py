@@ -5,6 +5,9 @@ was a tenth of a small read. So the core, the only writer, counts in a page of m
 with the edge. It counts before it reports a change, so a reader that knows of the change finds a
 new number.
 
+The core also notes there how far each state has got. After a lost write in its WAL's index, SQLite
+shows an earlier state, whole and with right sums, and only that note reveals it.
+
 The page is a file without a name that the supervisor keeps and hands to both, so it stays the same
 page when either is started again, and no process can remove it. Owns that page; must not know what
 changed.
@@ -16,7 +19,8 @@ import mmap
 import os
 import threading
 
-_BYTES = 8
+_BYTES = 4096  # the counter, and then one number for each group
+_INDEX_BITS = 44  # of such a number; the state's generation is above them
 
 
 class Changes:
@@ -28,14 +32,14 @@ class Changes:
     def __init__(self, descriptor: int) -> None:
         """Maps the counter's file, which may be empty. It must be open for reading and writing."""
         os.ftruncate(descriptor, _BYTES)
-        # Read and written in one piece.
-        self._number = memoryview(mmap.mmap(descriptor, _BYTES)).cast("Q")
+        # Each number is read and written in one piece.
+        self._numbers = memoryview(mmap.mmap(descriptor, _BYTES)).cast("Q")
         self._lock = threading.Lock()
 
     @property
     def number(self) -> int:
         """The counter's value. While it stays the same, so does everything that can be read."""
-        return self._number[0]
+        return self._numbers[0]
 
     def count(self) -> None:
         """Increments the counter.
@@ -43,4 +47,15 @@ class Changes:
         Call it after a change and before reporting the change. Thread-safe.
         """
         with self._lock:
-            self._number[0] = (self._number[0] + 1) % (1 << 64)
+            self._numbers[0] = (self._numbers[0] + 1) % (1 << 64)
+
+    def note_applied(self, group: int, generation: int, index: int) -> None:
+        """Notes that a state has committed an entry. Call it before `count`. Thread-safe."""
+        with self._lock:
+            noted = self._numbers[1 + group]
+            self._numbers[1 + group] = max(noted, generation << _INDEX_BITS | index)
+
+    def applied_index(self, group: int, generation: int) -> int:
+        """Returns the index that a read of this state must show from now on; 0 if unknown."""
+        noted_generation, index = divmod(self._numbers[1 + group], 1 << _INDEX_BITS)
+        return index if noted_generation == generation else 0

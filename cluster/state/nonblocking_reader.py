@@ -16,6 +16,7 @@ import sqlite3
 from collections.abc import Callable
 from typing import TypeVar
 
+from quorepo.cluster.state.changes import Changes
 from quorepo.cluster.state.database import check_format, connect_reader
 from quorepo.cluster.state.generations import current_generation, out_of_service_file, state_path
 from quorepo.cluster.state.lookups.by_key import (
@@ -32,6 +33,7 @@ from quorepo.cluster.state.rows import (
     RepositoryRow,
     RepositorySnapshot,
 )
+from quorepo.cluster.state.sums.checks import check_applied
 from quorepo.cluster.wrong_disk import FILE_NAME
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import DamagedState, FatalError, QuorepoError
@@ -46,8 +48,10 @@ Moment = tuple[int, int]
 class NonblockingReader:
     """Does small reads of one group's state without ever blocking. Only one thread may use it."""
 
-    def __init__(self, layout: GroupLayout) -> None:
+    def __init__(self, layout: GroupLayout, changes: Changes | None = None) -> None:
+        """With the core's `changes`, it also refuses a state that has gone back in time."""
         self._layout = layout
+        self._changes = changes
         self._wrong_disk = f"{layout.data_dir}/{FILE_NAME}"
         self._out_of_service = out_of_service_file(layout)
         self._connection: sqlite3.Connection | None = None
@@ -154,10 +158,14 @@ class NonblockingReader:
         if self._connection is None:
             return None
         try:
-            return function(self._connection)
+            found = function(self._connection)
+            if self._changes is not None:  # afterwards, because the state may go back at any time
+                index_min = self._changes.applied_index(self._layout.group, self._generation)
+                check_applied(self._connection, index_min)
         except (sqlite3.Error, DamagedState):
             self._disconnect()
             return None
+        return found
 
     def _read_together(self, function: Callable[[sqlite3.Connection], _Row | None]) -> _Row | None:
         def in_transaction(connection: sqlite3.Connection) -> _Row | None:

@@ -17,6 +17,7 @@ import threading
 from collections.abc import Callable, Collection, Iterator
 from typing import TypeVar
 
+from quorepo.cluster.state.changes import Changes
 from quorepo.cluster.state.database import (
     check_format,
     connect_reader,
@@ -64,7 +65,7 @@ from quorepo.cluster.state.rows import (
     TransactionRow,
     repository_row,
 )
-from quorepo.cluster.state.sums.checks import check_head
+from quorepo.cluster.state.sums.checks import check_applied, check_head
 from quorepo.cluster.state.sums.connection import damage_of, is_damage, report_suspect
 from quorepo.cluster.wrong_disk import refuse_wrong_disk
 from quorepo.internal.v1 import log_pb2
@@ -85,8 +86,12 @@ class StateReader:
     after an I/O error.
     """
 
-    def __init__(self, layout: GroupLayout, *, busy_timeout_s: float = 5.0) -> None:
+    def __init__(
+        self, layout: GroupLayout, changes: Changes | None = None, *, busy_timeout_s: float = 5.0
+    ) -> None:
+        """With the core's `changes`, it also refuses a state that has gone back in time."""
         self._layout = layout
+        self._changes = changes
         self._busy_timeout_s = busy_timeout_s
         self._lock = threading.Lock()
         self._idle: list[tuple[int, sqlite3.Connection]] = []
@@ -429,6 +434,9 @@ class StateReader:
         try:
             generation, connection = self._take()
             connection.execute("BEGIN")
+            if self._changes is not None:
+                group = self._layout.group
+                check_applied(connection, self._changes.applied_index(group, generation))
             yield generation, connection
             connection.execute("COMMIT")
         except BaseException as error:

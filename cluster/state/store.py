@@ -400,6 +400,9 @@ class StateStore:
 
     def _count_sync(self) -> None:
         with self._transaction():
+            # The journal is cut up to what this reports. It may be the only copy of lost entries.
+            if load_position(self._connection).applied_index < self.applied_index:
+                raise FatalError("it has lost entries, which a restart applies again")
             self._connection.execute("UPDATE local SET syncs = syncs + 1")
             failpoint("state.sync.before_commit")
 

@@ -91,6 +91,13 @@ def check_head(connection: sqlite3.Connection) -> None:
         raise DamagedState("the sums and the rows are of different log entries")
 
 
+def check_applied(connection: sqlite3.Connection, index_min: int) -> None:
+    """Checks that the state has not gone back. `index_min` was committed before this read."""
+    query = "SELECT 1 FROM position WHERE applied_index >= ?"
+    if index_min and not connection.execute(query, (index_min,)).fetchall():
+        raise DamagedState("it has lost entries that it had applied")
+
+
 def check_total(connection: sqlite3.Connection) -> None:
     """Checks that the total is that of all ranges. It differs if rows and their sums are stale."""
     if (head := read_head(connection)) is None:

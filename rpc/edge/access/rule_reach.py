@@ -23,8 +23,10 @@ def count_matches(
     refs = compile_patterns(pattern, with_tags=True)
     count, ends = 0, time.monotonic() + _COUNTING_S
     with (
-        contextlib.closing(StateReader(states.layout(GROUP_DIRECTORY))) as directory,
-        contextlib.closing(StateReader(states.layout(GROUP_STORAGE))) as storage,
+        contextlib.closing(
+            StateReader(states.layout(GROUP_DIRECTORY), states.changes)
+        ) as directory,
+        contextlib.closing(StateReader(states.layout(GROUP_STORAGE), states.changes)) as storage,
     ):
         for repository_id in _repositories(directory, resource):
             for names in _pages(storage, repository_id, pattern):

@@ -73,8 +73,8 @@ class Directory:
         self._clock = clock
         self._auth = auth
         layout = states.layout(GROUP_DIRECTORY)
-        self._nonblocking = NonblockingReader(layout)
-        self._reader = StateReader(layout, busy_timeout_s=_BUSY_TIMEOUT_S)
+        self._nonblocking = NonblockingReader(layout, states.changes)
+        self._reader = StateReader(layout, states.changes, busy_timeout_s=_BUSY_TIMEOUT_S)
         self._changes = states.changes
         self._number: int | None = None
         self._watched_number: int | None = None  # of `_changes`, when `_watch` last read the state

@@ -45,8 +45,8 @@ class States:
         self._layouts = layouts
         self.changes = changes
         self.groups = sorted(layouts)
-        self.readers = {group: StateReader(layout) for group, layout in layouts.items()}
-        nonblocking = {group: NonblockingReader(layout) for group, layout in layouts.items()}
+        self.readers = {group: StateReader(one, changes) for group, one in layouts.items()}
+        nonblocking = {group: NonblockingReader(one, changes) for group, one in layouts.items()}
         self.nonblocking = NonblockingReads(nonblocking, GROUP_DIRECTORY, changes)
         self.confirmations = Confirmations(core, self.groups)
         self._threads = FairThreads(_READER_THREADS, "reads")
