@@ -26,7 +26,7 @@ from quorepo.cluster.state.sums.checks import (
 )
 from quorepo.cluster.state.sums.connection import SUSPECT_FILE
 from quorepo.cluster.state.sums.head import read_head
-from quorepo.cluster.state.sums.tables import tables_in
+from quorepo.cluster.state.sums.tables import table_in, tables_in
 from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.errors import DamagedState, Unavailable
 from quorepo.storage.logs import fields
@@ -174,4 +174,5 @@ def _check_rows(connection: sqlite3.Connection) -> Iterator[None]:
         at: Key | None = ()
         while at is not None:
             yield
-            at = check_piece(connection, table, at, ()).stop
+            # A migration may have added a column since the last transaction.
+            at = check_piece(connection, table_in(connection, table.name), at, ()).stop

@@ -21,7 +21,7 @@ from quorepo.cluster.state.sums.tables import (
     Sum,
     SummedTable,
     encode_row,
-    summed_tables,
+    table_in,
     tables_in,
 )
 from quorepo.storage.errors import DamagedState
@@ -51,7 +51,7 @@ def check_piece(connection: sqlite3.Connection, table: SummedTable, first: Key, 
     expected = Sum()
     boundaries: list[tuple[Key, int]] = []  # each range's start, and the bytes of rows before it
 
-    query = ranges_query(table.name, len(last))
+    query = ranges_query(table, len(last))
     with contextlib.closing(connection.execute(query, (*last, *first))) as ranges:
         for row in ranges:
             range_sum, is_beyond, key = row[0], row[1], row[2:]
@@ -86,7 +86,7 @@ def check_head(connection: sqlite3.Connection) -> None:
     if head.schema_crc != schema_crc(connection):
         raise DamagedState("the schema does not match its checksum")
 
-    check_table(connection, summed_tables()["position"])
+    check_table(connection, table_in(connection, "position"))
     if (head.applied_index,) != connection.execute("SELECT applied_index FROM position").fetchone():
         raise DamagedState("the sums and the rows are of different log entries")
 
@@ -140,7 +140,7 @@ def read_rows(
     connection: sqlite3.Connection, table: SummedTable, start: Key, stop: Key | None
 ) -> sqlite3.Cursor:
     """Returns the hashed values of the rows from `start` on and before `stop`, in order."""
-    return connection.execute(_rows_query(table.name, stop is not None), start + (stop or ()))
+    return connection.execute(_rows_query(table, stop is not None), start + (stop or ()))
 
 
 def key_condition(table: SummedTable, *, has_stop: bool) -> str:
@@ -192,13 +192,12 @@ def _rows_match(
 
     # A damaged key of a later range can misdirect the B-tree's search for rows of this one. If the
     # searches for both ends arrive at the right rows, so do all searches between them.
-    query = _row_before_query(table.name)
+    query = _row_before_query(table)
     return stop is None or connection.execute(query, stop).fetchone() == last_row
 
 
 @functools.cache
-def _rows_query(name: str, has_stop: bool) -> str:
-    table = summed_tables()[name]
+def _rows_query(table: SummedTable, has_stop: bool) -> str:
     return (
         f"SELECT {', '.join(table.values())} FROM {table.source}"
         f" WHERE {key_condition(table, has_stop=has_stop)} ORDER BY {', '.join(table.key)}"
@@ -206,8 +205,7 @@ def _rows_query(name: str, has_stop: bool) -> str:
 
 
 @functools.cache
-def _row_before_query(name: str) -> str:
-    table = summed_tables()[name]
+def _row_before_query(table: SummedTable) -> str:
     return (
         f"SELECT {', '.join(table.values())} FROM {table.source}"
         f" WHERE ({', '.join(table.key)}) < ({', '.join('?' * len(table.key))})"
@@ -216,13 +214,14 @@ def _row_before_query(name: str) -> str:
 
 
 @functools.cache
-def ranges_query(name: str, last_length: int) -> str:
+def ranges_query(table: SummedTable, last_length: int) -> str:
     """Returns the query for a table's ranges, from the one that holds a key on.
 
     Its parameters are a prefix of `last_length` values, and that key. Each row has the sum, whether
     the range begins beyond the prefix, and the values of its first key.
     """
-    length = len(summed_tables()[name].key)
+    name = table.name
+    length = len(table.key)
     key = ", ".join(KEY_COLUMNS[:length])
     is_beyond = f"({', '.join(KEY_COLUMNS[:last_length])}) > ({', '.join('?' * last_length)})"
     # A range with damage in an unused column counts as missing, since a save would not replace it.

@@ -11,6 +11,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, Protocol
 
+from quorepo.cluster.state.machine.schema.formats import format_of
 from quorepo.cluster.state.machine.schema.row_checks import CheckingConnection, Key
 from quorepo.cluster.state.sums.checks import Piece, check_table
 from quorepo.cluster.state.sums.head import Trust, read_head, schema_crc
@@ -54,6 +55,8 @@ def report_suspect(state_dir: Path) -> None:
 
 class Writer(Protocol):
     """Maintains the sums on the connection that writes; see writer.py."""
+
+    format: int  # that the sums describe; a migration changes it only at the end of its batch
 
     def save(self) -> None:
         """Writes the sums that have changed in memory."""
@@ -120,7 +123,8 @@ class StateConnection(CheckingConnection):
         if needs_transaction:
             self.execute("BEGIN")
         try:
-            return check_table(self, table, first, last)
+            state_format = format_of(self) if self.writer is None else self.writer.format
+            return check_table(self, summed_tables(state_format)[table.name], first, last)
         except (DamagedState, sqlite3.OperationalError) as error:
             # Most states have sums, so this is asked only after a failure.
             if not self._has_sums_of(table.name):

@@ -54,7 +54,7 @@ class TableRanges:
             if found.stop is None or key < found.stop:
                 return found
 
-        query = f"{ranges_query(self.table.name, 0)} LIMIT 2"
+        query = f"{ranges_query(self.table, 0)} LIMIT 2"
         own, *following = self._connection.execute(query, key)
         found = Range(own[2:], following[0][2:] if following else None, *STORED_SUM.unpack(own[0]))
         self._starts.insert(position, found.start)
@@ -91,6 +91,12 @@ class TableRanges:
     def build(self) -> int:
         """Creates the ranges of a table that has none, and returns the sum of all hashes."""
         return self._save_parts(self._cut(self.table.lowest_key, None))
+
+    def drop(self) -> int:
+        """Deletes the table's saved ranges, and returns the sum of their hashes."""
+        query = "DELETE FROM local_sums WHERE name = ? RETURNING sum"
+        dropped = self._connection.execute(query, (self.table.name,))
+        return sum(STORED_SUM.unpack(stored)[0] for (stored,) in dropped)
 
     def rebuild(self, one: Range) -> int:
         """Replaces a saved range by ranges of its present rows; returns the change of the total."""

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from quorepo.cluster.state.machine import schema
+from quorepo.cluster.state.machine.schema.formats import format_of
 from quorepo.cluster.state.machine.schema.migrations import NEWEST_FORMAT, migrate
 from quorepo.cluster.state.machine.schema.row_checks import CHECKED_INDEXES, Key
 from quorepo.storage.packs.fast_zlib import zlib
@@ -65,9 +66,12 @@ class Sum(NamedTuple):
         return Sum((self.hash + other.hash) % HASH_MODULUS, self.row_bytes + other.row_bytes)
 
 
-@dataclasses.dataclass(frozen=True)
+@dataclasses.dataclass(frozen=True, eq=False)
 class SummedTable:
-    """A replicated table, or an index that is summed like one."""
+    """A replicated table, or an index that is summed like one.
+
+    A migration may add columns to a table, so each format has its own description.
+    """
 
     name: str
     owner: str  # the table whose changes also change it; for a table, itself
@@ -88,6 +92,11 @@ class SummedTable:
     def range_bytes_max(self) -> int:
         """The encoded size above which a range is split."""
         return _RANGE_BYTES_MAX_BY_TABLE.get(self.name, _RANGE_BYTES_MAX)
+
+    @functools.cached_property
+    def text_columns(self) -> list[int]:
+        """The positions of the texts among the hashed values."""
+        return [number for number, kind in enumerate(self.types.values()) if kind == "TEXT"]
 
     @functools.cached_property
     def _key_types(self) -> tuple[type, ...]:
@@ -126,28 +135,43 @@ class SummedTable:
         return Sum(sum(map(operator.mul, crcs, crcs)) % HASH_MODULUS, sum(map(len, encoded)))
 
 
-@functools.cache
-def summed_tables() -> dict[str, SummedTable]:
-    """Returns the tables of the newest format, by name.
+def summed_tables(state_format: int | None = None) -> dict[str, SummedTable]:
+    """Returns all tables by name, with the columns that they have in a format, or in the newest.
 
-    They come from this program's schema, because that of a state file may be damaged.
+    They come from this program's schema, because that of a state file may be damaged. A table's
+    key is the same in all formats.
     """
-    script = importlib.resources.files(schema).joinpath("schema.sql").read_text("utf-8")
-    with contextlib.closing(sqlite3.connect(":memory:")) as model:
-        model.executescript(f"BEGIN; {script}")
-        migrate(model, NEWEST_FORMAT)
-        objects = model.execute("SELECT type, name, tbl_name FROM sqlite_schema ORDER BY name")
-        return {
-            name: _describe(model, name, owner)
-            for kind, name, owner in objects.fetchall()
-            if (kind == "table" and name != "local") or name in _SUMMED_INDEXES
-        }
+    return _tables_of(NEWEST_FORMAT if state_format is None else min(state_format, NEWEST_FORMAT))
+
+
+def table_in(connection: sqlite3.Connection, name: str) -> SummedTable:
+    """Returns a table as a state's format has it."""
+    return summed_tables(format_of(connection))[name]
 
 
 def tables_in(connection: sqlite3.Connection) -> list[SummedTable]:
     """Returns the summed tables that a state's format has."""
     names = {name for (name,) in connection.execute("SELECT name FROM sqlite_schema")}
-    return [table for name, table in summed_tables().items() if name in names]
+    return [one for name, one in summed_tables(format_of(connection)).items() if name in names]
+
+
+@functools.cache
+def _tables_of(state_format: int) -> dict[str, SummedTable]:
+    script = importlib.resources.files(schema).joinpath("schema.sql").read_text("utf-8")
+    with contextlib.closing(sqlite3.connect(":memory:")) as model:
+        model.executescript(f"BEGIN; {script}")
+        migrate(model, state_format)
+        objects = model.execute("SELECT type, name, tbl_name FROM sqlite_schema ORDER BY name")
+        tables = {
+            name: _describe(model, name, owner)
+            for kind, name, owner in objects.fetchall()
+            if (kind == "table" and name != "local") or name in _SUMMED_INDEXES
+        }
+    if state_format == NEWEST_FORMAT:
+        return tables
+
+    # A lookup may name a table that the format lacks.
+    return summed_tables() | tables
 
 
 def _describe(model: sqlite3.Connection, name: str, owner: str) -> SummedTable:

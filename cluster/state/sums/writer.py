@@ -7,6 +7,7 @@ import sqlite3
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from quorepo.cluster.state.machine.schema.formats import format_of
 from quorepo.cluster.state.machine.schema.row_checks import Key
 from quorepo.cluster.state.sums.checks import check_table
 from quorepo.cluster.state.sums.connection import StateConnection
@@ -38,7 +39,7 @@ class SumsWriter:
     def __init__(self, connection: StateConnection) -> None:
         self._connection = connection
         self._tables: dict[str, TableRanges] = {}
-        self._format = 0
+        self.format = 0
         self._total = 0
         self._unsaved: dict[Range, TableRanges] = {}
         self._unchecked: set[tuple[str, Key]] = set()
@@ -56,14 +57,18 @@ class SumsWriter:
     def reload(self) -> None:
         """Forgets all that is in memory, at the start and after a rollback."""
         connection = self._connection
-        self._tables = {name: TableRanges(connection, one) for name, one in summed_tables().items()}
+        self._use_format(format_of(connection))
         self._unsaved.clear()
         self._unchecked.clear()
         self._error = None
 
         self.head = read_head(connection)
         self._total = int.from_bytes(self.head.total) if self.head else 0
-        self._format = connection.execute("PRAGMA user_version").fetchone()[0]
+
+    def _use_format(self, state_format: int) -> None:
+        self.format = state_format
+        tables = summed_tables(state_format)
+        self._tables = {name: TableRanges(self._connection, one) for name, one in tables.items()}
 
     def attach(self) -> None:
         """Creates the triggers that maintain the existing sums."""
@@ -109,8 +114,8 @@ class SumsWriter:
             name, start = self._unchecked.pop()
             self._connection.check_span(name, start, start)
 
-        if self._connection.execute("PRAGMA user_version").fetchone()[0] != self._format:
-            self._sum_new_tables()
+        if format_of(self._connection) != self.format:
+            self._follow_migration()
         total = encode_total(self._total)
         self._connection.execute("UPDATE local_sums_head SET total = ?", (total,))
         self.head = Head(applied_index, total, self.head.schema_crc, self.head.trust)
@@ -163,11 +168,11 @@ class SumsWriter:
         """Returns the function with which a table's triggers add a row to its range and to the
         total, or subtract it."""
         key_length = len(table.key)
-        texts = [number for number, kind in enumerate(table.types.values()) if kind == "TEXT"]
 
         def count(sign: int, *values: Any) -> None:
+            ranges = self._tables[table.name]
             row = list(values)
-            for number in texts:
+            for number in ranges.table.text_columns:
                 if row[number] is not None:
                     row[number] = row[number].decode("utf-8", "replace")
 
@@ -176,7 +181,6 @@ class SumsWriter:
             self._total += change
 
             key = tuple(row[:key_length])
-            ranges = self._tables[table.name]
             try:
                 found = ranges.find(key)
             except Exception as error:  # noqa: BLE001 - SQLite would hide it; see `_raise_error`
@@ -200,8 +204,20 @@ class SumsWriter:
         if error is not None and self.head is not None and self.head.trust != Trust.SUSPENDED:
             raise DamagedState(f"its checksums are malformed ({type(error).__name__})") from error
 
+    def _follow_migration(self) -> None:
+        """Sums the tables that a migration has created, or given a column. Raises DamagedState."""
+        for table in tables_in(self._connection):
+            former = self._tables[table.name]
+            if former.table.types != table.types:
+                self._connection.check_span(table.name, (), ())  # new sums would hide damage
+                self._total -= former.drop()
+
+        self.detach()
+        self._use_format(format_of(self._connection))
+        self._sum_new_tables()
+
     def _sum_new_tables(self) -> None:
-        """Builds the ranges of the tables that have none, as after a migration."""
+        """Builds the ranges of the tables that have none."""
         execute = self._connection.execute
         for table in tables_in(self._connection):
             if not execute("SELECT 1 FROM local_sums WHERE name = ?", (table.name,)).fetchone():

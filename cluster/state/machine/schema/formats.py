@@ -15,6 +15,12 @@ WORK_FORMAT = 7
 TIER_FORMAT = 8
 
 
+def format_of(connection: sqlite3.Connection) -> int:
+    """Returns the number of the state's format."""
+    number: int = connection.execute("PRAGMA user_version").fetchone()[0]
+    return number
+
+
 def has_format(connection: sqlite3.Connection, number: int) -> bool:
     """Returns whether the state has this format or a later one."""
-    return bool(connection.execute("PRAGMA user_version").fetchone()[0] >= number)
+    return format_of(connection) >= number

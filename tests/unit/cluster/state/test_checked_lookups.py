@@ -41,7 +41,7 @@ from quorepo.cluster.state.machine.schema import local_indexes
 from quorepo.cluster.state.rows import KnownPacks
 from quorepo.cluster.state.sums.connection import StateConnection
 from quorepo.cluster.state.sums.head import Trust
-from quorepo.cluster.state.sums.tables import summed_tables
+from quorepo.cluster.state.sums.tables import tables_in
 from quorepo.cluster.state.sums.writer import SumsWriter
 from quorepo.internal.v1 import log_pb2 as log
 from quorepo.internal.v1.access_pb2 import ChangeAccess
@@ -223,7 +223,7 @@ def summed_state(machine, monkeypatch):
     """Returns the file's content, and its leaf pages. Each row has a range of its own, so that a
     check of the wrong keys finds nothing."""
     with opened(machine.connection.serialize()) as state, monkeypatch.context() as patch:
-        for table in summed_tables().values():
+        for table in tables_in(state):
             patch.setitem(vars(table), "range_bytes_max", 1)
         local_indexes.create_missing(state)
         SumsWriter(state).rebuild(Trust.CONFIRMED)

@@ -18,20 +18,24 @@ from support.state.state_log import (
     transaction,
     update,
 )
+from support.state.wrong_rows import change_rows
 
+from quorepo.cluster.state import database
 from quorepo.cluster.state import store as store_module
 from quorepo.cluster.state.database import connect_writer
 from quorepo.cluster.state.machine.apply import REQUEST_WINDOW_MS, apply_entries
 from quorepo.cluster.state.machine.commands import check_command
+from quorepo.cluster.state.machine.schema import migrations
 from quorepo.cluster.state.machine.schema.migrations import NEWEST_FORMAT, migrate
 from quorepo.cluster.state.machine.schema.row_checks import check_rows
 from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.state.sums import connection as connection_module
 from quorepo.cluster.state.sums import ranges
+from quorepo.cluster.state.sums import tables as tables_module
 from quorepo.cluster.state.sums.checks import check_everything, read_rows, total_of_rows
 from quorepo.cluster.state.sums.connection import SUSPECT_FILE
 from quorepo.cluster.state.sums.head import Trust, read_head
-from quorepo.cluster.state.sums.tables import SUMS_VERSION, SummedTable, summed_tables
+from quorepo.cluster.state.sums.tables import SUMS_VERSION, SummedTable, summed_tables, table_in
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import DamagedState, InvalidArgument
@@ -84,7 +88,7 @@ def checked_total(store):
     def check(connection):
         check_everything(connection)
         for name, *values, _ in connection.execute("SELECT * FROM local_sums"):
-            table = summed_tables()[name]
+            table = table_in(connection, name)
             if (start := tuple(values[: len(table.key)])) != table.lowest_key:
                 assert read_rows(connection, table, start, None).fetchone()[: len(start)] == start
         assert read_head(connection).total == total_of_rows(connection)
@@ -308,3 +312,51 @@ def test_the_cost_of_a_command_grows_only_with_its_own_size(tmp_path, monkeypatc
     create, fork, push, delete = (b / a for a, b in zip(steps(300), steps(3000), strict=True))
     assert max(create, fork, delete) < 12
     assert push < 1.5
+
+
+@pytest.fixture
+def ninth_format(monkeypatch):
+    """A format that adds a column to `refs`, and fills it in some rows."""
+    statements = (
+        "ALTER TABLE refs ADD COLUMN note TEXT NOT NULL DEFAULT ''",
+        "UPDATE refs SET note = 'first' WHERE repository_id = 'a'",
+    )
+    monkeypatch.setitem(migrations._MIGRATIONS, 9, statements)
+    monkeypatch.setattr(tables_module, "NEWEST_FORMAT", 9)
+    monkeypatch.setattr(database, "FORMAT_VERSION", 9)
+    tables_module._tables_of.cache_clear()
+    yield
+    tables_module._tables_of.cache_clear()
+
+
+def test_a_migration_can_add_a_column(tmp_path, tiny_ranges, ninth_format):
+    log = Log()
+    with opened(tmp_path) as store:
+        apply(store, log.command(tags(range(60), 1, "a")))
+        checked_total(store)  # the older format has no such column
+        with store._trial():
+            migrate(store._connection, 9)
+            store._sums.finish_batch(store.applied_index)
+
+        with editing(store) as connection:
+            apply_entries(connection, [log.command(tags(range(30), 2, "a"))])
+            migrate(connection, 9)
+            apply_entries(connection, [log.command(tags(range(60), 1, "b"))])
+        checked_total(store)
+        apply(store, log.command(tags(range(20), 0, "a")))
+        checked_total(store)
+
+    with opened(tmp_path) as store:
+        apply(store, log.command(tags(range(9), 3, "a")))
+        checked_total(store)
+        change_rows(store.path, "UPDATE refs SET note = 'wrong' WHERE repository_id = 'b'")
+        with pytest.raises(DamagedState, match="table refs"):
+            store.read("looking", lambda connection: check_rows(connection, "refs", "b"))
+
+
+def test_a_new_column_hides_no_damage(store, tiny_ranges, ninth_format):
+    apply(store, Log().command(tags(range(60), 1, "b")))
+    change_rows(store.path, "UPDATE refs SET oid = zeroblob(20)")
+
+    with pytest.raises(DamagedState, match="table refs"), editing(store) as connection:
+        migrate(connection, 9)
