@@ -50,11 +50,12 @@ class Damage(msgspec.Struct):
 
 
 class Repair(msgspec.Struct):
-    """A finished repair."""
+    """A finished repair, or damage that went away."""
 
     time_ms: int
     damage: Damage
     has_stopped_node: bool = False  # damage recurred; once the operator restarts it, it is repaired
+    has_passed_again: bool = False  # the damage went away, and the state was not replaced
 
     @property
     def is_recent(self) -> bool:

@@ -16,6 +16,7 @@ from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.repair.record import (
     Damage,
     DamageRecord,
+    Repair,
     read_record,
     save_record,
     set_in_service,
@@ -51,6 +52,7 @@ def describe_state(
         report.repaired_ms = record.repair.time_ms
         report.repaired_damage = record.repair.damage.finding
         report.differing_refs = record.repair.damage.differing_refs
+        report.passed_again = record.repair.has_passed_again
     return report
 
 
@@ -101,6 +103,18 @@ class Replica:
         """Whether it applies entries, and may be read."""
         return self.is_in_service and self.apply.failure(self.group) is None
 
+    @property
+    def may_pass_again(self) -> bool:
+        """Whether it is damaged, but a full check that passes would end that.
+
+        No check finds the rows that were outvoted, or what stopped apply. And sums that were
+        rebuilt since the damage prove nothing; they are unconfirmed.
+        """
+        if (damage := self.damage) is None or damage.outvoted_by or damage.is_staged:
+            return False
+        is_busy = self.is_repairing or self.is_recounting
+        return self.serves and not is_busy and self.store.trust == Trust.CONFIRMED
+
     def voters(self) -> set[str]:
         """Returns the names of the group's voters."""
         replicas = self.host.status(self.group).configuration.replicas
@@ -128,15 +142,41 @@ class Replica:
             await self.set_in_service(False)
         await self.save()
 
+    async def mark_passed_again(self, epoch: tuple[int, int]) -> None:
+        """Ends the damage after a full check in this `epoch`, and keeps it on record as a repair.
+
+        Apply may have used a wrong value meanwhile, so the voters must confirm the state again.
+        """
+        async with self._lock:
+            if epoch != self.epoch or not self.may_pass_again:
+                return
+            await asyncio.to_thread(self.store.set_trust, Trust.UNCONFIRMED)
+            is_busy = self.is_repairing or self.is_recounting
+            if self.damage is None or is_busy or self.store.trust != Trust.UNCONFIRMED:
+                return  # a repair or a recount has begun meanwhile, or the disk is full
+
+            now_ms = time.time_ns() // 1_000_000
+            self.record.repair = Repair(now_ms, self.damage, has_passed_again=True)
+            self._forget_damage()
+
+        log.warning(
+            "this node's state passes all checks again; check its disk and memory",
+            extra=fields(group=self.group),
+        )
+        await self.save()
+
     async def mark_sound(self) -> None:
         """Withdraws a false alarm."""
+        self._forget_damage()
+        await self.save()
+        await self.set_in_service(True)
+
+    def _forget_damage(self) -> None:
         self._false_alarms += 1
         self.record.damage = None
         self.lacks_source = False
         self.repair_error = ""
         self._set_reluctance()
-        await self.save()
-        await self.set_in_service(True)
 
     async def save(self) -> None:
         """Saves the record."""

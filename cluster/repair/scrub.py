@@ -59,6 +59,9 @@ class StateScrub:
 
     async def run(self) -> None:
         """Runs the requested and the regular passes, for ever."""
+        if self._replica.damage is not None:
+            self.request()  # a restart of the machine ends a fault of its memory
+
         while True:
             regular = asyncio.create_task(self._run_regular_passes())
             regular.add_done_callback(lambda _: self._asked.set())  # it has failed
@@ -77,7 +80,8 @@ class StateScrub:
     async def watch_suspects(self) -> None:
         """Requests a pass whenever a process has met damage, for ever."""
         while True:
-            if await asyncio.to_thread(self._take_marker):
+            # Each refused request would check a state again that is known to be damaged.
+            if await asyncio.to_thread(self._take_marker) and self._replica.damage is None:
                 self.request()
             await asyncio.sleep(_POLL_S)
 
@@ -103,16 +107,19 @@ class StateScrub:
             self._rows_at = time.monotonic() + self._rows_interval_s
 
     async def _pass(self, *, with_structure: bool, is_urgent: bool) -> None:
-        """Checks the state once, and marks the replica if it fails."""
+        """Checks the state once, and marks the replica as damaged, or as no longer damaged."""
         replica = self._replica
-        while replica.damage is None:
+        while (damage := replica.damage) is None or replica.may_pass_again:
             store, epoch = replica.store, replica.epoch
+            with_structure |= damage is not None
             try:
                 with finding_damage():
                     connection = await replica.use_store(_connect)
                     await _check(connection, with_structure=with_structure, is_urgent=is_urgent)
             except DamagedState as error:
                 await replica.mark_damaged(epoch, error.finding)
+                if epoch == replica.epoch:
+                    return
             except sqlite3.Error as error:
                 failure = reader_error(error, f"checking the state of group {replica.group}")
                 if store is replica.store and not isinstance(failure, Unavailable):
@@ -120,6 +127,8 @@ class StateScrub:
                 log.info("the state's check starts again", extra=fields(why=str(failure)))
                 await asyncio.sleep(_POLL_S)
             else:
+                if damage is not None:
+                    await replica.mark_passed_again(epoch)
                 return
 
 

@@ -1472,6 +1472,8 @@ class CoreState(_message.Message):
     DIFFERING_REFS_FIELD_NUMBER: _builtins.int
     COPIED_FIELD_NUMBER: _builtins.int
     ACCEPTED_FIELD_NUMBER: _builtins.int
+    PASSED_AGAIN_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_ERROR_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     applied_index: _builtins.int
     sums_version: _builtins.int
@@ -1495,6 +1497,10 @@ class CoreState(_message.Message):
     """it came as a snapshot, and is no independent witness yet"""
     accepted: _builtins.bool
     """the operator has accepted its rows, and it is not confirmed yet"""
+    passed_again: _builtins.bool
+    """the last damage ended without a repair"""
+    snapshot_error: _builtins.str
+    """of the last attempt, if it needs a snapshot and several have failed"""
     @_builtins.property
     def totals(self) -> _containers.ScalarMap[_builtins.int, _builtins.bytes]:
         """of its sums after recent batches, by applied index"""
@@ -1521,10 +1527,12 @@ class CoreState(_message.Message):
         differing_refs: _builtins.int = ...,
         copied: _builtins.bool = ...,
         accepted: _builtins.bool = ...,
+        passed_again: _builtins.bool = ...,
+        snapshot_error: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "applied_index", b"applied_index", "confirmed", b"confirmed", "copied", b"copied", "damage", b"damage", "differing_refs", b"differing_refs", "differs_from", b"differs_from", "group", b"group", "lacks_source", b"lacks_source", "repair_error", b"repair_error", "repaired_damage", b"repaired_damage", "repaired_ms", b"repaired_ms", "repairing", b"repairing", "sums_version", b"sums_version", "totals", b"totals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "applied_index", b"applied_index", "confirmed", b"confirmed", "copied", b"copied", "damage", b"damage", "differing_refs", b"differing_refs", "differs_from", b"differs_from", "group", b"group", "lacks_source", b"lacks_source", "passed_again", b"passed_again", "repair_error", b"repair_error", "repaired_damage", b"repaired_damage", "repaired_ms", b"repaired_ms", "repairing", b"repairing", "snapshot_error", b"snapshot_error", "sums_version", b"sums_version", "totals", b"totals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
