@@ -57,6 +57,7 @@ class StateWatch:
         """`heard` returns the members' last regular statuses, and `restart` ends the core."""
         self._peers = peers
         self._heard = heard
+        self._receiver = receiver
         self._verifying: asyncio.Task[object] | None = None
         self._groups: dict[int, _Group] = {}
         for replica in replicas:
@@ -110,7 +111,10 @@ class StateWatch:
 
     def describe(self, *, all_totals: bool = False) -> list[core_pb2.CoreState]:
         """Returns the reports on this node's states."""
-        return [group.replica.describe(all_totals=all_totals) for group in self._groups.values()]
+        reports = [group.replica.describe(all_totals=all_totals) for group in self._groups.values()]
+        for report in reports:
+            report.snapshot_error = self._receiver.lasting_error(report.group)
+        return reports
 
     def require_service(self, groups: Iterable[int]) -> None:
         """Raises DamagedState if a read or a write of these groups would only wait."""

@@ -25,6 +25,7 @@ from collections.abc import (
     MutableMapping,
     Sequence,
 )
+from typing import NamedTuple
 
 from quorepo.cluster.apply import ApplyThread
 from quorepo.cluster.core_metrics import ClusterMetrics
@@ -57,6 +58,7 @@ from quorepo.storage.tasks import shielded
 log = logging.getLogger(__name__)
 
 _RETRY_INTERVAL_S = 1.0
+_FAILURES_REPORTED = 3  # in a row; a change of the leader explains fewer
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -64,6 +66,14 @@ class _Offer:
     index_min: int
     configuration: log_pb2.Configuration
     leader: str
+
+
+class _Failures(NamedTuple):
+    """A group's attempts that have failed in a row."""
+
+    attempts: int = 0
+    last_error: str = ""
+    index_min: int = 0  # a state at this index needs no snapshot any more
 
 
 class SnapshotReceiver(SnapshotDownload):
@@ -110,6 +120,7 @@ class SnapshotReceiver(SnapshotDownload):
         self._apply = apply
         self._on_fatal = on_fatal
         self._offers: dict[int, _Offer] = {}
+        self._failures: dict[int, _Failures] = {}
         self._running: dict[int, asyncio.Task[None]] = {}
         self._switches: set[asyncio.Task[bool]] = set()
         self.host: RaftHost | None = None
@@ -126,6 +137,17 @@ class SnapshotReceiver(SnapshotDownload):
     def active(self, group: int) -> bool:
         """Whether a snapshot of the group is on its way."""
         return group in self._running
+
+    def lasting_error(self, group: int) -> str:
+        """Returns the last error if the group needs a snapshot, and its attempts keep failing."""
+        failures = self._open_failures(group)
+        return failures.last_error if failures.attempts >= _FAILURES_REPORTED else ""
+
+    def _open_failures(self, group: int) -> _Failures:
+        failures = self._failures.get(group)
+        if failures is None or self._stores[group].applied_index >= failures.index_min:
+            return _Failures()
+        return failures
 
     async def close(self) -> None:
         """Cancels the downloads, whose files are reused after a restart. Waits for a running switch
@@ -150,10 +172,13 @@ class SnapshotReceiver(SnapshotDownload):
     async def _run(self, group: int) -> None:
         """Tries once to fetch and install a snapshot. The leader's next offer starts a retry."""
         started = time.perf_counter()
+        index_min = self._offers[group].index_min
         outcome = "failed"
         try:
             outcome = "installed" if await self._pull(group) else "not needed"
         except QuorepoError as error:
+            attempts = self._open_failures(group).attempts + 1
+            self._failures[group] = _Failures(attempts, error.message, index_min)
             log.warning(
                 "could not receive a snapshot; will retry",
                 extra=fields(group=group, error=str(error)),

@@ -13,6 +13,7 @@ import dataclasses
 import hashlib
 import logging
 import shutil
+import sqlite3
 import time
 import uuid
 from collections.abc import Awaitable, Callable, Mapping
@@ -20,7 +21,7 @@ from pathlib import Path
 
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.snapshot.staging import FORMAT_VERSION
-from quorepo.cluster.state.database import connect_reader
+from quorepo.cluster.state.database import check_file, connect_reader
 from quorepo.cluster.state.lookups.stored_files import outside_tier, stored_files
 from quorepo.cluster.state.machine.apply import Position
 from quorepo.cluster.state.store import StateStore
@@ -37,11 +38,10 @@ KEPT_S_MIN = 8.0  # on a cramped disk; a puller says every quarter of this that 
 _KEPT_S_MAX = 6 * 3600.0  # a log is not kept longer than this for pullers that never finish
 _COPIES_MAX = 2  # per group
 _CHUNK_BYTES = 256 * 1024
-_HASH_BYTES = 1024 * 1024
 _BUSY_TIMEOUT_S = 5.0
 
 
-@dataclasses.dataclass(slots=True)
+@dataclasses.dataclass(slots=True, eq=False)
 class _Copy:
     path: Path
     manifest: peer_pb2.SnapshotManifest
@@ -49,6 +49,7 @@ class _Copy:
     made_at: float
     used_at: float
     readers: int = 0
+    was_sent: bool = False  # since its last check; so its receiver may have rejected it
 
 
 class SnapshotSource:
@@ -103,8 +104,8 @@ class SnapshotSource:
             raise Unavailable(f"the state of group {group} is damaged here, or differs from others")
         async with self._locks[group]:
             self._expire(group)
-            for copy in self._copies[group]:
-                if copy.manifest.index >= request.index_min:
+            for copy in list(self._copies[group]):
+                if copy.manifest.index >= request.index_min and await self._is_intact(copy):
                     copy.used_at = self._monotonic()
                     return copy.manifest
             store = self._stores[group]
@@ -118,6 +119,21 @@ class SnapshotSource:
             copy = await self._make(group, store)
         self._copies[group].append(copy)
         return copy.manifest
+
+    async def _is_intact(self, copy: _Copy) -> bool:
+        """Checks a copy before it is sent again, and discards it if it fails. Otherwise each retry
+        of its receiver would keep it alive."""
+        copies = self._copies[copy.manifest.group]
+        if copy.was_sent:
+            try:
+                await asyncio.to_thread(_check_copy, copy)
+                copy.was_sent = False
+            except (DamagedState, OSError, sqlite3.Error) as error:
+                if copy in copies:
+                    extra = fields(group=copy.manifest.group, error=str(error))
+                    log.error("a snapshot's copy is damaged; check this disk", extra=extra)
+                    self._remove(copy)
+        return copy in copies  # it may also have expired meanwhile
 
     async def _make(self, group: int, store: StateStore) -> _Copy:
         started = time.perf_counter()
@@ -149,10 +165,6 @@ class SnapshotSource:
     def _describe(
         self, path: Path, position: Position
     ) -> tuple[peer_pb2.SnapshotManifest, frozenset[bytes]]:
-        digest = hashlib.sha256()
-        with open(path, "rb") as file:
-            while block := file.read(_HASH_BYTES):
-                digest.update(block)
         connection = connect_reader(path, _BUSY_TIMEOUT_S)
         try:
             places = outside_tier(connection, stored_files(connection))
@@ -170,7 +182,7 @@ class SnapshotSource:
             term=position.applied_term,
             log_time_ms=position.log_time_ms,
             configuration=configuration,
-            database_digest=digest.digest(),
+            database_digest=_digest(path),
             database_bytes=path.stat().st_size,
             pack_count=len(sizes),
             pack_bytes=sum(sizes.values()),
@@ -183,7 +195,7 @@ class SnapshotSource:
         write: Callable[[peer_pb2.ReadSnapshotResponse], Awaitable[None]],
     ) -> None:
         """Streams a snapshot's database from an offset. A read at its end sends nothing, and serves
-        as the receiver's keepalive. Raises NotFound."""
+        as the receiver's keepalive. Raises NotFound, Unavailable."""
         copy = next(
             (
                 copy
@@ -199,6 +211,7 @@ class SnapshotSource:
         try:
             offset = request.offset
             while offset < copy.manifest.database_bytes:
+                copy.was_sent = True
                 chunk = await loop.run_in_executor(None, _read_at, copy.path, offset)
                 await write(peer_pb2.ReadSnapshotResponse(chunk=chunk))
                 offset += len(chunk)
@@ -213,8 +226,11 @@ class SnapshotSource:
         for copy in list(self._copies[group]):
             idle = not copy.readers and now >= copy.used_at + kept_s
             if idle or now >= copy.made_at + _KEPT_S_MAX:
-                self._copies[group].remove(copy)
-                copy.path.unlink(missing_ok=True)
+                self._remove(copy)
+
+    def _remove(self, copy: _Copy) -> None:
+        self._copies[copy.manifest.group].remove(copy)
+        copy.path.unlink(missing_ok=True)
 
 
 def remove_copies(layout: GroupLayout) -> None:
@@ -226,7 +242,26 @@ def _folder(layout: GroupLayout) -> Path:
     return layout.state_dir / "snapshot.out"
 
 
-def _read_at(path: Path, offset: int) -> bytes:
+def _digest(path: Path) -> bytes:
     with open(path, "rb") as file:
-        file.seek(offset)
-        return file.read(_CHUNK_BYTES)
+        return hashlib.file_digest(file, "sha256").digest()
+
+
+def _check_copy(copy: _Copy) -> None:
+    """Checks a copy as its receiver does. Raises DamagedState, OSError, sqlite3.Error."""
+    if _digest(copy.path) != copy.manifest.database_digest:
+        raise DamagedState("the copy does not match its digest")
+    check_file(copy.path)
+
+
+def _read_at(path: Path, offset: int) -> bytes:
+    """Returns at least one byte of a copy. Raises Unavailable."""
+    try:
+        with open(path, "rb") as file:
+            file.seek(offset)
+            chunk = file.read(_CHUNK_BYTES)
+    except OSError as error:
+        raise Unavailable(f"the snapshot's copy cannot be read: {error}") from error
+    if not chunk:
+        raise Unavailable("the snapshot's copy is too short")
+    return chunk

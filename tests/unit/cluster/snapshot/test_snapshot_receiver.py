@@ -78,21 +78,26 @@ async def test_snapshot_of_a_newer_format_or_another_group_is_not_received(
     nothing: Any = None
     space: Any = SimpleNamespace(check_new=lambda size=0: None)
     clients: Any = source
+    stores: Any = {GROUP: SimpleNamespace(applied_index=0)}
     receiver = SnapshotReceiver(
-        replica_id="n2@d2", layouts={GROUP: layout}, stores={}, locks={}, apply=nothing,
+        replica_id="n2@d2", layouts={GROUP: layout}, stores=stores, locks={}, apply=nothing,
         packs=nothing, files=nothing, held=nothing, clients=clients, space=space,
         config=RaftConfig(), metrics=ClusterMetrics(CollectorRegistry()), on_fatal=fatal.append,
     )  # fmt: skip
     configuration = log_pb2.Configuration(replicas=[LEADER])
     with caplog.at_level(logging.WARNING):
-        for number in (1, 2):
+        for number in (1, 2, 3):
+            assert not receiver.lasting_error(GROUP)
             receiver.offered(GROUP, 8, configuration, LEADER.replica_id)
             async with asyncio.timeout(10):
                 while source.opened < number or receiver.active(GROUP):
                     await asyncio.sleep(0.005)
     message = "could not receive a snapshot; will retry"
     told = [record for record in caplog.records if record.message == message]
-    assert len(told) == 2
+    assert len(told) == 3
+    assert receiver.lasting_error(GROUP)
+    stores[GROUP].applied_index = 8  # from the log of another leader
+    assert not receiver.lasting_error(GROUP)
     assert all(words in str(vars(record)) for record in told)
     assert fatal == []
     assert sorted(tmp_path.rglob("*")) == before
