@@ -1,6 +1,6 @@
 """Re-reads every pack that the state names against its SHA-256 digests, slowly and for ever, and
-replaces a damaged pack by another node's good copy. A pack that a reader failed on is checked
-within seconds.
+replaces a damaged pack by a good copy from this disk or another node. A pack that a reader failed
+on is checked within seconds.
 
 Owns the record of the running and of the last pass. A damaged file is moved to
 groups/<group>/damaged/ for diagnosis; it stays in its place until a good copy is here, since most
@@ -42,7 +42,7 @@ from quorepo.cluster.state.machine.lookups.tier import stored_among
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.inventory import is_stored, pack_folder
-from quorepo.storage.disk.layout import GroupLayout, fsync_dir, write_durably
+from quorepo.storage.disk.layout import GroupLayout, fsync_dir, fsync_file, write_durably
 from quorepo.storage.disk.lfs_files import lfs_oid
 from quorepo.storage.disk.links import CopyFailed, share
 from quorepo.storage.disk.schedules import Schedule
@@ -112,6 +112,8 @@ class Scrubber:
         self._not_before_s: dict[tuple[int, bytes], float] = {}
         # By inode and time of change. A pass reads a file that forks share only once.
         self._shared_digests: dict[tuple[int, int], bytes] = {}
+        # By group and digest, for as long: the repository with a good copy; None if there is none.
+        self._good_holders: dict[tuple[int, bytes], PackLocation | None] = {}
         self._sound: set[PackLocation] = set()  # of the batch that was read ahead
         self._is_awaited = False  # somebody has asked for the running pass
         self._report = core_pb2.CoreNodeVerification(node=node)
@@ -180,7 +182,7 @@ class Scrubber:
         self._is_resumed = bool(position)
         first_group, after = _parse_position(position)
         await self._in_thread(self._schedule.start)
-        self._shared_digests.clear()
+        self._forget_checks()
 
         totals = await self._count_packs(report, first_group)
         for group, (packs_left, bytes_left) in totals.items():
@@ -209,6 +211,10 @@ class Scrubber:
             "packs verified",
             extra=fields(packs=report.packs_checked, faults=len(report.faults), left=left),
         )
+
+    def _forget_checks(self) -> None:
+        self._shared_digests.clear()
+        self._good_holders.clear()
 
     async def _count_packs(
         self, report: core_pb2.CoreNodeVerification, first_group: int
@@ -269,7 +275,7 @@ class Scrubber:
         due = sorted(self._suspects.keys() - self._not_before_s.keys())
         if not due:
             return
-        self._shared_digests.clear()
+        self._forget_checks()
         for group, digest in due:
             with _skipping("could not check suspect packs", group):
                 await self._check_suspect(group, digest)
@@ -426,17 +432,39 @@ class Scrubber:
             await self._fetch_again(group, location)  # over the damaged file
         else:
             # Forks share the damage. One fetch serves them all, or each would get its own file.
-            if await self._fault_of(layout.quarantine_paths(location.digest), location):
-                await self._fetch_again(group, location)
+            sources: Sequence[Path] = layout.quarantine_paths(location.digest)
+            if await self._fault_of(sources, location):
+                if local := await self._local_copy(group, location):
+                    sources = local
+                else:
+                    await self._fetch_again(group, location)
                 for path in layout.pack_paths(location.repository_id, location.digest):
                     (layout.copies / path.name).unlink(missing_ok=True)  # it may be damaged
-            await self._files.write(_replace, layout, location)
+            await self._files.write(_replace, layout, location, sources)
+            self._held.add(group, location.digest)  # an earlier, failed fetch has discarded it
         log.warning(
-            "a damaged pack was replaced by another node's copy",
+            "a damaged pack was replaced by a good copy",
             extra=fields(
                 group=group, repository=location.repository_id, pack=location.digest.hex()
             ),
         )
+
+    async def _local_copy(self, group: int, location: PackLocation) -> Sequence[Path]:
+        """Returns the good files of this pack in another repository, such as a restored copy; none
+        if there are none. Searches only once for all forks."""
+        layout, key = self._layouts[group], (group, location.digest)
+        if key not in self._good_holders:
+            self._good_holders[key] = None
+            async for other in self._locations(group, location.digest, reads_ahead=False):
+                paths = _paths(layout, other.repository_id, other.digest)
+                if other != location and not await self._fault_of(paths, location):
+                    self._good_holders[key] = other
+                    break
+
+        if (holder := self._good_holders[key]) is None:
+            return ()
+        paths = _paths(layout, holder.repository_id, holder.digest)
+        return () if await self._fault_of(paths, location) else paths
 
     async def _fetch_again(self, group: int, location: PackLocation) -> None:
         # This node no longer vouches for it: on the Raft thread, so that no entry that names the
@@ -588,15 +616,16 @@ def _unmark(layout: GroupLayout) -> None:
     (layout.damaged / _HEALING).unlink(missing_ok=True)
 
 
-def _replace(layout: GroupLayout, location: PackLocation) -> None:
-    """Puts the staged copy in place; what was there is kept in damaged/. Readers see either."""
+def _replace(layout: GroupLayout, location: PackLocation, sources: Sequence[Path]) -> None:
+    """Puts a good copy in place; what was there is kept in damaged/. Readers see either."""
     targets = _paths(layout, location.repository_id, location.digest)
-    for source, target in zip(layout.quarantine_paths(location.digest), targets, strict=True):
+    for source, target in zip(sources, targets, strict=True):
         aside = layout.damaged / f"{location.repository_id}-{target.name}"
         aside.unlink(missing_ok=True)
         healed = target.with_name(target.name + _HEALED)
         healed.unlink(missing_ok=True)
         try:
+            fsync_file(source)  # a small pack of a recent push may be only in memory
             # A link and a rename: another repository of the group may need the staged copy too.
             share(source, healed, layout.copies, target.name)
             _set_aside(target, aside)

@@ -490,3 +490,30 @@ async def test_a_pass_resumes_after_a_restart_but_a_requested_one_checks_all(
     await asyncio.wait([task])
     node.repair.close()
     assert (report.passes, report.packs_checked, report.packs_total) == (1, checked, checked)
+
+
+@pytest.mark.parametrize("twin", ["good", "damaged too"])
+async def test_a_damaged_pack_is_healed_from_another_repository_on_this_disk(tmp_path, twin):
+    node = Node(tmp_path)
+    digest, content = node.digests[0], CONTENTS[0]
+    ensure_repository(node.layout, "restored", ObjectFormat.SHA1)
+    restored = node.layout.pack_paths("restored", digest)
+    for path, own in zip(restored, node.paths(digest), strict=True):
+        path.write_bytes(own.read_bytes())
+    log, added = Log(), [node._addition(content)]
+    log.noop()
+    log.command(transaction(update("refs/heads/main", 1), packs=added, repository_id="restored"))
+    store = StateStore.open(node.layout)
+    store.apply_batch(log.entries, RecordingFiles())
+    store.close()
+    node.held.discard(GROUP, digest)  # as after a failed search among the other nodes
+    node.paths(digest)[0].write_bytes(content[::-1])
+    if twin != "good":
+        restored[0].write_bytes(content[1:])
+
+    report = await one_pass(node.scrubber)
+
+    is_healed = twin == "good"
+    assert {fault.healed for fault in report.faults} == {is_healed}
+    assert (node.paths(digest)[0].read_bytes() == content) == is_healed
+    assert node.held.has(GROUP, digest) == is_healed
