@@ -12,22 +12,12 @@ import contextlib
 import logging
 import os
 import shutil
-import sqlite3
 import time
 from pathlib import Path
 
 import msgspec
 
-from quorepo.cluster.state.database import connect_writer, finding_damage
-from quorepo.cluster.state.generations import (
-    Origin,
-    current_generation,
-    install,
-    out_of_service_file,
-    state_path,
-)
-from quorepo.cluster.state.sums.checks import check_structure
-from quorepo.cluster.state.sums.head import drop_sums
+from quorepo.cluster.state.generations import out_of_service_file, state_path
 from quorepo.storage.disk.checked_json import decode_checked, encode_checked
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, write_durably
 from quorepo.storage.errors import BAD_BLOCK, NO_SPACE
@@ -68,6 +58,7 @@ class DamageRecord(msgspec.Struct):
 
     damage: Damage | None = None
     repair: Repair | None = None
+    base_after: int = 0  # the state was replaced, so the backup needs a base beyond this index
 
 
 def read_record(layout: GroupLayout) -> DamageRecord:
@@ -123,35 +114,6 @@ def discard_kept_state(layout: GroupLayout) -> None:
     """Deletes the state that the last repair replaced."""
     with contextlib.suppress(FileNotFoundError):
         shutil.rmtree(kept_folder(layout))
-
-
-def accept_state(layout: GroupLayout) -> None:
-    """Declares the rows of a stopped node's state right, so that the next start sums them again.
-
-    Raises DamagedState if SQLite cannot use the file, even with new indexes; also sqlite3.Error.
-    """
-    if (generation := current_generation(layout)) is None:
-        return
-
-    # A new generation outdates the saved ref tables and quota totals, which would hide wrong rows.
-    copy = layout.state_dir / "accepting.sqlite3.tmp"
-    try:
-        copy.touch(mode=0o600)
-        with (
-            finding_damage(),
-            contextlib.closing(connect_writer(state_path(layout, generation))) as damaged,
-            contextlib.closing(sqlite3.connect(copy, isolation_level=None)) as accepted,
-        ):
-            damaged.backup(accepted)
-            drop_sums(accepted)
-            accepted.execute("REINDEX")
-            check_structure(accepted)
-        install(layout, layout.group, copy, Origin.ACCEPTED)
-    finally:
-        copy.unlink(missing_ok=True)
-
-    save_record(layout, DamageRecord(repair=read_record(layout).repair))
-    set_in_service(layout, True)
 
 
 def _path(layout: GroupLayout) -> Path:

@@ -105,6 +105,7 @@ def _switch(layout: GroupLayout, record: DamageRecord, damage: Damage) -> bool:
     restart_other_processes()
 
     _report_refs(state_path(layout, damage.generation), staged, damage)
+    record.base_after = staged.manifest.index  # its source may be an accepted state
     save_record(layout, record)
     failpoint("repair.switch.before_keep")
     keep_state(layout, damage.generation)

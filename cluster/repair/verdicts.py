@@ -86,9 +86,9 @@ def compare(node: str, states: States, voters: Collection[str]) -> Comparison:
 
 
 def _is_witness(state: core_pb2.CoreState, own: core_pb2.CoreState) -> bool:
-    """Returns whether a state counts for or against `own`. A copy only repeats its source, so it
-    counts only where that source is better anyway."""
-    return not state.copied or (state.confirmed and not own.confirmed)
+    """Returns whether a state counts for or against `own`. A copy only repeats its source, and
+    an accepted state may be such a copy. They count only where they are better anyway."""
+    return not (state.copied or state.accepted) or (state.confirmed and not own.confirmed)
 
 
 def _is_confirmed(

@@ -238,6 +238,14 @@ def check_format(connection: sqlite3.Connection, path: Path, group: int) -> None
 
     Raises FatalError with EXIT_CONFIG: a restart of the same program would not help.
     """
+    check_version(connection, path)
+    found = connection.execute("SELECT group_id FROM position").fetchone()[0]
+    if found != group:
+        raise _refuse(f"{path} holds the state of group {found}, not of group {group}")
+
+
+def check_version(connection: sqlite3.Connection, path: Path) -> None:
+    """Does the part of `check_format` that reads only the file's header."""
     application_id = connection.execute("PRAGMA application_id").fetchone()[0]
     if application_id != _APPLICATION_ID:
         raise _refuse(f"{path} is not a quorepo state file (application id {application_id:#x})")
@@ -248,9 +256,6 @@ def check_format(connection: sqlite3.Connection, path: Path, group: int) -> None
             f"{path} has the {age} state format {version}; this program knows {FORMAT_VERSION}:"
             " start the version of quorepo that wrote it, or a newer one"
         )
-    found = connection.execute("SELECT group_id FROM position").fetchone()[0]
-    if found != group:
-        raise _refuse(f"{path} holds the state of group {found}, not of group {group}")
 
 
 def _refuse(message: str) -> FatalError:

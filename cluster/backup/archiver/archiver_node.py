@@ -18,10 +18,12 @@ import grpc
 
 from quorepo.cluster.backup.archive.core_feed import BASES
 from quorepo.cluster.raft.interface import Entry, EntryKind
+from quorepo.cluster.repair.record import read_record
 from quorepo.cluster.state.database import connect_reader, copy_checked, finding_damage
 from quorepo.cluster.state.generations import current_generation, refuse_out_of_service, state_path
 from quorepo.cluster.state.machine.apply import load_position
 from quorepo.cluster.state.machine.commands import COMMAND_VERSION
+from quorepo.cluster.state.sums.head import Trust, read_head
 from quorepo.internal.v1 import archiver_pb2, core_pb2, core_pb2_grpc, log_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout, pack_copies
@@ -128,6 +130,13 @@ class OwnNode:
             contextlib.closing(connect_reader(path, _BUSY_TIMEOUT_S)) as state,
         ):
             return function(state)
+
+    def replaced_index(self, group: int) -> int:
+        """Returns the index up to which bases may have other rows than the state, because that was
+        accepted or repaired. It is 0 until the voters have confirmed the state."""
+        index = read_record(GroupLayout(self._data_dir, group)).base_after
+        head = self.read(group, read_head) if index else None
+        return index if head is not None and head.trust == Trust.CONFIRMED else 0
 
     def clear_scratch(self) -> None:
         """Removes the copies that a killed archiver left."""

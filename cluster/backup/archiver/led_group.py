@@ -225,6 +225,9 @@ class LedGroup:
             return "it was asked for"
         if self._node.read(self._log.group, last_rewind).log_index > self._needed.stamp.log_index:
             return "log time was set back"  # the last base may lack a deleted repository's packs
+        replaced_index = self._node.replaced_index(self._log.group)
+        if self._needed.stamp.log_index <= replaced_index < self._upload.index:
+            return "the state was replaced"  # the log may have other results on the last base
         verified_ms, passed = last_verification(self._log.archive)
         if not passed and verified_ms > max(self._base[1], self._answered_failure_ms):
             return "a verification failed"

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import shlex
+from collections.abc import Iterable
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
@@ -13,6 +15,9 @@ from quorepo.rpc.cli.common.options import config_option, output_option
 from quorepo.rpc.cli.common.output import emit, note, say
 from quorepo.rpc.cli.common.platforms import require_linux
 
+if TYPE_CHECKING:
+    from quorepo.cluster.repair.acceptance import Draft
+
 
 @click.command("clear-disk-error")
 @config_option()
@@ -21,9 +26,16 @@ from quorepo.rpc.cli.common.platforms import require_linux
     is_flag=True,
     help="Also accept a stopped node's damaged state as it is, including its wrong rows.",
 )
+@click.option(
+    "--accept-lost-access",
+    is_flag=True,
+    help="With --accept-state: do not ask if users, tokens, grants or rules may be wrong.",
+)
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @output_option
-def clear_disk_error(config: str, accept_state: bool, yes: bool, output: str) -> None:
+def clear_disk_error(
+    config: str, accept_state: bool, accept_lost_access: bool, yes: bool, output: str
+) -> None:
     """Lets a node start again after a disk error.
 
     A node records a disk error in its data directory, and will not start while that record exists.
@@ -31,8 +43,9 @@ def clear_disk_error(config: str, accept_state: bool, yes: bool, output: str) ->
     machine. Otherwise replace the disk. Run this on the node's machine, as the user that runs the
     node. If no error is recorded, the command changes nothing.
 
-    --accept-state is the last resort for a node that has neither a sound peer nor a backup. A wrong
-    ref, user or rule then stays wrong, and nothing reports it any more.
+    --accept-state is the last resort for a node that has neither a sound peer nor a backup. It
+    lists the rows that may be wrong or lost. They then stay so, and nothing reports them any more.
+    The former states, packs and LFS files stay in the data directory's folder before-accept.
 
     \b
     Examples:
@@ -44,10 +57,14 @@ def clear_disk_error(config: str, accept_state: bool, yes: bool, output: str) ->
     from quorepo.storage.disk.disk_error import clear_note, finding, read_note
     from quorepo.storage.errors import ConfigError
 
+    if accept_lost_access and not accept_state:
+        raise click.UsageError("--accept-lost-access needs --accept-state")
+
+    line = ""
     try:
         data_dir = load_config(Path(config)).node.data_dir
         if accept_state:
-            _accept_states(data_dir, config, yes=yes)
+            line = _accept_states(data_dir, config, yes=yes, loses_access=accept_lost_access)
         if (found := read_note(data_dir)) is not None:
             note(finding(data_dir, found))
             confirm(
@@ -63,36 +80,58 @@ def clear_disk_error(config: str, accept_state: bool, yes: bool, output: str) ->
             f"cannot clear the disk error: {error}",
             next_step="run this as the user that runs the node, on a writable disk",
         ) from error
-    line = "cleared: the node may start again" if found else f"{data_dir} has no disk error noted"
-    if accept_state:
-        line = "accepted: start the node, and check its refs, users and rules"
+    if found and not line:
+        line = "cleared: the node may start again"
+    line = line or f"{data_dir} has no disk error noted"
     emit({"data_dir": str(data_dir), "cleared": found}, output, lambda: say(line))
 
 
-def _accept_states(data_dir: Path, config: str, *, yes: bool) -> None:
-    """Asks, and then removes the checksums of a stopped node's states. Raises OSError."""
+def _accept_states(data_dir: Path, config: str, *, yes: bool, loses_access: bool) -> str:
+    """Lists what a stopped node's states have lost, asks, and accepts them. Returns the result's
+    line. Raises OSError."""
     import sqlite3
 
     from quorepo.cluster.disk.stopped_disk import kept_stopped
-    from quorepo.cluster.repair.record import accept_state
-    from quorepo.storage.disk.layout import GroupLayout
+    from quorepo.cluster.repair.acceptance import accept, drafted
     from quorepo.storage.errors import DamagedState, FatalError, Rejected
 
+    again = f"quorepo node clear-disk-error --config {shlex.quote(config)} --accept-state --yes"
     try:
-        with kept_stopped(data_dir):
-            confirm(
-                "Accept all rows as they are, even wrong refs, users and rules?",
-                yes=yes,
-                again=f"quorepo node clear-disk-error --config {shlex.quote(config)} "
-                "--accept-state --yes",
-            )
-            for folder in sorted((data_dir / "groups").glob("[0-9]")):
-                accept_state(GroupLayout(data_dir, int(folder.name)))
+        with kept_stopped(data_dir), drafted(data_dir) as drafts:
+            if not drafts:
+                return "nothing to accept: the states pass all checks; start the node"
+
+            _describe(drafts)
+            if any(draft.loses_access_data for draft in drafts):
+                again += " --accept-lost-access"
+                question = "Revoked users, tokens and grants may work again, and rules may be gone"
+                confirm(f"{question}. Accept that?", yes=loses_access, again=again)
+            confirm("Accept the rows as they are?", yes=yes, again=again)
+            kept = accept(data_dir, drafts)
     except (DamagedState, FatalError, sqlite3.Error) as error:
+        if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_FULL:
+            problem = "the disk has no space for a copy of the states; nothing was changed"
+            raise Failure(problem, next_step="enlarge the disk, and try again") from error
         cause = error.finding if isinstance(error, DamagedState) else str(error).partition(";")[0]
         raise Failure(
             f"the state is too damaged to be used: {cause}",
-            next_step="keep the data directory, and restore a backup: quorepo restore --help",
+            next_step="keep the data directory, and accept another node's state or restore a "
+            'backup; see "Without a sound node" in docs/recovery.md',
         ) from error
     except Rejected as error:
         raise Failure(error.message, next_step=error.next_step) from error
+
+    note(f"the former states, packs and LFS files stay in {kept}, even after a purge")
+    note(f"when you need nothing from there, free their space: rm -r {shlex.quote(str(kept))}")
+    return "accepted: start the node, and check its refs, users and rules"
+
+
+def _describe(drafts: Iterable[Draft]) -> None:
+    for draft in drafts:
+        group = f"group {draft.layout.group}"
+        if not draft.losses:
+            note(f"{group}: its checks find no wrong or lost row")
+        for loss in draft.losses:
+            note(f"{group}: rows may be wrong or lost in {loss}")
+        for fix in draft.fixes:
+            note(f"{group}: {fix}")

@@ -73,6 +73,7 @@ KINDS = {
     "clock": Kind("clock-seen", HARMLESS),
     "probe": Kind("disk-probe", REPAIRED),
     "never read": Kind(r"lock|journal/LOCK|spare-room|spare-inodes/.*|url-answered-\w+", HARMLESS),
+    "before an acceptance": Kind(r"before-accept/.*", HARMLESS, tested_by=_STATE_TEST),
     "set aside": Kind(rf"{_GROUP}(damaged|retired/packs)/.*", HARMLESS, is_transient=True),
     "staged": Kind(rf"{_GROUP}(quarantine|copies)/[^/]+", HARMLESS, is_transient=True),
     "peeled tags": Kind(f"{_REPOSITORY}peeled", HARMLESS, tested_by=_SMALL_TEST),

@@ -64,6 +64,7 @@ def state(words):
     [
         (("x confirmed", "y", "y copied"), "disputed"),
         (("x confirmed", "y confirmed", "y confirmed copied"), "disputed"),
+        (("x confirmed", "y", "y accepted"), "disputed"),
         (("x", "y", "y copied"), "disputed"),
         (("x", "y confirmed", "y confirmed copied"), "outvoted"),
         (("x copied", "y", "y"), "outvoted"),

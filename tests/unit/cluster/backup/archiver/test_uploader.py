@@ -28,12 +28,14 @@ from quorepo.cluster.backup.archive.maintenance.marked_objects import listed_cop
 from quorepo.cluster.backup.archive.sealing import Sealer
 from quorepo.cluster.backup.archive.timelines import read_timeline
 from quorepo.cluster.backup.archive.vault import Archive
-from quorepo.cluster.backup.archiver import led_group, needed_objects
+from quorepo.cluster.backup.archiver import archiver_node, led_group, needed_objects
 from quorepo.cluster.backup.archiver.archiver_node import CoreAway
 from quorepo.cluster.backup.archiver.archiver_tasks import Archiver
 from quorepo.cluster.backup.archiver.led_group import LedGroup, PacksLost
 from quorepo.cluster.backup.archiver.own_timeline import OwnTimeline
 from quorepo.cluster.backup.backup_config import BackupSection
+from quorepo.cluster.repair.record import DamageRecord, save_record
+from quorepo.cluster.state.sums.head import Trust
 from quorepo.internal.v1 import archiver_pb2, log_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import StorageFull
@@ -352,3 +354,17 @@ def test_a_slow_base_writes_again_what_an_expiry_has_marked_meanwhile(node, monk
     back_up(node.lead())
     copies, marks = listed_copies(node.archive, PACKS).keys(), node.archive.marks().keys()
     assert len(copies - marks) == len(copies & marks) > 0
+
+
+def test_an_accepted_state_gets_one_new_base_once_it_is_confirmed(node, log, monkeypatch):
+    led = back_up(node.lead())
+    save_record(node.layout, DamageRecord(base_after=node.read_index(1)))
+    counts = []
+    for trust in (Trust.UNCONFIRMED, Trust.CONFIRMED, Trust.CONFIRMED):
+        head = SimpleNamespace(trust=trust)
+        monkeypatch.setattr(archiver_node, "read_head", lambda _, head=head: head)
+        node.push()
+        node.tick(led)
+        counts.append(len(log.bases()))
+
+    assert counts == [1, 2, 2]

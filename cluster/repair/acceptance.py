@@ -1,0 +1,233 @@
+"""Turns a stopped node's damaged states into ones that it can run on: the operator's last resort.
+
+    draft     copies the readable rows, makes them consistent, and tries the rest of the journal
+    (the operator sees what is lost, and confirms)
+    accept    keeps the former states and all files, and then installs the drafts
+
+A draft changes nothing. The caller keeps the node stopped. All functions block.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import errno
+import os
+import shutil
+import sqlite3
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from quorepo.cluster.raft.entries import decode_entry
+from quorepo.cluster.raft.interface import Entry
+from quorepo.cluster.raft.journal import Journal
+from quorepo.cluster.repair.consistency import make_consistent
+from quorepo.cluster.repair.record import read_record, save_record, set_in_service
+from quorepo.cluster.repair.salvage import ANY_TABLE, Loss, Salvage
+from quorepo.cluster.state.database import check_file, check_version, connect_reader, finding_damage
+from quorepo.cluster.state.generations import Origin, current_generation, install, state_path
+from quorepo.cluster.state.machine.apply import apply_entries, load_position
+from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
+from quorepo.cluster.state.sums.head import Head, Trust
+from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.disk.syncing import sync_file_system
+from quorepo.storage.errors import DamagedState
+
+KEPT_FOLDER = "before-accept"  # in the data directory; nothing but the operator deletes there
+
+_READ_BYTES = 4 * 1024 * 1024
+# The directory's tables that decide who may do what. A folder's grants and rules apply by path.
+_ACCESS_TABLES = frozenset((
+    "users", "credentials", "group_members", "grants", "ended_grants", "policies", "issuers",
+    "revocations", "signing_key", "access_unused", "join_tokens", "paths", ANY_TABLE,
+))  # fmt: skip
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Draft:
+    """A state that can replace a group's damaged one."""
+
+    layout: GroupLayout
+    path: Path
+    losses: list[Loss]
+    fixes: list[str]
+    last_index: int  # of the state and the journal
+
+    @property
+    def loses_access_data(self) -> bool:
+        """Whether a revoked right may be back, or a restriction gone."""
+        is_directory = self.layout.group == DIRECTORY_GROUP
+        return is_directory and any(loss.table in _ACCESS_TABLES for loss in self.losses)
+
+
+@contextlib.contextmanager
+def drafted(data_dir: Path) -> Iterator[list[Draft]]:
+    """Yields a draft for each state that is not sound and confirmed; deletes the unused ones.
+
+    Raises DamagedState if a state cannot be saved; also FatalError, OSError, sqlite3.Error.
+    """
+    drafts = []
+    with contextlib.ExitStack() as stack:
+        for folder in sorted((data_dir / "groups").glob("[0-9]")):
+            layout, path = GroupLayout(data_dir, int(folder.name)), folder / "accepting.sqlite3.tmp"
+            stack.callback(path.unlink, missing_ok=True)
+            with finding_damage(), Journal.open(data_dir / "journal") as journal:
+                if (draft := _draft(layout, path, journal)) is not None:
+                    drafts.append(draft)
+        yield drafts
+
+
+def accept(data_dir: Path, drafts: Sequence[Draft]) -> Path:
+    """Installs drafts, whose rows the next start sums. Returns the folder with the former files.
+
+    Raises FatalError, OSError.
+    """
+    kept = _keep_files(data_dir)
+    for draft in drafts:
+        layout = draft.layout
+        record = read_record(layout)
+        record.base_after = draft.last_index
+        if not save_record(layout, record):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+        # A new generation ends the damage, and outdates the saved ref tables and quota totals.
+        install(layout, layout.group, draft.path, Origin.ACCEPTED)
+        record.damage = None
+        save_record(layout, record)
+        set_in_service(layout, True)
+    return kept
+
+
+def _draft(layout: GroupLayout, path: Path, journal: Journal) -> Draft | None:
+    """Writes a group's draft to `path`. Returns None if its state needs no acceptance."""
+    if (generation := current_generation(layout)) is None:
+        return None
+    source = state_path(layout, generation)
+    if not source.exists():
+        raise DamagedState(f"{source} is missing")
+
+    path.unlink(missing_ok=True)  # of an interrupted run
+    path.touch(mode=0o600)
+    with (
+        contextlib.closing(connect_reader(source, 0)) as damaged,
+        contextlib.closing(sqlite3.connect(path, isolation_level=None)) as state,
+    ):
+        damaged.state_dir = None
+        salvage = Salvage(damaged, state)
+        check_version(damaged, source)
+        salvage.copy(layout.group)
+
+        if _has_lost_position(state, salvage.losses(), salvage.head):
+            _restore_position(state, layout.group, salvage.head, journal)
+        losses = salvage.losses()
+        fixes = make_consistent(state, {loss.table for loss in losses})
+        state.execute("COMMIT")
+        last_index = _try_journal(state, journal)
+
+    is_confirmed = salvage.head is not None and salvage.head.trust == Trust.CONFIRMED
+    if is_confirmed and not fixes and read_record(layout).damage is None and _passes(source):
+        return None
+    return Draft(layout, path, losses, fixes, last_index)
+
+
+def _passes(path: Path) -> bool:
+    try:
+        check_file(path)
+    except (DamagedState, sqlite3.DatabaseError):
+        return False
+    return True
+
+
+def _has_lost_position(
+    state: sqlite3.Connection, losses: Sequence[Loss], head: Head | None
+) -> bool:
+    row = state.execute("SELECT applied_index FROM position").fetchone()
+    is_behind = (
+        bool(losses) and row is not None and head is not None and row[0] < head.applied_index
+    )
+    return row is None or is_behind or any(loss.table == "position" for loss in losses)
+
+
+def _restore_position(
+    state: sqlite3.Connection, group: int, head: Head | None, journal: Journal
+) -> None:
+    """Sets the position to the entry that the sums name. With a wrong one, entries would be
+    skipped or applied twice."""
+    entries = _read(journal, group, head.applied_index, head.applied_index) if head else []
+    if not entries:
+        raise DamagedState("it does not say which log entries it has applied")
+
+    [entry] = entries
+    query = "SELECT configuration, log_index FROM configurations ORDER BY log_index DESC LIMIT 1"
+    configuration = state.execute(query).fetchone() or (None, 0)
+    state.execute(
+        "INSERT OR REPLACE INTO position VALUES (1, ?, ?, ?, ?, ?, ?)",
+        (group, entry.index, entry.term, entry.time_ms, *configuration),
+    )
+
+
+def _try_journal(state: sqlite3.Connection, journal: Journal) -> int:
+    """Applies the entries that a start would, and rolls them back. Returns the last one's index.
+
+    Raises DamagedState, FatalError.
+    """
+    position = load_position(state)
+    group, index = position.group, position.applied_index
+    if journal.first_index(group) > index + 1:
+        raise DamagedState("it has lost entries that the journal no longer has")
+    if journal.term_at(group, index) not in (None, position.applied_term):
+        return (
+            index  # the state is a snapshot's, and the node stopped before it dropped its old log
+        )
+
+    state.execute("BEGIN")
+    while entries := _read(journal, group, index + 1, journal.last_index(group)):
+        try:
+            apply_entries(state, entries)
+        except Exception as error:
+            raise DamagedState(f"the log after entry {index} fails on it: {error!r}") from error
+        index = entries[-1].index
+    state.execute("ROLLBACK")
+    return index
+
+
+def _read(journal: Journal, group: int, first: int, last: int) -> list[Entry]:
+    """Returns some entries from `first` on; none if the journal lacks that one."""
+    if journal.term_at(group, first) is None:
+        return []
+    records = journal.read(group, first, last + 1, _READ_BYTES)
+    return [decode_entry(group, index, term, data) for data, index, term in records]
+
+
+def _keep_files(data_dir: Path) -> Path:
+    """Links all groups' states, packs and LFS files into a new folder, durably, and returns it.
+
+    Without their rows, the sweep or a prune would delete files that are still needed.
+    """
+    (data_dir / KEPT_FOLDER).mkdir(mode=0o700, exist_ok=True)
+    now = time.strftime("%Y%m%dT%H%M%SZ-", time.gmtime())
+    kept = Path(tempfile.mkdtemp(prefix=now, dir=data_dir / KEPT_FOLDER))
+    copies: dict[str, str] = {}  # of the packs that forks have given all possible links, by name
+
+    def link(source: str, target: str) -> None:
+        try:
+            os.link(source, target)
+        except OSError as error:
+            if error.errno != errno.EMLINK:
+                raise
+            first = copies.setdefault(os.path.basename(source), target)
+            if first == target:
+                shutil.copyfile(source, target)
+            else:
+                os.symlink(os.path.relpath(first, os.path.dirname(target)), target)
+
+    unneeded = shutil.ignore_patterns("*.tmp", "*-shm", "snapshot.out", "damaged-state", "copies")
+    try:
+        shutil.copytree(data_dir / "groups", kept / "groups", ignore=unneeded, copy_function=link)
+    except OSError:
+        shutil.rmtree(kept)
+        raise
+    sync_file_system(kept)
+    return kept

@@ -1,0 +1,246 @@
+"""Fixes the contradictions between an accepted state's rows, so that apply cannot fail on them.
+
+Apply relies on rules that hold in every state that it has made, such as that no revision in the
+history is newer than its repository. Lost and wrong rows break them. Apply itself must not
+tolerate that, because its results are the same on all replicas and in all releases.
+
+No fix changes a sound state. Where there is a choice, a fix keeps data and denies access.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Collection, Iterator
+
+from google.protobuf.message import DecodeError
+
+from quorepo.cluster.state.levels import LEVEL
+from quorepo.cluster.state.machine.apply import load_position
+from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP, ROLES, rejection
+from quorepo.cluster.state.machine.repositories import DEFAULT_HEAD
+from quorepo.cluster.state.machine.schema.policy_kinds import REWIND, RULE, VALID_SINCE, WEBHOOK
+from quorepo.cluster.state.machine.schema.recovery import current_timeline
+from quorepo.cluster.state.sums.tables import tables_in
+from quorepo.internal.v1 import log_pb2, webhook_pb2
+from quorepo.storage.errors import DamagedState
+
+# ruff: noqa: S608 - only constants and names from the schema are put into the queries
+
+Fix = tuple[str, str]  # what it does, and its statement
+
+_BAD_ID = (
+    "repository_id = '' OR repository_id GLOB '*[^0-9A-Za-z]*'"
+    " OR length(repository_id) != length(CAST(repository_id AS BLOB))"
+)
+_OWN = "WHERE repository_id = r.repository_id"
+_OBJECT_FORMAT = (
+    f"iif((SELECT length(oid) FROM refs {_OWN}) = 32,"
+    f" {log_pb2.OBJECT_FORMAT_SHA256}, {log_pb2.OBJECT_FORMAT_SHA1})"
+)
+_COUNTERS = {  # the columns that hold revisions of a repository
+    "transactions": "counter",
+    "ref_changes": "counter",
+    "former_heads": "counter",
+    "cut_repositories": "counter",
+    "incarnations": "last_counter",
+    "packs": "added_counter",
+    "removed_packs": "removed_counter",
+}
+
+
+def make_consistent(state: sqlite3.Connection, suspect_tables: Collection[str]) -> list[str]:
+    """Fixes a state without sums, in the caller's transaction. Returns what it has changed.
+
+    Raises DamagedState.
+    """
+    columns = {one.name: one.types for one in tables_in(state) if one.name == one.owner}
+    state.create_function("is_result", 1, _is_result)
+    state.create_function("is_policy", 4, _is_policy)
+
+    fixes = list(_log_fixes(columns, suspect_tables))
+    if load_position(state).group != DIRECTORY_GROUP:
+        fixes += _repository_fixes(columns, current_timeline(state))
+    if "users" in columns:
+        fixes += _access_fixes(columns)
+    if "tier" in columns:
+        if state.execute("SELECT 1 FROM stored WHERE NOT EXISTS (SELECT 1 FROM tier)").fetchone():
+            raise DamagedState("it has lost the id of the tier that holds its files")
+        fixes += _tier_fixes()
+
+    counts = ((what, state.execute(statement).rowcount) for what, statement in fixes)
+    return [f"{what}: {count}" for what, count in counts if count]
+
+
+def _log_fixes(tables: Collection[str], suspect_tables: Collection[str]) -> Iterator[Fix]:
+    for table in ("configurations", "access_history", "path_changes"):
+        if table in tables:
+            yield (
+                f"rows of {table} removed, because they are of future log entries",
+                f"DELETE FROM {table} WHERE log_index > (SELECT applied_index FROM position)",
+            )
+
+    unknown = rejection(log_pb2.REJECTION_REASON_REQUEST_EXPIRED, "the request's result is lost")
+    yield (
+        "malformed results of requests marked as unknown",
+        f"UPDATE requests SET result = x'{unknown.SerializeToString().hex()}'"
+        " WHERE NOT is_result(result)",
+    )
+    if "cluster_level" in suspect_tables:  # otherwise a newer release has raised it
+        yield (
+            "unknown levels lowered",
+            f"UPDATE cluster_level SET level = {LEVEL} WHERE level > {LEVEL}",
+        )
+
+
+def _repository_fixes(columns: dict[str, dict[str, str]], timeline: int) -> Iterator[Fix]:
+    yield _recreated_repositories(columns)
+    yield "repositories with a malformed id removed", f"DELETE FROM repositories WHERE {_BAD_ID}"
+    for table, types in columns.items():
+        if "repository_id" in types:
+            yield (
+                f"rows of {table} removed, because their repository is unknown",
+                f"DELETE FROM {table} AS r WHERE NOT EXISTS (SELECT 1 FROM repositories {_OWN})",
+            )
+    for table, column in (("packs", "digest"), ("removed_packs", "digest"), ("lfs_files", "oid")):
+        if table in columns:
+            yield (
+                f"rows of {table} with a malformed digest removed",
+                f"DELETE FROM {table} WHERE length({column}) != 32",
+            )
+
+    # The sweep would delete the files of a repository whose row has missed its undeletion.
+    last = f"FROM transactions {_OWN} ORDER BY log_index DESC, counter DESC LIMIT 1"
+    yield (
+        "repositories deleted or undeleted, as their history says",
+        "UPDATE repositories AS r SET purge_ms = NULL, deleted_path = NULL,"
+        f" deleted_ms = (SELECT iif(kind = 'delete', time_ms, NULL) {last})"
+        f" WHERE counter < (SELECT max(counter) FROM transactions {_OWN})"
+        f" AND (deleted_ms IS NOT NULL) != (SELECT kind = 'delete' {last})",
+    )
+    newest = ", ".join(
+        f"(SELECT coalesce(max({column}), 0) FROM {table} {_OWN})"
+        for table, column in _COUNTERS.items()
+        if table in columns
+    )
+    yield (
+        "repositories moved to the newest revision of their history",
+        f"UPDATE repositories AS r SET counter = max({newest}) WHERE counter < max({newest})",
+    )
+    yield (
+        "unknown object formats corrected",
+        f"UPDATE repositories AS r SET object_format = {_OBJECT_FORMAT} WHERE object_format"
+        f" NOT IN ({log_pb2.OBJECT_FORMAT_SHA1}, {log_pb2.OBJECT_FORMAT_SHA256})",
+    )
+    yield (
+        "repositories moved to the current timeline",
+        f"UPDATE repositories SET incarnation = {timeline} WHERE incarnation != {timeline}",
+    )
+    if "incarnations" in columns:
+        yield (
+            "ends of timelines removed, because those have not ended",
+            f"DELETE FROM incarnations WHERE incarnation >= {timeline}",
+        )
+    if "lfs_totals" in columns:
+        yield _recounted_lfs_files()
+
+
+def _recreated_repositories(tables: Collection[str]) -> Fix:
+    """Returns the fix for a lost row of `repositories`. It needs both history and content, because
+    one wrong id in either must not invent a repository."""
+
+    def ids_in(*names: str) -> str:
+        selects = (f"SELECT repository_id FROM {name}" for name in names if name in tables)
+        return " UNION ".join(selects)
+
+    branch = (
+        f"SELECT name FROM refs {_OWN} AND CAST(name AS TEXT) GLOB 'refs/heads/*' ORDER BY"
+        " CAST(name AS TEXT) NOT IN ('refs/heads/main', 'refs/heads/master'), name LIMIT 1"
+    )
+    return (
+        "lost repositories recreated, with the default branch and settings of a new one",
+        "INSERT INTO repositories (repository_id, incarnation, counter, object_format, head,"
+        " head_open, prune_epoch, checksum, created_ms, description, read_only)"
+        f" SELECT repository_id, 0, -1, {_OBJECT_FORMAT},"
+        f" coalesce(({branch}), x'{DEFAULT_HEAD.hex()}'), NOT EXISTS ({branch}),"
+        f" (SELECT count(*) FROM transactions {_OWN} AND kind = 'prune'), zeroblob(32),"
+        f" (SELECT coalesce(min(time_ms), 0) FROM transactions {_OWN}), '', 0"
+        f" FROM ({ids_in('transactions', 'cut_repositories')}"
+        "  EXCEPT SELECT repository_id FROM repositories) AS r"
+        f" WHERE repository_id IN ({ids_in('refs', 'packs', 'lfs_files', 'purged')})",
+    )
+
+
+def _recounted_lfs_files() -> Fix:
+    # The rows of a repository that is permanently gone are deleted table by table.
+    return (
+        "totals of LFS files corrected",
+        "INSERT INTO lfs_totals"
+        " SELECT repository_id, 1, count(oid), CAST(total(size) AS INTEGER), 0"
+        " FROM repositories AS r LEFT JOIN lfs_files USING (repository_id)"
+        " WHERE deleted_ms IS NULL OR purge_ms IS NOT NULL GROUP BY repository_id"
+        f" HAVING count(oid) != coalesce((SELECT files FROM lfs_totals {_OWN}), 0)"
+        " ON CONFLICT DO UPDATE"
+        " SET counter = counter + 1, files = excluded.files, bytes = excluded.bytes",
+    )
+
+
+def _access_fixes(tables: Collection[str]) -> Iterator[Fix]:
+    # A new user of that name would otherwise inherit the tokens and rights.
+    yield (
+        "lost users recreated as disabled",
+        "INSERT INTO users SELECT user, 1, (SELECT log_time_ms FROM position) FROM ("
+        " SELECT user FROM credentials UNION SELECT user FROM group_members"
+        " UNION SELECT subject FROM grants WHERE subject NOT GLOB '@*'"
+        " EXCEPT SELECT name FROM users)",
+    )
+    yield (
+        "grants of an unknown role set to none",
+        f"UPDATE grants SET role = 'none' WHERE role NOT IN {ROLES!r}",
+    )
+    yield (
+        "malformed webhooks and other records removed",
+        "DELETE FROM policies WHERE NOT is_policy(kind, scope, name, record)",
+    )
+    if "access_unused" in tables:
+        yield (
+            "marks removed that turned all rules off",
+            "DELETE FROM access_unused WHERE EXISTS (SELECT 1 FROM users UNION ALL"
+            " SELECT 1 FROM grants UNION ALL SELECT 1 FROM issuers UNION ALL"
+            f" SELECT 1 FROM policies WHERE kind = '{RULE}')",
+        )
+
+
+def _tier_fixes() -> Iterator[Fix]:
+    yield (
+        "files removed from the tier's backlog, because they are stored or there is no tier",
+        "DELETE FROM backlog"
+        " WHERE name IN (SELECT name FROM stored) OR NOT EXISTS (SELECT 1 FROM tier)",
+    )
+    size = "CAST(total(pack_bytes + index_bytes) AS INTEGER)"
+    yield (
+        "totals of the tier corrected",
+        f"UPDATE tier SET (stored_files, stored_bytes) = (SELECT count(*), {size} FROM stored),"
+        f" (backlog_files, backlog_bytes) = (SELECT count(*), {size} FROM backlog),"
+        f" new_bytes = (SELECT {size} FROM backlog WHERE is_new)"
+        " WHERE stored_files != (SELECT count(*) FROM stored)"
+        " OR backlog_files != (SELECT count(*) FROM backlog)",
+    )
+
+
+def _is_result(stored: bytes) -> bool:
+    try:
+        return log_pb2.Result.FromString(stored).WhichOneof("kind") is not None
+    except DecodeError:
+        return False
+
+
+def _is_policy(kind: str, scope: str, name: str, record: bytes) -> bool:
+    """Returns whether apply can use a row of `policies`. It parses only a few kinds."""
+    try:
+        if kind == REWIND:
+            return (scope, name) == ("/", f"{log_pb2.Rewind.FromString(record).number:010}")
+        if kind == WEBHOOK:
+            webhook_pb2.StoredWebhook.FromString(record)
+    except DecodeError:
+        return False
+    return kind != VALID_SINCE or record.isdigit()

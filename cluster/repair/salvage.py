@@ -1,0 +1,222 @@
+"""Copies the readable rows of a damaged state into a new file, and finds out what is lost.
+
+No index is read, and the sums only guide and judge the copy, so damage to either loses no row.
+All functions block.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sqlite3
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from quorepo.cluster.state.database import initialize
+from quorepo.cluster.state.machine.apply import load_position
+from quorepo.cluster.state.machine.schema.formats import format_of
+from quorepo.cluster.state.machine.schema.migrations import migrate
+from quorepo.cluster.state.machine.schema.row_checks import Key
+from quorepo.cluster.state.sums.checks import key_condition, read_rows, total_of_rows
+from quorepo.cluster.state.sums.head import Head, read_head
+from quorepo.cluster.state.sums.tables import STORED_SUM, Row, SummedTable, encode_row, tables_in
+from quorepo.storage.errors import DamagedState
+
+# ruff: noqa: S608 - only names from the schema are put into the queries
+
+ANY_TABLE = "*"
+# Python raises MemoryError if SQLite believes a damaged length.
+_UNREADABLE = (sqlite3.DatabaseError, MemoryError)
+
+
+class Loss(NamedTuple):
+    """Keys between which a table's rows may be wrong or missing."""
+
+    table: str  # or ANY_TABLE
+    first: Key = ()  # empty: from the table's start
+    last: Key = ()  # empty: to its end
+
+    def __str__(self) -> str:
+        if self.table == ANY_TABLE:
+            return "any table: the rows differ from the total of their checksums"
+        first = _key_text(self.first) or "its start"
+        last = _key_text(self.last) or "its end"
+        return f"table {self.table}, from {first} to {last}"
+
+
+class _Range(NamedTuple):
+    start: Key
+    stop: Key | None
+    stored_sum: bytes
+
+
+class Salvage:
+    """Fills an empty database with the rows of a damaged state, in the caller's transaction."""
+
+    def __init__(self, damaged: sqlite3.Connection, target: sqlite3.Connection) -> None:
+        self._damaged = damaged
+        self._target = target
+        self._gaps: list[Loss] = []  # what could not be read or stored
+        self._ranges: dict[str, list[_Range] | None] = {}  # None: the sums are unreadable
+
+        # With this, SQLite reads a file that is too short, or has a malformed index in its schema.
+        damaged.execute("PRAGMA writable_schema=ON")
+        damaged.text_factory = lambda text: text.decode(errors="replace")
+        self.head: Head | None = None
+        with contextlib.suppress(DamagedState, *_UNREADABLE):  # then the ranges judge the rows
+            self.head = read_head(damaged)
+
+    def copy(self, group: int) -> None:
+        """Copies the rows, and leaves a transaction open. Raises DamagedState, sqlite3.Error."""
+        initialize(self._target, group)
+        self._target.execute("BEGIN")
+        migrate(self._target, format_of(self._damaged))
+        self._require_same_tables()
+
+        # The tier's triggers do nothing until it has its row.
+        for table in sorted(self._tables(), key=lambda table: table.name == "tier"):
+            self._ranges[table.name] = self._read_ranges(table)
+            try:
+                self._fill(table, self._select(table))
+            except _Unreadable:
+                self._fill(table, self._rows_around_damage(table))
+
+    def losses(self) -> list[Loss]:
+        """Returns where the copied rows may differ from those that the state should have."""
+        if self.head is not None and self.head.total == total_of_rows(self._target):
+            return []
+
+        losses = []
+        for table in self._tables():
+            if ranges := self._ranges[table.name]:
+                losses += self._failing_ranges(table, ranges)
+            elif ranges is None:
+                losses.append(Loss(table.name))
+            else:  # the state has no sums
+                losses += [gap for gap in self._gaps if gap.table == table.name]
+        if losses or self.head is None:
+            return losses
+
+        # Unless the total is merely older, a lost write has hit both some rows and their sum.
+        is_older = self.head.applied_index < load_position(self._target).applied_index
+        return [] if is_older else [Loss(ANY_TABLE)]
+
+    def _tables(self) -> list[SummedTable]:
+        return [table for table in tables_in(self._target) if table.name == table.owner]
+
+    def _require_same_tables(self) -> None:
+        """Raises DamagedState if the schema or the format's number is wrong, which would lose
+        whole tables although their rows are intact."""
+        own = {table.name for table in tables_in(self._damaged) if table.name == table.owner}
+        if own != {table.name for table in self._tables()}:
+            raise DamagedState("its schema lacks a table, or does not match its format")
+        for table in self._tables():
+            columns = self._damaged.execute(f"PRAGMA table_info({table.name})")
+            if {column[1] for column in columns} != set(table.types):
+                raise DamagedState(f"the schema of table {table.name} is malformed")
+
+    def _read_ranges(self, table: SummedTable) -> list[_Range] | None:
+        """Returns a table's ranges: none if the state has no sums, None if they are unreadable."""
+        query = "SELECT 1 FROM sqlite_schema WHERE name = 'local_sums'"
+        if self.head is None and not self._damaged.execute(query).fetchall():
+            return []
+
+        query = "SELECT key1, key2, key3, sum FROM local_sums WHERE name = ? ORDER BY 1, 2, 3"
+        try:
+            rows = self._damaged.execute(query, (table.name,)).fetchall()
+        except _UNREADABLE:
+            return None
+        if not rows and self.head is None:
+            return []
+
+        starts = [row[: len(table.key)] for row in rows]
+        is_ordered = all(map(table.is_key, starts)) and starts == sorted(set(starts))
+        if not is_ordered or starts[:1] != [table.lowest_key]:
+            return None
+        stops = [*starts[1:], None]
+        return [_Range(*keys, row[-1]) for *keys, row in zip(starts, stops, rows, strict=True)]
+
+    def _fill(self, table: SummedTable, rows: Iterable[Row]) -> None:
+        """Replaces a table's rows. Skips those with a wrong type, or the key of another."""
+        marks = ", ".join("?" * len(table.types))
+        insert = f"INSERT INTO {table.name} ({', '.join(table.types)}) VALUES ({marks})"
+        self._target.execute(f"DELETE FROM {table.name}")
+        for row in rows:
+            try:
+                self._target.execute(insert, row)
+            except sqlite3.IntegrityError:
+                key = row[: len(table.key)]
+                self._gaps.append(Loss(table.name, key, key))
+
+    def _select(
+        self,
+        table: SummedTable,
+        where: str = "1",
+        values: Key = (),
+        order: str = "",
+        limit: int = -1,
+    ) -> Iterator[Row]:
+        """Yields rows in the order of their keys. Raises _Unreadable."""
+        keys = ", ".join(f"{column} {order}" for column in table.key)
+        query = (
+            f"SELECT {', '.join(table.types)} FROM {table.name}"
+            f" WHERE {where} ORDER BY {keys} LIMIT {limit}"
+        )
+        try:
+            yield from self._damaged.execute(query, values)
+        except _UNREADABLE as error:
+            raise _Unreadable from error
+
+    def _rows_around_damage(self, table: SummedTable) -> Iterator[Row]:
+        """Yields the rows that a search reaches from either end of each range."""
+        for start, stop, _ in self._ranges[table.name] or [_Range(table.lowest_key, None, b"")]:
+            where = key_condition(table, has_stop=stop is not None)
+            values = start + (stop or ())
+            try:
+                rows = list(self._select(table, where, values))
+            except _Unreadable:
+                front = self._walk(table, where, values, "ASC")
+                back = self._walk(table, where, values, "DESC")
+                self._gaps.append(Loss(table.name, max(front, default=()), min(back, default=())))
+                rows = list((front | back).values())
+            yield from rows
+
+    def _walk(self, table: SummedTable, where: str, values: Key, order: str) -> dict[Key, Row]:
+        """Returns rows by key, up to the first error. Reads them singly, because a cursor reads
+        one row ahead, and would lose the last good one."""
+        key_columns, marks = ", ".join(table.key), ", ".join("?" * len(table.key))
+        beyond = f"({key_columns}) {'>' if order == 'ASC' else '<'} ({marks})"
+        rows: dict[Key, Row] = {}
+        with contextlib.suppress(_Unreadable):
+            found = list(self._select(table, where, values, order, 1))
+            while found and table.is_key(key := found[0][: len(table.key)]) and key not in rows:
+                rows[key] = found[0]
+                # The first of two bounds is the one that SQLite searches for.
+                found = list(self._select(table, f"{beyond} AND {where}", key + values, order, 1))
+        return rows
+
+    def _failing_ranges(self, table: SummedTable, ranges: Iterable[_Range]) -> list[Loss]:
+        """Returns the ranges whose copied rows do not match their sum; neighbours as one."""
+        losses: list[Loss] = []
+        for start, stop, stored_sum in ranges:
+            rows = read_rows(self._target, table, start, stop)
+            if STORED_SUM.pack(*table.sum_of(list(map(encode_row, rows)))) == stored_sum:
+                continue
+            first = () if start == table.lowest_key else start
+            if losses and losses[-1].last == start:
+                first = losses.pop().first
+            losses.append(Loss(table.name, first, stop or ()))
+        return losses
+
+
+class _Unreadable(Exception):
+    """A read of the damaged file has failed. An error of the new file must not look like that."""
+
+
+def _key_text(key: Key) -> str:
+    return " ".join(map(_value_text, key))
+
+
+def _value_text(value: object) -> str:
+    if not isinstance(value, bytes):
+        return repr(value)
+    return repr(value.decode(errors="replace")) if value.startswith(b"refs/") else value.hex()
