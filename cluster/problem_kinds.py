@@ -243,13 +243,19 @@ class Kind(enum.StrEnum):
         "is right.",
         headline=Headline(2, "nodes may give different answers"),
     )
+    SNAPSHOT_FAILING = "snapshot_failing", Properties(
+        Subject.DATA,
+        "A node cannot join or catch up, because its attempts to copy another node's state keep "
+        "failing.",
+    )
     STATE_UNCHECKED = "state_unchecked", Properties(
         Subject.DATA,
         "A node's state has no checksums, so damage would go unnoticed.",
     )
     STATE_REPAIRED = "state_repaired", Properties(
         Subject.DATA,
-        "A node's state was repaired within the last week. Check its disk and memory.",
+        "A node's state was repaired, or passed its checks again, within the last week. Check its "
+        "disk and memory.",
     )
 
     CERTIFICATE_EXPIRES = "certificate_expires", Properties(

@@ -134,7 +134,7 @@ def sound_peers(peers: Iterable[Peer], group: int, outvoted_by: Collection[str])
     sound = [
         peer
         for peer in peers
-        if _is_sound(peer.state(group)) and (peer.node in outvoted_by or not outvoted_by)
+        if is_sound(peer.state(group)) and (peer.node in outvoted_by or not outvoted_by)
     ]
     return sorted(sound, key=lambda peer: -peer.state(group).applied_index)
 
@@ -147,7 +147,7 @@ def can_do_without(node: str, version: str, peers: Sequence[Peer]) -> bool:
         for peer in peers
         if peer.status.phase == NodePhase.SERVING
         and peer.status.version == version
-        and all(_is_sound(peer.state(group.group)) for group in peer.status.groups)
+        and all(is_sound(peer.state(group.group)) for group in peer.status.groups)
     }
     views = [
         {replica.node for replica in group.replicas if replica.votes}
@@ -159,5 +159,6 @@ def can_do_without(node: str, version: str, peers: Sequence[Peer]) -> bool:
     )
 
 
-def _is_sound(state: core_pb2.CoreState) -> bool:
+def is_sound(state: core_pb2.CoreState) -> bool:
+    """Returns whether a state is confirmed, and neither damaged nor disputed."""
     return state.confirmed and not state.damage and not state.differs_from

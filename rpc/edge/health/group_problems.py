@@ -17,6 +17,7 @@ from quorepo.rpc.edge.health.procedures import add_new_node, continue_alone
 from quorepo.rpc.edge.health.services import service_of
 from quorepo.rpc.edge.health.slowness import copy_text, misplaced_leader
 from quorepo.rpc.edge.health.tier_status import refusing_pushes
+from quorepo.rpc.edge.members.state_problems import blocks_catching_up
 from quorepo.v1 import cluster_pb2
 
 LAG_ENTRIES_MAX = 1000
@@ -159,6 +160,8 @@ def _of_majority(
         if votes.spare < 0:
             yield _majority_behind(group.leader, votes, status)
         step = f"do not stop another voter until {', '.join(votes.lagging)} has caught up"
+        if blocks_catching_up(status.nodes):
+            step = "first solve the problem of the states, even if that stops pushes for a moment"
         yield Problem(Kind.NEXT_FAILURE, "warning", f"tolerates no further failure ({votes})", step)
     elif votes.working == votes.majority and len(votes.voters) > 1:
         yield _bare_majority(votes, status)

@@ -13,7 +13,7 @@ from quorepo.cluster.state.levels import LEVEL_MIN, Registration, Wait
 from quorepo.cluster.state.lookups.members import ChangeRow, ConfigurationRow, JoinTokenRow
 from quorepo.cluster.state.rows import NodeRow
 from quorepo.internal.v1 import core_pb2, log_pb2
-from quorepo.rpc.edge.members.state_problems import state_problems
+from quorepo.rpc.edge.members.state_problems import View, state_problems
 from quorepo.storage.disk.lfs_files import lfs_oid
 from quorepo.v1 import cluster_pb2
 
@@ -58,10 +58,11 @@ def add_level_waits(
             node.level_wait = waits.get(node.name, Wait.NONE)
 
 
-def condition_message(
-    view: core_pb2.CoreStatus | core_pb2.CoreNodeView,
-) -> cluster_pb2.NodeCondition | None:
-    """Converts a node's report on its disk, clock and links; None if an older node sends none."""
+def condition_message(view: View, views: Sequence[View] = ()) -> cluster_pb2.NodeCondition | None:
+    """Converts a node's report on its disk, clock and links; None if an older node sends none.
+
+    `views` are those of all nodes that answer, if the others were asked.
+    """
     if not view.HasField("condition"):
         return None
     own = view.condition
@@ -79,7 +80,7 @@ def condition_message(
         log_time_ahead_ms=own.log_time_ahead_ms,
         # Damage holds deletion back too, but this field and its advice are about the clock.
         deletion_pause_s=0 if is_in_doubt else own.deletion_pause_s,
-        state_problems=state_problems(view),
+        state_problems=state_problems(view, views or [view]),
         unfit=sorted(own_signs(view) - TRANSIENT),
         sync_ms=own.sync_ms,
         read_failure=view.access.read_failure,
@@ -118,7 +119,7 @@ def fill_in(
         node.draining = node.name in drained
         node.member = _membership(node, status)
         if node.name in views:
-            _add_view(node, views[node.name], fitness)
+            _add_view(node, views[node.name], status.views, fitness)
         _add_catch_up(node, status)
 
 
@@ -137,7 +138,12 @@ def _append_unregistered(nodes: list[cluster_pb2.NodeStatus], status: core_pb2.C
             nodes.append(node)
 
 
-def _add_view(node: cluster_pb2.NodeStatus, view: core_pb2.CoreNodeView, fitness: Fitness) -> None:
+def _add_view(
+    node: cluster_pb2.NodeStatus,
+    view: core_pb2.CoreNodeView,
+    views: Sequence[View],
+    fitness: Fitness,
+) -> None:
     """Adds what a node's core reports about itself."""
     node.phase = view.phase
     node.problem = view.problem
@@ -151,7 +157,7 @@ def _add_view(node: cluster_pb2.NodeStatus, view: core_pb2.CoreNodeView, fitness
     node.packs_total = sum(group.packs_total for group in view.groups)
     node.missing_bytes = sum(group.missing_bytes for group in view.groups)
 
-    condition = condition_message(view)
+    condition = condition_message(view, views)
     if condition is not None:
         node.condition.CopyFrom(condition)
         node.condition.unfit[:] = sorted(fitness.signs(node.name) - TRANSIENT)

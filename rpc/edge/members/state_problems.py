@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import datetime
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 from quorepo.cluster.problem_kinds import Kind
+from quorepo.cluster.repair.next_steps import Action, Step, next_step
 from quorepo.internal.v1 import core_pb2
-from quorepo.v1.cluster_pb2 import StateProblem
+from quorepo.v1.cluster_pb2 import NodeStatus, StateProblem
 
 _REPAIR_SHOWN_MS = 7 * 24 * 3600 * 1000
 _GUIDE = 'see "A damaged state" in docs/recovery.md'
+_NO_SOURCE_GUIDE = 'see "Without a sound node" in docs/recovery.md'
+_DISPUTE_GUIDE = 'see "A replica that diverged" in docs/recovery.md'
+
+View = core_pb2.CoreStatus | core_pb2.CoreNodeView
 
 
-def state_problems(status: core_pb2.CoreStatus | core_pb2.CoreNodeView) -> Iterator[StateProblem]:
-    """Yields the problems of one node's packs and states."""
+def state_problems(status: View, views: Sequence[View]) -> Iterator[StateProblem]:
+    """Yields the problems of one node's packs and states. `views` are of all nodes that answer."""
     node, condition = status.node, status.condition
     if count := sum(group.packs_damaged for group in status.groups):
         yield StateProblem(
@@ -30,15 +35,17 @@ def state_problems(status: core_pb2.CoreStatus | core_pb2.CoreNodeView) -> Itera
         which = f"{node}'s state of group {state.group}"
         was_repaired = state.repaired_ms > max(0, condition.clock_ms - _REPAIR_SHOWN_MS)
         if state.damage:
-            yield _damaged(node, which, state, is_recurring=was_repaired)
+            yield _damaged(node, which, state, _step(state.group, views), is_recurring=was_repaired)
         elif state.differs_from:
             yield StateProblem(
                 kind=Kind.STATE_DIFFERS,
                 severity="critical",
                 what=f"{which} differs from that of {', '.join(state.differs_from)}, and no "
                 "majority shows which is right",
-                next_step=f"start all voters, so that a majority decides; else {_GUIDE}",
+                next_step=_advice(_step(state.group, views), _DISPUTE_GUIDE),
             )
+        elif state.snapshot_error:
+            yield _failing_snapshot(node, state, views)
         elif not state.sums_version:
             yield StateProblem(
                 kind=Kind.STATE_UNCHECKED,
@@ -51,17 +58,69 @@ def state_problems(status: core_pb2.CoreStatus | core_pb2.CoreNodeView) -> Itera
             yield _repaired(node, which, state)
 
 
+def blocks_catching_up(nodes: Iterable[NodeStatus]) -> bool:
+    """Returns whether a lagging node may wait for a step that stops another voter."""
+    kinds = (Kind.STATE_DAMAGED, Kind.STATE_DIFFERS)
+    problems = (problem for node in nodes for problem in node.condition.state_problems)
+    return any(one.kind in kinds and one.severity == "critical" for one in problems)
+
+
+def _reports(group: int, views: Iterable[View]) -> dict[str, core_pb2.CoreState]:
+    """Returns each node's report on a group's state; an empty one if it sends none."""
+    return {
+        view.node: next(
+            (state for state in view.condition.states if state.group == group), core_pb2.CoreState()
+        )
+        for view in views
+    }
+
+
+def _step(group: int, views: Sequence[View]) -> Step:
+    # A node that is behind may list former voters.
+    groups = (one for view in views for one in view.groups if one.group == group)
+    newest = max(groups, key=lambda one: one.commit_index, default=core_pb2.CoreGroupStatus())
+    return next_step(_reports(group, views), {one.node for one in newest.replicas if one.votes})
+
+
+def _advice(step: Step, guide: str) -> str:
+    nodes = ", ".join(step.nodes)
+    match step.action:
+        case Action.START:
+            return f"start {nodes or 'the other nodes'}; if that is not possible, {guide}"
+        case Action.UPGRADE:
+            return f"{nodes} cannot show a sound state: upgrade or restart it; else {guide}"
+        case Action.WAIT:
+            return f"wait until the state of {nodes} can be copied; if this lasts, {guide}"
+        case Action.CHOOSE:
+            return (
+                f"if this lasts, compare the refs and access settings on {nodes}, and choose a "
+                "node to trust; stop each node that differs from it, move its state aside, and "
+                f"start it; {_DISPUTE_GUIDE}"
+            )
+        case Action.ACCEPT:
+            return (
+                f"restart the machine of {step.nodes[0]}, in case its memory failed; if this "
+                f"lasts, restore a backup, or stop {step.nodes[0]} and run there: quorepo "
+                f"node clear-disk-error --accept-state; first {_NO_SOURCE_GUIDE}"
+            )
+
+
+def _failing_snapshot(node: str, state: core_pb2.CoreState, views: Sequence[View]) -> StateProblem:
+    what = f"{node} keeps failing to copy the state of group {state.group}: {state.snapshot_error}"
+    step = f"{node} keeps trying; check the log, disk and memory of {node} and of the leader"
+    if any(one.damage or one.differs_from for one in _reports(state.group, views).values()):
+        step = "a state that is damaged or differs is not copied, so solve that problem first"
+    return StateProblem(kind=Kind.SNAPSHOT_FAILING, severity="warning", what=what, next_step=step)
+
+
 def _damaged(
-    node: str, which: str, state: core_pb2.CoreState, *, is_recurring: bool
+    node: str, which: str, state: core_pb2.CoreState, without_source: Step, *, is_recurring: bool
 ) -> StateProblem:
     what = f"{which} is damaged ({state.damage})"
     step = f"wait: {node} repairs itself if another node is sound; then check its disk and memory"
     if state.lacks_source:
         what += ", and no node with a sound state answers"
-        step = (
-            "start all other nodes, and upgrade those of an older release; keep the data directory "
-            f"of {node}; without another node, {_GUIDE}"
-        )
+        step = f"keep the data directory of {node}; {_advice(without_source, _NO_SOURCE_GUIDE)}"
     elif state.repair_error:
         what += ", and its repair has failed"
         step = f"{node} keeps trying; check its disk space, and its log for the cause"
@@ -78,7 +137,8 @@ def _damaged(
 
 def _repaired(node: str, which: str, state: core_pb2.CoreState) -> StateProblem:
     when = datetime.datetime.fromtimestamp(state.repaired_ms / 1000, datetime.UTC)
-    what = f"{which} was repaired at {when:%Y-%m-%dT%H:%M:%SZ} ({state.repaired_damage})"
+    ending = "was damaged, but passed all checks again" if state.passed_again else "was repaired"
+    what = f"{which} {ending} at {when:%Y-%m-%dT%H:%M:%SZ} ({state.repaired_damage})"
     step = f"check the disk and memory of {node} (dmesg, smartctl)"
     if state.differing_refs:
         what += f"; refs that differed: {state.differing_refs}"

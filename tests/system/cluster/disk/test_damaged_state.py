@@ -5,10 +5,13 @@ tests/unit/cluster/state damages every table and index; these tests take each wa
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import random
+import re
 import shutil
+import sqlite3
 
 import pytest
 from support.demo import Demo
@@ -142,6 +145,70 @@ def test_a_running_leader_admits_no_disabled_user_while_a_third_node_is_down(dem
     assert "users" in wait_for_repair(demo, "n2", DIRECTORY).finding
     assert "Authentication failed" in git("ls-remote", url, check=False).stderr
     assert demo.child_pid("n2", "edge") != edge  # so its caches are gone
+
+
+def test_a_state_that_goes_back_admits_no_disabled_user(demo, path, tmp_path):
+    demo.cli("user", "add", "returner", "--save-token", str(tmp_path / "token"))
+    demo.cli("access", "grant", "returner", "write", path)
+    url = demo.url("n3", path).replace(demo.token, (tmp_path / "token").read_text().strip())
+    assert MAIN in refs_of(url)
+
+    with (
+        contextlib.closing(sqlite3.connect(state_of(demo, "n3", DIRECTORY), timeout=60)) as state,
+        contextlib.closing(sqlite3.connect(":memory:")) as earlier,
+    ):
+        state.backup(earlier)
+        demo.cli("user", "disable", "returner")
+        assert MAIN in refs_of(demo.url("n3", path))  # so n3 has applied that
+        earlier.backup(state)
+
+    assert git("ls-remote", url, check=False).returncode != 0
+    eventually(lambda: "Authentication failed" in git("ls-remote", url, check=False).stderr)
+    wait_until_equal(demo)
+
+
+@pytest.mark.slow
+def test_damaged_voters_copy_the_state_that_health_names_once_it_is_accepted(demo, work, path):
+    for name in demo.nodes:
+        stop(demo, name)
+        edit(state_of(demo, name), "UPDATE transactions SET actor = ?", name)
+    for name in demo.nodes:
+        demo.restart(name)
+
+    def named_node():
+        demo.cli("cluster", "verify", check=False)
+        steps = " ".join(one["next_step"] for one in problems(demo, "n1"))
+        names = re.findall(r"stop (\w+) and run there", steps)
+        return len(names) == 3 and names[0]
+
+    name = eventually(named_node, what="health names a node to accept")
+    demo.kill(name)
+    config = demo.nodes[name].argv[-1]
+    demo.cli("node", "clear-disk-error", "--config", config, "--accept-state", "--yes")
+    demo.restart(name)
+
+    for other in demo.nodes.keys() - {name}:
+        wait_for_repair(demo, other)
+    push(demo, work, path)
+    wait_until_equal(demo)
+
+
+@pytest.mark.slow
+def test_a_dispute_ends_when_the_distrusted_state_is_moved_aside(demo, work, path, tmp_path):
+    stop(demo, "n3")
+    demo.restart("n3", **planted(tmp_path / "bug", WRONG_APPLY))
+    wait_until_ready(demo, "n3")
+    stop(demo, "n2")
+    commit = push(demo, work, path, branch="wrong")
+    wait_for_problem(demo, "n1", "state_differs")
+
+    demo.kill("n3")
+    for file in layout_of(demo, "n3").state_dir.glob("state.*"):
+        file.rename(tmp_path / file.name)
+    demo.restart("n3")
+
+    wait_for_repair(demo, "n3")
+    assert refs_of(demo.url("n3", path))["refs/heads/wrong"] == commit
 
 
 def test_two_nodes_whose_states_do_not_open_repair_each_other(demo, work, path):

@@ -271,7 +271,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "the state of group {{ $labels.group }} on {{ $labels.instance }} is damaged, and has not been repaired"
-          action: "quorepo cluster health says why; start all other nodes, and keep this node's data directory"
+          action: "quorepo cluster health says why, and names the next step; keep this node's data directory"
       - alert: QuorepoStateRepaired
         expr: quorepo_state_repaired_timestamp_seconds > 0 and time() - quorepo_state_repaired_timestamp_seconds < 86400
         labels: {severity: warning}

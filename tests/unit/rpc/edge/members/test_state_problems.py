@@ -1,0 +1,56 @@
+"""Health's advice for a damaged or disputed state depends on who runs, and can be followed."""
+
+import pytest
+
+from quorepo.internal.v1.core_pb2 import CoreStatus
+from quorepo.rpc.edge.health.assessment import assess
+from quorepo.rpc.edge.members.member_views import fill_in
+from quorepo.v1.cluster_pb2 import GetStatusResponse
+
+VOTERS = [{"node": name, "votes": True} for name in ("n1", "n2", "n3")]
+STUCK = {"damage": "rows", "lacks_source": True}
+BEHIND = {"confirmed": True, "snapshot_error": "refused"}
+
+
+def problems(*states):
+    """Returns health's problems for the reports of the first nodes; the others are down."""
+    status = CoreStatus(groups=[{"group": 1, "replicas": VOTERS}])
+    for voter, state in zip(VOTERS, states, strict=False):
+        view = status.views.add(node=voter["node"], phase="serving", groups=status.groups)
+        view.condition.states.add(**{"group": 1, "sums_version": 1, **state})
+    nodes = []
+    fill_in(nodes, status, ())
+
+    replicas = [
+        {**voter, "reachable": True, "connected": True, "match_index": index}
+        for voter, index in zip(VOTERS, (10**6, 10**6, 1), strict=True)
+    ]
+    nodes[2].condition.lag_ms = 10**6
+    group = {"group": 1, "leader": "n1", "commit_index": 10**6, "replicas": replicas}
+    found = assess(GetStatusResponse(answered_by="n1", nodes=nodes, groups=[group])).problems
+    return {problem.kind: problem for problem in reversed(found)}
+
+
+@pytest.mark.parametrize(
+    ("states", "kind", "words"),
+    [
+        ((STUCK, STUCK), "state_damaged", "start n3;"),
+        ((STUCK, STUCK, {"sums_version": 0}), "state_damaged", "n3 cannot show"),
+        ((STUCK, STUCK, {"confirmed": True}), "state_damaged", "wait until the state of n3"),
+        ((STUCK, STUCK, {}), "state_damaged", "stop n3 and run there"),
+        ((STUCK, {**STUCK, "applied_index": 9}, BEHIND), "state_damaged", "stop n2 and run there"),
+        (({"differs_from": ["n2"]}, {"differs_from": ["n1"]}), "state_differs", "start n3;"),
+        (({}, {}, BEHIND), "snapshot_failing", "check the log"),
+        (({}, {}, BEHIND), "next_failure", "do not stop another voter"),
+    ],
+)
+def test_the_step_fits_the_other_nodes(states, kind, words):
+    assert words in problems(*states)[kind].next_step
+
+
+def test_a_dispute_that_the_third_voter_waits_for_does_not_forbid_its_own_way_out():
+    found = problems({"differs_from": ["n2"]}, {"differs_from": ["n1"]}, BEHIND)
+
+    assert "on n1, n2, and choose" in found["state_differs"].next_step
+    assert "solve that problem first" in found["snapshot_failing"].next_step
+    assert "do not stop" not in found["next_failure"].next_step
