@@ -38,6 +38,7 @@ from quorepo.storage.errors import DamagedState
 KEPT_FOLDER = "before-accept"  # in the data directory; nothing but the operator deletes there
 
 _READ_BYTES = 4 * 1024 * 1024
+_PAGE_COUNT_OFFSET = 28  # in SQLite's header
 # The directory's tables that decide who may do what. A folder's grants and rules apply by path.
 _ACCESS_TABLES = frozenset((
     "users", "credentials", "group_members", "grants", "ended_grants", "policies", "issuers",
@@ -84,7 +85,7 @@ def accept(data_dir: Path, drafts: Sequence[Draft]) -> Path:
 
     Raises FatalError, OSError.
     """
-    kept = _keep_files(data_dir)
+    kept = _keep_files(data_dir, [draft.layout.state_dir for draft in drafts])
     for draft in drafts:
         layout = draft.layout
         record = read_record(layout)
@@ -111,10 +112,9 @@ def _draft(layout: GroupLayout, path: Path, journal: Journal) -> Draft | None:
     path.unlink(missing_ok=True)  # of an interrupted run
     path.touch(mode=0o600)
     with (
-        contextlib.closing(connect_reader(source, 0)) as damaged,
+        _opened_whole(source) as damaged,
         contextlib.closing(sqlite3.connect(path, isolation_level=None)) as state,
     ):
-        damaged.state_dir = None
         salvage = Salvage(damaged, state)
         check_version(damaged, source)
         salvage.copy(layout.group)
@@ -130,6 +130,28 @@ def _draft(layout: GroupLayout, path: Path, journal: Journal) -> Draft | None:
     if is_confirmed and not fixes and read_record(layout).damage is None and _passes(source):
         return None
     return Draft(layout, path, losses, fixes, last_index)
+
+
+@contextlib.contextmanager
+def _opened_whole(path: Path) -> Iterator[sqlite3.Connection]:
+    """Opens a state for reading. After a lost write of its first page, the header hides the pages
+    that were added since. Then this opens a copy whose header leaves the size open."""
+    with contextlib.closing(connect_reader(path, 0)) as state:
+        state.execute("PRAGMA writable_schema=ON")  # or a file that is too short would not open
+        (pages,) = state.execute("PRAGMA page_count").fetchone()
+        (page_bytes,) = state.execute("PRAGMA page_size").fetchone()
+        if pages * page_bytes >= path.stat().st_size:
+            yield state
+            return
+
+    with tempfile.TemporaryDirectory(suffix=".tmp", dir=path.parent) as folder:
+        copy = Path(shutil.copy(path, folder))
+        with contextlib.suppress(FileNotFoundError):
+            shutil.copy(f"{path}-wal", folder)
+        with copy.open("r+b") as file:
+            os.pwrite(file.fileno(), bytes(4), _PAGE_COUNT_OFFSET)
+        with contextlib.closing(connect_reader(copy, 0)) as state:
+            yield state
 
 
 def _passes(path: Path) -> bool:
@@ -201,8 +223,9 @@ def _read(journal: Journal, group: int, first: int, last: int) -> list[Entry]:
     return [decode_entry(group, index, term, data) for data, index, term in records]
 
 
-def _keep_files(data_dir: Path) -> Path:
-    """Links all groups' states, packs and LFS files into a new folder, durably, and returns it.
+def _keep_files(data_dir: Path, replaced: Sequence[Path]) -> Path:
+    """Links all packs and LFS files, and the states in the `replaced` folders, into a new folder,
+    durably, and returns it.
 
     Without their rows, the sweep or a prune would delete files that are still needed.
     """
@@ -223,7 +246,12 @@ def _keep_files(data_dir: Path) -> Path:
             else:
                 os.symlink(os.path.relpath(first, os.path.dirname(target)), target)
 
-    unneeded = shutil.ignore_patterns("*.tmp", "*-shm", "snapshot.out", "damaged-state", "copies")
+    def unneeded(folder: str, names: list[str]) -> set[str]:
+        patterns = ["*.tmp", "*-shm", "snapshot.out", "damaged-state", "copies"]
+        if Path(folder) not in replaced:
+            patterns.append("state.*")  # opening a live state by another name would damage it
+        return shutil.ignore_patterns(*patterns)(folder, names)
+
     try:
         shutil.copytree(data_dir / "groups", kept / "groups", ignore=unneeded, copy_function=link)
     except OSError:

@@ -54,4 +54,5 @@ def next_step(states: States, voters: Collection[str]) -> Step:
 
     damaged = (name for name in sorted(states) if name not in undamaged)
     newest_first = sorted(damaged, key=lambda name: -states[name].applied_index)
-    return Step(Action.ACCEPT, [name for name in (*usable, *newest_first) if name in voters])
+    candidates = [name for name in (*usable, *newest_first) if name in voters]
+    return Step(Action.ACCEPT, candidates) if candidates else Step(Action.WAIT, sorted(voters))

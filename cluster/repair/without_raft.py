@@ -98,7 +98,8 @@ class RepairWithoutRaft:
                 raise FatalError(
                     f"the state of group {self._failure.group} is damaged, and this node knows no "
                     f"other member to repair it from: {self._failure.finding}; keep a copy of the "
-                    "data directory, and restore a backup: quorepo restore --help",
+                    "data directory, and restore a backup: quorepo restore --help; without one, "
+                    'see "Without a sound node" in docs/recovery.md',
                     exit_code=FatalError.EXIT_IO_ERROR,
                 )
             await self._fetch(await self._open_exchange(server, stack), first_index)

@@ -79,7 +79,7 @@ class OwnStatus:
             level=status.level,
             serving=self._serving(),
             serves_without_majority=status.serves_without_majority,
-            condition=condition_message(status),
+            condition=condition_message(status, status),
             behind_s=None if behind_ms is None else behind_ms / 1000,
         )
 

@@ -58,10 +58,10 @@ def add_level_waits(
             node.level_wait = waits.get(node.name, Wait.NONE)
 
 
-def condition_message(view: View, views: Sequence[View] = ()) -> cluster_pb2.NodeCondition | None:
+def condition_message(view: View, cluster: core_pb2.CoreStatus) -> cluster_pb2.NodeCondition | None:
     """Converts a node's report on its disk, clock and links; None if an older node sends none.
 
-    `views` are those of all nodes that answer, if the others were asked.
+    `cluster` is the status of the node that was asked.
     """
     if not view.HasField("condition"):
         return None
@@ -80,7 +80,7 @@ def condition_message(view: View, views: Sequence[View] = ()) -> cluster_pb2.Nod
         log_time_ahead_ms=own.log_time_ahead_ms,
         # Damage holds deletion back too, but this field and its advice are about the clock.
         deletion_pause_s=0 if is_in_doubt else own.deletion_pause_s,
-        state_problems=state_problems(view, views or [view]),
+        state_problems=state_problems(view, cluster),
         unfit=sorted(own_signs(view) - TRANSIENT),
         sync_ms=own.sync_ms,
         read_failure=view.access.read_failure,
@@ -119,7 +119,7 @@ def fill_in(
         node.draining = node.name in drained
         node.member = _membership(node, status)
         if node.name in views:
-            _add_view(node, views[node.name], status.views, fitness)
+            _add_view(node, views[node.name], status, fitness)
         _add_catch_up(node, status)
 
 
@@ -141,7 +141,7 @@ def _append_unregistered(nodes: list[cluster_pb2.NodeStatus], status: core_pb2.C
 def _add_view(
     node: cluster_pb2.NodeStatus,
     view: core_pb2.CoreNodeView,
-    views: Sequence[View],
+    cluster: core_pb2.CoreStatus,
     fitness: Fitness,
 ) -> None:
     """Adds what a node's core reports about itself."""
@@ -157,7 +157,7 @@ def _add_view(
     node.packs_total = sum(group.packs_total for group in view.groups)
     node.missing_bytes = sum(group.missing_bytes for group in view.groups)
 
-    condition = condition_message(view, views)
+    condition = condition_message(view, cluster)
     if condition is not None:
         node.condition.CopyFrom(condition)
         node.condition.unfit[:] = sorted(fitness.signs(node.name) - TRANSIENT)

@@ -18,8 +18,11 @@ _DISPUTE_GUIDE = 'see "A replica that diverged" in docs/recovery.md'
 View = core_pb2.CoreStatus | core_pb2.CoreNodeView
 
 
-def state_problems(status: View, views: Sequence[View]) -> Iterator[StateProblem]:
-    """Yields the problems of one node's packs and states. `views` are of all nodes that answer."""
+def state_problems(status: View, cluster: core_pb2.CoreStatus) -> Iterator[StateProblem]:
+    """Yields the problems of one node's packs and states.
+
+    `cluster` is the status of the node that was asked, with the views of all that answer.
+    """
     node, condition = status.node, status.condition
     if count := sum(group.packs_damaged for group in status.groups):
         yield StateProblem(
@@ -35,17 +38,19 @@ def state_problems(status: View, views: Sequence[View]) -> Iterator[StateProblem
         which = f"{node}'s state of group {state.group}"
         was_repaired = state.repaired_ms > max(0, condition.clock_ms - _REPAIR_SHOWN_MS)
         if state.damage:
-            yield _damaged(node, which, state, _step(state.group, views), is_recurring=was_repaired)
+            yield _damaged(
+                node, which, state, _step(state.group, cluster), is_recurring=was_repaired
+            )
         elif state.differs_from:
             yield StateProblem(
                 kind=Kind.STATE_DIFFERS,
                 severity="critical",
                 what=f"{which} differs from that of {', '.join(state.differs_from)}, and no "
                 "majority shows which is right",
-                next_step=_advice(_step(state.group, views), _DISPUTE_GUIDE),
+                next_step=_advice(_step(state.group, cluster), _DISPUTE_GUIDE),
             )
         elif state.snapshot_error:
-            yield _failing_snapshot(node, state, views)
+            yield _failing_snapshot(node, state, cluster)
         elif not state.sums_version:
             yield StateProblem(
                 kind=Kind.STATE_UNCHECKED,
@@ -65,28 +70,27 @@ def blocks_catching_up(nodes: Iterable[NodeStatus]) -> bool:
     return any(one.kind in kinds and one.severity == "critical" for one in problems)
 
 
-def _reports(group: int, views: Iterable[View]) -> dict[str, core_pb2.CoreState]:
+def _reports(group: int, cluster: core_pb2.CoreStatus) -> dict[str, core_pb2.CoreState]:
     """Returns each node's report on a group's state; an empty one if it sends none."""
-    return {
-        view.node: next(
-            (state for state in view.condition.states if state.group == group), core_pb2.CoreState()
-        )
-        for view in views
-    }
+    views: Sequence[View] = cluster.views or [cluster]
+    reports = {view.node: core_pb2.CoreState() for view in views}
+    for view in views:
+        reports.update((view.node, one) for one in view.condition.states if one.group == group)
+    return reports
 
 
-def _step(group: int, views: Sequence[View]) -> Step:
-    # A node that is behind may list former voters.
-    groups = (one for view in views for one in view.groups if one.group == group)
-    newest = max(groups, key=lambda one: one.commit_index, default=core_pb2.CoreGroupStatus())
-    return next_step(_reports(group, views), {one.node for one in newest.replicas if one.votes})
+def _step(group: int, cluster: core_pb2.CoreStatus) -> Step:
+    replicas = (replica for one in cluster.groups if one.group == group for replica in one.replicas)
+    return next_step(_reports(group, cluster), {one.node for one in replicas if one.votes})
 
 
 def _advice(step: Step, guide: str) -> str:
     nodes = ", ".join(step.nodes)
     match step.action:
         case Action.START:
-            return f"start {nodes or 'the other nodes'}; if that is not possible, {guide}"
+            if not nodes:  # the asked node has not asked the others, or does not know them
+                return f"start the nodes that are down, and ask another node; else {guide}"
+            return f"start {nodes}; if that is not possible, {guide}"
         case Action.UPGRADE:
             return f"{nodes} cannot show a sound state: upgrade or restart it; else {guide}"
         case Action.WAIT:
@@ -105,10 +109,12 @@ def _advice(step: Step, guide: str) -> str:
             )
 
 
-def _failing_snapshot(node: str, state: core_pb2.CoreState, views: Sequence[View]) -> StateProblem:
+def _failing_snapshot(
+    node: str, state: core_pb2.CoreState, cluster: core_pb2.CoreStatus
+) -> StateProblem:
     what = f"{node} keeps failing to copy the state of group {state.group}: {state.snapshot_error}"
     step = f"{node} keeps trying; check the log, disk and memory of {node} and of the leader"
-    if any(one.damage or one.differs_from for one in _reports(state.group, views).values()):
+    if any(one.damage or one.differs_from for one in _reports(state.group, cluster).values()):
         step = "a state that is damaged or differs is not copied, so solve that problem first"
     return StateProblem(kind=Kind.SNAPSHOT_FAILING, severity="warning", what=what, next_step=step)
 

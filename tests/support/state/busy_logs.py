@@ -16,6 +16,7 @@ from support.state.state_log import Log, pack, replacement, transaction, update
 
 KINDS = pb.Command.DESCRIPTOR.oneofs_by_name["kind"].fields
 TIER = b"tier"
+HEAD = {"any_old": True, "keeps_former": True}
 _WEBHOOK = webhook_pb2.StoredWebhook(url="https://example.org/hook").SerializeToString()
 
 
@@ -51,7 +52,7 @@ def _storage_round(number: int):
         packs = [pack(10 * number), pack(10 * number + 1)]
         yield transaction(*refs, packs=packs, repository_id=key)
         yield replacement([10 * number], [10 * number + 2], repository_id=key)
-        yield pb.SetHead(repository_id=key, branch=b"refs/heads/b%d" % number)
+        yield pb.SetHead(repository_id=key, branch=b"refs/heads/b%d" % number, **HEAD)
         yield adding(b"%d" % number, repository_id=key)
         yield pb.LockLfsPath(repository_id=key, path=f"file{number}")
         yield pb.SetEnd(repository_id=key, end={"in_ms": 10**9})

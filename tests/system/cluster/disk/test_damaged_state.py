@@ -147,6 +147,7 @@ def test_a_running_leader_admits_no_disabled_user_while_a_third_node_is_down(dem
     assert demo.child_pid("n2", "edge") != edge  # so its caches are gone
 
 
+@pytest.mark.expects_traceback("leaves a gap|lost entries")  # a restart applies them again
 def test_a_state_that_goes_back_admits_no_disabled_user(demo, path, tmp_path):
     demo.cli("user", "add", "returner", "--save-token", str(tmp_path / "token"))
     demo.cli("access", "grant", "returner", "write", path)

@@ -88,7 +88,9 @@ def build(folder, group):
 
     path = state_path(layout, 1)
     with contextlib.closing(sqlite3.connect(path)) as state:
-        owners = dict(state.execute("SELECT pageno, name FROM dbstat"))
+        owners = dict(
+            state.execute("SELECT pageno, replace(name, '_master', '_schema') FROM dbstat")
+        )
     return SimpleNamespace(
         folder=folder, log=log, contents=contents, owners=owners, rows=rows_of(path)
     )
@@ -150,7 +152,7 @@ def check_page(node, layout, number, rng):
     try:
         drafts = accept_all(layout)
     except DamagedState:
-        assert owner in ("sqlite_schema", "sqlite_master", "tier")
+        assert owner in ("sqlite_schema", "tier")
         assert current_generation(layout) == 1
         return
 
@@ -198,6 +200,7 @@ def test_any_bad_page_leaves_a_state_that_applies_every_command(
         (STORAGE, "repositories", "stale"),
         (STORAGE, "repositories", "zeroed"),
         (STORAGE, "position", "stale"),
+        (STORAGE, "sqlite_schema", "stale"),
         (STORAGE, "backlog", "stale"),
         (STORAGE, "timelines", "stale"),
         (STORAGE, "local_sums", "zeroed"),
@@ -207,7 +210,7 @@ def test_any_bad_page_leaves_a_state_that_applies_every_command(
 )
 def test_the_pages_that_most_writes_change(sound, copy_of, group, table, fault):
     node, (layout, path) = sound[group], copy_of(group)
-    number = pages_of(node, table)[0]
+    number = min(pages_of(node, table))
     lose_write(path, number, node.contents[1] if fault == "stale" else b"")
 
     check_page(node, layout, number, random.Random(0))
@@ -318,6 +321,7 @@ def test_the_former_state_and_all_files_are_kept_and_the_backup_gets_a_base(
         one.parent.mkdir(parents=True, exist_ok=True)
         one.hardlink_to(packs[0]) if one in packs[1:] else one.write_bytes(b"only copy")
     contents = {one: one.read_bytes() for one in (path, *files)}
+    shutil.copytree(sound[DIRECTORY].folder / "groups/0", layout.data_dir / "groups/0")
     limit_links(monkeypatch, 4)
 
     with drafted(layout.data_dir) as drafts:
@@ -330,6 +334,7 @@ def test_the_former_state_and_all_files_are_kept_and_the_backup_gets_a_base(
     assert {
         one: (kept / one.relative_to(layout.data_dir)).read_bytes() for one in contents
     } == contents
+    assert not list(kept.glob("groups/0/state.*"))  # it is sound, and stays in use
     assert kept.stat().st_mode & 0o077 == 0
 
 

@@ -16,7 +16,7 @@ def problems(*states):
     """Returns health's problems for the reports of the first nodes; the others are down."""
     status = CoreStatus(groups=[{"group": 1, "replicas": VOTERS}])
     for voter, state in zip(VOTERS, states, strict=False):
-        view = status.views.add(node=voter["node"], phase="serving", groups=status.groups)
+        view = status.views.add(node=voter["node"], phase="serving", groups=[{"group": 1}])
         view.condition.states.add(**{"group": 1, "sums_version": 1, **state})
     nodes = []
     fill_in(nodes, status, ())
