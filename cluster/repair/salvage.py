@@ -132,8 +132,7 @@ class Salvage:
         is_ordered = all(map(table.is_key, starts)) and starts == sorted(set(starts))
         if not is_ordered or starts[:1] != [table.lowest_key]:
             return None
-        stops = [*starts[1:], None]
-        return [_Range(*keys, row[-1]) for *keys, row in zip(starts, stops, rows, strict=True)]
+        return list(map(_Range, starts, [*starts[1:], None], (row[-1] for row in rows)))
 
     def _fill(self, table: SummedTable, rows: Iterable[Row]) -> None:
         """Replaces a table's rows. Skips those with a wrong type, or the key of another."""
