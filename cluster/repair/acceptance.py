@@ -127,8 +127,14 @@ def _draft(layout: GroupLayout, path: Path, journal: Journal) -> Draft | None:
         last_index = _try_journal(state, journal)
 
     is_confirmed = salvage.head is not None and salvage.head.trust == Trust.CONFIRMED
-    if is_confirmed and not fixes and read_record(layout).damage is None and _passes(source):
+    damage = read_record(layout).damage
+    if is_confirmed and not fixes and damage is None and _passes(source):
         return None
+
+    # The sums agree with rows that were outvoted, and with any from which they were rebuilt.
+    has_new_sums = salvage.head is not None and salvage.head.trust == Trust.UNCONFIRMED
+    if damage is not None and not losses and (damage.outvoted_by or has_new_sums):
+        losses = [Loss(ANY_TABLE)]
     return Draft(layout, path, losses, fixes, last_index)
 
 

@@ -37,7 +37,7 @@ class Loss(NamedTuple):
 
     def __str__(self) -> str:
         if self.table == ANY_TABLE:
-            return "any table: the rows differ from the total of their checksums"
+            return "any table, because the checksums cannot tell in which"
         first = _key_text(self.first) or "its start"
         last = _key_text(self.last) or "its end"
         return f"table {self.table}, from {first} to {last}"

@@ -26,7 +26,7 @@ from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.repair import acceptance
 from quorepo.cluster.repair.acceptance import accept, drafted
 from quorepo.cluster.repair.consistency import make_consistent
-from quorepo.cluster.repair.record import read_record
+from quorepo.cluster.repair.record import Damage, DamageRecord, read_record, save_record
 from quorepo.cluster.repair.salvage import ANY_TABLE
 from quorepo.cluster.state.generations import Origin, current_generation, state_path
 from quorepo.cluster.state.store import StateStore
@@ -336,6 +336,17 @@ def test_the_former_state_and_all_files_are_kept_and_the_backup_gets_a_base(
     } == contents
     assert not list(kept.glob("groups/0/state.*"))  # it is sound, and stays in use
     assert kept.stat().st_mode & 0o077 == 0
+
+
+@pytest.mark.parametrize("outvoted_by", [[], ["n2", "n3"]])
+def test_outvoted_rows_are_not_called_right_because_they_match_their_sums(copy_of, outvoted_by):
+    layout, _ = copy_of(DIRECTORY)
+    save_record(layout, DamageRecord(Damage(1, "rows", outvoted_by)))
+
+    [draft] = accept_all(layout)
+
+    assert draft.loses_access_data == bool(outvoted_by)
+    assert read_record(layout).damage is None
 
 
 def test_lost_access_data_needs_its_own_confirmation(copy_of, monkeypatch):
