@@ -42,6 +42,7 @@ from quorepo.cluster.state.database import (
     finding_damage,
 )
 from quorepo.cluster.state.generations import (
+    Origin,
     create_first,
     current_generation,
     forget_origin,
@@ -190,7 +191,7 @@ class StateStore:
         self._position = load_position(connection)
         self._sums = SumsWriter(connection)
         self._totals: list[tuple[int, bytes]] = []  # not a deque: other threads take slices
-        self.origin = read_origin(self.path)
+        self.origin: Origin | None = None
         connection.state_dir = layout.state_dir
 
     @classmethod
@@ -225,6 +226,7 @@ class StateStore:
             check_head(connection)  # first, or a flipped bit could look like a newer format
             check_format(connection, path, layout.group)
             store = cls(layout, layout.group, generation, connection)
+            store.origin = read_origin(path)
             store.sync()
             remove_stale(layout, generation)
             _create_indexes(connection)
