@@ -40,6 +40,9 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self._tasks.append(task := asyncio.Task(coro, loop=self))
         return task
 
+    def time(self) -> float:
+        return self._node.events.now
+
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
 
