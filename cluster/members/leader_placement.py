@@ -41,7 +41,7 @@ _LINKS_SETTLE_S = 8.0
 _PROBATION_S = 60.0  # some signs end as soon as a node no longer leads
 _PAUSE_S_MAX = 600.0
 _STALL_PAUSE_S_MAX = 60.0
-_STALL_KNOWN_S = 6.0  # by then the former leader's status has arrived
+_FORMER_KNOWN_S = 6.0  # by then the former leader's status has arrived
 _DISK_RETRY_S = 5.0
 _DAMAGE_RETRY_S = 1.0
 _NOISE_MS = 10.0
@@ -232,19 +232,24 @@ class LeaderPlacement:
         self._best_neighbor = best_connected(fitness, neighbors) if fitness.links.broken else None
 
         leader = next((r.node for r in status.replicas if r.replica_id == status.leader), "")
-        # A follower's broken links show too, so their end needs no further proof.
-        if fitness.worse_than_majority(leader) - {Sign.LINKS_DOWN}:
-            self._probation_until[leader] = now + _PROBATION_S
-
         if leader and leader != self._leader:
             self._former_leader = self._leader
             self._leader = leader
             self._leader_since = now
+        is_recent = now < self._leader_since + _FORMER_KNOWN_S
+
+        if fitness.worse_than_majority(leader):
+            self._probation_until[leader] = now + _PROBATION_S
+
+        # A leader that has left for its links is not preferred again while they keep breaking.
+        former = self._former_leader
+        is_watched = is_recent or now < self._probation_until.get(former, now)
+        if is_watched and former in neighbors and not fitness.reaches_all(former):
+            self._probation_until[former] = now + _PROBATION_S
 
         # Every node counts a handover from a stalled disk. If the load stalls whichever disk leads,
         # each successor would otherwise pass the leadership on at once.
-        is_recent = now < self._leader_since + _STALL_KNOWN_S
-        if is_recent and fitness.had_slow_sync(self._former_leader, _STALL_KNOWN_S):
+        if is_recent and fitness.had_slow_sync(former, _FORMER_KNOWN_S):
             self._stall_moves.admit(now)
 
     def _urgent_move(self, status: GroupStatus, fitness: Fitness, now: float) -> Move | None:
@@ -285,7 +290,7 @@ class LeaderPlacement:
     def _move_for_links(self, status: GroupStatus, fitness: Fitness, now: float) -> Move | None:
         """Hands over towards the voter that would serve the most nodes.
 
-        Only failed attempts back off, because the next broken link must not wait for minutes.
+        No probation applies, and only failed attempts back off, because a node is out meanwhile.
         """
         neighbors = [one.node for one in self._candidates(status, fitness)]
         better = better_connected(fitness, self._node, neighbors, self._offers())
@@ -293,8 +298,7 @@ class LeaderPlacement:
             self._link_moves = _Backoff()
 
         settled = self._better_connected.settled(better, now)
-        due = [one for one in settled if not self._is_on_probation(one, now)]
-        target = _successor(status, self._caught_up(status, fitness), due)
+        target = _successor(status, self._caught_up(status, fitness), settled)
         return Move(target, [Sign.LINKS_DOWN]) if target and self._link_moves.admit(now) else None
 
     def _offers(self) -> dict[str, Reach]:
@@ -315,16 +319,13 @@ class LeaderPlacement:
             one.node
             for one in caught_up
             if one.node in self._preferred
-            and not self._is_on_probation(one.node, now)
+            and now >= self._probation_until.get(one.node, now)
             and fitness.is_no_worse(one.node, self._node)
             and fitness.reaches_all(one.node)
             and _would_stay(self._answers[one.node].status, fitness.voters)
         )
         target = _successor(status, caught_up, self._preferable.settled(eligible, now))
         return Move(target) if target and self._preferred_moves.admit(now) else None
-
-    def _is_on_probation(self, node: str, now: float) -> bool:
-        return now < self._probation_until.get(node, now)
 
     def _candidates(self, status: GroupStatus, fitness: Fitness) -> list[ReplicaStatus]:
         """Returns the other replicas that have reported recently, and could be elected."""

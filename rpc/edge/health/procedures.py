@@ -25,7 +25,11 @@ def continue_alone(status: GetStatusResponse) -> str:
             entries[replica.node] = entries.get(replica.node, 0) + replica.match_index
             if replica.votes:
                 voters.add(replica.node)
-    best = max(entries, key=lambda name: (entries[name], name in voters), default="")
+
+    # The steps are for the case that the hung disks are lost too.
+    hung = {node.name for node in status.nodes if node.condition.write_stalled_ms}
+    survivors = [name for name in entries if name not in hung] or entries
+    best = max(survivors, key=lambda name: (entries[name], name in voters), default="")
     if not best:
         return "quorepo restore --from URL --config FILE, on a new machine"
     command = "recover --force" if best in voters else "take-over"

@@ -266,20 +266,32 @@ def test_an_older_member_is_not_taken_for_better_because_it_reports_less():
     assert not run.model.moves
 
 
-@pytest.mark.parametrize(("preferred", "returns"), [((), []), (("n1",), [0, 1, 2, 4, 7])])
-def test_a_flapping_link_moves_the_leaders_once_or_ever_more_rarely(preferred, returns):
+@pytest.mark.parametrize("preferred", [(), ("n1",)])
+def test_a_flapping_link_moves_the_leaders_once(preferred):
     run = running(THREE, ["n1", "n1"], preferred=preferred)
-    returned = []
-    for turn in range(8):
+    for _ in range(5):
         run.set_broken(CUT)
-        run.advance(25)
+        run.advance(20)
         assert run.model.readers() == set(THREE)
 
         run.set_broken(())
-        run.advance(25)
-        returned += [turn] if run.model.leaders[1] == "n1" else []
-    assert returned == returns
-    assert len(run.model.moves) <= 2 + 4 * len(returns)
+        run.advance(20)
+    assert len(run.model.moves) == 2
+
+    run.advance(60)
+    assert run.model.leaders[1] == ("n1" if preferred else "n3")
+
+
+def test_a_voter_that_was_an_unfit_leader_a_moment_ago_bridges_a_cut_in_time():
+    run = running(THREE, ["n3", "n3"])
+    run.model.conditions["n3"] = HUNG
+    run.advance(15)
+    assert "n3" not in run.model.leaders.values()
+
+    run.model.conditions.clear()
+    run.set_broken(CUT)
+    run.advance(GOAL_S)
+    assert run.model.readers() == set(THREE)
 
 
 @pytest.mark.parametrize(("is_minor", "leader"), [(True, "n3"), (False, "n2")])
@@ -311,9 +323,9 @@ def test_after_any_faults_leadership_settles_at_a_fit_node_that_reaches_all(seed
         run = troubled_run(chance, seed)
         model = run.model
 
-        # The last faults stay. A node that has led while unfit waits a minute for a new turn.
+        # The last faults stay.
         run.stale = set()
-        run.advance(GOAL_S + (60 if model.has_unfit_nodes else 0))
+        run.advance(GOAL_S)
         fit = [node for node in model.voters if not model.conditions[node]]
         if any(model.reach(node) == set(model.nodes) for node in fit):
             assert model.readers() == set(model.nodes), f"seed {seed}"
@@ -332,7 +344,7 @@ def troubled_run(chance, seed):
     voters = chance.choice([THREE, FIVE])
     preferred = chance.sample(voters, chance.choice([0, 0, 1, 2]))
     model = Model(voters, learners=chance.choice([[], [], ["far"]]), preferred=preferred)
-    model.has_unfit_nodes = chance.random() < 0.4
+    has_unfit_nodes = chance.random() < 0.4
     run = Run(model, seed)
 
     pairs = list(itertools.permutations(model.nodes, 2))
@@ -340,7 +352,7 @@ def troubled_run(chance, seed):
         run.advance(chance.choice([1, 4, 12, 25]))
         run.set_broken(chance.sample(pairs, chance.randint(0, len(model.nodes))))
         run.stale = set(chance.sample(model.nodes, chance.choice([0, 0, 1])))
-        if model.has_unfit_nodes:
+        if has_unfit_nodes:
             model.conditions.clear()
             model.conditions[chance.choice(voters)] = HUNG
     return run

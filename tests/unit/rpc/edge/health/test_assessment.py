@@ -472,6 +472,13 @@ def test_unstable_links_warn_but_cost_no_vote_and_no_readiness():
     assert "may fail" not in found.next_failure
 
 
+def test_a_recovery_is_never_advised_on_a_disk_that_it_assumes_lost():
+    all_of(*(condition(position, write_stalled_ms=4000) for position in (0, 2)))(
+        status := picture()
+    )
+    assert "stop n1, n2, n3; on n2: quorepo cluster recover" in steps(status, "no_majority")
+
+
 def test_a_hung_disk_is_not_blamed_on_the_network():
     status = picture()
     status.nodes[1].condition.unstable_peers.append("n3")
