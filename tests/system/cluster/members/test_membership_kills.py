@@ -115,7 +115,8 @@ def test_a_replaced_node_whose_leaders_die_in_every_group(
     wipe(demo, "n3")
     for name, ask in (("n1", "n2"), ("n2", "n1")):
         restart_with_failpoint(demo, name, "membership.before_add=kill", ask=ask)
-    demo.cli("cluster", "transfer-leader", "--group", "0", "--to", "n1", node="n1")
+    # One leader takes a step in each group before the next. Of two, one could die too early.
+    demo.cli("cluster", "transfer-leader", "--to", "n1", node="n1")
     demo.restart("n3")
 
     def gone() -> bool:
