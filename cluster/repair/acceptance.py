@@ -23,7 +23,8 @@ from pathlib import Path
 from quorepo.cluster.raft.entries import decode_entry
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.raft.journal import Journal
-from quorepo.cluster.repair.consistency import make_consistent
+from quorepo.cluster.repair.consistency import Change, make_consistent
+from quorepo.cluster.repair.lost_packs import recreate_pack_rows
 from quorepo.cluster.repair.record import read_record, save_record, set_in_service
 from quorepo.cluster.repair.salvage import ANY_TABLE, Loss, Salvage
 from quorepo.cluster.state.database import check_file, check_version, connect_reader, finding_damage
@@ -53,7 +54,7 @@ class Draft:
     layout: GroupLayout
     path: Path
     losses: list[Loss]
-    fixes: list[str]
+    fixes: list[Change]
     last_index: int  # of the state and the journal
 
     @property
@@ -123,6 +124,7 @@ def _draft(layout: GroupLayout, path: Path, journal: Journal) -> Draft | None:
             _restore_position(state, layout.group, salvage.head, journal)
         losses = salvage.losses()
         fixes = make_consistent(state, {loss.table for loss in losses})
+        fixes += recreate_pack_rows(state, layout, losses, _unapplied(state, journal))
         state.execute("COMMIT")
         last_index = _try_journal(state, journal)
 
@@ -219,6 +221,15 @@ def _try_journal(state: sqlite3.Connection, journal: Journal) -> int:
         index = entries[-1].index
     state.execute("ROLLBACK")
     return index
+
+
+def _unapplied(state: sqlite3.Connection, journal: Journal) -> Iterator[Entry]:
+    """Yields the journal's entries after the state's position."""
+    position = load_position(state)
+    group, index = position.group, position.applied_index
+    while entries := _read(journal, group, index + 1, journal.last_index(group)):
+        yield from entries
+        index = entries[-1].index
 
 
 def _read(journal: Journal, group: int, first: int, last: int) -> list[Entry]:

@@ -10,7 +10,8 @@ No fix changes a sound state. Where there is a choice, a fix keeps data and deni
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
+from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
@@ -48,7 +49,18 @@ _COUNTERS = {  # the columns that hold revisions of a repository
 }
 
 
-def make_consistent(state: sqlite3.Connection, suspect_tables: Collection[str]) -> list[str]:
+class Change(NamedTuple):
+    """What a fix has done, and to how many rows."""
+
+    what: str
+    row_count: int
+    repository_ids: Sequence[str] = ()
+
+    def __str__(self) -> str:
+        return f"{self.what}: {self.row_count}"
+
+
+def make_consistent(state: sqlite3.Connection, suspect_tables: Collection[str]) -> list[Change]:
     """Fixes a state without sums, in the caller's transaction. Returns what it has changed.
 
     Raises DamagedState.
@@ -68,7 +80,7 @@ def make_consistent(state: sqlite3.Connection, suspect_tables: Collection[str]) 
         fixes += _tier_fixes()
 
     counts = ((what, state.execute(statement).rowcount) for what, statement in fixes)
-    return [f"{what}: {count}" for what, count in counts if count]
+    return [Change(what, count) for what, count in counts if count]
 
 
 def _log_fixes(tables: Collection[str], suspect_tables: Collection[str]) -> Iterator[Fix]:

@@ -35,6 +35,13 @@ class Loss(NamedTuple):
     first: Key = ()  # empty: from the table's start
     last: Key = ()  # empty: to its end
 
+    def is_in(self, table: str) -> bool:
+        return self.table in (table, ANY_TABLE)
+
+    def touches(self, *prefix: str | bytes) -> bool:
+        """Returns whether a key that starts with these values may be in the range."""
+        return self.first[: len(prefix)] <= prefix and prefix[: len(self.last)] <= self.last
+
     def __str__(self) -> str:
         if self.table == ANY_TABLE:
             return "any table, because the checksums cannot tell in which"

@@ -1,0 +1,188 @@
+"""`--accept-state` brings back what only lost its row, and names what it cannot."""
+
+import contextlib
+import hashlib
+import io
+import sqlite3
+
+import pytest
+from support.state.state_log import Log, RecordingFiles, pruning, replacement, transaction, update
+from support.state.wrong_rows import change_rows
+
+from quorepo.cluster.raft import entries as raft_entries
+from quorepo.cluster.raft.journal import Journal
+from quorepo.cluster.repair import acceptance
+from quorepo.cluster.state.generations import current_generation, state_path
+from quorepo.cluster.state.lookups.forks import pushed_packs
+from quorepo.cluster.state.store import StateStore
+from quorepo.cluster.state.sums.checks import check_everything
+from quorepo.internal.v1 import log_pb2 as pb
+from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.packs.packindex import write_index
+
+DIRECTORY, STORAGE = 0, 1
+DESCRIBED = "repository_id, digest, index_digest, pack_bytes, index_bytes, object_count"
+
+
+class Files(RecordingFiles):
+    def evicted(self, stored):
+        return set()
+
+
+class Node:
+    """A stopped node's data directory."""
+
+    def __init__(self, folder):
+        self.folder = folder
+        self.logs = {group: Log(group) for group in (DIRECTORY, STORAGE)}
+        self.layouts = {group: GroupLayout(folder, group) for group in self.logs}
+        self.directory, self.storage = self.logs[DIRECTORY].command, self.logs[STORAGE].command
+        for layout in self.layouts.values():
+            layout.create()
+
+    def pack(self, key, number, *, is_deleted=False):
+        """Writes a pack into a repository's folder, and returns its addition."""
+        data = b"PACK %d" % number
+        trailer = ObjectFormat.SHA1.new_hash()
+        trailer.update(data)
+        data += trailer.digest()
+        index = io.BytesIO()
+        size, index_digest = write_index(
+            index, {bytes([number]) * 20: 0}, [12], [0], trailer.digest(), ObjectFormat.SHA1
+        )
+
+        digest, layout = hashlib.sha256(data).digest(), self.layouts[STORAGE]
+        paths = (layout.deleted_pack_paths if is_deleted else layout.pack_paths)(key, digest)
+        paths[0].parent.mkdir(parents=True, exist_ok=True)
+        for path, content in zip(paths, (data, index.getvalue()), strict=True):
+            path.write_bytes(content)
+        return pb.PackAddition(
+            digest=digest,
+            index_digest=index_digest,
+            pack_bytes=len(data),
+            index_bytes=size,
+            object_count=1,
+            encoding=pb.PACK_ENCODING_FILE,
+        )
+
+    def push(self, key, number, *, prune_epoch=0, **where):
+        pack, ref = self.pack(key, number, **where), update(f"refs/heads/b{number}", number)
+        self.storage(transaction(ref, packs=[pack], repository_id=key, prune_epoch=prune_epoch))
+        return pack
+
+    def apply(self):
+        for group, log in self.logs.items():
+            with contextlib.closing(StateStore.open(self.layouts[group])) as store:
+                store.apply_batch(log.entries, Files())
+                store.read("checking", check_everything)
+
+    def path(self, group):
+        return state_path(self.layouts[group], current_generation(self.layouts[group]))
+
+    def rows(self, group, query):
+        with contextlib.closing(sqlite3.connect(self.path(group))) as state:
+            return {*state.execute(query)}
+
+    def write_journal(self):
+        with Journal.open(self.folder / "journal") as journal:
+            for one in (entry for log in self.logs.values() for entry in log.entries):
+                data = raft_entries.encode_entry(raft_entries.COMMAND, one.time_ms, one.data)
+                journal.append(one.group, one.index, one.term, data)
+            journal.sync()
+
+    def accept(self):
+        """Accepts the states, applies the rest of the journal, and returns the fixes' lines."""
+        self.write_journal()
+        with acceptance.drafted(self.folder) as drafts:
+            acceptance.accept(self.folder, drafts)
+        self.apply()
+        return "\n".join(str(fix) for draft in drafts for fix in draft.fixes)
+
+
+@pytest.fixture
+def node(tmp_path, monkeypatch):
+    monkeypatch.setattr(acceptance, "sync_file_system", lambda _: None)  # it waits for other tests
+    return Node(tmp_path / "node")
+
+
+def test_packs_that_lost_their_rows_come_back_from_their_folders(node):
+    node.storage(pb.EnableTier(tier_id=b"tier"))
+    node.push("a", 1)
+    node.push("a", 2)
+    node.push("deleted", 3, is_deleted=True)
+    node.storage(pb.DeleteRepository(repository_id="deleted", retention_ms=10**9))
+    node.storage(pb.ForkRepository(repository_id="fork", source_id="a"))
+    node.pack("fork", 1)
+    node.pack("fork", 2)
+    node.push("fork", 4)
+    node.apply()
+    queries = f"SELECT {DESCRIBED} FROM packs", "SELECT name FROM backlog", "SELECT * FROM tier"
+    before = [node.rows(STORAGE, query) for query in queries]
+    change_rows(node.path(STORAGE), "DELETE FROM packs")
+
+    assert "recreated from their files: 6" in node.accept()
+
+    assert [node.rows(STORAGE, query) for query in queries] == before
+    with contextlib.closing(sqlite3.connect(node.path(STORAGE))) as state:
+        assert not pushed_packs(state, "fork")  # or its readers could see the source's objects
+
+
+@pytest.mark.parametrize("fault", ["pack", "index", "other index", "removed"])
+def test_a_damaged_or_removed_pack_does_not_come_back(node, fault):
+    doubtful, sound = node.push("a", 1), node.push("a", 2)
+    if fault == "removed":  # the node stopped before it moved the file away
+        merge = replacement([], [], repository_id="a")
+        merge.removed.append(doubtful.digest)
+        merge.added.append(sound)
+        node.storage(merge)
+    node.apply()
+    pack, index = node.layouts[STORAGE].pack_paths("a", doubtful.digest)
+    if fault == "other index":
+        index.write_bytes(node.layouts[STORAGE].pack_paths("a", sound.digest)[1].read_bytes())
+    elif path := {"pack": pack, "index": index}.get(fault):
+        content = bytearray(path.read_bytes())
+        content[-41 if fault == "index" else 0] ^= 1
+        path.write_bytes(content)
+    change_rows(node.path(STORAGE), "DELETE FROM packs")
+
+    assert "damaged or were once removed: 1" in node.accept()
+
+    assert node.rows(STORAGE, "SELECT digest FROM packs") == {(sound.digest,)}
+
+
+def test_a_pack_gets_no_row_if_none_is_lost(node):
+    node.push("a", 1)
+    node.pack("a", 2)
+    node.apply()
+    change_rows(node.path(STORAGE), "DELETE FROM refs")
+
+    assert not node.accept()
+
+
+def test_a_repository_that_is_permanently_deleted_gets_no_packs(node):
+    node.push("gone", 1, is_deleted=True)
+    node.storage(pb.DeleteRepository(repository_id="gone"))
+    node.apply()
+    change_rows(node.path(STORAGE), "DELETE FROM packs")
+
+    assert not node.accept()
+
+
+def test_the_journal_still_prunes_a_recreated_pack_and_applies_later_pushes(node):
+    old = node.push("a", 1)
+    horizon_ms = node.logs[STORAGE].now_ms = node.logs[STORAGE].now_ms + 1000
+    node.logs[STORAGE].now_ms += 1000
+    kept = node.push("a", 2)
+    node.apply()
+    [(counter,)] = node.rows(STORAGE, "SELECT counter FROM repositories")
+    prune = pruning([], [], computed_from=counter, before_ms=horizon_ms, repository_id="a")
+    prune.removed.append(old.digest)
+    node.storage(prune)
+    late = node.push("a", 3, prune_epoch=1)
+    change_rows(node.path(STORAGE), "DELETE FROM packs")
+
+    node.accept()
+
+    assert node.rows(STORAGE, "SELECT digest FROM packs") == {(kept.digest,), (late.digest,)}
+    assert len(node.rows(STORAGE, "SELECT name FROM refs")) == 3
