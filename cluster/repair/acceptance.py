@@ -19,12 +19,14 @@ import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from quorepo.cluster.raft.entries import decode_entry
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.repair.consistency import Change, make_consistent
 from quorepo.cluster.repair.lost_packs import recreate_pack_rows
+from quorepo.cluster.repair.lost_paths import add_spare_paths
 from quorepo.cluster.repair.record import read_record, save_record, set_in_service
 from quorepo.cluster.repair.salvage import ANY_TABLE, Loss, Salvage
 from quorepo.cluster.state.database import check_file, check_version, connect_reader, finding_damage
@@ -47,6 +49,14 @@ _ACCESS_TABLES = frozenset((
 ))  # fmt: skip
 
 
+class Outcome(NamedTuple):
+    """What a state has after the rest of its journal."""
+
+    last_index: int
+    living: list[str]  # the ids of a storage group's repositories
+    paths: dict[str, str]  # of the directory, by repository id
+
+
 @dataclasses.dataclass(frozen=True, slots=True)
 class Draft:
     """A state that can replace a group's damaged one."""
@@ -55,7 +65,8 @@ class Draft:
     path: Path
     losses: list[Loss]
     fixes: list[Change]
-    last_index: int  # of the state and the journal
+    outcome: Outcome
+    is_needed: bool = True  # otherwise the state is sound and confirmed
 
     @property
     def loses_access_data(self) -> bool:
@@ -78,7 +89,9 @@ def drafted(data_dir: Path) -> Iterator[list[Draft]]:
             with finding_damage(), Journal.open(data_dir / "journal") as journal:
                 if (draft := _draft(layout, path, journal)) is not None:
                     drafts.append(draft)
-        yield drafts
+
+        drafts = [_with_spare_paths(draft, drafts) for draft in drafts]
+        yield [draft for draft in drafts if draft.is_needed]
 
 
 def accept(data_dir: Path, drafts: Sequence[Draft]) -> Path:
@@ -90,7 +103,7 @@ def accept(data_dir: Path, drafts: Sequence[Draft]) -> Path:
     for draft in drafts:
         layout = draft.layout
         record = read_record(layout)
-        record.base_after = draft.last_index
+        record.base_after = draft.outcome.last_index
         if not save_record(layout, record):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
@@ -103,7 +116,7 @@ def accept(data_dir: Path, drafts: Sequence[Draft]) -> Path:
 
 
 def _draft(layout: GroupLayout, path: Path, journal: Journal) -> Draft | None:
-    """Writes a group's draft to `path`. Returns None if its state needs no acceptance."""
+    """Writes a group's draft to `path`. Returns None if the group has no state."""
     if (generation := current_generation(layout)) is None:
         return None
     source = state_path(layout, generation)
@@ -126,18 +139,37 @@ def _draft(layout: GroupLayout, path: Path, journal: Journal) -> Draft | None:
         fixes = make_consistent(state, {loss.table for loss in losses})
         fixes += recreate_pack_rows(state, layout, losses, _unapplied(state, journal))
         state.execute("COMMIT")
-        last_index = _try_journal(state, journal)
+        outcome = _try_journal(state, journal)
 
     is_confirmed = salvage.head is not None and salvage.head.trust == Trust.CONFIRMED
     damage = read_record(layout).damage
     if is_confirmed and not fixes and damage is None and _passes(source):
-        return None
+        return Draft(layout, path, [], [], outcome, is_needed=False)
 
     # The sums agree with rows that were outvoted, and with any from which they were rebuilt.
     has_new_sums = salvage.head is not None and salvage.head.trust == Trust.UNCONFIRMED
     if damage is not None and not losses and (damage.outvoted_by or has_new_sums):
         losses = [Loss(ANY_TABLE)]
-    return Draft(layout, path, losses, fixes, last_index)
+    return Draft(layout, path, losses, fixes, outcome)
+
+
+def _with_spare_paths(draft: Draft, drafts: Sequence[Draft]) -> Draft:
+    """Gives each living repository a path, if the draft is a directory's that has lost paths."""
+    has_lost_paths = any(loss.is_in("paths") for loss in draft.losses)
+    if draft.layout.group != DIRECTORY_GROUP or not has_lost_paths:
+        return draft
+
+    groups = {key: one.layout.group for one in drafts for key in one.outcome.living}
+    with (
+        finding_damage(),
+        Journal.open(draft.layout.data_dir / "journal") as journal,
+        contextlib.closing(sqlite3.connect(draft.path, isolation_level=None)) as state,
+    ):
+        state.execute("BEGIN")
+        fixes = add_spare_paths(state, groups, draft.outcome.paths)
+        state.execute("COMMIT")
+        outcome = _try_journal(state, journal)
+    return dataclasses.replace(draft, fixes=draft.fixes + fixes, outcome=outcome)
 
 
 @contextlib.contextmanager
@@ -198,8 +230,8 @@ def _restore_position(
     )
 
 
-def _try_journal(state: sqlite3.Connection, journal: Journal) -> int:
-    """Applies the entries that a start would, and rolls them back. Returns the last one's index.
+def _try_journal(state: sqlite3.Connection, journal: Journal) -> Outcome:
+    """Applies the entries that a start would, and rolls them back.
 
     Raises DamagedState, FatalError.
     """
@@ -208,9 +240,8 @@ def _try_journal(state: sqlite3.Connection, journal: Journal) -> int:
     if journal.first_index(group) > index + 1:
         raise DamagedState("it has lost entries that the journal no longer has")
     if journal.term_at(group, index) not in (None, position.applied_term):
-        return (
-            index  # the state is a snapshot's, and the node stopped before it dropped its old log
-        )
+        # The state is a snapshot's, and the node stopped before it dropped its old log.
+        return _read_outcome(state)
 
     state.execute("BEGIN")
     while entries := _read(journal, group, index + 1, journal.last_index(group)):
@@ -219,8 +250,15 @@ def _try_journal(state: sqlite3.Connection, journal: Journal) -> int:
         except Exception as error:
             raise DamagedState(f"the log after entry {index} fails on it: {error!r}") from error
         index = entries[-1].index
+    outcome = _read_outcome(state)
     state.execute("ROLLBACK")
-    return index
+    return outcome
+
+
+def _read_outcome(state: sqlite3.Connection) -> Outcome:
+    living = state.execute("SELECT repository_id FROM repositories WHERE deleted_ms IS NULL")
+    paths = state.execute("SELECT repository_id, path FROM paths")
+    return Outcome(load_position(state).applied_index, [key for (key,) in living], dict(paths))
 
 
 def _unapplied(state: sqlite3.Connection, journal: Journal) -> Iterator[Entry]:

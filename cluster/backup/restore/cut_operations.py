@@ -19,6 +19,7 @@ from quorepo.cluster.backup.restore.archived_access import place_in
 from quorepo.cluster.backup.restore.cut_restrictions import late_arrivals, missing_restrictions
 from quorepo.cluster.backup.restore.draft import Draft
 from quorepo.cluster.state.lookups.by_key import applied_index_in
+from quorepo.cluster.state.lookups.lost_and_found import spare_paths, subjects_to_deny
 from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
 from quorepo.cluster.state.machine.history_details import former_path
 from quorepo.cluster.state.machine.lookups.access import paths_of
@@ -27,7 +28,6 @@ from quorepo.cluster.state.path_answer import STAGED_MARK, PathAnswer
 from quorepo.cluster.state.role_changes import Place, gains
 from quorepo.internal.v1 import access_pb2, log_pb2
 
-_FOUND = "lost-and-found/"
 _IMPORTING = re.compile(r"\.importing/[0-9a-f-]{32,36}-[0-9a-f]{8}(-left)*")
 
 
@@ -162,8 +162,7 @@ class _Repairer:
         return paths
 
     def _name(self, group: int, key: str, wanted: list[str], what: str, old: str = "") -> Repaired:
-        spare = (f"{_FOUND}{key}{'-' * count}" for count in itertools.count())
-        path = next(filter(self._is_free, itertools.chain(wanted, spare)))
+        path = next(filter(self._is_free, itertools.chain(wanted, spare_paths(key))))
         self._draft.apply(
             DIRECTORY_GROUP,
             self._rename(group, key, old, path)
@@ -172,9 +171,7 @@ class _Repairer:
         )
         if path in wanted:
             return Repaired(path, key, what)
-        # The grants above its real path may have hidden it from these subjects.
-        query = "SELECT subject FROM grants WHERE scope = ? OR scope = '/' AND role != 'admin'"
-        for (subject,) in self._directory.execute(query, (_FOUND,)).fetchall():
+        for subject in subjects_to_deny(self._directory):
             denial = access_pb2.SetGrant(subject=subject, scope=key, role="none")
             self._draft.apply(DIRECTORY_GROUP, access_pb2.ChangeAccess(set_grant=denial))
         why = f"{wanted[0]} is taken" if wanted else "its path is unknown"

@@ -17,6 +17,7 @@ from quorepo.cluster.state.lookups.forks import pushed_packs
 from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.state.sums.checks import check_everything
 from quorepo.internal.v1 import log_pb2 as pb
+from quorepo.internal.v1.access_pb2 import ChangeAccess
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.packindex import write_index
@@ -186,3 +187,43 @@ def test_the_journal_still_prunes_a_recreated_pack_and_applies_later_pushes(node
 
     assert node.rows(STORAGE, "SELECT digest FROM packs") == {(kept.digest,), (late.digest,)}
     assert len(node.rows(STORAGE, "SELECT name FROM refs")) == 3
+
+
+def create(node, *paths):
+    """Creates repositories, each with its path's last part as its id."""
+    for path in paths:
+        key = path.rpartition("/")[2]
+        node.directory(pb.ReservePath(path=path, repository_id=key, group=STORAGE))
+        node.push(key, 1)
+
+
+def test_repositories_that_lost_their_paths_go_to_lost_and_found_for_admins(node):
+    node.directory(pb.RaiseLevel(level=14))
+    for grant in ("@anyone / read", "@admins / admin", "@finders lost-and-found/ write"):
+        subject, scope, role = grant.split()
+        node.directory(ChangeAccess(set_grant={"subject": subject, "scope": scope, "role": role}))
+    create(node, "team/kept", "team/lost", "team/deleted")
+    node.push("late", 1)
+    node.apply()
+    node.directory(pb.ReservePath(path="team/late", repository_id="late", group=STORAGE))
+    node.storage(pb.DeleteRepository(repository_id="deleted"))
+    create(node, "team/unapplied")
+    change_rows(node.path(DIRECTORY), "DELETE FROM paths WHERE path != 'team/kept'")
+
+    assert "put into lost-and-found/: 1" in node.accept()
+
+    assert node.rows(DIRECTORY, "SELECT path, repository_id, group_id FROM paths") == {
+        ("lost-and-found/lost", "lost", STORAGE),
+        *((f"team/{key}", key, STORAGE) for key in ("kept", "late", "unapplied")),
+    }
+    grants = node.rows(DIRECTORY, "SELECT subject, role FROM grants WHERE scope = 'lost'")
+    assert grants == {("@anyone", "none"), ("@finders", "none")}
+
+
+def test_a_repository_gets_no_path_if_none_is_lost(node):
+    create(node, "team/app")
+    node.push("unfinished", 1)
+    node.apply()
+    change_rows(node.path(DIRECTORY), "DELETE FROM requests")
+
+    assert not node.accept()

@@ -1,0 +1,21 @@
+"""Says where a repository goes whose path is unknown, and from whom it must be hidden there."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+from sqlite3 import Connection
+
+LOST_AND_FOUND = "lost-and-found/"
+
+
+def spare_paths(repository_id: str) -> Iterator[str]:
+    """Yields paths without end. The repository takes the first free one."""
+    return (f"{LOST_AND_FOUND}{repository_id}{'-' * count}" for count in itertools.count())
+
+
+def subjects_to_deny(directory: Connection) -> list[str]:
+    """Returns the subjects that would inherit a role there, except the admins of `/`. The grants
+    above the repository's real path may have hidden it from them."""
+    query = "SELECT subject FROM grants WHERE scope = ? OR scope = '/' AND role != 'admin'"
+    return [subject for (subject,) in directory.execute(query, (LOST_AND_FOUND,))]
