@@ -17,7 +17,7 @@ import shutil
 import sqlite3
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -25,6 +25,7 @@ from quorepo.cluster.raft.entries import decode_entry
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.repair.consistency import Change, make_consistent
+from quorepo.cluster.repair.loss_report import report_lines
 from quorepo.cluster.repair.lost_packs import recreate_pack_rows
 from quorepo.cluster.repair.lost_paths import add_spare_paths
 from quorepo.cluster.repair.record import read_record, save_record, set_in_service
@@ -34,11 +35,12 @@ from quorepo.cluster.state.generations import Origin, current_generation, instal
 from quorepo.cluster.state.machine.apply import apply_entries, load_position
 from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
 from quorepo.cluster.state.sums.head import Head, Trust
-from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.disk.layout import GroupLayout, write_durably
 from quorepo.storage.disk.syncing import sync_file_system
 from quorepo.storage.errors import DamagedState
 
 KEPT_FOLDER = "before-accept"  # in the data directory; nothing but the operator deletes there
+REPORT_FILE = "losses.txt"  # beside the kept files
 
 _READ_BYTES = 4 * 1024 * 1024
 _PAGE_COUNT_OFFSET = 28  # in SQLite's header
@@ -62,11 +64,18 @@ class Draft:
     """A state that can replace a group's damaged one."""
 
     layout: GroupLayout
+    source: Path
     path: Path
     losses: list[Loss]
     fixes: list[Change]
     outcome: Outcome
     is_needed: bool = True  # otherwise the state is sound and confirmed
+    repository_paths: Mapping[str, str] = dataclasses.field(default_factory=dict)  # by id
+
+    def describe(self, names_max: int | None = None) -> list[str]:
+        """Returns a line for each loss and fix, with at most `names_max` paths or users."""
+        lines = report_lines(self.losses, self.fixes, self.repository_paths, names_max)
+        return [f"group {self.layout.group}: {line}" for line in lines]
 
     @property
     def loses_access_data(self) -> bool:
@@ -91,7 +100,8 @@ def drafted(data_dir: Path) -> Iterator[list[Draft]]:
                     drafts.append(draft)
 
         drafts = [_with_spare_paths(draft, drafts) for draft in drafts]
-        yield [draft for draft in drafts if draft.is_needed]
+        paths = {key: path for draft in drafts for key, path in draft.outcome.paths.items()}
+        yield [dataclasses.replace(one, repository_paths=paths) for one in drafts if one.is_needed]
 
 
 def accept(data_dir: Path, drafts: Sequence[Draft]) -> Path:
@@ -100,6 +110,9 @@ def accept(data_dir: Path, drafts: Sequence[Draft]) -> Path:
     Raises FatalError, OSError.
     """
     kept = _keep_files(data_dir, [draft.layout.state_dir for draft in drafts])
+    report = "".join(f"{line}\n" for draft in drafts for line in draft.describe())
+    write_durably(kept / REPORT_FILE, report.encode())
+
     for draft in drafts:
         layout = draft.layout
         record = read_record(layout)
@@ -144,13 +157,13 @@ def _draft(layout: GroupLayout, path: Path, journal: Journal) -> Draft | None:
     is_confirmed = salvage.head is not None and salvage.head.trust == Trust.CONFIRMED
     damage = read_record(layout).damage
     if is_confirmed and not fixes and damage is None and _passes(source):
-        return Draft(layout, path, [], [], outcome, is_needed=False)
+        return Draft(layout, source, path, [], [], outcome, is_needed=False)
 
     # The sums agree with rows that were outvoted, and with any from which they were rebuilt.
     has_new_sums = salvage.head is not None and salvage.head.trust == Trust.UNCONFIRMED
     if damage is not None and not losses and (damage.outvoted_by or has_new_sums):
         losses = [Loss(ANY_TABLE)]
-    return Draft(layout, path, losses, fixes, outcome)
+    return Draft(layout, source, path, losses, fixes, outcome)
 
 
 def _with_spare_paths(draft: Draft, drafts: Sequence[Draft]) -> Draft:
@@ -163,10 +176,11 @@ def _with_spare_paths(draft: Draft, drafts: Sequence[Draft]) -> Draft:
     with (
         finding_damage(),
         Journal.open(draft.layout.data_dir / "journal") as journal,
+        _opened_whole(draft.source) as damaged,
         contextlib.closing(sqlite3.connect(draft.path, isolation_level=None)) as state,
     ):
         state.execute("BEGIN")
-        fixes = add_spare_paths(state, groups, draft.outcome.paths)
+        fixes = add_spare_paths(state, damaged, groups, draft.outcome.paths)
         state.execute("COMMIT")
         outcome = _try_journal(state, journal)
     return dataclasses.replace(draft, fixes=draft.fixes + fixes, outcome=outcome)

@@ -27,7 +27,7 @@ from quorepo.storage.errors import DamagedState
 
 # ruff: noqa: S608 - only constants and names from the schema are put into the queries
 
-Fix = tuple[str, str]  # what it does, and its statement
+Fix = tuple[str, str]  # what it does, and its statement, which may return whom it affects
 
 _BAD_ID = (
     "repository_id = '' OR repository_id GLOB '*[^0-9A-Za-z]*'"
@@ -55,6 +55,7 @@ class Change(NamedTuple):
     what: str
     row_count: int
     repository_ids: Sequence[str] = ()
+    names: Sequence[str] = ()  # of anything else, such as users
 
     def __str__(self) -> str:
         return f"{self.what}: {self.row_count}"
@@ -79,8 +80,16 @@ def make_consistent(state: sqlite3.Connection, suspect_tables: Collection[str]) 
             raise DamagedState("it has lost the id of the tier that holds its files")
         fixes += _tier_fixes()
 
-    counts = ((what, state.execute(statement).rowcount) for what, statement in fixes)
-    return [Change(what, count) for what, count in counts if count]
+    changes = [_run(state, *fix) for fix in fixes]
+    return [change for change in changes if change.row_count]
+
+
+def _run(state: sqlite3.Connection, what: str, statement: str) -> Change:
+    cursor = state.execute(statement)
+    affected = sorted({value for (value,) in cursor})
+    if affected and cursor.description[0][0] == "repository_id":
+        return Change(what, cursor.rowcount, repository_ids=affected)
+    return Change(what, cursor.rowcount, names=affected)
 
 
 def _log_fixes(tables: Collection[str], suspect_tables: Collection[str]) -> Iterator[Fix]:
@@ -111,13 +120,14 @@ def _repository_fixes(columns: dict[str, dict[str, str]], timeline: int) -> Iter
         if "repository_id" in types:
             yield (
                 f"rows of {table} removed, because their repository is unknown",
-                f"DELETE FROM {table} AS r WHERE NOT EXISTS (SELECT 1 FROM repositories {_OWN})",
+                f"DELETE FROM {table} AS r WHERE NOT EXISTS (SELECT 1 FROM repositories {_OWN})"
+                " RETURNING repository_id",
             )
     for table, column in (("packs", "digest"), ("removed_packs", "digest"), ("lfs_files", "oid")):
         if table in columns:
             yield (
                 f"rows of {table} with a malformed digest removed",
-                f"DELETE FROM {table} WHERE length({column}) != 32",
+                f"DELETE FROM {table} WHERE length({column}) != 32 RETURNING repository_id",
             )
 
     # The sweep would delete the files of a repository whose row has missed its undeletion.
@@ -127,7 +137,8 @@ def _repository_fixes(columns: dict[str, dict[str, str]], timeline: int) -> Iter
         "UPDATE repositories AS r SET purge_ms = NULL, deleted_path = NULL,"
         f" deleted_ms = (SELECT iif(kind = 'delete', time_ms, NULL) {last})"
         f" WHERE counter < (SELECT max(counter) FROM transactions {_OWN})"
-        f" AND (deleted_ms IS NOT NULL) != (SELECT kind = 'delete' {last})",
+        f" AND (deleted_ms IS NOT NULL) != (SELECT kind = 'delete' {last})"
+        " RETURNING repository_id",
     )
     newest = ", ".join(
         f"(SELECT coalesce(max({column}), 0) FROM {table} {_OWN})"
@@ -136,12 +147,14 @@ def _repository_fixes(columns: dict[str, dict[str, str]], timeline: int) -> Iter
     )
     yield (
         "repositories moved to the newest revision of their history",
-        f"UPDATE repositories AS r SET counter = max({newest}) WHERE counter < max({newest})",
+        f"UPDATE repositories AS r SET counter = max({newest}) WHERE counter < max({newest})"
+        " RETURNING repository_id",
     )
     yield (
         "unknown object formats corrected",
         f"UPDATE repositories AS r SET object_format = {_OBJECT_FORMAT} WHERE object_format"
-        f" NOT IN ({log_pb2.OBJECT_FORMAT_SHA1}, {log_pb2.OBJECT_FORMAT_SHA256})",
+        f" NOT IN ({log_pb2.OBJECT_FORMAT_SHA1}, {log_pb2.OBJECT_FORMAT_SHA256})"
+        " RETURNING repository_id",
     )
     yield (
         "repositories moved to the current timeline",
@@ -178,7 +191,8 @@ def _recreated_repositories(tables: Collection[str]) -> Fix:
         f" (SELECT coalesce(min(time_ms), 0) FROM transactions {_OWN}), '', 0"
         f" FROM ({ids_in('transactions', 'cut_repositories')}"
         "  EXCEPT SELECT repository_id FROM repositories) AS r"
-        f" WHERE repository_id IN ({ids_in('refs', 'packs', 'lfs_files', 'purged')})",
+        f" WHERE repository_id IN ({ids_in('refs', 'packs', 'lfs_files', 'purged')})"
+        " RETURNING repository_id",
     )
 
 
@@ -192,7 +206,8 @@ def _recounted_lfs_files() -> Fix:
         " WHERE deleted_ms IS NULL OR purge_ms IS NOT NULL GROUP BY repository_id"
         f" HAVING count(oid) != coalesce((SELECT files FROM lfs_totals {_OWN}), 0)"
         " ON CONFLICT DO UPDATE"
-        " SET counter = counter + 1, files = excluded.files, bytes = excluded.bytes",
+        " SET counter = counter + 1, files = excluded.files, bytes = excluded.bytes"
+        " RETURNING repository_id",
     )
 
 
@@ -203,15 +218,16 @@ def _access_fixes(tables: Collection[str]) -> Iterator[Fix]:
         "INSERT INTO users SELECT user, 1, (SELECT log_time_ms FROM position) FROM ("
         " SELECT user FROM credentials UNION SELECT user FROM group_members"
         " UNION SELECT subject FROM grants WHERE subject NOT GLOB '@*'"
-        " EXCEPT SELECT name FROM users)",
+        " EXCEPT SELECT name FROM users) RETURNING name",
     )
     yield (
         "grants of an unknown role set to none",
-        f"UPDATE grants SET role = 'none' WHERE role NOT IN {ROLES!r}",
+        f"UPDATE grants SET role = 'none' WHERE role NOT IN {ROLES!r} RETURNING subject",
     )
     yield (
         "malformed webhooks and other records removed",
-        "DELETE FROM policies WHERE NOT is_policy(kind, scope, name, record)",
+        "DELETE FROM policies WHERE NOT is_policy(kind, scope, name, record)"
+        " RETURNING kind || ' ' || name",
     )
     if "access_unused" in tables:
         yield (

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import sqlite3
 from collections.abc import Collection, Mapping
 
 from quorepo.cluster.repair.consistency import Change
+from quorepo.cluster.repair.salvage import UNREADABLE
 from quorepo.cluster.state.lookups.lost_and_found import (
     LOST_AND_FOUND,
     spare_paths,
@@ -16,7 +18,10 @@ from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, has_form
 
 
 def add_spare_paths(
-    directory: sqlite3.Connection, groups: Mapping[str, int], named: Collection[str]
+    directory: sqlite3.Connection,
+    damaged: sqlite3.Connection,
+    groups: Mapping[str, int],
+    named: Collection[str],
 ) -> list[Change]:
     """Adds the missing paths and their denials, in the caller's transaction. Blocks.
 
@@ -30,12 +35,24 @@ def add_spare_paths(
     now_ms = load_position(directory).log_time_ms
 
     insert = "INSERT OR IGNORE INTO paths VALUES (?, ?, ?, ?)"
+    names = []
     for key in nameless:
         for path in spare_paths(key):
             if directory.execute(insert, (path, key, groups[key], now_ms)).rowcount:
                 break
         for subject in denied:
             directory.execute("INSERT OR REPLACE INTO grants VALUES (?, ?, 'none')", (subject, key))
+        former = _former_path(damaged, key)
+        names.append(f"{path} was probably {former}" if former else path)
 
     what = f"repositories without a path put into {LOST_AND_FOUND}"
-    return [Change(what, len(nameless), nameless)] if nameless else []
+    return [Change(what, len(names), names=names)] if names else []
+
+
+def _former_path(damaged: sqlite3.Connection, repository_id: str) -> str:
+    """Returns the path in the damaged state's index, if any. Nothing proves it, so it is a hint."""
+    query = "SELECT path FROM paths INDEXED BY paths_by_repository WHERE repository_id = ? LIMIT 1"
+    with contextlib.suppress(*UNREADABLE):
+        for (path,) in damaged.execute(query, (repository_id,)).fetchall():
+            return str(path)
+    return ""

@@ -25,7 +25,7 @@ from quorepo.storage.errors import DamagedState
 
 ANY_TABLE = "*"
 # Python raises MemoryError if SQLite believes a damaged length.
-_UNREADABLE = (sqlite3.DatabaseError, MemoryError)
+UNREADABLE = (sqlite3.DatabaseError, MemoryError)
 
 
 class Loss(NamedTuple):
@@ -69,7 +69,7 @@ class Salvage:
         damaged.execute("PRAGMA writable_schema=ON")
         damaged.text_factory = lambda text: text.decode(errors="replace")
         self.head: Head | None = None
-        with contextlib.suppress(DamagedState, *_UNREADABLE):  # then the ranges judge the rows
+        with contextlib.suppress(DamagedState, *UNREADABLE):  # then the ranges judge the rows
             self.head = read_head(damaged)
 
     def copy(self, group: int) -> None:
@@ -130,7 +130,7 @@ class Salvage:
         query = "SELECT key1, key2, key3, sum FROM local_sums WHERE name = ? ORDER BY 1, 2, 3"
         try:
             rows = self._damaged.execute(query, (table.name,)).fetchall()
-        except _UNREADABLE:
+        except UNREADABLE:
             return None
         if not rows and self.head is None:
             return []
@@ -169,7 +169,7 @@ class Salvage:
         )
         try:
             yield from self._damaged.execute(query, values)
-        except _UNREADABLE as error:
+        except UNREADABLE as error:
             raise _Unreadable from error
 
     def _rows_around_damage(self, table: SummedTable) -> Iterator[Row]:

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -15,8 +13,7 @@ from quorepo.rpc.cli.common.options import config_option, output_option
 from quorepo.rpc.cli.common.output import emit, note, say
 from quorepo.rpc.cli.common.platforms import require_linux
 
-if TYPE_CHECKING:
-    from quorepo.cluster.repair.acceptance import Draft
+_NAMES_MAX = 20  # in a line of the list of losses
 
 
 @click.command("clear-disk-error")
@@ -92,7 +89,7 @@ def _accept_states(data_dir: Path, config: str, *, yes: bool, loses_access: bool
     import sqlite3
 
     from quorepo.cluster.disk.stopped_disk import kept_stopped
-    from quorepo.cluster.repair.acceptance import accept, drafted
+    from quorepo.cluster.repair.acceptance import REPORT_FILE, accept, drafted
     from quorepo.storage.errors import DamagedState, FatalError, Rejected
 
     again = f"quorepo node clear-disk-error --config {shlex.quote(config)} --accept-state --yes"
@@ -101,7 +98,9 @@ def _accept_states(data_dir: Path, config: str, *, yes: bool, loses_access: bool
             if not drafts:
                 return "nothing to accept: the states pass all checks; start the node"
 
-            _describe(drafts)
+            for draft in drafts:
+                for line in draft.describe(_NAMES_MAX):
+                    note(line)
             if any(draft.loses_access_data for draft in drafts):
                 again += " --accept-lost-access"
                 question = "Revoked users, tokens and grants may work again, and rules may be gone"
@@ -121,17 +120,7 @@ def _accept_states(data_dir: Path, config: str, *, yes: bool, loses_access: bool
     except Rejected as error:
         raise Failure(error.message, next_step=error.next_step) from error
 
+    note(f"this list, with all names, is in {kept / REPORT_FILE}")
     note(f"the former states, packs and LFS files stay in {kept}, even after a purge")
     note(f"when you need nothing from there, free their space: rm -r {shlex.quote(str(kept))}")
     return "accepted: start the node, and check its refs, users and rules"
-
-
-def _describe(drafts: Iterable[Draft]) -> None:
-    for draft in drafts:
-        group = f"group {draft.layout.group}"
-        if not draft.losses:
-            note(f"{group}: its checks find no wrong or lost row")
-        for loss in draft.losses:
-            note(f"{group}: rows may be wrong or lost in {loss}")
-        for fix in draft.fixes:
-            note(f"{group}: {fix}")

@@ -3,9 +3,14 @@
 import contextlib
 import hashlib
 import io
+import re
 import sqlite3
+from types import SimpleNamespace
 
 import pytest
+from click.testing import CliRunner
+from support.state.damage import zero_page
+from support.state.lfs_files import adding
 from support.state.state_log import Log, RecordingFiles, pruning, replacement, transaction, update
 from support.state.wrong_rows import change_rows
 
@@ -18,6 +23,8 @@ from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.state.sums.checks import check_everything
 from quorepo.internal.v1 import log_pb2 as pb
 from quorepo.internal.v1.access_pb2 import ChangeAccess
+from quorepo.rpc.cli.node.clear_disk_error import clear_disk_error
+from quorepo.rpc.config import node_config
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.packindex import write_index
@@ -227,3 +234,46 @@ def test_a_repository_gets_no_path_if_none_is_lost(node):
     change_rows(node.path(DIRECTORY), "DELETE FROM requests")
 
     assert not node.accept()
+
+
+def run_command(node, monkeypatch):
+    """Accepts the states with the command, and returns what it has listed."""
+    node.write_journal()
+    config = SimpleNamespace(node=SimpleNamespace(data_dir=node.folder))
+    monkeypatch.setattr(node_config, "load_config", lambda _: config)
+    words = ["--config", __file__, "--accept-state", "--accept-lost-access", "--yes"]
+    return CliRunner().invoke(clear_disk_error, words, catch_exceptions=False).stderr
+
+
+def test_losses_and_fixes_name_some_paths_and_a_file_names_all(node, monkeypatch):
+    create(node, *(f"team/r{number:02}" for number in range(25)))
+    node.storage(adding(b"file", repository_id="r07"))
+    node.apply()
+    change_rows(node.path(STORAGE), "DELETE FROM repositories WHERE repository_id = 'r03'")
+    change_rows(node.path(STORAGE), "DELETE FROM lfs_files")
+    change_rows(node.path(STORAGE), "DELETE FROM refs")
+
+    listed = run_command(node, monkeypatch)
+
+    assert "of a new one: 1 (team/r03)" in listed
+    assert "totals of LFS files corrected: 1 (team/r07)" in listed
+    assert re.search(r"table refs, .*repositories: 25 \(team/r00, .*r19, and 5 more\)", listed)
+    [report] = node.folder.glob("before-accept/*/losses.txt")
+    assert str(report) in listed
+    assert "team/r24" in report.read_text()
+
+
+def test_lost_users_and_the_former_paths_of_repositories_are_named(node, monkeypatch):
+    node.directory(pb.RaiseLevel(level=14))
+    token = {"user": "alice", "kind": "token", "digest": bytes(32)}
+    node.directory(ChangeAccess(add_user={"token": token}))
+    create(node, "team/app")
+    node.apply()
+    change_rows(node.path(DIRECTORY), "DELETE FROM users")
+    [(page,)] = node.rows(DIRECTORY, "SELECT pageno FROM dbstat WHERE name = 'paths'")
+    zero_page(node.path(DIRECTORY), page)
+
+    listed = run_command(node, monkeypatch)
+
+    assert "lost users recreated as disabled: 1 (alice)" in listed
+    assert "(lost-and-found/app was probably team/app)" in listed
