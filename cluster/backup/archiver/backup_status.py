@@ -208,7 +208,8 @@ def _of_verification(
     is_late = age_s > 2 * config.verify_interval_s + _VERIFICATION_GRACE_S
     if survey.verified_ms and not survey.verification_passed:
         what = "the last verification of the backup failed"
-        yield _warning(Kind.BACKUP_UNSOUND, what, "quorepo backup now, then quorepo backup verify")
+        step = "quorepo cluster verify, then quorepo backup now --base, then quorepo backup verify"
+        yield _warning(Kind.BACKUP_UNSOUND, what, step)
     elif config.verify_interval_s and survey.size_bytes and is_late:
         what = f"the backup has not been verified for {age_s / 3600:.0f} hours"
         yield _warning(Kind.BACKUP_UNVERIFIED, what, "quorepo backup verify")

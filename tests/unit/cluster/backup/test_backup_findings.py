@@ -64,6 +64,13 @@ def test_problems(leader, kinds):
     assert set(found) <= set(Kind)
 
 
+def test_a_failed_verification_asks_for_a_new_base_of_a_checked_state():
+    [problem] = backup_status(cluster(survey={"verified_ms": NOW_MS}), CONFIG).problems
+
+    step = problem.next_step
+    assert step.index("cluster verify") < step.index("now --base") < step.index("backup verify")
+
+
 @pytest.mark.parametrize(
     ("held_s", "is_short", "is_told"),
     [(0, True, False), (600, False, False), (600, True, True), (4000, False, True)],

@@ -540,7 +540,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "the last trial restore of {{ $labels.job }} failed"
-          action: "run quorepo backup now to replace the damaged objects; then run quorepo backup verify"
+          action: "run quorepo cluster verify, then quorepo backup now --base, then quorepo backup verify"
       - alert: QuorepoBackupNotVerified
         expr: max by (job) (quorepo_health_problems{kind="backup_unverified"}) > 0
         for: 30m

@@ -103,3 +103,8 @@ def test_verify_does_not_blame_the_archive_for_a_nodes_wrong_rows(site, backup):
     said = backup("verify", code=EXIT_FOUND)
     assert "the archive is damaged" not in said
     assert said.index("quorepo cluster verify") < said.index("backup now --base")
+
+    site.push("other", b"two")
+    site.base()
+    backup("verify")
+    assert "until they expire" in backup("verify", "--all", code=EXIT_FOUND)
