@@ -52,6 +52,7 @@ _CREDENTIALS = (
     "profile or SSO: aws configure export-credentials --format env"
 )
 RETAINED = "a retention rule or a hold of the bucket keeps the object"
+_NO_CAS = "No CA certificates were loaded"  # only in obstore's debug text
 # The first pattern that matches gives the cause and the next step.
 _REFUSALS = (
     (
@@ -128,6 +129,12 @@ _REFUSALS = (
         r"Unable to copy file.*os error (1|95)\)",
         "the folder's file system has no hard links",
         "use another file system, or a bucket",
+    ),
+    (
+        _NO_CAS,
+        "this machine has no CA certificates, or SSL_CERT_FILE or SSL_CERT_DIR names none",
+        "set SSL_CERT_FILE to a readable PEM file, or unset both and install the system's CAs; "
+        "a node reads them when it starts",
     ),
     (
         r"InvalidCertificate\(UnknownIssuer",
@@ -427,6 +434,9 @@ def _words(error: Exception) -> str:
     summary, _, debug = str(error).partition("\n\nDebug source")
     start, *answer = re.split(r"<\?xml|<Error>", " ".join(summary.split()), maxsplit=1)
     words = start + ": ".join(re.findall(r"<(?:Code|Message|Header)>([^<]*)", "".join(answer)))
+
+    if "builder error" in start and _NO_CAS in debug:
+        return f"{words}: {_NO_CAS}"
 
     fault = _CONNECTION_FAULT.search(debug) if "HTTP error" in start else None
     if fault is None:

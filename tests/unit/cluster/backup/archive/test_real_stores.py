@@ -190,6 +190,17 @@ def test_an_untrusted_certificate_is_named_with_a_way_to_trust_it(tmp_path, monk
             server.shutdown()
 
 
+@pytest.mark.parametrize("name", ["missing", "empty"])
+def test_a_ca_file_without_certificates_is_named(tmp_path, monkeypatch, name):
+    (tmp_path / "empty").touch()
+    use_keys(monkeypatch, "operator")
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / name))
+    monkeypatch.delenv("SSL_CERT_DIR", raising=False)
+
+    with pytest.raises(ArchiveRefused, match=r"no CA certificates.*SSL_CERT_FILE"):
+        Bucket("s3://backup?endpoint=https://127.0.0.1:1")
+
+
 def test_a_refused_port_is_named_and_counts_as_an_outage(monkeypatch):
     use_keys(monkeypatch, "operator")
     with socket.socket() as closed:
