@@ -40,7 +40,10 @@ class Loss(NamedTuple):
 
     def touches(self, *prefix: str | bytes) -> bool:
         """Returns whether a key that starts with these values may be in the range."""
-        return self.first[: len(prefix)] <= prefix and prefix[: len(self.last)] <= self.last
+        try:
+            return self.first[: len(prefix)] <= prefix and prefix[: len(self.last)] <= self.last
+        except TypeError:  # the damage has hit the key itself
+            return True
 
     def __str__(self) -> str:
         if self.table == ANY_TABLE:

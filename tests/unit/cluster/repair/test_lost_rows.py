@@ -17,6 +17,7 @@ from support.state.wrong_rows import change_rows
 from quorepo.cluster.raft import entries as raft_entries
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.repair import acceptance
+from quorepo.cluster.repair.salvage import Loss
 from quorepo.cluster.state.generations import current_generation, state_path
 from quorepo.cluster.state.lookups.forks import pushed_packs
 from quorepo.cluster.state.store import StateStore
@@ -277,3 +278,9 @@ def test_lost_users_and_the_former_paths_of_repositories_are_named(node, monkeyp
 
     assert "lost users recreated as disabled: 1 (alice)" in listed
     assert "(lost-and-found/app was probably team/app)" in listed
+
+
+def test_a_lost_row_with_a_malformed_key_may_be_of_any_repository():
+    assert Loss("packs", (7, b""), (7, b"")).touches("a")
+    assert not Loss("packs", ("a", None), ("a", None)).touches("b")
+    assert Loss("packs", ("a", None), ("a", None)).touches("a", bytes(32))
