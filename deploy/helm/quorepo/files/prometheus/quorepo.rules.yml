@@ -176,11 +176,11 @@ groups:
           summary: "a learner may be missing more than a minute of writes"
           action: "quorepo cluster health names it; check the link between the sites, and its disk"
       - alert: QuorepoReplicaBehind
-        expr: max by (job) (quorepo_health_problems{kind="replica_behind"}) > 0
+        expr: max by (job) (quorepo_health_problems{kind=~"replica_behind|snapshot_failing"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "a replica of {{ $labels.job }} is more than 1000 entries behind and is not catching up"
+          summary: "a replica of {{ $labels.job }} is not catching up: it is over 1000 entries behind, or its snapshots fail"
           action: "quorepo cluster health names it; check that node's log and disk"
 
       # ---- disks and clocks
