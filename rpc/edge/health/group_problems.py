@@ -142,12 +142,7 @@ def _of_majority(
     """Yields why a group cannot commit, or could not after one more failure."""
     votes = _votes(group, status)
     if votes.voters and votes.working < votes.majority:
-        yield Problem(
-            Kind.NO_MAJORITY,
-            "critical",
-            f"no majority ({votes}): pushes and up-to-date reads fail",
-            _to_a_majority(votes, status),
-        )
+        yield _no_majority(group.leader, votes, status)
     elif not group.leader:
         yield Problem(
             Kind.NO_LEADER,
@@ -156,9 +151,29 @@ def _of_majority(
             "an election takes seconds: quorepo status -W; if no leader is elected, the nodes "
             "cannot reach each other: run quorepo doctor --config FILE on each",
         )
-    elif votes.lagging and votes.spare <= 0:
+    else:
+        yield from _of_next_failure(group.leader, votes, status)
+
+
+def _no_majority(leader: str, votes: _Votes, status: cluster_pb2.GetStatusResponse) -> Problem:
+    """Returns the problem that too few voters can write. A leader confirms reads without a disk."""
+    can_confirm = leader and len(votes.voters) - len(votes.silent) >= votes.majority
+    effect = (
+        "pushes fail, and up-to-date reads may fail"
+        if can_confirm
+        else "pushes and up-to-date reads fail"
+    )
+    what = f"no majority ({votes}): {effect}"
+    return Problem(Kind.NO_MAJORITY, "critical", what, _to_a_majority(votes, status))
+
+
+def _of_next_failure(
+    leader: str, votes: _Votes, status: cluster_pb2.GetStatusResponse
+) -> Iterator[Problem]:
+    """Yields why a group that has a majority and a leader could not commit after a failure."""
+    if votes.lagging and votes.spare <= 0:
         if votes.spare < 0:
-            yield _majority_behind(group.leader, votes, status)
+            yield _majority_behind(leader, votes, status)
         step = f"do not stop another voter until {', '.join(votes.lagging)} has caught up"
         if blocks_catching_up(status.nodes):
             step = "first solve the problem of the states, even if that stops pushes for a moment"

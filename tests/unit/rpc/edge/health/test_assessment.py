@@ -11,6 +11,7 @@ from support.cli import Run
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.problem_kinds import Kind
 from quorepo.rpc.edge.health.assessment import assess
+from quorepo.rpc.edge.health.group_problems import group_problems
 from quorepo.v1 import cluster_pb2
 
 HOUR_MS = 3_600_000
@@ -634,3 +635,14 @@ def test_silent_core_behind_an_answering_edge_points_to_the_peer_port():
     (problem,) = assess(status).problems
     assert problem.what == "n3 is reachable but not serving (its core does not answer n1)"
     assert "peer port" in problem.next_step
+
+
+def test_stalled_disks_are_not_said_to_stop_the_reads_that_their_leader_still_confirms():
+    status = picture()
+    all_of(*(condition(position, write_stalled_ms=4000) for position in range(3)))(status)
+    (what,) = (one.what for one in group_problems(status) if one.kind == Kind.NO_MAJORITY)
+    assert what.endswith("pushes fail, and up-to-date reads may fail")
+
+    down(1, 2)(status)
+    (what,) = (one.what for one in group_problems(status) if one.kind == Kind.NO_MAJORITY)
+    assert what.endswith("pushes and up-to-date reads fail")
