@@ -98,7 +98,8 @@ def revoke(demo, user):
 def frozen(demo, *names):
     cores = [demo.child_pid(name, "core") for name in names]
     assert all(cores)
-    return standing_still(cores)
+    # On a slow machine a test outlasts the time after which a supervisor replaces a hung core.
+    return standing_still(cores + [demo.nodes[name].pid for name in names])
 
 
 def test_a_key_that_one_node_learned_works_on_all_while_the_issuer_is_down(demo):
