@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import errno
+import itertools
 import os
 import shutil
 import sqlite3
@@ -150,7 +151,8 @@ def _draft(layout: GroupLayout, path: Path, journal: Journal) -> Draft | None:
             _restore_position(state, layout.group, salvage.head, journal)
         losses = salvage.losses()
         fixes = make_consistent(state, {loss.table for loss in losses})
-        fixes += recreate_pack_rows(state, layout, losses, _unapplied(state, journal))
+        unapplied = itertools.chain.from_iterable(_unapplied_batches(state, journal))
+        fixes += recreate_pack_rows(state, layout, losses, unapplied)
         state.execute("COMMIT")
         outcome = _try_journal(state, journal)
 
@@ -258,12 +260,12 @@ def _try_journal(state: sqlite3.Connection, journal: Journal) -> Outcome:
         return _read_outcome(state)
 
     state.execute("BEGIN")
-    while entries := _read(journal, group, index + 1, journal.last_index(group)):
+    for entries in _unapplied_batches(state, journal):
         try:
             apply_entries(state, entries)
         except Exception as error:
-            raise DamagedState(f"the log after entry {index} fails on it: {error!r}") from error
-        index = entries[-1].index
+            finding = f"the log after entry {entries[0].index - 1} fails on it: {error!r}"
+            raise DamagedState(finding) from error
     outcome = _read_outcome(state)
     state.execute("ROLLBACK")
     return outcome
@@ -275,12 +277,12 @@ def _read_outcome(state: sqlite3.Connection) -> Outcome:
     return Outcome(load_position(state).applied_index, [key for (key,) in living], dict(paths))
 
 
-def _unapplied(state: sqlite3.Connection, journal: Journal) -> Iterator[Entry]:
-    """Yields the journal's entries after the state's position."""
+def _unapplied_batches(state: sqlite3.Connection, journal: Journal) -> Iterator[list[Entry]]:
+    """Yields the journal's entries after the state's position, in batches of a bounded size."""
     position = load_position(state)
     group, index = position.group, position.applied_index
     while entries := _read(journal, group, index + 1, journal.last_index(group)):
-        yield from entries
+        yield entries
         index = entries[-1].index
 
 

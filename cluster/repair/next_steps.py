@@ -11,6 +11,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from quorepo.cluster.repair.verdicts import States, is_sound
+from quorepo.internal.v1 import core_pb2
 
 
 class Action(enum.Enum):
@@ -40,19 +41,35 @@ def next_step(states: States, voters: Collection[str]) -> Step:
         return Step(Action.START, absent)
 
     undamaged = {name: state for name, state in sorted(states.items()) if not state.damage}
-    silent = [name for name, one in undamaged.items() if name in voters and not one.sums_version]
-    if silent:
+    if silent := _without_sums(undamaged, voters):
         return Step(Action.UPGRADE, silent)
 
     if disputed := [name for name, state in undamaged.items() if state.differs_from]:
         return Step(Action.CHOOSE, disputed)
 
-    # A state that cannot catch up is too old to be a source, however sound it is.
-    usable = {name: state for name, state in undamaged.items() if not state.snapshot_error}
-    if coming := [name for name, state in usable.items() if is_sound(state) or state.accepted]:
+    if coming := [name for name, state in undamaged.items() if _will_be_source(state)]:
         return Step(Action.WAIT, coming)
 
-    damaged = (name for name in sorted(states) if name not in undamaged)
-    newest_first = sorted(damaged, key=lambda name: -states[name].applied_index)
-    candidates = [name for name in (*usable, *newest_first) if name in voters]
-    return Step(Action.ACCEPT, candidates) if candidates else Step(Action.WAIT, sorted(voters))
+    if candidates := [name for name in _best_first(states) if name in voters]:
+        return Step(Action.ACCEPT, candidates)
+    return Step(Action.WAIT, sorted(voters))
+
+
+def _without_sums(states: States, voters: Collection[str]) -> list[str]:
+    """Returns the voters that cannot show that their states are sound."""
+    return [name for name, state in states.items() if name in voters and not state.sums_version]
+
+
+def _will_be_source(state: core_pb2.CoreState) -> bool:
+    """Returns whether others can copy an undamaged state without the operator's help."""
+    # A state that cannot catch up is too old to be a source, however sound it is.
+    return not state.snapshot_error and (is_sound(state) or state.accepted)
+
+
+def _best_first(states: States) -> list[str]:
+    """Returns the nodes whose states may be accepted: the undamaged ones that can catch up, and
+    then the damaged ones from the newest to the oldest."""
+    by_name = sorted(states.items())
+    usable = [name for name, state in by_name if not state.damage and not state.snapshot_error]
+    damaged = [name for name, state in by_name if state.damage]
+    return usable + sorted(damaged, key=lambda name: -states[name].applied_index)

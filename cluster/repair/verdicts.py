@@ -55,20 +55,8 @@ def is_majority(nodes: Iterable[str], voters: Collection[str]) -> bool:
 def compare(node: str, states: States, voters: Collection[str]) -> Comparison:
     """Compares the state on `node` with the others. `states` has those of all that answer."""
     own = states[node]
-    peers = {
-        name: state
-        for name, state in sorted(states.items())
-        if name != node and own.totals and state.sums_version == SUMS_VERSION and not state.damage
-    }
-    agreeing, differing, uncompared = {}, [], []
-    for name, state in peers.items():
-        newest = max((index for index in state.totals if index in own.totals), default=None)
-        if newest is None:
-            uncompared.append(name)
-        elif state.totals[newest] == own.totals[newest]:
-            agreeing[name] = newest
-        else:
-            differing.append(name)
+    peers = _comparable_peers(node, states)
+    agreeing, differing, uncompared = _match_totals(own.totals, peers)
 
     against = {name: peers[name].totals for name in differing if name in voters}
     witnesses = {name: totals for name, totals in against.items() if _is_witness(peers[name], own)}
@@ -83,6 +71,32 @@ def compare(node: str, states: States, voters: Collection[str]) -> Comparison:
 
     still_open = set(uncompared).intersection(own.differs_from, voters)
     return Comparison(differing, uncompared, False, [], sorted({*against, *still_open}))
+
+
+def _comparable_peers(node: str, states: States) -> States:
+    """Returns the other undamaged states whose totals mean the same as those on `node`."""
+    if not states[node].totals:
+        return {}
+    return {
+        name: state
+        for name, state in sorted(states.items())
+        if name != node and state.sums_version == SUMS_VERSION and not state.damage
+    }
+
+
+def _match_totals(own: Totals, peers: States) -> tuple[dict[str, int], list[str], list[str]]:
+    """Compares each peer at the newest common index. Returns those that agree, with that index;
+    those that differ; and those without a common index."""
+    agreeing, differing, uncompared = {}, [], []
+    for name, state in peers.items():
+        newest = max((index for index in state.totals if index in own), default=None)
+        if newest is None:
+            uncompared.append(name)
+        elif state.totals[newest] == own[newest]:
+            agreeing[name] = newest
+        else:
+            differing.append(name)
+    return agreeing, differing, uncompared
 
 
 def _is_witness(state: core_pb2.CoreState, own: core_pb2.CoreState) -> bool:
