@@ -89,6 +89,7 @@ class Repairer:
         sources = [one for one in sound if one.state(replica.group).applied_index >= applied_index]
         replica.lacks_source = not sources and not self._is_catching_up(sound)
         if replica.lacks_source:
+            replica.repair_error = ""  # or health would blame it on the next source
             await self._recount(peers)
             return
 

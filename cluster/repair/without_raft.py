@@ -193,6 +193,7 @@ class RepairWithoutRaft:
             sources = [one for one in sound if one.state(layout.group).applied_index >= first_index]
             progress.lacks_source = not sources
             if not sources:
+                progress.repair_error = ""  # or health would blame it on the next source
                 await asyncio.sleep(_RETRY_S)
                 continue
 

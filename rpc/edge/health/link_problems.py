@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from quorepo.cluster.members.links import Links
 from quorepo.cluster.problem_kinds import Kind
 from quorepo.rpc.edge.health.problem import Problem
+from quorepo.rpc.edge.members.state_problems import returning_from_repair
 from quorepo.v1 import cluster_pb2
 
 _DOCTOR = "run quorepo doctor --config FILE on both nodes"
@@ -25,6 +26,7 @@ def broken_links(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
     """Yields a problem for each broken link between two nodes that take part in Raft."""
     reported, asked = _reported(status), status.answered_by
     unconnected = _unconnected(status)
+    returning = returning_from_repair(status.nodes)
 
     for one, other in itertools.combinations(_taking_part(status, reported), 2):
         directions = [pair for pair in ((one, other), (other, one)) if pair in reported.broken]
@@ -44,6 +46,8 @@ def broken_links(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
             continue
 
         step += f", and that their certificates are from the same CA: {_DOCTOR}"
+        if names := " and ".join(name for name in (one, other) if name in returning):
+            step = f"wait a minute, in case {names} restarts after a repair; if this lasts, {step}"
         yield Problem(Kind.DISCONNECTED, "warning", what, step)
 
 

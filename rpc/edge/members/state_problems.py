@@ -70,6 +70,16 @@ def blocks_catching_up(nodes: Iterable[NodeStatus]) -> bool:
     return any(one.kind in kinds and one.severity == "critical" for one in problems)
 
 
+def returning_from_repair(nodes: Iterable[NodeStatus]) -> list[str]:
+    """Returns the repaired nodes that are not ready. A repair ends with a restart."""
+    return [
+        node.name
+        for node in nodes
+        if not node.ready
+        and any(one.kind == Kind.STATE_REPAIRED for one in node.condition.state_problems)
+    ]
+
+
 def _reports(group: int, cluster: core_pb2.CoreStatus) -> dict[str, core_pb2.CoreState]:
     """Returns each node's report on a group's state; an empty one if it sends none."""
     views: Sequence[View] = cluster.views or [cluster]
@@ -128,8 +138,8 @@ def _damaged(
         what += ", and no node with a sound state answers"
         step = f"keep the data directory of {node}; {_advice(without_source, _NO_SOURCE_GUIDE)}"
     elif state.repair_error:
-        what += ", and its repair has failed"
-        step = f"{node} keeps trying; check its disk space, and its log for the cause"
+        what += f", and its repair has failed: {state.repair_error}"
+        step = f"{node} keeps trying; if this lasts, fix that cause, and see its log for details"
     elif is_recurring:
         what += ", for the second time in a week"
         step = (

@@ -91,3 +91,15 @@ async def test_a_snapshot_that_a_full_disk_cannot_record_causes_no_restart(repli
 
     assert "no disk space" in error
     assert not replica.damage.is_staged
+
+
+async def test_a_failed_attempt_is_forgotten_when_its_source_turns_out_to_be_damaged(replica):
+    replica.damaged_at -= 60
+    replica.repair_error = "the snapshot could not be made"
+    peers = mock.AsyncMock()
+    peers.ask.return_value = [peer("b", damage="rows")]
+
+    await repairer.Repairer("a", replica, peers, mock.AsyncMock(), mock.Mock(), mock.Mock()).step()
+
+    report = replica.describe(all_totals=False)
+    assert (report.lacks_source, report.repair_error) == (True, "")

@@ -4,6 +4,7 @@ import pytest
 
 from quorepo.internal.v1.core_pb2 import CoreStatus
 from quorepo.rpc.edge.health.assessment import assess
+from quorepo.rpc.edge.health.link_problems import broken_links
 from quorepo.rpc.edge.members.member_views import fill_in
 from quorepo.v1.cluster_pb2 import GetStatusResponse
 
@@ -54,3 +55,21 @@ def test_a_dispute_that_the_third_voter_waits_for_does_not_forbid_its_own_way_ou
     assert "on n1, n2, and choose" in found["state_differs"].next_step
     assert "solve that problem first" in found["snapshot_failing"].next_step
     assert "do not stop" not in found["next_failure"].next_step
+
+
+@pytest.mark.parametrize(
+    ("is_ready", "start"),
+    [(False, "wait a minute, in case n2"), (True, "check that the firewalls")],
+)
+def test_the_restart_that_ends_a_repair_is_not_blamed_on_a_firewall(is_ready, start):
+    repaired = {"state_problems": [{"kind": "state_repaired"}]}
+    nodes = [
+        {"name": "n1", "ready": True, "condition": {"silent_peers": ["n2"]}},
+        {"name": "n2", "ready": is_ready, "condition": repaired},
+    ]
+    replicas = [{"node": name, "reachable": True, "connected": True} for name in ("n1", "n2")]
+    status = GetStatusResponse(answered_by="n1", nodes=nodes, groups=[{"replicas": replicas}])
+
+    [problem] = broken_links(status)
+
+    assert problem.next_step.startswith(start)
