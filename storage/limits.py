@@ -16,6 +16,8 @@ KIB = 1024
 MIB = 1024 * KIB
 GIB = 1024 * MIB
 
+PUSH_OBJECTS_MAX = 20_000_000  # the highest value of `push_objects_max`
+
 
 def _limit(default: float, **checks: object) -> Any:
     """Declares a limit. `checks` are its bounds and description, for pydantic's `Field`."""
@@ -42,7 +44,7 @@ class StorageLimits:
     push_objects_max: int = _limit(
         15_000_000,
         ge=1,
-        le=20_000_000,
+        le=PUSH_OBJECTS_MAX,
         description="Maximum objects in one pushed pack. A worker needs about 250 bytes for each.",
     )
     object_bytes_max: int = _limit(

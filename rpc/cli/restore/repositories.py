@@ -26,6 +26,7 @@ from quorepo.rpc.cli.common.output import emit, moment, note, say, text
 from quorepo.rpc.cli.common.progress import progress
 from quorepo.rpc.cli.ref import change_document, change_lines
 from quorepo.rpc.cli.restore.archived_state import ArchivedRepository
+from quorepo.rpc.cli.restore.kept_objects import check_kept_objects
 from quorepo.rpc.cli.restore.live_access import LiveAccess
 from quorepo.rpc.cli.restore.live_repository import head_of
 from quorepo.rpc.cli.restore.repository_plan import Plan, plan_restore
@@ -33,6 +34,7 @@ from quorepo.rpc.cli.restore.restorer import Restorer
 from quorepo.rpc.cli.restore.restrictions import Restrictions
 from quorepo.rpc.cli.restore.selection import Selection
 from quorepo.storage.errors import QuorepoError, Rejected
+from quorepo.storage.limits import PUSH_OBJECTS_MAX
 from quorepo.storage.names import last_argument
 
 _SHOWN_MAX = 50  # refs of one repository; -o json has all
@@ -98,6 +100,7 @@ def restore_repositories(
         for item in items:
             try:
                 plan = plan_restore(client, item.former, item.new_path)
+                check_kept_objects(client, plan, is_one_of_many=selection.is_below)
                 if plan.action == "create":
                     restrictions.add_to(plan)
                 item.plan = plan  # last, so that no plan runs without its restrictions
@@ -171,6 +174,12 @@ def _way_out(error: QuorepoError | errors.ApiError, cause: str) -> str:
         return "give --as a path where this does not apply, or have an admin lift it and repeat"
     if re.search(r"refs_per_transaction_max|command_bytes_max", cause):
         return "one transaction cannot change so many refs; give a free path with --as"
+    if (sent := re.search(r"pack has (\d+) objects", cause)) and int(sent[1]) > PUSH_OBJECTS_MAX:
+        return (
+            f"limits.push_objects_max cannot exceed {PUSH_OBJECTS_MAX}, but a full restore has no "
+            "such limit: run quorepo demo --restore-from URL, clone from it, and push in steps; "
+            'see "Restore repositories" in docs/restore.md'
+        )
     if key := re.search(r"\blimits\.\w+", cause):
         return f"change {key[0]} on the nodes, restart them, and repeat the command"
     if "git.fsck" in cause:

@@ -4,6 +4,7 @@ import json
 import os
 import re
 import shlex
+import struct
 from datetime import datetime
 from types import SimpleNamespace
 
@@ -13,10 +14,12 @@ from support.git import WorkTree, clone
 from support.levels import raise_level
 from support.lfs_http import Lfs, named
 from support.ref_names import accepting_all_names
+from support.state.damage import flip_bit
 
 from quorepo import errors
 from quorepo.cluster.backup.archive.blob_copies import Blob
 from quorepo.rpc.cli.backup.archive_options import ArchiveOptions
+from quorepo.rpc.cli.restore import object_push
 from quorepo.rpc.cli.restore import repositories as restore_repositories
 from quorepo.rpc.cli.restore import restorer as fetched_objects
 from quorepo.rpc.cli.restore.object_push import ObjectPush
@@ -329,6 +332,31 @@ def test_limits_name_their_key_and_leave_nothing(site, work, path, app, oids):
     assert site.paths(f"{path}/") == [app]
     site.push(work, app, *(f"main:refs/x/{number}" for number in range(9)))
     assert re.search("refs_per_transaction_max.*\nnext: .* --as", site.refusal(app, at))
+
+
+@pytest.mark.parametrize(
+    ("count", "words"), [(20_000_000, "change limits."), (20_000_001, "demo --restore-from")]
+)
+def test_a_limit_is_the_way_out_only_if_it_can_be_raised_enough(
+    site, app, oids, monkeypatch, count, words
+):
+    def write_header(file, *_):
+        file.write(struct.pack(">4sLL", b"PACK", 2, count) + bytes(100))
+
+    monkeypatch.setattr(object_push, "write_pack", write_header)
+    assert words in site.refusal(app, site.moment(), "--as", f"{app}2")
+
+
+def test_equal_refs_are_no_success_if_objects_are_lost(site, app, oids):
+    at = site.moment()
+    assert site.restore(app, at)["action"] == "none"
+    key = site.client.repositories.get(app).repository_id
+    packs = site.api.under_test.edge.states.layout(1).repositories.glob(f"{key}.git/**/*.pack")
+    oldest = max(packs, key=lambda pack: pack.stat().st_size)
+    oldest.chmod(0o600)
+    flip_bit(oldest, 100_000)
+
+    assert re.search("has lost objects.*\nnext: .* --as", site.refusal(app, at))
 
 
 def test_rights_and_rules_hold_and_those_left_behind_are_named(site, path, app, oids):
