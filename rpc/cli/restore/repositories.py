@@ -158,7 +158,7 @@ def _run(client: Client, items: Sequence[_Item], scratch: Path) -> None:
 
 def _failure(error: QuorepoError | errors.ApiError) -> Failure:
     """Replaces the advice that is meant for a git client or for a caller of the API."""
-    cause = split_message(error)[0]
+    cause = re.sub(r"\W+ask the operator to raise limits\.\w+", "", split_message(error)[0])
     if error.conclusion == "unknown":
         return Failure(cause, next_step=_RETRY_ADVICE, exit_code=EXIT_UNKNOWN)
     if may_pass(error) or isinstance(error, errors.Unavailable):

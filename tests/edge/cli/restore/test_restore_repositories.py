@@ -344,7 +344,10 @@ def test_a_limit_is_the_way_out_only_if_it_can_be_raised_enough(
         file.write(struct.pack(">4sLL", b"PACK", 2, count) + bytes(100))
 
     monkeypatch.setattr(object_push, "write_pack", write_header)
-    assert words in site.refusal(app, site.moment(), "--as", f"{app}2")
+    told = site.refusal(app, site.moment(), "--as", f"{app}2")
+
+    assert words in told
+    assert "raise limits." not in told
 
 
 def test_equal_refs_are_no_success_if_objects_are_lost(site, app, oids):
