@@ -9,12 +9,14 @@ from __future__ import annotations
 import collections
 import dataclasses
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from quorepo.cluster.node_phase import NodePhase
-from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.state.sums.tables import SUMS_VERSION
 from quorepo.internal.v1 import core_pb2
+
+if TYPE_CHECKING:  # `quorepo status` imports this module, and needs no certificates
+    from quorepo.cluster.peer.clients import PeerAddress
 
 Totals = Mapping[int, bytes]  # by log index
 States = Mapping[str, core_pb2.CoreState]  # the reports on one group, by node
