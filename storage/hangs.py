@@ -15,6 +15,7 @@ import math
 import os
 from collections.abc import AsyncIterator, Set
 from pathlib import Path
+from typing import Protocol
 
 from quorepo.storage.heartbeat import STACKS_SIGNAL
 from quorepo.storage.logs import fields
@@ -31,7 +32,18 @@ _WORKING_CPU_S = 0.2  # between two checks; waiting for the GIL takes far less
 _STACKS_WAIT_S = 1.0
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 _FUSE_WAIT = "request_wait_answer"
-_KINDS = ("core", "edge", "front", "archiver", "worker")
+_KINDS = ("core", "edge", "front", "archiver", "template", "worker")
+
+
+class Killable(Protocol):
+    """A process that can be sent signals, such as `asyncio.subprocess.Process`."""
+
+    @property
+    def pid(self) -> int: ...
+
+    def send_signal(self, number: int, /) -> None: ...
+
+    def kill(self) -> None: ...
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -177,7 +189,7 @@ async def answer_timeout() -> AsyncIterator[None]:
             counting.cancel()
 
 
-async def kill_hung(process: asyncio.subprocess.Process, name: str, why: str) -> None:
+async def kill_hung(process: Killable, name: str, why: str) -> None:
     """Asks a hung process for its stacks, and kills it. The caller waits for its exit."""
     log.error("killing a hung process", extra=fields(child=name, pid=process.pid, why=why))
     _count_kill(name.partition("-")[0])

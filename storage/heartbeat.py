@@ -37,27 +37,39 @@ def connect_heartbeat() -> None:
         offer_stacks(int(pipe))
 
 
+def disconnect_heartbeat() -> None:
+    """Closes the supervisor's pipe in a fork of the watched process."""
+    faulthandler.unregister(STACKS_SIGNAL)
+    while _pipes:
+        os.close(_pipes.pop())
+
+
 def offer_stacks(descriptor: int) -> None:
     """Makes STACKS_SIGNAL write all threads' stacks. That needs no GIL, and shows no values."""
     faulthandler.register(STACKS_SIGNAL, descriptor)
 
 
+def beat() -> None:
+    """Sends one heartbeat."""
+    _send(BEAT)
+
+
 def beat_on_loop(loop: asyncio.AbstractEventLoop) -> None:
     """Sends heartbeats from the main thread's event loop, for as long as it runs."""
     if _pipes:
-        _send(BEAT)
+        beat()
         loop.call_later(WAKE_S, beat_on_loop, loop)
 
 
 def beat_on_thread() -> None:
     """Sends heartbeats from a new thread, for a process without an event loop."""
 
-    def beat() -> None:
+    def repeat() -> None:
         while True:
-            _send(BEAT)
+            beat()
             time.sleep(WAKE_S)
 
-    threading.Thread(target=beat, name="heartbeat", daemon=True).start()
+    threading.Thread(target=repeat, name="heartbeat", daemon=True).start()
 
 
 def watch_this_thread() -> None:

@@ -1,5 +1,7 @@
 """A worker process: does one job after another, under a memory limit, and dies with its parent.
 
+On a node it is a fork of storage/worker_template.py. Without a template, it is started as
+
     python -m quorepo.storage.worker <process id of the parent> <log level>
 
 Owns the process: its limits, its pipes, and what becomes of an exception. The messages of
@@ -71,14 +73,14 @@ logger = logging.getLogger(__name__)
 _known_packs: PackLists = {}
 
 
-def main() -> int:
+def main(parent: int, log_level: LogLevel) -> int:
     """Serves until standard input ends; returns the exit code."""
-    die_with_parent(int(sys.argv[1]))
+    die_with_parent(parent)
     report_bus_errors()
     collect_seldom()
     offer_samples("worker")
     offer_stacks(sys.stderr.fileno())
-    configure_logging("worker", level=cast(LogLevel, sys.argv[2]))
+    configure_logging("worker", level=log_level)
     requests, answers = take_over_pipes()
     first = read_body(requests)
     if first is None:
@@ -220,4 +222,4 @@ def _set_limit(which: int, value: int) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(int(sys.argv[1]), cast(LogLevel, sys.argv[2])))

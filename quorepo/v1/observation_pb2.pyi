@@ -312,7 +312,7 @@ class ProfiledProcess(_message.Message):
     CPU_S_FIELD_NUMBER: _builtins.int
     STACKS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    """supervisor, core, edge, archiver, worker, import or trial restore"""
+    """supervisor, core, edge, archiver, template, worker, import or trial restore"""
     pid: _builtins.int
     cpu_s: _builtins.float
     """the sum of its stacks"""

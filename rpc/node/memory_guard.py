@@ -39,7 +39,7 @@ async def guard_memory(limits: MemoryLimits, workers: int) -> None:
 
 
 async def _kill_largest_job(limits: MemoryLimits) -> None:
-    # The supervisor's own children are the core, the edge and the archiver.
+    # The supervisor's own children are the node's main processes, and the workers' template.
     jobs = [pid for child in _children(os.getpid()) for pid in _descendants(child)]
     size, pid = max(((_private_bytes(pid), pid) for pid in jobs), default=(0, 0))
     if not size or (size < _VICTIM_BYTES_MIN and limits.free_bytes() > _URGENT_BYTES):

@@ -36,6 +36,7 @@ from quorepo.storage.process import (
     RESTART_OTHERS_SIGNAL,
 )
 from quorepo.storage.tasks import log_failure
+from quorepo.storage.workers.forked_process import WORKER_VARIABLES
 
 log = logging.getLogger(__name__)
 
@@ -62,6 +63,7 @@ class ChildSpec:
     finish_s: float = 0.0  # how long it may continue with its work after SIGTERM, before it ends
     reports_disk_errors: bool = False  # even if it is expendable
     turn_cpu_s_max: float = math.inf  # a longer turn of its event loop counts as an endless loop
+    variables: tuple[str, ...] | None = None  # the only ones that it inherits; None: all
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -126,7 +128,13 @@ def node_children(
 
     count = ("--fronts", str(fronts)) if fronts else ()
     edge = dataclasses.replace(child("edge", *count), finish_s=edge_finish_s)
-    return (child("core"), *(front(f"front-{n + 1}") for n in range(fronts)), edge)
+    template = ChildSpec(
+        "template",
+        (sys.executable, "-P", "-m", "quorepo.storage.worker_template"),
+        expendable=True,
+        variables=WORKER_VARIABLES,
+    )
+    return (template, child("core"), *(front(f"front-{n + 1}") for n in range(fronts)), edge)
 
 
 def archiver_child(config: Path, runtime_dir: Path) -> ChildSpec:
@@ -227,10 +235,10 @@ class Supervisor:
                 self._processes[name].send_signal(signal.SIGHUP)
 
     def _restart_others(self) -> None:
-        """Kills all processes but the core, which has repaired a state that they have cached."""
+        """Kills the processes that have cached a state which the core has repaired."""
         log.info("restarting the other processes after a repair")
         for name, process in self._processes.items():
-            if name != "core" and process.returncode is None:
+            if name not in ("core", "template") and process.returncode is None:
                 with contextlib.suppress(ProcessLookupError):
                     process.kill()
 
@@ -313,8 +321,8 @@ class Supervisor:
             await asyncio.wait_for(self._stopping.wait(), pause_s)
 
     def _reap_orphans(self) -> None:
-        """Reaps the zombies that process 1 of a container inherits, such as a killed edge's
-        workers."""
+        """Reaps the zombies that process 1 of a container inherits, such as a killed
+        template's workers."""
         while True:
             try:
                 ended = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
@@ -331,7 +339,9 @@ class Supervisor:
     async def _start(
         self, spec: ChildSpec, listening: int, heartbeat: int
     ) -> asyncio.subprocess.Process:
-        environment = {**_FEW_ARENAS, **os.environ, PARENT_VARIABLE: str(os.getpid())}
+        names = os.environ if spec.variables is None else os.environ.keys() & spec.variables
+        environment = _FEW_ARENAS | {name: os.environ[name] for name in names}
+        environment[PARENT_VARIABLE] = str(os.getpid())
         environment[LISTENING_VARIABLE] = str(listening)
         environment[HEARTBEAT_VARIABLE] = str(heartbeat)
         descriptors = (*spec.descriptors, listening, heartbeat)

@@ -6,15 +6,34 @@ Workers and the process of an import are such children. Must not know what their
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import sys
 from collections.abc import AsyncIterator, Iterable
 from typing import Any, Final
 
-from quorepo.storage.logs import level_of_workers
+from quorepo.storage.logs import fields, level_of_workers
+from quorepo.storage.sampler import FOLDER_VARIABLE
+from quorepo.storage.workers.forked_process import WORKER_VARIABLES, ForkedProcess
 from quorepo.storage.workers.job_frames import FRAME_HEADER, body_size, decode
 
+logger = logging.getLogger(__name__)
+
 _LINE_CHARACTERS_MAX: Final = 2000
+
+WorkerProcess = asyncio.subprocess.Process | ForkedProcess
+
+
+async def start_worker() -> WorkerProcess:
+    """Starts a worker from the node's template. Without one that answers, it starts a new Python,
+    so that no job depends on the template."""
+    if folder := os.environ.get(FOLDER_VARIABLE):
+        try:
+            return await ForkedProcess.start(folder)
+        except OSError as error:
+            why = str(error) or "no answer"
+            logger.info("starting a worker without the template", extra=fields(error=why))
+    return await start_child("quorepo.storage.worker", WORKER_VARIABLES)
 
 
 async def start_child(module: str, variables: Iterable[str]) -> asyncio.subprocess.Process:

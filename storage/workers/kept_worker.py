@@ -1,7 +1,7 @@
 """A worker process that stays for a series of short jobs, and ends soon after the last job.
 
-Starting a worker takes a quarter of a second, while checking one push takes a few milliseconds. One
-event loop owns it.
+A new worker must first open the repository's packs, while checking one push takes a few
+milliseconds. One event loop owns it.
 """
 
 from __future__ import annotations

@@ -251,12 +251,23 @@ class Demo:
 
     def child_pids(self, name: str, module: str) -> list[int]:
         """All processes of one kind, such as "front"."""
+        main = "storage.worker_template" if module == "template" else f"rpc.node.{module}_main"
         found = []
         for child in _children(self.nodes[name].pid):
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it ended meanwhile
                 arguments = Path(f"/proc/{child}/cmdline").read_bytes().split(b"\0")
-                if f"quorepo.rpc.node.{module}_main".encode() in arguments:
+                if f"quorepo.{main}".encode() in arguments:
                     found.append(child)
+        return found
+
+    def worker_pids(self, name: str) -> set[int]:
+        """The workers of a node, whether or not its template has started them."""
+        parents = _children(self.nodes[name].pid)
+        found = set()
+        for child in (child for parent in parents for child in _children(parent)):
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it ended meanwhile
+                if b"quorepo.storage.worker" in Path(f"/proc/{child}/cmdline").read_bytes():
+                    found.add(child)
         return found
 
     def core_socket(self, name: str) -> Path:

@@ -98,7 +98,7 @@ def restart_n3(site):
 
 def assert_never_restarted(site):
     for name in ("n1", "n2"):
-        assert site.machines.log(name).count('msg="process started"') == 3
+        assert site.machines.log(name).count('msg="process started"') == 4
 
 
 def test_a_node_rejoins_after_the_first_certificates_have_expired(site):

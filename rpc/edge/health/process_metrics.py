@@ -1,9 +1,9 @@
 """The resources that this node's processes use, for /metrics.
 
 The names are those of every Prometheus client, with a label `process`: supervisor, core, edge,
-archiver, front-1 and so on, and workers, which are all that these start. The edge reads them from
-/proc, of itself and of the others: so no name is declared twice behind one /metrics, and a core
-that hangs is shown too. Must not know what the processes do.
+archiver, template, front-1 and so on, and workers, which are all that these start. The edge reads
+them from /proc, of itself and of the others: so no name is declared twice behind one /metrics, and
+a core that hangs is shown too. Must not know what the processes do.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 _MAIN_MODULES = {
     f"quorepo.rpc.node.{name}_main".encode(): name for name in ("core", "edge", "archiver", "front")
-}
+} | {b"quorepo.storage.worker_template": "template"}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -108,7 +108,7 @@ class ProcessMetrics(Collector):
 
         killed = CounterMetricFamily(
             "quorepo_hung_processes_killed",
-            "Hung processes that the node killed: core, edge, front, archiver, worker.",
+            "Hung processes that the node killed: core, edge, front, archiver, template, worker.",
             labels=["kind"],
         )
         for kind, count in hung_kills().items():

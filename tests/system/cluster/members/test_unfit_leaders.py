@@ -4,7 +4,6 @@ import os
 import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 from support.demo import Demo, standing_still
@@ -133,9 +132,7 @@ def test_a_hung_process_moves_the_leader(demo, sick, process, words):
 @pytest.mark.slow
 def test_stalled_workers_move_the_leader_and_fail_the_probe(demo):
     lead(demo, "n2", ask="n1")
-    threads = Path(f"/proc/{demo.child_pid('n2', 'edge')}/task")
-    workers = [int(pid) for one in threads.glob("*/children") for pid in one.read_text().split()]
-    with standing_still(workers):
+    with standing_still(list(demo.worker_pids("n2"))):
         await_handover(demo, "n2", "n1", "the worker processes of n2")
         assert readyz(demo, "n2") == (503, "not ready: its workers hang\n")
     eventually(lambda: readyz(demo, "n2")[0] == 200)

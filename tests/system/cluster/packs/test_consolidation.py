@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
 import json
 import os
@@ -135,12 +136,11 @@ def test_pushes_and_clones_go_on_during_consolidations(
 
 
 def stopped_worker_of(demo: Demo, node: str) -> int:
-    """A worker of a node's edge that stands still; 0: there is none."""
-    edge = demo.child_pid(node, "edge")
-    for task in Path(f"/proc/{edge}/task").iterdir():
-        for child in (task / "children").read_text().split():
-            if Path(f"/proc/{child}/stat").read_text().rpartition(") ")[2].startswith("T"):
-                return int(child)
+    """A worker of a node that stands still; 0: there is none."""
+    for pid in demo.worker_pids(node):
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it ended meanwhile
+            if Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].startswith("T"):
+                return pid
     return 0
 
 

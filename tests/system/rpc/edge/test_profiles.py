@@ -49,11 +49,6 @@ def profiling(demo, name, duration_s):
         yield call
 
 
-def workers_of(demo, name):
-    edge = demo.child_pid(name, "edge")
-    return {int(pid) for pid in Path(f"/proc/{edge}/task/{edge}/children").read_text().split()}
-
-
 def pauses(pid):
     """How often the process's threads have paused, apart from its main thread."""
     threads = (t for t in Path(f"/proc/{pid}/task").iterdir() if t.name != str(pid))
@@ -91,14 +86,14 @@ def test_workers_that_end_and_start_meanwhile_are_in_the_profile(demo, work, pat
     work.commit("First", {"file": "text"})
     work.git("push", demo.url("n2", path), "HEAD:refs/heads/main")
     work.commit("Second", {"file": "more"})
-    old = workers_of(demo, "n2")
+    old = demo.worker_pids("n2")
     idle = {pid: pauses(pid) for pid in old}
     counted = process_figures(demo, "n2")["process_cpu_seconds_total", "workers"]
     with profiling(demo, "n2", 8) as call:
         eventually(lambda: all(pauses(pid) > idle[pid] + 5 for pid in old), what="first reports")
         for pid in old:
             os.kill(pid, signal.SIGKILL)
-        eventually(lambda: not workers_of(demo, "n2"), what="the workers' end")
+        eventually(lambda: not demo.worker_pids("n2"), what="the workers' end")
         work.git("push", demo.url("n2", path), "HEAD:refs/heads/main")
         answer = call.result()
     workers = {process.pid: process for process in answer.processes if process.name == "worker"}
@@ -134,7 +129,7 @@ def test_a_wrong_request_is_refused(demo, node, duration_s, message):
 
 def test_every_process_has_metrics_and_the_page_lists_all_that_a_node_serves(demo):
     figures = process_figures(demo, "n2")
-    for process in ("supervisor", "core", "edge", "archiver", "workers"):
+    for process in ("supervisor", "core", "edge", "archiver", "template", "workers"):
         assert figures["process_cpu_seconds_total", process] > 0
         assert figures["process_resident_memory_bytes", process] > 0
     page = (Path(__file__).resolve().parents[4] / "docs" / "metrics.md").read_text()

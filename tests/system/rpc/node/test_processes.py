@@ -56,6 +56,33 @@ def test_a_node_shows_what_others_write_after_one_of_its_processes_died(
             assert shown("linearizable") == oid
 
 
+def test_workers_come_from_a_template_without_secrets_that_is_replaced(
+    reused_cluster: Demo, work: WorkTree, path: str
+) -> None:
+    demo = reused_cluster
+    demo.kill("n3")
+    demo.restart("n3", AWS_SECRET_ACCESS_KEY="hunter2")
+    demo.wait_until_whole()
+
+    def template() -> int:
+        return demo.child_pid("n3", "template")
+
+    def push_from_a_forked_worker() -> bool:
+        for pid in (old := demo.worker_pids("n3")):
+            os.kill(pid, signal.SIGKILL)
+        eventually(lambda: not any(Path(f"/proc/{pid}").exists() for pid in old))
+        work.commit("more")
+        work.git("push", "--quiet", demo.url("n3", path), "main")
+        return bool(Path(f"/proc/{template()}/task/{template()}/children").read_text())
+
+    assert b"hunter2" not in Path(f"/proc/{template()}/environ").read_bytes()
+    eventually(push_from_a_forked_worker)  # on a busy machine, the template may answer too late
+
+    os.kill(killed := template(), signal.SIGKILL)
+    eventually(lambda: template() not in (0, killed), what="another template")
+    eventually(push_from_a_forked_worker)
+
+
 def test_a_second_node_on_a_data_directory_is_refused_and_the_first_goes_on(
     cluster: Demo, work: WorkTree, tmp_path: Path
 ) -> None:

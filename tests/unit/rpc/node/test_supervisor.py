@@ -233,7 +233,7 @@ def test_backoff_doubles_to_its_limit_and_starts_over_after_a_healthy_run() -> N
 
 
 def test_a_node_is_core_and_edge_with_absolute_arguments(tmp_path: Path) -> None:
-    core, edge = node_children(tmp_path / "node.toml", tmp_path / "run", 7)
+    _, core, edge = node_children(tmp_path / "node.toml", tmp_path / "run", 7)
     assert core.argv[:4] == (sys.executable, "-P", "-m", "quorepo.rpc.node.core_main")
     assert edge.argv[3] == "quorepo.rpc.node.edge_main"
     assert edge.argv[4:] == (
