@@ -68,6 +68,7 @@ def pytest_addoption(parser):
     parser.addoption("--fronts", type=int, help="give every node that many front processes")
     parser.addoption("--times", metavar="FILE", help="append the wall and CPU seconds of tests")
     parser.addoption("--failures", metavar="FILE", help="append the names of the failed tests")
+    parser.addoption("--rewrite-costs", action="store_true", help="for test_push_cost.py")
     parser.addoption("--forks", type=int, default=200_000, help="the size of test_many_forks.py")
     parser.addoption("--lfs-mib", type=int, default=5120, help="the size of the largest LFS upload")
 

@@ -1,0 +1,1 @@
+"""Counts the work of fixed pushes, for tests/edge/writes/test_push_cost.py."""
