@@ -17,6 +17,9 @@ from urllib.parse import urlsplit
 from support.git import WorkTree
 from support.nodes.sites import cluster_at_sites
 
+from bench.raw_fetch import pass_by
+from quorepo.rpc.edge.reads.confirmations import _FAR_AFTER_S
+
 # n1 leads.
 LAYOUTS = (
     ("three zones, at the leader", "n1 | n2 | n3", "n1"),
@@ -59,6 +62,8 @@ def main():
             url = url.replace(urlsplit(url).password, token)
             for ms in options.round_trips_ms:
                 sites.link(places, rtt_s=ms / 1000)
+                measure(sites, work, url, 2)
+                pass_by(_FAR_AFTER_S)  # until the node knows that it is far, as at a real site
                 cells.append("{} / {} |".format(*measure(sites, work, url, options.runs)))
             print(f"| {name} |", *cells, flush=True)
 

@@ -25,6 +25,7 @@ FRESH_S = 0.5  # half of the second in which a revocation must reach this node
 OVERLAP_AFTER_S = 0.02
 
 _FAR_S = 0.01  # a confirmation within one site is quicker
+_FAR_AFTER_S = 30.0  # without a quick one; load delays many confirmations, but distance delays all
 _KEEPALIVE_S = READ_INDEX_TIMEOUT_S  # no sooner, so that a wait without progress can end in a 503
 _CAUSE_S = 0.25  # the core ends a long wait this much sooner, so that its cause arrives in time
 _COPYING_KNOWN_S = 3.0  # a learner asks every second
@@ -50,6 +51,7 @@ class Confirmations:
             self._ask_core, overlap_after_s=OVERLAP_AFTER_S
         )
         self._took_s = collections.deque([0.0], maxlen=3)
+        self._near_until = 0.0  # by the monotonic clock; infinite while the last one was quick
         self._ahead: set[asyncio.Task[None]] = set()
         self._read_index = self._applied_index = 0  # the highest that the core has told
         self.fresh_until = 0.0  # by the monotonic clock: the directory may be relied on
@@ -124,7 +126,7 @@ class Confirmations:
 
     def ask_ahead(self) -> None:
         """Starts a confirmation if the majority is far, so that requests find a fresh one."""
-        if _FAR_S < min(self._took_s) < FRESH_S:
+        if time.monotonic() >= self._near_until and _FAR_S < min(self._took_s) < FRESH_S:
             task = asyncio.create_task(self._ask_ahead(), name="confirm ahead")
             self._ahead.add(task)
             task.add_done_callback(self._ahead.discard)
@@ -143,7 +145,7 @@ class Confirmations:
         if timeout_s > READ_INDEX_TIMEOUT_S / 2:
             timeout_s -= _CAUSE_S
         position = (await self._core.read_index(self._groups, timeout_s, True))[self._groups[-1]]
-        self._took_s.append(time.monotonic() - asked_at)
+        self._note_duration(time.monotonic() - asked_at)
         self.fresh_until = max(self.fresh_until, asked_at + FRESH_S)
         if position.lag and position.lag.is_copying:
             self._copying_until = time.monotonic() + _COPYING_KNOWN_S
@@ -151,6 +153,13 @@ class Confirmations:
         self._read_index = max(self._read_index, position.index)
         self._applied_index = max(self._applied_index, applied_index)
         return [position] * len(waiting)
+
+    def _note_duration(self, took_s: float) -> None:
+        self._took_s.append(took_s)
+        if took_s <= _FAR_S:
+            self._near_until = math.inf
+        else:
+            self._near_until = min(self._near_until, time.monotonic() + _FAR_AFTER_S)
 
 
 def _behind() -> Unavailable:

@@ -118,6 +118,7 @@ def test_a_push_that_comes_late_or_has_lfs_confirms_again(server, count, work, p
 
 def test_a_far_node_keeps_its_rights_fresh_without_requests(server, count, monkeypatch):
     monkeypatch.setattr(confirmations, "_FAR_S", -1)
+    monkeypatch.setattr(server.edge.states.confirmations, "_near_until", 0.0)
     later = time.monotonic() + confirmations.FRESH_S
     with server.running(server.edge.directory.job()):
         eventually(lambda: server.edge.states.confirmations.fresh_until > later)
