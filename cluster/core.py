@@ -47,7 +47,7 @@ from quorepo.cluster.members.certificate_watch import CertificateWatch
 from quorepo.cluster.members.cluster_record import keep_filled
 from quorepo.cluster.members.committed_members import CommittedMembers
 from quorepo.cluster.members.formation import Formation, voter
-from quorepo.cluster.members.leader_placement import LeaderPlacement
+from quorepo.cluster.members.leader_placement import LeaderPlacement, shared_status
 from quorepo.cluster.members.lost_majority import refuse_unfinished
 from quorepo.cluster.members.member_calls import MemberCalls
 from quorepo.cluster.members.member_watch import MemberWatch
@@ -577,7 +577,7 @@ class _Core:
         self._background.spawn(watch.run(), "watch members")
         self._background.spawn(self._view.stalls.run(host, GROUPS), "watch for stalls")
 
-        own_status = functools.partial(self._service.own_status, core_pb2.CoreStatusRequest())
+        own_status = shared_status(lambda: self._service.own_status(core_pb2.CoreStatusRequest()))
         for group in GROUPS:
             placement = LeaderPlacement(
                 host, group, identity.node, preferred, watch.answers, own_status, self._metrics

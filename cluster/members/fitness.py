@@ -89,6 +89,7 @@ class Fitness:
         """`statuses` has the members that answer, by name, and `ages_s` the age of each status."""
         self._statuses = statuses
         self._ages_s = ages_s or {}
+        self._signs: dict[str, set[Sign]] = {}  # by node; most decisions need them several times
         self.voters = voters
         self.members = [*voters, *learners]
 
@@ -140,6 +141,11 @@ class Fitness:
         if node not in self._statuses:
             return set()
 
+        if node not in self._signs:
+            self._signs[node] = self._find_signs(node)
+        return self._signs[node].copy()
+
+    def _find_signs(self, node: str) -> set[Sign]:
         signs = own_signs(self._statuses[node])
         if self._has_slow_disk(node):
             signs.add(Sign.DISK_SLOW)

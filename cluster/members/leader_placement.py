@@ -15,6 +15,8 @@ import math
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 
+from cachetools import TTLCache, cached
+
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.members.fitness import TRANSIENT, Fitness, Sign
 from quorepo.cluster.members.member_watch import MemberAnswer
@@ -35,6 +37,7 @@ log = logging.getLogger(__name__)
 
 _STEP_S = 0.5
 _FOLLOWER_STEP_S = 1.0
+_SHARED_S = 0.02  # the steps of all groups begin within this time
 _SETTLE_S = 10.0  # a preferred node must be fit for this long, or a leader unfit
 # Longer than the members' reports disagree about a node that has just stopped or started.
 _LINKS_SETTLE_S = 8.0
@@ -91,6 +94,20 @@ class _Settling:
         self._since = {}
 
 
+def shared_status(build: Callable[[], core_pb2.CoreStatus]) -> Callable[[], core_pb2.CoreStatus]:
+    """Returns a function that builds this node's status once for the steps of all groups."""
+    return cached(TTLCache(1, _SHARED_S, time.monotonic))(build)
+
+
+def _pause_s(now: float, step_s: float) -> float:
+    """Returns the time until the next multiple of `step_s`, so that all groups step together.
+
+    It skips a multiple that is very near, because a timer may fire a little early.
+    """
+    left_s = step_s - now % step_s
+    return left_s if left_s > step_s / 4 else left_s + step_s
+
+
 class LeaderPlacement:
     """Places the leadership of one group. Runs in the core's event loop."""
 
@@ -115,6 +132,7 @@ class LeaderPlacement:
         self._trips: dict[tuple[str, str], float] = {}
         self._better_connected = _Settling(_LINKS_SETTLE_S)
         self._preferable = _Settling(_SETTLE_S)
+        self._candidates: list[ReplicaStatus] = []  # as of this step
         self._best_neighbor: Reach | None = None
         self._leader = self._former_leader = ""  # the last two that were known
         self._leader_since = -math.inf
@@ -143,7 +161,9 @@ class LeaderPlacement:
                 self._host.rank_successors(self._group, ranks)
             if move := self.next_move(status, fitness, now):
                 await self._hand_over(move)
-            await asyncio.sleep(_STEP_S if status.role == "leader" else _FOLLOWER_STEP_S)
+
+            step_s = _STEP_S if status.role == "leader" else _FOLLOWER_STEP_S
+            await asyncio.sleep(_pause_s(time.monotonic(), step_s))
 
     def describe(self, group: core_pb2.CoreGroupStatus) -> None:
         """Adds the voter to which this node could pass the leadership on."""
@@ -228,7 +248,8 @@ class LeaderPlacement:
         """Records what this node needs once it leads, and what the leader needs from it."""
         self._commits.append(status.commit_index)
 
-        neighbors = [one.node for one in self._candidates(status, fitness)]
+        self._candidates = self._find_candidates(status, fitness)
+        neighbors = [one.node for one in self._candidates]
         self._best_neighbor = best_connected(fitness, neighbors) if fitness.links.broken else None
 
         leader = next((r.node for r in status.replicas if r.replica_id == status.leader), "")
@@ -266,7 +287,7 @@ class LeaderPlacement:
             # Raft's word on the disk space is newer than the status.
             return not replica.disk_low and signs <= {Sign.DISK_LOW}
 
-        able = list(filter(is_better, self._candidates(status, fitness)))
+        able = list(filter(is_better, self._candidates))
         if causes == {Sign.DISK_STALLED}:
             target = _successor(status, able, with_sound_disks(fitness, self._node))
             return Move(target, causes) if target and self._stall_moves.admit(now) else None
@@ -283,7 +304,7 @@ class LeaderPlacement:
             return None
 
         better = fitness.better_voters(self._node)
-        target = _successor(status, self._caught_up(status, fitness), better)
+        target = _successor(status, self._caught_up(), better)
         backoff = self._stall_moves if Sign.DISK_STALLED in causes else self._unfit_moves
         return Move(target, causes) if target and backoff.admit(now) else None
 
@@ -292,13 +313,13 @@ class LeaderPlacement:
 
         No probation applies, and only failed attempts back off, because a node is out meanwhile.
         """
-        neighbors = [one.node for one in self._candidates(status, fitness)]
+        neighbors = [one.node for one in self._candidates]
         better = better_connected(fitness, self._node, neighbors, self._offers())
         if not better:
             self._link_moves = _Backoff()
 
         settled = self._better_connected.settled(better, now)
-        target = _successor(status, self._caught_up(status, fitness), settled)
+        target = _successor(status, self._caught_up(), settled)
         return Move(target, [Sign.LINKS_DOWN]) if target and self._link_moves.admit(now) else None
 
     def _offers(self) -> dict[str, Reach]:
@@ -314,7 +335,7 @@ class LeaderPlacement:
         if self._node in self._preferred:
             return None
 
-        caught_up = self._caught_up(status, fitness)
+        caught_up = self._caught_up()
         eligible = (
             one.node
             for one in caught_up
@@ -327,7 +348,7 @@ class LeaderPlacement:
         target = _successor(status, caught_up, self._preferable.settled(eligible, now))
         return Move(target) if target and self._preferred_moves.admit(now) else None
 
-    def _candidates(self, status: GroupStatus, fitness: Fitness) -> list[ReplicaStatus]:
+    def _find_candidates(self, status: GroupStatus, fitness: Fitness) -> list[ReplicaStatus]:
         """Returns the other replicas that have reported recently, and could be elected."""
         may_lead = {r.replica_id for r in status.configuration.replicas if r.votes and r.may_lead}
         return [
@@ -341,9 +362,8 @@ class LeaderPlacement:
             and fitness.can_win(one.node)
         ]
 
-    def _caught_up(self, status: GroupStatus, fitness: Fitness) -> list[ReplicaStatus]:
-        candidates = self._candidates(status, fitness)
-        return [one for one in candidates if one.match_index >= self._commits[0]]
+    def _caught_up(self) -> list[ReplicaStatus]:
+        return [one for one in self._candidates if one.match_index >= self._commits[0]]
 
 
 def _successor(

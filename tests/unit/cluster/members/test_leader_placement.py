@@ -2,9 +2,12 @@
 
 import dataclasses
 from math import inf
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
+from quorepo.cluster.members import fitness, leader_placement
 from quorepo.cluster.members.leader_placement import LeaderPlacement
 from quorepo.cluster.members.member_watch import MemberAnswer, MemberWatch
 from quorepo.cluster.raft.interface import GroupStatus, ReplicaStatus
@@ -177,3 +180,30 @@ def test_a_member_catches_up_only_if_it_is_behind_and_advances(news, catches_up)
     for report in (before, before | news):
         watch.note_progress(core_pb2.CoreStatus(node="n3", groups=[report]))
     assert (watch.advanced_at("n3", 1) == 7) == catches_up
+
+
+def test_a_step_assesses_each_node_once():
+    placed, status = placement(answers(), "n2"), group()
+    with mock.patch.object(fitness, "own_signs", wraps=fitness.own_signs) as own_signs:
+        assessed = placed.assess(status, 0)
+        placed.ranks(status, assessed)
+        placed.next_move(status, assessed, 0)
+    assert own_signs.call_count == len(NODES) + 1  # the leader's urgent signs too
+
+
+@pytest.mark.parametrize("late_s", [-0.001, 0.0, 0.004])
+def test_all_groups_share_one_status_for_each_step(monkeypatch, late_s):
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(leader_placement, "time", clock)
+    built = []
+    own_status = leader_placement.shared_status(lambda: built.append(clock.now))
+
+    # One group leads, the other follows, and they start at different times.
+    steps = []
+    for now, step_s in ((0.1, 0.5), (0.3, 1.0)):
+        while (now := now + leader_placement._pause_s(now, step_s) + late_s) < 10.1:
+            steps.append(now)
+    for clock.now in sorted(steps):
+        own_status()
+
+    assert built == pytest.approx([number / 2 + late_s for number in range(1, 21)])
