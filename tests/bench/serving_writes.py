@@ -29,6 +29,10 @@ def one_commit_pushes(root: Path, source: Path, pushes: int, results: Results) -
         follower = next(node for node in demo.nodes if node != leader)
         name = source.stem
         bench.publish(source, name, plain=False, node=leader)
+        for node in demo.nodes:  # each builds the history's table when it first opens it
+            bench.ours(node, name).advertisement()
+            bench.settle(node)
+
         targets = [
             bench.ours(leader, name),
             bench.ours(follower, name, "follower"),
