@@ -65,6 +65,13 @@ def new_repository_id() -> str:
     return uuid.uuid4().hex
 
 
+def _folder_name(repository_id: str) -> str:
+    if not repository_id.isalnum() or not repository_id.isascii():
+        # An id becomes a folder name: it must never be able to point elsewhere.
+        raise ValueError(f"repository id {repository_id!r} is not alphanumeric")
+    return f"{repository_id}.git"
+
+
 class GroupLayout:
     """Computes the paths of one Raft group's repositories and packs on this node's disk."""
 
@@ -101,10 +108,11 @@ class GroupLayout:
 
     def repository(self, repository_id: str) -> Path:
         """The bare repository of that id."""
-        if not repository_id.isalnum() or not repository_id.isascii():
-            # An id becomes a folder name: it must never be able to point elsewhere.
-            raise ValueError(f"repository id {repository_id!r} is not alphanumeric")
-        return self.repositories / f"{repository_id}.git"
+        return self.repositories / _folder_name(repository_id)
+
+    def repository_text(self, repository_id: str) -> str:
+        """The same path as text, which is several times cheaper to build."""
+        return f"{self.repositories}/{_folder_name(repository_id)}"
 
     def pack_paths(self, repository_id: str, digest: bytes) -> tuple[Path, Path]:
         """The .pack and .idx of a promoted pack."""

@@ -1,26 +1,28 @@
 """Writes pack files now and syncs them later, while a log still holds their bytes.
 
 The caller must be able to write such a pack again after a power cut. Must not know the log. OSError
-passes through.
+passes through. Paths are texts here, because building a `Path` costs more than a system call.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
 import uuid
 from collections.abc import Sequence
-from pathlib import Path
 
-from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.disk.layout import GroupLayout, pack_places
 from quorepo.storage.disk.syncing import fsync_paths
 from quorepo.storage.failpoints import failpoint
 
+_CREATE = os.O_CREAT | os.O_EXCL
 
-def spare_file(layout: GroupLayout) -> Path:
+
+def spare_file(layout: GroupLayout) -> str:
     """Creates an empty file for a later `store_pack`. Creating a file takes longer than writing it,
     and up to a millisecond during another sync."""
-    path = layout.quarantine / f"spare-{uuid.uuid4().hex}.tmp"
-    os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
+    path = _temporary_path(layout)
+    os.close(_open(path, _CREATE))
     return path
 
 
@@ -30,38 +32,57 @@ def store_pack(
     digest: bytes,
     pack: bytes,
     index: bytes,
-    spares: list[Path] | None = None,
+    spares: list[str] | None = None,
 ) -> None:
     """Writes a pack into its repository, whole, and not durably yet: `sync_packs` does that.
 
     Overwrites files of the same names, which a power cut may have left incomplete. Uses up empty
     files from `spares`, and creates a new file if a spare was swept meanwhile.
     """
-    for target, data in zip(layout.pack_paths(repository_id, digest), (pack, index), strict=True):
+    for target, data in zip(_paths(layout, repository_id, digest), (pack, index), strict=True):
         if spares:
             try:
-                _write(spares.pop(), data, target)
+                _write(spares.pop(), 0, data, target)
                 continue
             except FileNotFoundError:
                 pass  # it was swept, or the folder is missing, which the next attempt tells
-        _write(spare_file(layout), data, target)
+        _write(_temporary_path(layout), _CREATE, data, target)
 
 
-def _write(temporary: Path, data: bytes, target: Path) -> None:
+def _paths(layout: GroupLayout, repository_id: str, digest: bytes) -> tuple[str, str]:
+    folder = layout.repository_text(repository_id)
+    pack, index = pack_places(digest)
+    return f"{folder}/{pack}", f"{folder}/{index}"
+
+
+def _temporary_path(layout: GroupLayout) -> str:
+    return f"{layout.quarantine}/spare-{uuid.uuid4().hex}.tmp"
+
+
+def _open(path: str, flags: int) -> int:
+    return os.open(path, os.O_WRONLY | os.O_CLOEXEC | flags, 0o600)
+
+
+def _write(temporary: str, flags: int, data: bytes, target: str) -> None:
+    descriptor = _open(temporary, flags)
     try:
-        with open(os.open(temporary, os.O_WRONLY | os.O_CLOEXEC), "wb") as file:
-            file.write(data)
+        try:
+            while data:  # a write may be short
+                data = data[os.write(descriptor, data) :]
+        finally:
+            os.close(descriptor)
         failpoint("layout.store.before_rename")
-        temporary.rename(target)
+        os.rename(temporary, target)
     except BaseException:
-        temporary.unlink(missing_ok=True)
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(temporary)
         raise
 
 
 def sync_packs(layout: GroupLayout, packs: Sequence[tuple[str, bytes]]) -> None:
     """Makes packs (repository id, digest) that `store_pack` wrote durable, names included."""
-    paths = [path for pack in packs for path in layout.pack_paths(*pack)]
+    paths = [path for pack in packs for path in _paths(layout, *pack)]
     fsync_paths(paths, missing_ok=True)  # a pack that has moved was synced by that move
-    folders = dict.fromkeys([layout.quarantine, *(path.parent for path in paths)])
+    folders = dict.fromkeys([str(layout.quarantine), *(path.rpartition("/")[0] for path in paths)])
     failpoint("layout.store.before_dir_fsync")
     fsync_paths(folders)

@@ -71,7 +71,7 @@ class VirtualOs:
             path.unlink()
 
     def open(self, path: Any, flags: int, mode: int = 0o777) -> int:
-        if not isinstance(path, VirtualPath):
+        if not isinstance(path := self._mounted(path), VirtualPath):
             return os.open(path, flags, mode)
         name = str(path)
         inode: Inode | None = None

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import hashlib
+import os
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
+from quorepo.storage.disk import unsynced_packs
 from quorepo.storage.disk.layout import GroupLayout, ensure_repository
-from quorepo.storage.disk.unsynced_packs import spare_file, store_pack
+from quorepo.storage.disk.unsynced_packs import spare_file, store_pack, sync_packs
 from quorepo.storage.objectformat import ObjectFormat
 
 REPOSITORY = "a" * 32
 PACK, INDEX = b"a pack", b"its index"
 DIGEST = hashlib.sha256(PACK).digest()
+FLAGS = {name: value for name, value in vars(os).items() if name.startswith("O_")}
 
 
 @pytest.fixture
@@ -33,9 +37,9 @@ def test_spare_files_are_used_up_and_one_that_was_swept_is_replaced(
 ) -> None:
     ensure_repository(layout, REPOSITORY, ObjectFormat.SHA1)
     spares = [spare_file(layout), spare_file(layout)]
-    inodes = [path.stat().st_ino for path in reversed(spares)]
+    inodes = [os.stat(path).st_ino for path in reversed(spares)]
     for position in swept:
-        spares[position].unlink()
+        os.unlink(spares[position])
     store_pack(layout, REPOSITORY, DIGEST, PACK, INDEX, spares)
     assert contents(layout) == [PACK, INDEX]
     assert spares == []
@@ -49,3 +53,22 @@ def test_a_pack_is_never_silently_left_out(layout: GroupLayout) -> None:
     with pytest.raises(FileNotFoundError):
         store_pack(layout, REPOSITORY, DIGEST, PACK, INDEX, [spare_file(layout)])
     assert not list(layout.quarantine.iterdir())
+
+
+def test_each_file_is_opened_once_and_short_writes_continue(layout: GroupLayout) -> None:
+    ensure_repository(layout, REPOSITORY, ObjectFormat.SHA1)
+    with mock.patch.object(unsynced_packs, "os", wraps=os, **FLAGS) as calls:
+        calls.write.side_effect = lambda descriptor, data: os.write(descriptor, data[:4])
+        store_pack(layout, REPOSITORY, DIGEST, PACK, INDEX)
+    assert contents(layout) == [PACK, INDEX]
+    assert calls.open.call_count == 2
+
+
+def test_a_sync_covers_both_files_and_both_folders(layout: GroupLayout) -> None:
+    ensure_repository(layout, REPOSITORY, ObjectFormat.SHA1)
+    store_pack(layout, REPOSITORY, DIGEST, PACK, INDEX)
+    synced = []
+    with mock.patch.object(os, "fsync", lambda one: synced.append(os.fstat(one).st_ino)):
+        sync_packs(layout, [(REPOSITORY, DIGEST)])
+    pack, index = layout.pack_paths(REPOSITORY, DIGEST)
+    assert {one.stat().st_ino for one in (pack, index, pack.parent, layout.quarantine)} <= {*synced}
