@@ -350,6 +350,18 @@ class StateReader:
             ).fetchone()
         return found, index, time_ms
 
+    def changed_repositories(self, after_index: int) -> tuple[set[str], int]:
+        """Returns the ids with transactions after a log index, and the state's own index.
+
+        The rows are not checked, so they may only tell a background job where to look.
+        """
+        with self._reading() as (_, connection):
+            rows = connection.execute(
+                "SELECT repository_id FROM transactions WHERE log_index > ?", (after_index,)
+            )
+            ids = {found for (found,) in rows if isinstance(found, str)}  # else it is damaged
+            return ids, applied_index_in(connection)
+
     def changes_of(
         self, repository_id: str, counter: int, after_position: int, limit: int
     ) -> list[tuple[int, bytes, bytes | None, bytes | None]]:

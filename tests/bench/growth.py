@@ -25,11 +25,12 @@ from support.git import ENVIRONMENT, git
 from support.waiting import eventually
 
 from bench.api_reads import PATH, Node
-from bench.raw_fetch import cpu_seconds, family
+from bench.raw_fetch import cpu_seconds, family, pass_by
 from bench.serving_bench import NO_CACHE, Idleness, lines_of
 from quorepo.rpc.client.options import CHANNEL_OPTIONS
 
 _CLONES, _FILES, _BLAMES = 5, 200, 10
+_REPACK_WAIT_S = 35.0  # a repack waits until the pushes have paused
 
 
 class Quorepo:
@@ -50,6 +51,7 @@ class Quorepo:
         serving = family(pid)
         self.maintenance_s -= cpu_seconds(serving, own=False)
         yield
+        pass_by(_REPACK_WAIT_S)
         eventually(Idleness(pid), timeout_s=600, what="an idle node")
         self.maintenance_s += cpu_seconds(serving, own=False)
         self.maintenance_s += cpu_seconds([one for one in family(pid) if one not in serving])

@@ -12,19 +12,24 @@ from __future__ import annotations
 import asyncio
 import functools
 import math
-from collections.abc import AsyncIterator, Callable, Collection, Container
+import time
+from collections.abc import AsyncIterator, Callable, Collection, Container, Iterator
 from sqlite3 import Connection
 from typing import Final
+
+from cachetools import LRUCache
 
 from quorepo.cluster.state.lookups.pack_use import pack_use_after, pack_use_of
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import PackUse
 from quorepo.rpc.config.sections import StorageSection
+from quorepo.rpc.edge.maintenance.busy_periods import BusyPeriod
 from quorepo.storage.maintenance.maintenance_plan import INHERITED_FACTOR, REPACK_BYTES_MIN, turn_of
 
 # Fewer packs are not worth a run for their repeated objects, nor a run between two searches.
 PACKS_MIN: Final = 8
 _PAGE = 500
+_BUSY_MAX = 10_000  # repositories; the repack of a forgotten one does not wait
 _SEARCHED_MIN = 2000  # repositories in one search: about 20 ms
 # The first round is faster, because a restart repeats it. It must not take the CPU from requests.
 _FIRST_SEARCHED_MIN, _ASSUMED_REPOSITORIES = 10_000, 1_000_000
@@ -40,6 +45,7 @@ class DueRepositories:
         # The repositories that a repack may shrink, the first found first. True: it has its turn.
         self.to_repack: dict[str, bool] = {}
         self.to_untangle: dict[str, bool] = {}  # likewise, those that may have a tangled pack
+        self._busy: LRUCache[str, BusyPeriod] = LRUCache(_BUSY_MAX)
         self._is_first_round = False  # since this node leads
         self._turns_s = math.inf, math.inf  # the Unix times between which this round's turns began
         self._followed_index: int | None = None  # log index
@@ -69,13 +75,9 @@ class DueRepositories:
         """Returns the ids of the repositories changed since the last call; updates `to_merge`."""
         if self._followed_index is None:
             self._followed_index = await asyncio.to_thread(self._storage.applied_index)
-        changed: set[str] = set()
-        index = self._followed_index
-        while True:
-            rows, index, _ = await asyncio.to_thread(self._storage.transactions, index, _PAGE)
-            changed.update(row.repository_id for row in rows)
-            if len(rows) < _PAGE:
-                break
+
+        read = self._storage.changed_repositories
+        changed, index = await asyncio.to_thread(read, self._followed_index)
         await self.count_again(changed)
         self._followed_index = index
         return changed
@@ -91,9 +93,27 @@ class DueRepositories:
             for use in uses:
                 self._note(use)
                 if self._may_repack(use):
+                    self._note_busy(use)
                     self.untangle_later(use.repository_id)
                     if use.pack_count >= PACKS_MIN:
                         self.to_repack.setdefault(use.repository_id, False)
+
+    def _note_busy(self, use: PackUse) -> None:
+        latest = time.monotonic(), use.pack_bytes
+        known = self._busy.get(use.repository_id)
+        first = latest if known is None else (known.first_s, known.first_bytes)
+        self._busy[use.repository_id] = BusyPeriod(*first, *latest)
+
+    def take_repacks(self) -> Iterator[tuple[str, bool]]:
+        """Removes and yields the items of `to_repack`. A busy repository stays, unless it has its
+        turn."""
+        quiet_s = self._storage_config.consolidation_interval_s
+        for repository_id in list(self.to_repack):
+            period = self._busy.get(repository_id)
+            is_busy = period is not None and period.postpones_repack(time.monotonic(), quiet_s)
+            if self.to_repack[repository_id] or not is_busy:
+                self._busy.pop(repository_id, None)
+                yield repository_id, self.to_repack.pop(repository_id)
 
     def untangle_later(self, repository_id: str, *, has_turn: bool = False) -> None:
         """Adds a repository to `to_untangle`. If it already waits, it keeps its place and turn."""

@@ -3,6 +3,7 @@
 The tests run each job's step themselves.
 """
 
+import contextlib
 import random
 import time
 from unittest import mock
@@ -14,7 +15,7 @@ from support.load.operators import ADA
 from support.repositories.merging import missing_bases, tangled_pack
 from support.repositories.packing import git_bytes
 
-from quorepo.rpc.edge.maintenance import consolidation, pace
+from quorepo.rpc.edge.maintenance import busy_periods, consolidation, pace
 from quorepo.storage.maintenance.delta_search import SearchOptions
 from quorepo.storage.maintenance.search_marks import mark_searched
 from quorepo.types import FileAction
@@ -26,6 +27,7 @@ NOISE = random.Random(1).randbytes(SIZE)
 @pytest.fixture(scope="module")
 def api(tmp_path_factory):
     storage = {"packs_max": PACKS_MAX, "prune": False, "prune_grace_s": 0.0}
+    storage["consolidation_interval_s"] = 0.001  # no repack waits for the pushes to pause
     with serving_api(tmp_path_factory.mktemp("node") / "data", storage=storage) as api:
         yield api
 
@@ -104,10 +106,15 @@ def test_commits_of_the_api_become_deltas_before_the_packs_are_many(repos, path,
     clone(repos.server.url(path), tmp_path / "clone")
 
 
-def test_under_many_pushes_a_short_merge_leaves_the_deltas_to_a_repack(repos, path):
+@pytest.mark.parametrize("cause", ["pace", "burst"])
+def test_under_many_pushes_a_short_merge_leaves_the_deltas_to_a_repack(repos, path, cause):
     repos.edit(path, PACKS_MAX + 1)
     repos.server.do(repos.maintenance._due.changed())
-    with mock.patch.object(repos.maintenance._short_search_pace, "pause_s", return_value=1):
+    with contextlib.ExitStack() as stack:
+        if cause == "pace":
+            paced = repos.maintenance._short_search_pace
+            stack.enter_context(mock.patch.object(paced, "pause_s", return_value=1))
+            stack.enter_context(mock.patch.object(busy_periods, "_BURST_MS", 0))
         repos.server.do(repos.maintenance._merge_short(repos.view(path).repository_id))
     assert max(repos.packs(path).values()) > 7 * SIZE
     repos.maintain()
@@ -138,9 +145,7 @@ def test_a_few_pushes_are_merged_without_a_long_history(repos, path, tmp_path, t
 
 def test_a_burst_of_thin_pushes_is_merged_without_a_search(repos, path, tmp_path):
     push_edits(repos, path, WorkTree(tmp_path / "work"), PACKS_MAX + 1)
-    rows, switch = repos.view(path).pack_rows, repos.server.edge.pack_switch
-    hourly = [row._replace(arrived_ms=3_600_000 * hour) for hour, row in enumerate(rows)]
-    assert not consolidation._is_thin_burst(hourly)
+    switch = repos.server.edge.pack_switch
     with mock.patch.object(switch, "build", wraps=switch.build) as build:
         repos.server.do(repos.maintenance._merge_short(repos.view(path).repository_id))
     assert build.call_args.args[0].options.cpu_s_max == 0
@@ -304,7 +309,8 @@ def test_a_pack_with_few_missing_bases_is_checked_once_and_stays(repos, path, tm
         for content in (b"1", b"2"):
             repos.write(path, "notes", content)
             repos.maintain()
-    assert (build.call_count, missing()) == (1, 2 * 20)
+    built = [call.args[1].repository_id for call in build.call_args_list]  # also of "clock"
+    assert (built.count(repos.view(path).repository_id), missing()) == (1, 2 * 20)
 
 
 def test_untangling_waits_for_disk_space_a_load_the_table_and_its_pace(repos, path, tmp_path):

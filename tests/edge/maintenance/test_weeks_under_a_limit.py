@@ -29,6 +29,7 @@ def api(tmp_path):
         "prune_grace_s": GRACE_DAYS * DAY_S,
         "prune_interval_s": DAY_S,
         "dead_fraction_max": 0.01,
+        "consolidation_interval_s": 0.001,  # no repack waits for the pushes to pause
     }
     with serving_api(tmp_path / "node/data", storage=storage) as api:
         raise_level(api.under_test)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 from support.state.state_log import Log, RecordingFiles, pack, transaction, update
 
@@ -9,7 +11,7 @@ from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.sections import StorageSection
-from quorepo.rpc.edge.maintenance import due_repositories
+from quorepo.rpc.edge.maintenance import busy_periods, due_repositories
 from quorepo.rpc.edge.maintenance.due_repositories import DueRepositories
 from quorepo.storage.disk.layout import GroupLayout
 
@@ -70,6 +72,21 @@ async def test_a_look_reads_only_the_repositories_that_changed(state):
     assert (due.to_merge, due.surplus_packs) == ({}, 0)
 
 
+async def test_a_look_hashes_no_history_and_scans_no_table(state):
+    due = DueRepositories(state.reader, StorageSection())
+    await due.changed()
+    state.push(IDS[7], 9)
+    with state.reader._reading() as (_, connection):
+        connection.set_trace_callback((statements := []).append)
+
+    assert await due.changed() == {IDS[7]}
+
+    (query,) = (one for one in statements if "transactions" in one)
+    with state.reader._reading() as (_, connection):
+        plan = connection.execute(f"EXPLAIN QUERY PLAN {query}").fetchall()
+    assert "transactions_by_index" in str(plan)
+
+
 @pytest.mark.parametrize(
     ("prune_interval_s", "searches"),
     [(86_400.0, [8, 8, 8, 8, 8, 8, 2]), (150.0, [20, 20, 10]), (30.0, [50])],
@@ -119,3 +136,42 @@ async def test_the_first_round_of_a_large_site_takes_several_searches(state, mon
     due = DueRepositories(state.reader, StorageSection())
     [_ async for _ in due.search(lambda known: None, 0)]
     assert (state.read, due.is_between_rounds) == (20, False)
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """Owns the time of busy repositories, and makes any repository large enough for a repack."""
+    clock = SimpleNamespace(now_s=0, monotonic=lambda: clock.now_s)
+    monkeypatch.setattr(due_repositories, "time", clock)
+    monkeypatch.setattr(due_repositories, "REPACK_BYTES_MIN", 1)
+    monkeypatch.setattr(due_repositories, "PACKS_MIN", 1)
+    return clock
+
+
+async def repack_times(state, clock, busy_s):
+    """Pushes every 20 seconds for a while, and returns the times at which repacks may start."""
+    due, times = DueRepositories(state.reader, StorageSection()), []
+    await due.changed()
+    for clock.now_s in range(0, busy_s + 100, 20):
+        state.push(IDS[0], int(clock.now_s <= busy_s))
+        await due.changed()
+        times += [clock.now_s for _ in due.take_repacks()]
+    return times
+
+
+@pytest.mark.parametrize(("busy_s", "times"), [(0, [40]), (200, [240]), (700, [600, 740])])
+async def test_a_repack_waits_for_a_pause_but_ten_minutes_at_most(state, clock, busy_s, times):
+    assert await repack_times(state, clock, busy_s) == times
+
+
+async def test_a_repack_waits_only_for_a_bounded_growth(state, clock, monkeypatch):
+    monkeypatch.setattr(busy_periods, "_GROWTH_BYTES_MAX", 1)
+    assert await repack_times(state, clock, 60) == [20, 60]
+
+
+async def test_a_busy_repository_keeps_its_turn_and_delays_no_other(state, clock):
+    due = DueRepositories(state.reader, StorageSection())
+    await due.count_again(IDS[:2])
+    due.to_repack |= {IDS[1]: True, IDS[2]: False}
+    assert list(due.take_repacks()) == [(IDS[1], True), (IDS[2], False)]
+    assert due.to_repack == {IDS[0]: False}
