@@ -42,7 +42,7 @@ from quorepo.cluster.state.lookups.by_key import (
 from quorepo.cluster.state.lookups.forks import counter_at
 from quorepo.cluster.state.lookups.history import transactions_after
 from quorepo.cluster.state.lookups.undo import log_time_ms
-from quorepo.cluster.state.machine.schema.recovery import repository_cut
+from quorepo.cluster.state.machine.schema.recovery import repository_cut, whole_entries
 from quorepo.cluster.state.machine.schema.row_checks import (
     check_history,
     check_indexed,
@@ -350,17 +350,22 @@ class StateReader:
             ).fetchone()
         return found, index, time_ms
 
-    def changed_repositories(self, after_index: int) -> tuple[set[str], int]:
-        """Returns the ids with transactions after a log index, and the state's own index.
+    def changed_repositories(self, after_index: int, limit: int) -> tuple[set[str], int, bool]:
+        """Reads which repositories the next `limit` or so transactions after a log index changed.
 
+        Returns: their ids, the log index up to which it has read, and whether more may follow.
         The rows are not checked, so they may only tell a background job where to look.
         """
         with self._reading() as (_, connection):
-            rows = connection.execute(
-                "SELECT repository_id FROM transactions WHERE log_index > ?", (after_index,)
-            )
-            ids = {found for (found,) in rows if isinstance(found, str)}  # else it is damaged
-            return ids, applied_index_in(connection)
+            rows = whole_entries(connection, "transactions", after_index + 1, limit).fetchall()
+            applied_index = applied_index_in(connection)
+
+        # A damaged row may have any value. It must neither fail the job nor keep it in a loop.
+        ids = {row[0] for row in rows if isinstance(row[0], str)}
+        last_index = rows[-1][3] if len(rows) >= limit else None
+        if isinstance(last_index, int) and after_index < last_index < applied_index:
+            return ids, last_index, True
+        return ids, applied_index, False
 
     def changes_of(
         self, repository_id: str, counter: int, after_position: int, limit: int

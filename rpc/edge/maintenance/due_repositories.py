@@ -76,8 +76,13 @@ class DueRepositories:
         if self._followed_index is None:
             self._followed_index = await asyncio.to_thread(self._storage.applied_index)
 
-        read = self._storage.changed_repositories
-        changed, index = await asyncio.to_thread(read, self._followed_index)
+        changed: set[str] = set()
+        index, has_more = self._followed_index, True
+        while has_more:
+            read = self._storage.changed_repositories
+            ids, index, has_more = await asyncio.to_thread(read, index, _PAGE)
+            changed |= ids
+
         await self.count_again(changed)
         self._followed_index = index
         return changed

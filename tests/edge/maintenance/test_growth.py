@@ -14,7 +14,9 @@ from support.grpc_api import serving_api
 from support.load.operators import ADA
 from support.repositories.merging import missing_bases, tangled_pack
 from support.repositories.packing import git_bytes
+from support.waiting import eventually
 
+from quorepo.rpc.edge.background import IDLE
 from quorepo.rpc.edge.maintenance import busy_periods, consolidation, pace
 from quorepo.storage.maintenance.delta_search import SearchOptions
 from quorepo.storage.maintenance.search_marks import mark_searched
@@ -340,3 +342,11 @@ def test_untangling_waits_for_disk_space_a_load_the_table_and_its_pace(repos, pa
     for one in paths:
         repos.client.repositories.optimize(one)
     assert [missing() for missing in counts] == [0, 0]
+
+
+def test_short_merges_rest_until_the_state_changes(repos, path):
+    (job,) = (job for job in repos.maintenance.jobs() if job.name == "short merges")
+    repos.write(path, "notes", *(b"%d" % number for number in range(PACKS_MAX + 1)))
+    assert repos.server.do(job.step()) is not IDLE
+    eventually(lambda: repos.server.do(job.step()) is IDLE, what="a rest")
+    assert len(repos.packs(path)) <= PACKS_MAX

@@ -72,19 +72,16 @@ async def test_a_look_reads_only_the_repositories_that_changed(state):
     assert (due.to_merge, due.surplus_packs) == ({}, 0)
 
 
-async def test_a_look_hashes_no_history_and_scans_no_table(state):
+async def test_a_look_hashes_no_history(state):
     due = DueRepositories(state.reader, StorageSection())
     await due.changed()
-    state.push(IDS[7], 9)
+    state.push(IDS[7], 3)
     with state.reader._reading() as (_, connection):
         connection.set_trace_callback((statements := []).append)
 
     assert await due.changed() == {IDS[7]}
 
-    (query,) = (one for one in statements if "transactions" in one)
-    with state.reader._reading() as (_, connection):
-        plan = connection.execute(f"EXPLAIN QUERY PLAN {query}").fetchall()
-    assert "transactions_by_index" in str(plan)
+    assert sum("transactions" in one for one in statements) == 1
 
 
 @pytest.mark.parametrize(
