@@ -52,8 +52,7 @@ from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.access.mirror_records import decoded
-from quorepo.rpc.edge.access.path_limits import has_ban
-from quorepo.rpc.edge.access.ref_rules import has_quota, is_about_signatures
+from quorepo.rpc.edge.access.rule_fields import Trait, has_trait
 from quorepo.rpc.edge.background import BackgroundJob, is_deletion_paused
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import check_result, foreign_request
@@ -287,11 +286,11 @@ def _level_of_policy(policy: SetPolicy) -> int:
 
 def _level_of_rule(policy: SetPolicy) -> int:
     rule = Rule.FromString(policy.record)
-    if is_about_signatures(rule):
+    if has_trait(rule, Trait.SIGNATURES):
         return FORGE_LEVEL
-    if policy.expected_digest or has_ban(rule):
+    if policy.expected_digest or has_trait(rule, Trait.BAN):
         return TENANT_LEVEL
-    if has_quota(rule):
+    if has_trait(rule, Trait.QUOTA):
         return WORK_LEVEL
     return 0
 

@@ -2,33 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Literal, get_args
+from typing import Literal
 
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.lookups.access import PolicyRow
 from quorepo.cluster.state.machine.schema.policy_kinds import RULE
 from quorepo.rpc.edge.access.grants import administers
-from quorepo.rpc.edge.access.ref_rules import has_quota
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.v1.rule_pb2 import Rule
 
 Ban = Literal["no_callbacks", "no_webhooks", "no_mirrors", "close_past"]
-BANS: tuple[Ban, ...] = get_args(Ban)
-
-
-def has_ban(rule: Rule) -> bool:
-    """Whether the rule forbids something other than a change of refs."""
-    return any(getattr(rule, ban) for ban in BANS)
-
-
-def has_limit(rule: Rule) -> bool:
-    """Returns whether the rule has a size limit, a quota or a ban, or makes the server sign.
-
-    Changing such a rule needs an admin of the path from which it was set.
-    """
-    has_size = rule.max_file_bytes or rule.max_push_bytes or rule.max_repository_bytes
-    return bool(has_size) or has_quota(rule) or has_ban(rule) or rule.sign_commits
 
 
 def listed_rule(path: str, pattern: str, record: bytes) -> Rule:

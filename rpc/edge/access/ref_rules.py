@@ -15,6 +15,7 @@ from quorepo.cluster.state.machine.schema.policy_kinds import MIRROR, RULE
 from quorepo.rpc.edge.access.grants import may, subjects_of
 from quorepo.rpc.edge.access.mirror_records import PULL, decoded
 from quorepo.rpc.edge.access.ref_patterns import compile_patterns, is_literal, starts_of
+from quorepo.rpc.edge.access.rule_fields import RESTRICTIONS, Trait, fields_with
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import ANYONE, Identity, Resource
 from quorepo.v1 import rule_pb2
@@ -62,8 +63,21 @@ class RefRule:
     @property
     def protects(self) -> bool:
         """Whether the rule limits more than sizes."""
-        limits_history = self.no_force or self.no_delete or self.require_signatures
-        return limits_history or bool(self.pushers) or not self.may_push
+        return self.has(Trait.PROTECTS) or not self.may_push
+
+    def has(self, traits: Trait) -> bool:
+        """Whether the rule has a restriction with any of these traits, which must be of refs."""
+        return any(getattr(self, name) for name in fields_with(traits))
+
+    @property
+    def cache_failures(self) -> list[str]:
+        """When the rule makes the jobs fail that read from this caller's cache."""
+        return [
+            RESTRICTIONS[name].fails_cache
+            for name in fields_with(Trait.OF_REFS)
+            if RESTRICTIONS[name].fails_cache
+            and (not self.may_push if name == "pushers" else getattr(self, name))
+        ]
 
     @property
     def literal_names(self) -> list[bytes]:
@@ -78,16 +92,6 @@ class RefRule:
             for start in starts_of(self.pattern)
             for kind in (b"refs/heads/", b"refs/tags/")
         )
-
-
-def has_quota(rule: rule_pb2.Rule) -> bool:
-    """Whether `rpc/edge/writes/quotas.py` must enforce a part of the rule."""
-    return bool(rule.max_total_bytes or rule.max_repositories)
-
-
-def is_about_signatures(rule: rule_pb2.Rule) -> bool:
-    """Whether the rule demands signatures, or tells the server to sign."""
-    return rule.require_signatures or rule.sign_commits
 
 
 def signs_commits(directory: Directory, resource: Resource, ref: bytes) -> bool:
@@ -195,6 +199,8 @@ def _stored(directory: Directory, names: tuple[str, ...], resource: Resource) ->
     for row in directory.rows(access.policies_on, RULE, resource.scopes):
         rule = rule_pb2.Rule.FromString(row.record)
         path = row.scope if row.scope.endswith("/") else resource.path
+        restrictions = {name: getattr(rule, name) for name in fields_with(Trait.OF_REFS)}
+        restrictions["pushers"] = frozenset(rule.pushers)
         rules.append(
             RefRule(
                 f"rule {row.name!r} on {path!r}",
@@ -202,15 +208,9 @@ def _stored(directory: Directory, names: tuple[str, ...], resource: Resource) ->
                 row.scope,
                 row.name,
                 may_push=not rule.pushers or not set(rule.pushers).isdisjoint(names),
-                no_force=rule.no_force,
-                no_delete=rule.no_delete,
-                max_file_bytes=rule.max_file_bytes,
-                max_push_bytes=rule.max_push_bytes,
-                max_repository_bytes=rule.max_repository_bytes,
-                require_signatures=rule.require_signatures,
-                pushers=frozenset(rule.pushers),
                 shown_pushers=_shown_pushers(rule.pushers),
                 set_from=rule.set_from or path,
+                **restrictions,
             )
         )
     return rules

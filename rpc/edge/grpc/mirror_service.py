@@ -151,15 +151,8 @@ class MirrorService(mirror_pb2_grpc.MirrorServiceServicer):
         warnings = [
             f"{rule.name} applies to this cache, so jobs will fail {when}"
             for rule in rules_for(self.directory, caller(), resource)
-            for applies, when in (
-                (rule.no_force, "after a force push at the forge (--no-force)"),
-                (not rule.may_push, "on its refs, because you are not among its pushers"),
-                (rule.require_signatures, "on a commit without a known signature"),
-                (rule.max_file_bytes, "on a file over --max-file-bytes"),
-                (rule.max_push_bytes, "on a download over --max-push-bytes"),
-                (rule.max_repository_bytes, "on a repository over --max-repository-bytes"),
-            )
-            if applies and rule.scope
+            if rule.scope
+            for when in rule.cache_failures
         ]
         if refs := ", ".join(record.refs):
             warnings.append(f"a repository without a ref that matches {refs} will look empty")

@@ -11,15 +11,12 @@ from quorepo.rpc.edge.access.commit_keys import ServerKeys
 from quorepo.rpc.edge.access.grants import widest_administered
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.path_limits import (
-    BANS,
-    has_ban,
-    has_limit,
     listed_rule,
     may_change,
     rule_at,
 )
 from quorepo.rpc.edge.access.ref_patterns import advice_on, checked_pattern
-from quorepo.rpc.edge.access.ref_rules import has_quota, is_about_signatures
+from quorepo.rpc.edge.access.rule_fields import RESTRICTIONS, Trait, has_trait
 from quorepo.rpc.edge.access.rule_reach import count_matches
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.callbacks.records import authenticating
@@ -78,7 +75,7 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
         rule = _restrictions(given)
         if rule.sign_commits:
             self._check_signing()
-        if has_quota(rule) and resource.repository_id:
+        if has_trait(rule, Trait.QUOTA) and resource.repository_id:
             raise InvalidArgument(
                 "a quota is for all repositories below a path, "
                 f"and {resource.path!r} is one of them",
@@ -115,13 +112,13 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
         """Returns how many refs a new rule matches, with warnings of likely mistakes."""
         report = await self._reach(resource, pattern)
 
-        if has_quota(rule) or has_ban(rule):
+        if has_trait(rule, Trait.QUOTA | Trait.BAN):
             if pattern == "*":
                 report.ClearField("warnings")  # that no ref matches: the folder may well be empty
             else:
-                what = "the quota" if has_quota(rule) else "the ban"
+                what = "the quota" if has_trait(rule, Trait.QUOTA) else "the ban"
                 report.warnings.append(f"{what} applies to all refs, not only to {pattern!r}")
-        if has_ban(rule) and resource.repository_id:
+        if has_trait(rule, Trait.BAN) and resource.repository_id:
             report.warnings.append("a fork of this repository has no ban; set it on the folder")
 
         dropped = _dropped(replaced.record, rule) if replaced else ""
@@ -177,7 +174,7 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
         return self._access_calls.in_place_of_stored(RULE, resource.scopes[0], pattern)
 
     def _with_owner(self, rule: rule_pb2.Rule, resource: Resource) -> rule_pb2.Rule:
-        if not has_limit(rule):
+        if not has_trait(rule, Trait.LIMITS_TENANT):
             return rule
         owned = rule_pb2.Rule(owner=caller().user)
         widest = widest_administered(self._directory, caller(), resource)
@@ -275,16 +272,16 @@ def _given_rule(request: rule_pb2.SetRuleRequest) -> rule_pb2.Rule:
     Each newer kind of restriction has its own field. An older node then sees no rule and refuses
     the request, instead of storing the rule without that restriction.
     """
-    if has_quota(request.rule):
+    if has_trait(request.rule, Trait.QUOTA):
         raise InvalidArgument(
             "an older node would drop a quota in the field rule", next_step="use rule_with_quota"
         )
-    if has_ban(request.rule) or has_ban(request.rule_with_quota):
+    if has_trait(request.rule, Trait.BAN) or has_trait(request.rule_with_quota, Trait.BAN):
         raise InvalidArgument(
             "an older node would drop a ban in this field", next_step="use rule_with_ban"
         )
     older_fields = (request.rule, request.rule_with_quota, request.rule_with_ban)
-    if any(map(is_about_signatures, older_fields)):
+    if any(has_trait(rule, Trait.SIGNATURES) for rule in older_fields):
         raise InvalidArgument(
             "an older node would drop signatures in this field",
             next_step="use rule_with_signatures",
@@ -306,19 +303,9 @@ def _given_rule(request: rule_pb2.SetRuleRequest) -> rule_pb2.Rule:
 def _restrictions(given: rule_pb2.Rule) -> rule_pb2.Rule:
     if len(given.pushers) > _PUSHERS_MAX:
         raise InvalidArgument(f"a rule has {_PUSHERS_MAX} pushers at most", next_step="use a group")
-    rule = rule_pb2.Rule(
-        no_force=given.no_force,
-        no_delete=given.no_delete,
-        pushers=sorted(set(map(_checked_pusher, given.pushers))),
-        max_file_bytes=given.max_file_bytes,
-        max_push_bytes=given.max_push_bytes,
-        max_repository_bytes=given.max_repository_bytes,
-        max_total_bytes=given.max_total_bytes,
-        max_repositories=given.max_repositories,
-        require_signatures=given.require_signatures,
-        sign_commits=given.sign_commits,
-        **{ban: getattr(given, ban) for ban in BANS},
-    )
+    restrictions = {name: getattr(given, name) for name in RESTRICTIONS}
+    restrictions["pushers"] = sorted(set(map(_checked_pusher, given.pushers)))
+    rule = rule_pb2.Rule(**restrictions)
     if not rule.ByteSize():
         raise InvalidArgument(
             "the rule restricts nothing",

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from quorepo.cluster.state.machine.schema.access import EVICTION_LEVEL
 from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.edge.access.ref_rules import rules_for
+from quorepo.rpc.edge.access.rule_fields import Trait
 from quorepo.rpc.edge.background import BackgroundJob, DeletionPaused
 from quorepo.rpc.edge.callbacks.records import callbacks_on
 from quorepo.rpc.edge.mirrors.eviction import Eviction
@@ -55,7 +56,7 @@ class CacheSpace:
         return mirror.record.forge_decides and not (
             mirror.record.refs
             or self.git.hidden_refs
-            or any(rule.max_file_bytes or rule.require_signatures for rule in rules)
+            or any(rule.has(Trait.CHECKS_COMMITS) for rule in rules)
             or callbacks_on(self._directory, mirror.resource.scopes)
         )
 

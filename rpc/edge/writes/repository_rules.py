@@ -15,6 +15,7 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.ref_rules import RefRule, rules_for, who_can_push
 from quorepo.rpc.edge.access.restrictions import Restrictions, Transfer
+from quorepo.rpc.edge.access.rule_fields import Trait
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.callbacks.previews import Previews
 from quorepo.rpc.edge.callbacks.records import Callback, callbacks_on
@@ -79,7 +80,7 @@ class RepositoryRules:
 
         for rule in rules:
             # A detached HEAD is what clones check out, and no transaction has checked its commit.
-            checks_commits = rule.no_force or rule.max_file_bytes or rule.require_signatures
+            checks_commits = rule.has(Trait.CHECKS_ANCESTRY | Trait.CHECKS_COMMITS)
             may_point = not (command.detached_oid and checks_commits)
             if rule.may_push and may_point:
                 continue
@@ -250,11 +251,12 @@ class RepositoryRules:
         self, rules: list[RefRule], view: RepositoryView, is_fork: bool, only: ForkRefs | None
     ) -> None:
         size = 0 if is_fork else await self._rule_checker.own_bytes(view, rules)
+        checks_commits = any(rule.has(Trait.CHECKS_COMMITS) for rule in rules)
 
         def begin() -> RuleChecks:
             refs, head = (only.among(view.refs), only.head) if only else (view.refs, view.head)
             changes = [RefChange(*ref, None) for ref in refs.items()]
-            if view.row.detached_head and not only and any(r.require_signatures for r in rules):
+            if view.row.detached_head and not only and checks_commits:
                 changes.append(RefChange(_HEAD, view.row.detached_head, None))
             checks = self._rule_checker.begin(rules, changes)
             checks.without_objects(repository_bytes=size)

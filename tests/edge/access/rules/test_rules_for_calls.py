@@ -199,6 +199,16 @@ def test_a_repository_that_arrives_is_checked(admin, team, app, after_job, way):
     arrive(app, f"{strict}app")
 
 
+@pytest.mark.parametrize("way", ["fork", "rename"])
+def test_the_detached_head_of_a_repository_that_arrives_is_checked(admin, team, app, way):
+    large = commit(admin, app, "other", bytes(1001)).commit_oid
+    admin.refs.set_head(app, oid=large)
+    admin.refs.delete(app, [OTHER])
+    admin.rules.set(f"{team}strict/", "*", max_file_bytes=1000)
+    with denied("'HEAD'.*over 1000"):
+        getattr(admin.repositories, way)(app, f"{team}strict/app")
+
+
 def test_a_creator_cannot_shed_rules_from_above(admin, writer, user, team):
     strict = f"{team}strict/"
     admin.rules.set(strict, "main", no_force=True)

@@ -1,0 +1,77 @@
+"""The one definition of what each field of a rule does.
+
+Code that treats a class of restrictions alike asks for a `Trait`, and names no fields. So a new
+field cannot be enforced in one place and forgotten in another. A test compares this table with the
+message `Rule`.
+"""
+
+from __future__ import annotations
+
+import enum
+import functools
+from typing import Final, NamedTuple
+
+from quorepo.v1.rule_pb2 import Rule
+
+
+class Trait(enum.Flag):
+    """A property of a rule's field. Each comment says what follows from it."""
+
+    OF_REFS = enum.auto()  # it holds for the matching refs, and `RefRule` has it
+    PROTECTS = enum.auto()  # the refs also keep their names, their objects and their path
+    CHECKS_ANCESTRY = enum.auto()  # HEAD cannot be detached
+    CHECKS_COMMITS = enum.auto()  # likewise; and a cache passes on no unchecked objects
+    LIMITS_TENANT = enum.auto()  # only an admin of `set_from` may change the rule
+    # Older nodes drop these, so each has a level, and its own field in `SetRuleRequest`.
+    QUOTA = enum.auto()
+    BAN = enum.auto()
+    SIGNATURES = enum.auto()
+
+
+class Restriction(NamedTuple):
+    """A field of a rule that restricts something, unless it has its default value."""
+
+    traits: Trait
+    fails_cache: str = ""  # when it makes the jobs that read from a cache fail
+
+
+_SIZE = Trait.OF_REFS | Trait.LIMITS_TENANT
+_QUOTA = Restriction(Trait.QUOTA | Trait.LIMITS_TENANT)
+_BAN = Restriction(Trait.BAN | Trait.LIMITS_TENANT)
+
+RESTRICTIONS: Final = {
+    "no_force": Restriction(
+        Trait.OF_REFS | Trait.PROTECTS | Trait.CHECKS_ANCESTRY,
+        "after a force push at the forge (--no-force)",
+    ),
+    "no_delete": Restriction(Trait.OF_REFS | Trait.PROTECTS),
+    "pushers": Restriction(
+        Trait.OF_REFS | Trait.PROTECTS, "on its refs, because you are not among its pushers"
+    ),
+    "require_signatures": Restriction(
+        Trait.OF_REFS | Trait.PROTECTS | Trait.CHECKS_COMMITS | Trait.SIGNATURES,
+        "on a commit without a known signature",
+    ),
+    "max_file_bytes": Restriction(_SIZE | Trait.CHECKS_COMMITS, "on a file over --max-file-bytes"),
+    "max_push_bytes": Restriction(_SIZE, "on a download over --max-push-bytes"),
+    "max_repository_bytes": Restriction(_SIZE, "on a repository over --max-repository-bytes"),
+    "max_total_bytes": _QUOTA,
+    "max_repositories": _QUOTA,
+    "no_callbacks": _BAN,
+    "no_webhooks": _BAN,
+    "no_mirrors": _BAN,
+    "close_past": _BAN,
+    "sign_commits": Restriction(Trait.SIGNATURES | Trait.LIMITS_TENANT),
+}
+OTHER_FIELDS: Final = ("path", "ref_pattern", "owner", "set_from")  # where it is, and who set it
+
+
+@functools.cache
+def fields_with(traits: Trait) -> tuple[str, ...]:
+    """Returns the names of the fields that have any of these traits."""
+    return tuple(name for name, one in RESTRICTIONS.items() if one.traits & traits)
+
+
+def has_trait(rule: Rule, traits: Trait) -> bool:
+    """Returns whether a rule sets a field that has any of these traits."""
+    return any(getattr(rule, name) for name in fields_with(traits))

@@ -1,0 +1,30 @@
+"""Each field of a rule has one definition, which the code that enforces rules agrees with."""
+
+import dataclasses
+import inspect
+from typing import get_args
+
+from quorepo.rpc.cli.access import rule as command
+from quorepo.rpc.client.synchronous.rules import Rules
+from quorepo.rpc.edge.access.path_limits import Ban
+from quorepo.rpc.edge.access.ref_rules import RefRule
+from quorepo.rpc.edge.access.rule_fields import OTHER_FIELDS, RESTRICTIONS, Trait, fields_with
+from quorepo.v1.rule_pb2 import Rule
+
+
+def test_each_field_of_a_rule_has_an_entry():
+    assert {*RESTRICTIONS, *OTHER_FIELDS} == set(Rule.DESCRIPTOR.fields_by_name)
+
+
+def test_the_gate_gets_each_restriction_of_refs():
+    of_refs = set(fields_with(Trait.OF_REFS))
+    assert of_refs == {field.name for field in dataclasses.fields(RefRule)} & set(RESTRICTIONS)
+    assert of_refs >= set(fields_with(Trait.PROTECTS | Trait.CHECKS_ANCESTRY))
+    assert of_refs >= set(fields_with(Trait.CHECKS_COMMITS))
+
+
+def test_each_restriction_can_be_set_by_the_command_and_the_client():
+    assert {*command._FLAGS, *command._NUMBERS, "pushers"} == set(RESTRICTIONS)
+    assert fields_with(Trait.QUOTA) == command._QUOTA
+    assert fields_with(Trait.BAN) == command._BANS == get_args(Ban)
+    assert set(RESTRICTIONS) <= set(inspect.signature(Rules.set).parameters)
