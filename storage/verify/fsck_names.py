@@ -35,7 +35,7 @@ _REMEMBERED_BYTES_MAX = 64
 _NTFS_DOTGIT = re.compile(rb"(?:\.git|git~1)[. ]*(?:$|[\\/:])", re.IGNORECASE | re.DOTALL)
 
 # Code points that HFS+ ignores in names (utf8.c: next_hfs_char).
-_HFS_IGNORED = re.compile("[\u200c-\u200f\u202a-\u202e\u206a-\u206f\ufeff]")
+HFS_IGNORED = re.compile("[\u200c-\u200f\u202a-\u202e\u206a-\u206f\ufeff]")
 
 # Needle without its dot, and the prefix of the fall-back short name that NTFS makes of a hash.
 _NEEDLES = {
@@ -88,7 +88,7 @@ def _hfs_folded(name: bytes) -> str:
         text = name.decode("utf-8")
     except UnicodeDecodeError as error:
         text = name[: error.start].decode("utf-8")
-    return _HFS_IGNORED.sub("", text).lower()
+    return HFS_IGNORED.sub("", text).lower()
 
 
 @functools.cache

@@ -23,6 +23,7 @@ from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.writes.ambiguous_names import ambiguous
+from quorepo.rpc.edge.writes.case_twins import CaseTwins, SearchTooLarge
 from quorepo.rpc.edge.writes.new_history import find_faults
 from quorepo.rpc.edge.writes.rule_history import held_under
 from quorepo.rpc.edge.writes.space_requests import SPACE_ADVICE, Cause, SpaceRequest
@@ -201,19 +202,55 @@ class RuleChecks:
                 who = who_can_push(rule, (r for r in rules if r.is_for_history))
             for change in replacements:
                 self._refuse(change, rule, "replace", "replacing objects", who)
-        created = {
-            change.name: change
-            for change in changes
-            if _may_create(change) and change.name not in refs and change.name not in self.refused
-        }
-        hidden = self._checker.git.hidden_prefixes
+        created = self._created(changes, refs)
 
-        def exists(name: bytes) -> bool:  # a refusal must not betray a hidden ref
-            return name in refs and not is_hidden(name, hidden)
+        def exists(name: bytes) -> bool:
+            return name in refs and self._is_visible(name)
 
         for name, rival, rule in ambiguous(created, exists, head, rules):
             what = f"a name that is ambiguous with {_shown(rival)}"
             self._refuse(created[name], rule, "ambiguous", what)
+
+    def by_case(
+        self,
+        changes: Sequence[RefChange],
+        refs: Mapping[bytes, bytes],
+        first_ref: Callable[[bytes], bytes | None],
+    ) -> None:
+        """Refuses the new refs that macOS or Windows would take for a protected ref.
+
+        `first_ref` returns the name of the repository's first ref with a prefix.
+        """
+        rules = [rule for rule in self._rules if rule.protects]
+        created = self._created(changes, refs)
+        named = (name for rule in rules for name in rule.literal_names)
+        twins = CaseTwins(first_ref, [*created, *named])
+
+        for name, change in created.items():
+            try:
+                found = twins.escaped(name, rules, self._is_visible)
+            except SearchTooLarge:
+                rule = next(rule for rule in rules if not rule.matches(name))
+                what = "a name that is too costly to compare in all letter cases"
+                self._refuse(change, rule, "ambiguous", what, "; create fewer refs at once")
+                continue
+            if found:
+                what = f"a name that macOS or Windows confuses with {_shown(found[0])}"
+                self._refuse(change, found[1], "ambiguous", what)
+
+    def _created(
+        self, changes: Sequence[RefChange], refs: Mapping[bytes, bytes]
+    ) -> dict[bytes, RefChange]:
+        """Returns the changes that create a ref and are not refused yet, by name."""
+        return {
+            change.name: change
+            for change in changes
+            if _may_create(change) and change.name not in refs and change.name not in self.refused
+        }
+
+    def _is_visible(self, name: bytes) -> bool:
+        """Returns whether a refusal may name a ref. It must not betray a hidden one."""
+        return not is_hidden(name, self._checker.git.hidden_prefixes)
 
     async def with_objects(
         self,

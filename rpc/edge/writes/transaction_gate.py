@@ -13,7 +13,9 @@ import contextlib
 import copy
 import dataclasses
 from collections.abc import AsyncIterator, Mapping, Sequence
+from sqlite3 import Connection
 
+from quorepo.cluster.state.lookups.by_key import refs_in
 from quorepo.cluster.state.lookups.usage import counted_bytes
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.schema.paths import is_temporary
@@ -267,7 +269,8 @@ class Gate:
         # The checks that need no worker come first. A ref that they refuse is not walked.
         new_packs = _packs_beyond(view, proposal)
         checks = await self._check_without_objects(proposal, terms, view, changes, new_packs)
-        await self._check_shadowing(checks, proposal, view)
+        if any(rule.protects for rule in terms.rules):
+            await self._check_shadowing(ctx, checks, proposal, view)
         if not to_walk:
             return checks.refused
 
@@ -320,7 +323,11 @@ class Gate:
         return checks
 
     async def _check_shadowing(
-        self, checks: RuleChecks, proposal: Proposal, view: RepositoryView | None
+        self,
+        ctx: RequestContext,
+        checks: RuleChecks,
+        proposal: Proposal,
+        view: RepositoryView | None,
     ) -> None:
         """Refuses, in `checks`, the refs that would shadow a protected ref or replace its objects.
 
@@ -331,10 +338,18 @@ class Gate:
             return
 
         refs, head = (view.refs, view.head) if view else ({}, b"")
-        is_new = _is_first(proposal, view)
-        await self._reads.states.in_thread(
-            lambda: checks.by_names(changes, refs, head, is_new=is_new)
-        )
+        reservation = proposal.reservation
+
+        def check(state: Connection) -> None:
+            def first_ref(prefix: bytes) -> bytes | None:
+                rows = refs_in(state, reservation.repository_id, prefix, limit=1)
+                return rows[0].name if rows else None
+
+            checks.by_names(changes, refs, head, is_new=_is_first(proposal, view))
+            if not _keeps_names(ctx, proposal):
+                checks.by_case(changes, refs, first_ref)
+
+        await self._reads.states.in_group(reservation.group, check)
 
     async def _over_quota(
         self,
@@ -473,6 +488,12 @@ def _is_first(proposal: Proposal, view: RepositoryView | None) -> bool:
 def _is_copy(ctx: RequestContext, proposal: Proposal, view: RepositoryView | None) -> bool:
     """Whether the refs come from elsewhere or from the past, so the caller chose no name."""
     return _is_first(proposal, view) or proposal.verified.is_restore or bool(ctx.identity.mirror)
+
+
+def _keeps_names(ctx: RequestContext, proposal: Proposal) -> bool:
+    """Whether an import, a separate fork, a restore or a mirror must copy its source's names."""
+    is_filled = proposal.final_path or is_temporary(proposal.reservation.path)
+    return bool(is_filled or proposal.verified.is_restore or ctx.identity.mirror)
 
 
 def _as_expected(view: RepositoryView, changes: Sequence[RefChange]) -> RepositoryView:

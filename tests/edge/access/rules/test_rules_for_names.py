@@ -70,6 +70,35 @@ def test_rivals_that_exist_or_that_no_rule_protects_stay_usable(admin, app, crea
     admin.operations.delete_tag(app, "main")
 
 
+def test_no_new_ref_escapes_a_rule_by_its_letter_case(admin, writer, app, work, create):
+    assert create("heads/release/1", "heads/Other") == ["heads/release/1", "heads/Other"]
+    admin.rules.set(app, "heads/main", pushers="admin")
+    for pattern in ("heads/develop", "heads/other", "heads/release/*", "tags/v*"):
+        admin.rules.set(app, pattern, no_force=True)
+
+    twins = ["heads/Main", "heads/MAIN/x", "tags/V1", "heads/Develop", "heads/Release/2"]
+    assert create(*twins, "heads/RELEASE") == []
+    assert create("tags/v2", "tags/V2") == ["tags/v2"]
+    harmless = ["heads/Mainline", "tags/V3", "heads/x", "heads/X", "notes/Main"]
+    assert create(*harmless) == harmless
+    with pytest.raises(PermissionDenied, match="Windows confuses with 'refs/heads/main' prohib"):
+        writer.operations.create_branch(app, "mAin", "other")
+
+    writer.refs.update(app, [RefUpdate("refs/heads/Other", admin.refs.get(app, OTHER).oid, None)])
+
+
+def test_copies_keep_their_twins(admin, team, app, work, create, tmp_path):
+    admin.rules.set(f"{team}strict/", "main", no_force=True)
+    create("heads/Main")
+    work.git("branch", "Main")
+    work.git("bundle", "create", str(tmp_path / "bundle"), "--all")
+
+    admin.imports.from_bundle(f"{team}strict/bundle", tmp_path / "bundle")
+    admin.repositories.fork(app, f"{team}strict/fork")
+    for name in ("bundle", "fork"):
+        assert admin.refs.get(f"{team}strict/{name}", "refs/heads/Main")
+
+
 def test_a_token_cannot_hide_a_ref_that_it_may_not_change(api, team, create):
     refs = [{"pattern": "refs/tags/*"}]
     token = Platform(api, team.rstrip("/")).token(operations=["write"], refs=refs)

@@ -1,0 +1,95 @@
+"""Which new names escape a rule on a file system that ignores case."""
+
+import bisect
+import itertools
+import re
+
+import pytest
+
+from quorepo.rpc.edge.access.ref_patterns import compile_patterns
+from quorepo.rpc.edge.access.ref_rules import RefRule
+from quorepo.rpc.edge.writes.case_twins import CaseTwins, SearchTooLarge
+
+
+def branch(name):
+    return b"refs/heads/" + name.encode("utf-8", "surrogateescape")
+
+
+def rule(pattern, **more):
+    return RefRule("rule", compile_patterns(pattern, with_tags=False), no_force=True, **more)
+
+
+def rival(name, existing, protecting, *, hidden=(), lookups=None):
+    refs = sorted(map(branch, existing))
+
+    def first_ref(prefix):
+        if lookups is not None:
+            lookups.append(prefix)
+        following = refs[bisect.bisect_left(refs, prefix) :][:1]
+        return next((one for one in following if one.startswith(prefix)), None)
+
+    twins = CaseTwins(first_ref, [branch(name)])
+    found = twins.escaped(branch(name), [protecting], lambda one: one not in map(branch, hidden))
+    return found and found[0].removeprefix(branch("")).decode("utf-8", "surrogateescape")
+
+
+@pytest.mark.parametrize(
+    ("name", "existing"),
+    [
+        ("Main", "main"),
+        ("main", "MAIN"),
+        ("ma\u017fter", "master"),  # a long s
+        ("\u212aey", "key"),  # the Kelvin sign
+        ("ma\u200cin", "main"),
+        ("cafe\u0301", "caf\u00e9"),
+        ("CAF\u00c9", "cafe\u0301"),
+        ("A\udcff", "a\udcff"),
+        ("MAIN/x", "main"),
+        ("Team", "team/main"),
+        ("Team/Main", "team/main"),
+    ],
+)
+def test_a_twin_of_a_protected_ref_is_found(name, existing):
+    protecting = rule("*")
+    assert rival(name, [existing], protecting) is None, "this rule holds for both"
+
+    only = RefRule("rule", re.compile(re.escape(branch(existing)) + rb"\Z"), no_force=True)
+    assert rival(name, [existing, "other"], only) == existing
+    assert rival(name, [existing], only, hidden=[existing]) is None
+
+
+@pytest.mark.parametrize("name", ["Mai", "Mains", "Main-2", "x/Main", "main2", "Other"])
+def test_other_names_are_free(name):
+    assert rival(name, ["main", "other"], rule("main")) is None
+
+
+def test_a_ref_in_a_twin_of_a_protected_folder_would_appear_in_that_folder():
+    assert rival("Release/2", ["release/1"], rule("release/*")) == "release/2"
+    assert rival("Release/2", ["release/1"], rule("release/1")) is None
+
+
+def test_a_twin_of_its_folder_does_not_bar_a_limited_token():
+    limit = rule("agent/*", is_inverted=True)
+    assert rival("agent/1", ["Agent", "AGENT/2"], limit) is None
+    assert rival("agent/2", ["Agent", "AGENT/2"], limit) == "AGENT/2"
+
+
+def test_the_search_does_not_grow_with_the_number_of_refs():
+    lookups = []
+    assert (
+        rival("task/x1", [f"task/{n}" for n in range(10_000)], rule("main"), lookups=lookups)
+        is None
+    )
+    assert len(lookups) <= 2 * len("task/x1")
+
+
+def test_a_long_new_name_needs_few_lookups():
+    lookups = []
+    assert rival("x" * 1000, ["main"], rule("main"), lookups=lookups) is None
+    assert len(lookups) == 2
+
+
+def test_a_flood_of_spellings_is_not_followed():
+    spellings = ["".join(one) for one in itertools.product(*zip("feature", "FEATURE", strict=True))]
+    with pytest.raises(SearchTooLarge):
+        rival("feature-1", spellings, rule("main"))
