@@ -80,6 +80,11 @@ class RefRule:
         ]
 
     @property
+    def starts(self) -> list[bytes]:
+        """Prefixes of which each matching ref has one."""
+        return starts_of(self.pattern) if self.pattern else [b""]
+
+    @property
     def literal_names(self) -> list[bytes]:
         """The refs that the rule names, if its pattern has no wildcard."""
         return starts_of(self.pattern) if self.pattern and is_literal(self.pattern) else []

@@ -46,7 +46,7 @@ def ambiguous(
 
     # Of two new rivals, the protected ref gets the name; of two protected refs, the branch.
     for name in sorted(names, key=lambda n: (not rule_of(n), not n.startswith(_BRANCHES))):
-        for rival, is_spelled_out in _rivals(name):
+        for rival, is_spelled_out in rivals(name):
             if rule := against(name, rival, is_spelled_out):
                 yield name, rival, rule
                 break
@@ -54,7 +54,7 @@ def ambiguous(
             taken.add(name)
 
 
-def _rivals(name: bytes) -> Iterator[tuple[bytes, bool]]:
+def rivals(name: bytes) -> Iterator[tuple[bytes, bool]]:
     """Yields the refs that share a short name with `name`.
 
     Each comes with whether that short name spells out the ref's kind, as `heads/main` does.

@@ -215,6 +215,7 @@ class RuleChecks:
         self,
         changes: Sequence[RefChange],
         refs: Mapping[bytes, bytes],
+        head: bytes,
         first_ref: Callable[[bytes], bytes | None],
     ) -> None:
         """Refuses the new refs that macOS or Windows would take for a protected ref.
@@ -224,15 +225,15 @@ class RuleChecks:
         rules = [rule for rule in self._rules if rule.protects]
         created = self._created(changes, refs)
         named = (name for rule in rules for name in rule.literal_names)
-        twins = CaseTwins(first_ref, [*created, *named])
+        twins = CaseTwins(first_ref, [*created, *named], head, rules)
 
         for name, change in created.items():
             try:
-                found = twins.escaped(name, rules, self._is_visible)
+                found = twins.escaped(name, self._is_visible)
             except SearchTooLarge:
                 rule = next(rule for rule in rules if not rule.matches(name))
                 what = "a name that is too costly to compare in all letter cases"
-                self._refuse(change, rule, "ambiguous", what, "; create fewer refs at once")
+                self._refuse(change, rule, "ambiguous", what, "; try alone, or another name")
                 continue
             if found:
                 what = f"a name that macOS or Windows confuses with {_shown(found[0])}"

@@ -347,7 +347,7 @@ class Gate:
 
             checks.by_names(changes, refs, head, is_new=_is_first(proposal, view))
             if not _keeps_names(ctx, proposal):
-                checks.by_case(changes, refs, first_ref)
+                checks.by_case(changes, refs, head, first_ref)
 
         await self._reads.states.in_group(reservation.group, check)
 

@@ -78,6 +78,7 @@ def test_no_new_ref_escapes_a_rule_by_its_letter_case(admin, writer, app, work, 
 
     twins = ["heads/Main", "heads/MAIN/x", "tags/V1", "heads/Develop", "heads/Release/2"]
     assert create(*twins, "heads/RELEASE") == []
+    assert create("tags/Main", "tags/Origin/MAIN", "heads/head", "heads/V1") == []
     assert create("tags/v2", "tags/V2") == ["tags/v2"]
     harmless = ["heads/Mainline", "tags/V3", "heads/x", "heads/X", "notes/Main"]
     assert create(*harmless) == harmless
@@ -85,6 +86,12 @@ def test_no_new_ref_escapes_a_rule_by_its_letter_case(admin, writer, app, work, 
         writer.operations.create_branch(app, "mAin", "other")
 
     writer.refs.update(app, [RefUpdate("refs/heads/Other", admin.refs.get(app, OTHER).oid, None)])
+
+
+def test_names_of_the_same_case_are_no_twins(admin, app, create):
+    for pattern in ("heads/stable", "tags/stable", "heads/next/1"):
+        admin.rules.set(app, pattern, no_force=True)
+    assert create("tags/stable", "heads/next") == ["tags/stable", "heads/next"]
 
 
 def test_copies_keep_their_twins(admin, team, app, work, create, tmp_path):

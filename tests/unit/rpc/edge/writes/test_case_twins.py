@@ -15,8 +15,8 @@ def branch(name):
     return b"refs/heads/" + name.encode("utf-8", "surrogateescape")
 
 
-def rule(pattern, **more):
-    return RefRule("rule", compile_patterns(pattern, with_tags=False), no_force=True, **more)
+def rule(glob, **more):
+    return RefRule("rule", compile_patterns(glob, with_tags=False), no_force=True, **more)
 
 
 def rival(name, existing, protecting, *, hidden=(), lookups=None):
@@ -28,8 +28,8 @@ def rival(name, existing, protecting, *, hidden=(), lookups=None):
         following = refs[bisect.bisect_left(refs, prefix) :][:1]
         return next((one for one in following if one.startswith(prefix)), None)
 
-    twins = CaseTwins(first_ref, [branch(name)])
-    found = twins.escaped(branch(name), [protecting], lambda one: one not in map(branch, hidden))
+    twins = CaseTwins(first_ref, [branch(name)], branch("main"), [protecting])
+    found = twins.escaped(branch(name), lambda one: one not in map(branch, hidden))
     return found and found[0].removeprefix(branch("")).decode("utf-8", "surrogateescape")
 
 
@@ -43,6 +43,8 @@ def rival(name, existing, protecting, *, hidden=(), lookups=None):
         ("ma\u200cin", "main"),
         ("cafe\u0301", "caf\u00e9"),
         ("CAF\u00c9", "cafe\u0301"),
+        ("\u1112\u1161\u11ab", "\ud55c"),  # Hangul, decomposed
+        ("\u039f\u03a3", "\u03bf\u03c2"),  # a final sigma
         ("A\udcff", "a\udcff"),
         ("MAIN/x", "main"),
         ("Team", "team/main"),
@@ -80,16 +82,17 @@ def test_the_search_does_not_grow_with_the_number_of_refs():
         rival("task/x1", [f"task/{n}" for n in range(10_000)], rule("main"), lookups=lookups)
         is None
     )
-    assert len(lookups) <= 2 * len("task/x1")
+    assert len(lookups) <= 4 * len("task/x1")
 
 
 def test_a_long_new_name_needs_few_lookups():
     lookups = []
-    assert rival("x" * 1000, ["main"], rule("main"), lookups=lookups) is None
-    assert len(lookups) == 2
+    assert rival("x" * 1000, ["main"], rule("*n"), lookups=lookups) is None
+    assert len(lookups) < 20
 
 
 def test_a_flood_of_spellings_is_not_followed():
     spellings = ["".join(one) for one in itertools.product(*zip("feature", "FEATURE", strict=True))]
     with pytest.raises(SearchTooLarge):
-        rival("feature-1", spellings, rule("main"))
+        rival("feature-1", spellings, rule("*n"))
+    assert rival("feature-1", spellings, rule("main", pattern="main")) is None
