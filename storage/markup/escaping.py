@@ -1,20 +1,35 @@
-"""Renders code as HTML without highlighting."""
+"""Renders code as HTML without highlighting, and makes invisible characters visible."""
 
 from __future__ import annotations
 
 import html
-import re
+
+from quorepo.storage.markup.invisible import replace_invisible
 
 HTML_LENGTH_MAX = 4_000_000  # of one file; a short text can make a long page
-
-# Control characters, and those that reorder a line: code must read as a compiler reads it.
-_UNSEEN = re.compile("[\x00-\x08\x0b\x0d-\x1f\x7f\u202a-\u202e\u2066-\u2069]")
 
 
 def code_html(text: str) -> str:
     """Escapes code, and shows the numbers of the characters that a browser would hide or obey."""
-    return _UNSEEN.sub(_numbered, html.escape(text, quote=False))
+    return marked_html(html.escape(text, quote=False))
 
 
-def _numbered(found: re.Match[str]) -> str:
-    return f'<span class="t-unseen">U+{ord(found[0]):04X}</span>'
+def marked_html(escaped: str) -> str:
+    """Marks the invisible characters of text that is already escaped and has no tags."""
+    return replace_invisible(escaped, _numbered)
+
+
+def spelled_text(text: str) -> str:
+    """Replaces invisible characters with escape sequences, for places that allow no markup."""
+    return replace_invisible(text, _spelled)
+
+
+def _numbered(character: str) -> str:
+    return f'<span class="t-unseen">U+{ord(character):04X}</span>'
+
+
+def _spelled(character: str) -> str:
+    code = ord(character)
+    if 0xDC80 <= code <= 0xDCFF or code < 0x80:  # the former stand for bytes that are not UTF-8
+        return f"\\x{code & 0xFF:02x}"
+    return f"\\u{code:04x}" if code <= 0xFFFF else f"\\U{code:08x}"

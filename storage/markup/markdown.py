@@ -12,7 +12,7 @@ import nh3
 import yaml
 
 from quorepo.storage.markup.cmark_process import unsafe_html
-from quorepo.storage.markup.escaping import HTML_LENGTH_MAX
+from quorepo.storage.markup.escaping import HTML_LENGTH_MAX, marked_html, spelled_text
 from quorepo.storage.markup.highlighting import CLASSES, highlight_fence
 from quorepo.storage.markup.links import ID_PREFIX, Links, anchor_name
 from quorepo.storage.markup.rewriting import ALERTS, HEADINGS, TAGS, THEMES, rewritten
@@ -39,6 +39,7 @@ _CLASSES = {
 }
 _FRONT_MATTER = re.compile(r"---[ \t]*\n(.*?\n)(?:---|\.\.\.)[ \t]*(?:\n|\Z)", re.DOTALL)
 _FENCE = re.compile(r'<pre(?: lang="([^"]*)")?><code>([^<]*)</code></pre>')
+_TEXT = re.compile(r"(?:^|(?<=>))[^<]+")  # `rewritten` escapes each `<` and `>` that is no tag's
 
 
 def render_markdown(text: str, links: Links, cpu_s: float) -> str | None:
@@ -53,6 +54,7 @@ def render_markdown(text: str, links: Links, cpu_s: float) -> str | None:
         return None
     with CpuBudget(cpu_s) as budget:
         rendered = _FENCE.sub(lambda fence: _highlighted(fence, budget), rendered)
+    rendered = _TEXT.sub(lambda between: marked_html(between[0]), rendered)
     if len(rendered) > HTML_LENGTH_MAX:
         return None
     sanitised = _sanitised(rendered, links, anchors)
@@ -94,6 +96,8 @@ def _sanitised(rendered: str, links: Links, anchors: set[str]) -> str:
             return links.pictures(value)
         if name == "title" and "</" in value:  # the usual way to make two parsers disagree
             return None
+        if name in ("alt", "title"):
+            return spelled_text(value)
         return ID_PREFIX + anchor_name(value) if name in ("id", "name") else value
 
     scrolls = {"tabindex": "0"}  # a keyboard must reach what may scroll

@@ -25,6 +25,7 @@ from quorepo.rpc.edge.web.optional_answers import optional_answer
 from quorepo.rpc.edge.web.spots import LINK_MODE, Spot
 from quorepo.storage.history.diff_pages import FileDiff
 from quorepo.storage.markup.escaping import HTML_LENGTH_MAX, code_html
+from quorepo.storage.markup.invisible import has_invisible
 from quorepo.storage.markup.links import MARKDOWN_ENDINGS, Links
 from quorepo.storage.markup.markup_jobs import (
     Highlight,
@@ -54,6 +55,7 @@ class Text:
     is_cut: bool = False
     charset: str = "utf-8"  # empty: unknown
     has_crlf: bool = False
+    has_invisible: bool = False
 
     @property
     def has_blame(self) -> bool:
@@ -187,4 +189,5 @@ def _text_of(content: bytes) -> Text:
     text = decoder.decode(start, not is_cut).removeprefix("\ufeff")
     if is_cut:
         text = text[: text.rfind("\n") + 1] or text
-    return Text("", text.replace("\r\n", "\n"), is_cut, charset, "\r\n" in text)
+    shown = text.replace("\r\n", "\n")
+    return Text("", shown, is_cut, charset, "\r\n" in text, has_invisible(shown))

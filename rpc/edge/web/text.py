@@ -3,20 +3,13 @@
 from __future__ import annotations
 
 import datetime
-import re
 import time
 
 from markupsafe import Markup
 
 from quorepo.rpc.common.units import size_text
+from quorepo.storage.markup.escaping import spelled_text
 
-# Controls, the marks that reorder or hide text (Trojan Source), and bytes that are no UTF-8.
-_UNSEEN = (
-    r"\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200b\u200e\u200f\u2028-\u202e\u2060\u2066-\u2069\ufeff"
-    r"\ud800-\udfff"
-)
-_IN_LINES = re.compile(f"[{_UNSEEN}]")
-_IN_NAMES = re.compile(rf"[\t\n{_UNSEEN}]")
 _SHORT_ID = 8
 _AGES = (
     ("year", 31_557_600),
@@ -29,23 +22,16 @@ _AGES = (
 
 def text(value: bytes | str) -> str:
     """A name on one line, with every character visible."""
-    return _IN_NAMES.sub(_spelled, _decoded(value))
+    return spelled_text(_decoded(value)).replace("\t", r"\x09").replace("\n", r"\x0a")
 
 
 def lines(value: bytes | str) -> str:
     """Returns text with every character visible, but keeps its line ends and tabs."""
-    return _IN_LINES.sub(_spelled, _decoded(value).replace("\r\n", "\n"))
+    return spelled_text(_decoded(value).replace("\r\n", "\n"))
 
 
 def _decoded(value: bytes | str) -> str:
     return value if isinstance(value, str) else value.decode("utf-8", "surrogateescape")
-
-
-def _spelled(found: re.Match[str]) -> str:
-    code = ord(found[0])
-    if 0xDC80 <= code <= 0xDCFF or code < 0x80:
-        return f"\\x{code & 0xFF:02x}"
-    return f"\\u{code:04x}"
 
 
 def short(oid: bytes | str) -> str:
