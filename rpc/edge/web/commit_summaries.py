@@ -5,6 +5,7 @@ Its text may be huge, malformed or in any encoding.
 
 from __future__ import annotations
 
+import re
 from typing import NamedTuple
 
 from quorepo.storage.history.commit_fields import fields_of
@@ -13,6 +14,8 @@ from quorepo.storage.history.history_source import History
 _READ_BYTES_MAX = 64 * 1024
 _NAME_BYTES_MAX = 200
 _SUBJECT_BYTES_MAX = 300
+_TAG_BODY_BYTES_MAX = 16 * 1024  # a page lists many tags
+_SIGNATURE = re.compile(rb"\n-----BEGIN (?:(?:PGP|SSH) SIGNATURE|(?:PGP|SIGNED) MESSAGE)-----")
 
 
 class Person(NamedTuple):
@@ -38,6 +41,14 @@ class Summary(NamedTuple):
     is_cut: bool  # the message is longer than `subject` and `body`
 
 
+class TagSummary(NamedTuple):
+    """An annotated tag as web pages show it. Some old tags have no tagger."""
+
+    subject: bytes
+    body: bytes
+    tagger: Person | None
+
+
 def summary_of(history: History, oid: bytes) -> Summary:
     """Returns a commit's message, people and parents, cut for display. Reads packs."""
     content = history.objects.get(oid)[1]
@@ -53,10 +64,19 @@ def summary_of(history: History, oid: bytes) -> Summary:
     return Summary(oid, subject, body, person(b"a"), person(b"c"), history.parents_of(oid), is_cut)
 
 
-def tag_subject(history: History, oid: bytes) -> bytes:
-    """The first paragraph of an annotated tag's message. Reads packs."""
+def tag_summary_of(history: History, oid: bytes) -> TagSummary:
+    """Returns an annotated tag's message and tagger, cut for display. Reads packs."""
     content = history.objects.get(oid)[1][:_READ_BYTES_MAX]
-    return _cut(fields_of(content.partition(b"\n-----BEGIN ")[0], b"")[b"s"], _SUBJECT_BYTES_MAX)
+    header, gap, message = content.partition(b"\n\n")
+    # `fields_of` reads commits, whose author has the format of a tagger.
+    header = header.replace(b"\ntagger ", b"\nauthor ")
+    fields = fields_of(header + _SIGNATURE.split(gap + message)[0], b"")
+
+    subject = _cut(fields[b"s"], _SUBJECT_BYTES_MAX)
+    body = fields[b"b" if subject == fields[b"s"] else b"B"].rstrip()
+    name, email = (_cut(fields[key], _NAME_BYTES_MAX) for key in (b"an", b"ae"))
+    tagger = Person(name, email, int(fields[b"at"])) if fields[b"at"] else None
+    return TagSummary(subject, _cut(body, _TAG_BODY_BYTES_MAX), tagger)
 
 
 def _cut(text: bytes, bytes_max: int) -> bytes:

@@ -25,6 +25,7 @@ from quorepo.storage.packs.packfile import BLOB, TREE
 
 _PAGE_ENTRIES = 1000
 _README = re.compile(rb"readme(\.[a-z]{1,8})?", re.IGNORECASE)
+_TEXT_ENDINGS = (b"readme", b".rst", b".txt", b".text", b".adoc", b".asciidoc", b".org", b".rdoc")
 
 
 class _Row(NamedTuple):
@@ -135,13 +136,17 @@ def _readme_for(history: History, spot: Spot) -> _Readme | None:
 
 
 def _readme_in(history: History, folder: Spot) -> _Readme | None:
-    """Finds a folder's README, preferring Markdown."""
+    """Finds a folder's best README."""
     names = history.tree(folder.entry.oid)
-    candidates = sorted(
-        filter(_README.fullmatch, names), key=lambda n: not n.lower().endswith(MARKDOWN_ENDINGS)
-    )
+    candidates = sorted(filter(_README.fullmatch, names), key=_readme_rank)
     for name in candidates[:5]:
         named = folder.at(history, posixpath.join(folder.entry.path, name))
         if (found := named.followed(history)) and found.entry.type == BLOB:
             return _Readme(named, found)
     return None
+
+
+def _readme_rank(name: bytes) -> tuple[bool, bool]:
+    """Sorts Markdown first, then other text, then the rest, such as `README.Debian`."""
+    lower = name.lower()
+    return not lower.endswith(MARKDOWN_ENDINGS), not lower.endswith(_TEXT_ENDINGS)

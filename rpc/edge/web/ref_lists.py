@@ -18,7 +18,7 @@ from quorepo.rpc.edge.reads.ref_changes import LoggedChange, Start, are_forced, 
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.reads.visible_commits import spelling
-from quorepo.rpc.edge.web.commit_summaries import Summary, summary_of, tag_subject
+from quorepo.rpc.edge.web.commit_summaries import Summary, TagSummary, summary_of, tag_summary_of
 from quorepo.rpc.edge.web.page import RepositoryPage, Route
 from quorepo.rpc.edge.web.ref_choices import version_key
 from quorepo.storage.git.protocol.ref_table import RefRow, RefTable
@@ -38,7 +38,7 @@ class ListedRef(NamedTuple):
     name: bytes
     spelled: bytes  # for links
     commit: Summary | None
-    message: bytes  # of an annotated tag
+    tag: TagSummary | None  # of an annotated tag
 
 
 class RefLists:
@@ -138,5 +138,5 @@ def _listed(history: History, view: RepositoryView, prefix: bytes, row: RefRow) 
         name.removeprefix(prefix),
         spelling(view, name),
         summary_of(history, peeled or oid) if is_commit else None,
-        tag_subject(history, oid) if peeled else b"",
+        tag_summary_of(history, oid) if peeled else None,
     )

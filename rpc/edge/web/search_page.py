@@ -15,10 +15,12 @@ from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.visible_commits import VisibleCommits, default_name
 from quorepo.rpc.edge.web.page import RepositoryPage, Route
 from quorepo.rpc.edge.web.ref_choices import ref_choices
+from quorepo.rpc.edge.web.spots import picture_type_of
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.queries import NamedFiles, Page, Search
 from quorepo.storage.history.search import Match
+from quorepo.storage.markup.links import MARKDOWN_ENDINGS
 
 _KINDS = {"text": "Text", "regex": "Regular expression", "names": "File names"}
 _FOUND_MAX = 200
@@ -59,6 +61,7 @@ class SearchPage:
             choices=choices,
             rev=rev,
             is_empty=is_empty,
+            is_rendered=_is_rendered,
             **values,
         )
 
@@ -107,6 +110,11 @@ class SearchPage:
             return Page(items, truncated_by="matches_max" if found.more else "")
 
         return await self._history.ask(view, NamedFiles, prepare, finish, self._api.read_timeout_s)
+
+
+def _is_rendered(path: bytes) -> bool:
+    """Whether the file's page has numbered lines only with `?plain=1`."""
+    return path.lower().endswith(MARKDOWN_ENDINGS) or bool(picture_type_of(path))
 
 
 def _around(match: Match, size: int) -> tuple[int, str, str, str]:
