@@ -3,20 +3,29 @@
 Owns the passing of lines from a commit to its parents, as git does it (blame.c): a parent with the
 same content takes all; else each parent in turn takes the lines that a diff shows unchanged; a file
 that is new in a commit is looked for under another name. Bounded by lines and by bytes of a file.
+An ignored commit also passes on the lines that it changed, where a parent has a similar one.
 """
 
 from __future__ import annotations
 
+import collections
 import heapq
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import NamedTuple
 
 from msgspec import Struct
 
 from quorepo.storage.history.history_source import History, Hunk, mode_number
 from quorepo.storage.history.renames import RenameOptions, find_source
+from quorepo.storage.history.similar_lines import similar_lines
 from quorepo.storage.history.versions import Versions
 from quorepo.storage.packs.read_budget import TooMuchWork
+
+# Lines that may descend from one line across an ignored commit. Merging them costs the square.
+_DESCENDANTS_MAX = 64
+
+FileVersion = tuple[bytes, bytes]  # a commit and a path
+_Source = tuple[bytes, bytes, bool, FileVersion | None]
 
 
 class WantedLines:
@@ -120,6 +129,7 @@ class BlamedLines(Struct, frozen=True):
     original_first_line: int
     original_path: bytes
     is_boundary: bool
+    previous: FileVersion | None = None  # the file before that commit, unless it was new
 
 
 class _Origin(NamedTuple):
@@ -156,16 +166,18 @@ def blame(
     bytes_max: int,
     tick: Callable[[], None] = lambda: None,
     begun: BlameState | None = None,
+    ignored: Collection[bytes] = (),
 ) -> list[BlamedLines]:
     """The origin of the lines `first_line` to `last_line` (from 1, both included), in order.
 
     A version of the file that is larger than `bytes_max` takes the blame for what reached it.
     `tick` is called for every version that is looked at. When it or `history` raises TooMuchWork,
-    this raises BlameInterrupted; pass its state as `begun` to resume.
+    this raises BlameInterrupted; pass its state as `begun` to resume. The commits in `ignored`
+    keep only the lines that resemble no earlier line.
     """
     entry = history.entry(history.commit(commit).tree, path.split(b"/"))
     assert entry is not None
-    work = _Work(history, bytes_max, last_line)
+    work = _Work(history, bytes_max, last_line, ignored)
     if begun is not None:
         work.resume(begun)
     elif first_line <= last_line:
@@ -185,12 +197,16 @@ def count_lines(content: bytes) -> int:
 
 
 class _Work:
-    def __init__(self, history: History, bytes_max: int, last_line: int) -> None:
+    def __init__(
+        self, history: History, bytes_max: int, last_line: int, ignored: Collection[bytes]
+    ) -> None:
+        self._ignored = frozenset(ignored)
         self._history = history
         self._versions = Versions(history)
         self._bytes_max = bytes_max
-        # By line: (commit, path, whether the commit has no parents), and the line there, from 0.
-        self._found: list[tuple[tuple[bytes, bytes, bool], int] | None] = [None] * last_line
+        # By line: (commit, path, whether the commit has no parents, the previous version), and
+        # the line there, from 0.
+        self._found: list[tuple[_Source, int] | None] = [None] * last_line
         self._suspects: dict[bytes, dict[_Origin, list[WantedLines]]] = {}
         self._queue: list[tuple[int, int, bytes]] = []
         self._number = 0
@@ -228,7 +244,7 @@ class _Work:
     def resume(self, state: BlameState) -> None:
         """Resumes an interrupted blame."""
         for part in state.found:
-            source = part.commit, part.original_path, part.is_boundary
+            source = part.commit, part.original_path, part.is_boundary, part.previous
             first, own = part.first_line - 1, part.original_first_line - 1
             for number in range(part.line_count):
                 self._found[first + number] = source, own + number
@@ -248,8 +264,10 @@ class _Work:
             after = start + 1
             while after < end and self._found[after] == (source, own + after - start):
                 after += 1
-            commit, path, is_boundary = source
-            result.append(BlamedLines(commit, start + 1, after - start, own + 1, path, is_boundary))
+            commit, path, is_boundary, previous = source
+            result.append(
+                BlamedLines(commit, start + 1, after - start, own + 1, path, is_boundary, previous)
+            )
             start = after
         return result
 
@@ -274,7 +292,8 @@ class _Work:
         key = origin, self._bytes_max
         try:
             self._history.spend()
-            for source in self._history.kept(key, lambda: self._earlier(origin, parents)):
+            sources = self._history.kept(key, lambda: self._earlier(origin, parents))
+            for source in sources:
                 if source.blob == origin.blob:
                     self.suspect(source, wanted)
                     return
@@ -283,15 +302,51 @@ class _Work:
                     kept = [rest for lines in wanted for rest in lines.move(changed)]
                     self.suspect(source, [lines for lines in wanted if lines.count])
                     wanted = kept
+            if origin.commit in self._ignored:
+                for source in sources:
+                    wanted = self._pass_similar(origin, source, wanted)
         except TooMuchWork:
             # The parents that have had their turn will take none of these lines the next time.
             self.suspect(origin, wanted)
             raise
-        of = origin.commit, origin.path, not parents
+        previous = (sources[0].commit, sources[0].path) if sources else None
+        of = origin.commit, origin.path, not parents, previous
         for lines in wanted:
             for own, line in enumerate(lines.lines, lines.start):
                 if line is not None:
                     self._found[line] = of, own
+
+    def _pass_similar(
+        self, origin: _Origin, source: _Origin, wanted: list[WantedLines]
+    ) -> list[WantedLines]:
+        """Passes changed lines on to the similar lines of `source`, and returns the others."""
+        if not wanted:
+            return []
+        changed = self._differences(source.blob, origin.blob)
+        self._history.spend(sum(hunk[1] + hunk[3] for hunk in changed))
+        new = self._history.blob(origin.blob)
+        similar = similar_lines(self._history.blob(source.blob), new, changed)
+
+        # A line that was split is wanted several times, once in each layer.
+        layers: dict[int, dict[int, int]] = collections.defaultdict(dict)
+        uses: collections.Counter[int] = collections.Counter()
+        others = []
+        for lines in wanted:
+            rest = list(lines.lines)
+            for place, line in enumerate(lines.lines):
+                old = similar.get(lines.start + place)
+                if line is not None and old is not None and uses[old] < _DESCENDANTS_MAX:
+                    layers[uses[old]][old] = line
+                    uses[old] += 1
+                    rest[place] = None
+            others.append(WantedLines(lines.start, rest))
+
+        passed = [
+            WantedLines(min(layer), map(layer.get, range(min(layer), max(layer) + 1)))
+            for layer in layers.values()
+        ]
+        self.suspect(source, passed)
+        return [lines for lines in others if lines.count]
 
     def _earlier(self, origin: _Origin, parents: tuple[bytes, ...]) -> list[_Origin]:
         """Returns the versions that can take lines from `origin`, each in the commit that

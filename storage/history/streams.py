@@ -251,6 +251,7 @@ class Blame(Struct, tag=True):
     blame_lines_max: int
     blame_file_bytes_max: int
     begun: BlameState | None = None
+    ignored: Sequence[bytes] = ()  # commits
 
     def write(self, history: History, out: PartWriter | PartList) -> None:
         bytes_max, lines_max = self.blame_file_bytes_max, self.blame_lines_max
@@ -280,6 +281,7 @@ class Blame(Struct, tag=True):
             bytes_max,
             lambda: history.spend(5),
             self.begun,
+            self.ignored,
         )
         out.record(BlameHeader(self.commit, self.blob, count))
         for hunk in hunks:

@@ -14,6 +14,7 @@ from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.web.commit_summaries import Summary
 from quorepo.rpc.edge.web.file_texts import FileTexts, Text, is_markdown
+from quorepo.rpc.edge.web.ignored_commits import IGNORE_FILE, ignored_commits
 from quorepo.rpc.edge.web.kept_answers import KeptAnswers
 from quorepo.rpc.edge.web.last_commits import LastCommits, summaries
 from quorepo.rpc.edge.web.page import RepositoryPage, Route
@@ -89,6 +90,7 @@ class FilePages:
         )
 
     async def blame(self, page: RepositoryPage) -> web.StreamResponse:
+        """Serves a file's blame. `?ignore_revs=0` turns `.git-blame-ignore-revs` off."""
         spot = await self.spots.or_detour(page)
         if isinstance(spot, str):
             return page.redirect(spot)
@@ -96,7 +98,12 @@ class FilePages:
         text = await self.texts.read(spot) if is_file else Text()
         if not text.has_blame:  # the file's page says why
             return page.redirect(spot.url("blob"))
+
         code = await self.texts.code(spot, text)
+        listed = await self.history.read(page.view, lambda history: ignored_commits(history, spot))
+        is_ignoring = page.param("ignore_revs") != "0"
+        hunks = await self._hunks(spot, len(code.lines), listed if is_ignoring else [])
+
         return await page.render(
             "blame.html",
             spot=spot,
@@ -104,17 +111,21 @@ class FilePages:
             text=text,
             has_preview=bool(spot.picture_type) or is_markdown(spot),
             code=code,
-            hunks=await self._hunks(spot, len(code.lines)),
+            hunks=hunks,
+            ignore_file=IGNORE_FILE if listed else b"",
+            is_ignoring=is_ignoring,
         )
 
-    async def _hunks(self, spot: Spot, line_count: int) -> _Hunks:
+    async def _hunks(self, spot: Spot, line_count: int, ignored: list[bytes]) -> _Hunks:
         """Returns a file's blame hunks with their commits. Raises LimitExceeded, Unavailable."""
         view, api, entry = spot.page.view, self.api, spot.entry
-        key = view.repository_id, spot.commit, entry.path
+        key = view.repository_id, spot.commit, entry.path, bool(ignored)  # the commit has the list
         if (kept := self._blames.get(key)) is not None:
             return kept
         limits = api.blame_lines_max, api.blame_file_bytes_max
-        asked = streams.Blame(spot.commit, entry.oid, entry.path, 1, line_count, *limits)
+        asked = streams.Blame(
+            spot.commit, entry.oid, entry.path, 1, line_count, *limits, ignored=ignored
+        )
         parts = self.history.stream(view, streams.Blame, lambda _: asked, api.read_timeout_s)
         async with contextlib.aclosing(parts):
             found = [part.lines async for part in parts if isinstance(part, streams.BlameHunk)]

@@ -109,6 +109,27 @@ def test_a_blame_goes_on_where_another_process_gave_up(tmp_path: Path, versions:
     assert most > 2
 
 
+def test_ignored_commits_pass_lines_to_ancestors_also_in_parts(tmp_path: Path) -> None:
+    stored = StoredHistory(tmp_path / "r", 11, 120)
+    tip, moved = stored.oid("b0"), 0
+    ignored = {bytes.fromhex(commit) for commit in stored.commits[1::2]}
+    for path, count in files_of(stored, "b0"):
+        asked = stored.history, tip, path, 1, count, 1 << 20
+        whole = blame(*asked, ignored=ignored)
+        for plain, own in zip(lines_of(blame(*asked)), lines_of(whole), strict=True):
+            assert own == plain or bytes.fromhex(plain[0]) in ignored
+            moved += own != plain
+
+        begun, found = None, None
+        while found is None:
+            try:
+                found = blame(*asked, Budget(1), begun, ignored)
+            except BlameInterrupted as error:
+                begun = sent(error.state)
+        assert found == whole
+    assert moved
+
+
 def test_a_blame_that_gives_up_within_a_version_keeps_its_work(tmp_path: Path) -> None:
     stored = StoredHistory(tmp_path / "r", 11, 120)
     tip, interruptions = stored.oid("b0"), 0
