@@ -4,9 +4,11 @@ import base64
 import json
 import subprocess
 import time
+import urllib.request
 
 import pytest
 import standardwebhooks
+from support.edge import TOKEN
 from support.git import WorkTree
 from support.grpc_api import serving_api
 from support.other_clients import installed
@@ -60,7 +62,7 @@ def told(node, bodies, tmp_path_factory):
     work.commit("odd", {"\udcff": "1"})
     work.git("push", "--tags", node.url(APP), "main")
 
-    def event(old, new):
+    def event(old, new, read=received):
         old, new = (one and work.git("rev-parse", one).stdout.strip() for one in (old, new))
         change = Event.RefChange(name=b"refs/heads/main", old_oid=old, new_oid=new)
 
@@ -68,7 +70,7 @@ def told(node, bodies, tmp_path_factory):
             view = await node.edge.reads.open(APP)
             return await bodies.push(view, Event(path=APP, repository_id=ID, actor="ann"), change)
 
-        return received(node.do(made())), old, new
+        return read(node.do(made())), old, new
 
     return event
 
@@ -99,6 +101,29 @@ def test_no_file_is_listed_unless_all_are(told, old, new, flags, head):
     push = told(old, new)[0]
     assert [flag for flag in ("created", "deleted", "forced") if push[flag]] == flags
     assert (push["commits"], push["head_commit"]["message"]) == ([], head)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "page"),
+    [
+        ("first", "main~", "/compare/{before}...{after}"),
+        ("first", "third", "/compare/{before}...{after}"),  # an annotated tag
+        ("main", "first", "/compare/{before}..{after}"),
+        ("", "third", "/commit/{head_commit[id]}"),
+        ("main", "", ""),
+    ],
+)
+def test_the_links_of_a_push_open_its_pages(told, node, old, new, page):
+    push = told(old, new, read=lambda message: json.loads(message.body))[0]
+    home = node.edge.config.advertise.clone_url(APP)
+    commits = [*push["commits"], push["head_commit"]] if new else []
+
+    assert push["compare"] == home + page.format(**push)
+    assert [one["url"] for one in commits] == [f"{home}/commit/{one['id']}" for one in commits]
+    headers = {"Authorization": f"Bearer {TOKEN}", "Accept": "text/html"}
+    for url in {push["compare"], *(one["url"] for one in commits)}:
+        with urllib.request.urlopen(urllib.request.Request(url, headers=headers)) as answer:
+            assert answer.headers.get_content_type() == "text/html"
 
 
 @pytest.mark.parametrize("limit", ["_COMMITS_MAX", "_PATH_BYTES_MAX"])

@@ -58,7 +58,7 @@ class GithubEvents:
         `view` is the repository now; None if it was deleted since.
         """
         zero = "0" * len(change.old_oid or change.new_oid)
-        body = {
+        body: dict[str, Any] = {
             "ref": _text(change.name),
             "before": change.old_oid or zero,
             "after": change.new_oid or zero,
@@ -75,6 +75,11 @@ class GithubEvents:
         if view is not None and change.new_oid:
             old, new = bytes.fromhex(change.old_oid), bytes.fromhex(change.new_oid)
             body |= await self._history.read(view, lambda one: self._commits(view, one, old, new))
+
+        pages_url = self._advertise.clone_url(event.path)
+        for commit in filter(None, [*body["commits"], body["head_commit"]]):
+            commit["url"] = f"{pages_url}/commit/{commit['id']}"
+        body["compare"] = _compare_url(pages_url, body)
         return _message("push", body)
 
     def other(self, view: RepositoryView | None, event: Event) -> Message | None:
@@ -140,6 +145,17 @@ class GithubEvents:
 
     def _branch(self, head: bytes) -> str:
         return "" if is_hidden(head, self._hidden) else _text(head.removeprefix(b"refs/heads/"))
+
+
+def _compare_url(pages_url: str, push: dict[str, Any]) -> str:
+    """Returns the page that shows a push best. Receivers expect a link in every push."""
+    if push["head_commit"] is None:
+        return pages_url
+    if push["created"]:
+        return str(push["head_commit"]["url"])
+
+    dots = ".." if push["forced"] else "..."  # three dots would hide what a force push removed
+    return f"{pages_url}/compare/{push['before']}{dots}{push['after']}"
 
 
 def _text(name: bytes) -> str:
