@@ -43,6 +43,8 @@ export async function applyPatch(
 ): Promise<api.CommitFilesResponse> {
   const bytes = typeof patch === "string" ? Buffer.from(patch) : patch;
   if (!(bytes instanceof Uint8Array)) throw invalid("patch must be a string or a Uint8Array");
+  // A node refuses a revision to build on beside parents.
+  if (parents !== undefined && header.toRef !== undefined) header.branch = "";
   function* messages(): Iterable<MessageInitShape<typeof api.CommitFilesRequestSchema>> {
     yield { part: { case: "header", value: header } };
     if (parents !== undefined) yield { part: { case: "parents", value: { revisions: parents } } };

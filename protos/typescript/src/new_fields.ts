@@ -82,7 +82,8 @@ const TABLE: [messages: string[], field: string, choose: Choose, refusal: string
   [["ListCommitsRequest", "CountCommitsRequest"], "foreign", foreign(among("revisions", 0)), NO_REVISION],
   [["CountDivergingCommitsRequest"], "foreign", foreign("right"), NO_REVISION],
   [["FindMergeBaseRequest"], "foreign", foreign(among("commits", -1)), NO_REVISION],
-  [["CommitFilesRequest.Header", "MergeRequest", "CherryPickRequest", "RevertRequest", "RebaseRequest"], "destination", destination, NO_REF],
+  [["CommitFilesRequest.Header"], "destination", commitDestination, NO_REF],
+  [["MergeRequest", "CherryPickRequest", "RevertRequest", "RebaseRequest"], "destination", destination, NO_REF],
 ];
 
 /** Takes its options out of the request. Returns the field's value, or undefined if they do not need it. */
@@ -163,6 +164,12 @@ function among(key: string, index: number): (request: any) => unknown {
     request[key] = [...names];
     return request[key].splice(index, 1, "")[0] ?? "HEAD";
   };
+}
+
+/** Without a branch, a commit builds on `toRef` itself, or on the given parents. */
+function commitDestination(request: any): unknown {
+  if (request.toRef === undefined || request.branch) return destination(request);
+  return { ref: take(request, "toRef"), resolved: take(request, "resolved") };
 }
 
 function destination(request: any): unknown {

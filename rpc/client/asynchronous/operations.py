@@ -82,6 +82,8 @@ class Operations:
         Args:
             apply_attributes: store the contents as `git add` does by `.gitattributes`; otherwise
                 their exact bytes are stored.
+            to_ref: the full name of a ref that gets the commit instead. With an empty `branch`,
+                the commit builds on that ref as on a branch.
             parents: revisions in place of the branch's commit. The actions change the tree of the
                 first, or an empty tree. To drop the branch's commit, name it in `expected_oid`.
 
@@ -101,7 +103,7 @@ class Operations:
             author=codecs.signature_message(author),
             committer=codecs.signature_message(committer),
             allow_empty=allow_empty,
-            **_destination_field(branch, to_ref),
+            **_commit_destination(branch, to_ref, parents),
         )
         opening = _opening(header, parents, apply_attributes)
         with explaining_unknown(SUBMODULES):
@@ -155,7 +157,7 @@ class Operations:
             committer=codecs.signature_message(committer),
             allow_empty=allow_empty,
             unambiguous=unambiguous,
-            **_destination_field(branch, to_ref),
+            **_commit_destination(branch, to_ref, parents),
         )
         opening, text = _opening(header, parents), codecs.to_bytes(patch)
         with explaining_unknown(PATCHES) if author is None else contextlib.nullcontext():
@@ -504,6 +506,15 @@ def _destination_field(
                 content=codecs.to_bytes(one.content),
             )
     return {"destination": destination}
+
+
+def _commit_destination(
+    branch: str | bytes, to_ref: str | bytes | None, parents: Sequence[str | bytes] | None
+) -> dict[str, Any]:
+    """The field of a commit's header that names its ref. A node refuses a start beside parents."""
+    if to_ref is None or (branch and parents is None):
+        return _destination_field(branch, to_ref)
+    return {"destination": pb.Destination(ref=codecs.to_bytes(to_ref))}
 
 
 def _picked(answer: pb.CherryPickResponse | pb.RevertResponse) -> CommitResult:

@@ -192,6 +192,10 @@ const cases = {
     assert.equal((await client.ref.getRef(main)).ref.oid, commitOid);
     await add("a", "a", { branch: "root", parents: [] });
     await assert.rejects(read("root", "dir/large"), { reason: "NOT_FOUND" });
+    await add("a", "a", { toRef: "refs/notes/ci", parents: [] });
+    await add("b", "b", { toRef: "refs/notes/ci", branch: "" });
+    assert.equal(await read("refs/notes/ci", "a"), await read("root", "a"));
+    await assert.rejects(read("refs/notes/ci", "dir/large"), { reason: "NOT_FOUND" });
 
     const sha256 = createHash("sha256").update("content").digest("hex");
     const headers = { Authorization: `Bearer ${token}` };

@@ -1,5 +1,6 @@
 """Commits from a patch, with given parents, and with a submodule's new commit."""
 
+import functools
 import random
 from datetime import UTC, datetime
 
@@ -95,6 +96,23 @@ def test_a_diff_goes_to_any_ref_and_passes_the_gate(client, app, work):
     client.rules.set(app, "main", max_file_bytes=2)
     with pytest.raises(errors.PermissionDenied, match="file 'README'"):
         client.operations.apply_patch(app, "main", diff, **BY_ANN)
+
+
+@pytest.mark.parametrize("branch", ["", "main"])
+def test_a_notes_ref_is_started_and_continued(client, app, work, branch):
+    ref, noted = "refs/notes/ci", work.head()
+    commit = functools.partial(client.operations.commit_files, app, to_ref=ref, **BY_ANN)
+    first = commit(branch, [FileAction("write", noted, b"passed\n")], parents=[])
+    with pytest.raises(errors.ApiError, match="not one of the parents"):
+        commit(branch, [FileAction("write", noted, b"failed\n")], parents=[])
+
+    diff = "diff --git a/b b/b\nnew file mode 100644\n--- /dev/null\n+++ b/b\n@@ -0,0 +1 @@\n+b\n"
+    client.operations.apply_patch(app, branch, diff, to_ref=ref, parents=[ref], **BY_ANN)
+    commit("", [FileAction("write", "c", b"c\n")])
+
+    assert client.commits.get(app, f"{ref}~2").oid == first.commit_oid
+    assert {one.path for one in client.commits.tree(app, ref)} == {noted.encode(), b"b", b"c"}
+    assert client.commits.get(app).oid == noted
 
 
 def test_a_patch_needs_its_lfs_files_and_the_yes_of_a_callback(api, client, app, work):
