@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import math
 import shlex
@@ -12,7 +13,7 @@ import click
 
 from quorepo.rpc.cli.access.options import minting_options, ref_option
 from quorepo.rpc.cli.access.reports import emit_token
-from quorepo.rpc.cli.common.client import api_client
+from quorepo.rpc.cli.common.client import api_client, conclusion_of_lookup, split_message
 from quorepo.rpc.cli.common.command_groups import CommandGroup
 from quorepo.rpc.cli.common.completers import complete_repository
 from quorepo.rpc.cli.common.confirm import confirm
@@ -23,7 +24,7 @@ from quorepo.rpc.cli.common.existing import (
     exist_ok_option,
     lifetimes,
 )
-from quorepo.rpc.cli.common.failures import ReadCommand
+from quorepo.rpc.cli.common.failures import Failure, ReadCommand
 from quorepo.rpc.cli.common.options import (
     Settings,
     common_options,
@@ -56,6 +57,7 @@ from quorepo.rpc.common.units import size_text
 if TYPE_CHECKING:
     from datetime import datetime
 
+    from quorepo import Client
     from quorepo.types import MintedToken, ObjectFormat, Repository
 
 
@@ -316,7 +318,7 @@ def delete(path: str, yes: bool, request_id: str | None, settings: Settings) -> 
       quorepo repo delete team/app
       quorepo repo undelete team/app
     """
-    with api_client(settings) as client:
+    with api_client(settings) as client, _explaining_folder(client, path):
         if not yes and request_id is None:  # a retry may find the repository gone
             client.repositories.get(path)
         confirm(
@@ -332,6 +334,30 @@ def delete(path: str, yes: bool, request_id: str | None, settings: Settings) -> 
     emit_done(document, settings.output, f"deleted {path}")
     note(f"until {kept_until} it can be restored: quorepo repo undelete {deletion.repository_id}")
     warn(*deletion.warnings)
+
+
+@contextlib.contextmanager
+def _explaining_folder(client: Client, path: str) -> Iterator[None]:
+    """Replaces the block's NotFound with a clearer failure if the path is a folder."""
+    from quorepo import errors
+
+    try:
+        yield
+    except errors.NotFound as error:
+        folder = f"{path.strip('/')}/"
+        try:
+            first = next(iter(client.repositories.list(folder, page_size=1)), None)
+        except errors.ApiError:
+            raise error from None  # the failure of a hint must not hide the answer
+        if first is None:
+            raise
+
+        raise Failure(
+            f"{split_message(error)[0]}: that path is a folder",
+            conclusion="nothing was changed" if error.request_id else conclusion_of_lookup(),
+            next_step="delete its repositories one by one; to list them: "
+            f"quorepo repo list --prefix {shlex.quote(folder)}",
+        ) from error
 
 
 @command.command("expire")

@@ -142,6 +142,21 @@ def test_a_repository_is_renamed_forked_deleted_and_brought_back(
     assert "quorepo repo deleted" in missing.stderr
 
 
+@pytest.mark.parametrize(("slash", "options"), [("/", ["--yes"]), ("", [])])
+def test_deleting_a_folder_says_that_it_is_one(run, client, path, slash, options):
+    client.repositories.create(f"{path}/run/one")
+
+    refused = run("repo", "delete", f"{path}/run{slash}", *options)
+    assert refused.exit_code == 1
+    assert "that path is a folder; nothing was changed" in refused.stderr
+    assert f"quorepo repo list --prefix {path}/run/" in refused.stderr
+    assert client.repositories.exists(f"{path}/run/one")
+
+    missing = run("repo", "delete", f"{path}/ru{slash}", *options)
+    assert "does not exist" in missing.stderr
+    assert "folder" not in missing.stderr
+
+
 def test_which_of_two_deleted_repositories_is_meant_is_asked(run: Run, path: str) -> None:
     ids = []
     for _ in range(2):
