@@ -119,6 +119,8 @@ def imports(settings: Settings) -> None:
     for operation in operations:
         if operation.lfs is not None and operation.lfs.warning:
             note(f"warning: {operation.path}: {operation.lfs.warning}")
+        for warning in operation.warnings:
+            note(f"warning: {operation.path}: {warning}")
     keys = ("path", "state", "phase", "bytes_done", "start_time", "error_message", "name")
     emit(
         documents,

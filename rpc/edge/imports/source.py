@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import cast
 from urllib.parse import urlsplit
 
+from quorepo.rpc.edge.imports.other_refs import other_refs_warning
 from quorepo.rpc.edge.imports.source_client import SourceClient
 from quorepo.rpc.edge.imports.source_common import Failed, Tally, connections, patient, report
 from quorepo.rpc.edge.imports.source_lfs import transfer_files
@@ -148,6 +149,11 @@ def _fetch(
         if wants := dict.fromkeys(refs[name] for name in names if name in refs):
             client.fetch(remote, wants, haves, pack.write, options)
 
+    warning = ""
+    if isinstance(request, FetchAll):
+        # Without the tally, so that refs which stay behind cannot exceed imports.bytes_max.
+        warning = other_refs_warning(SourceClient(manager, terms), remote, _PREFIXES)
+
     return Fetched(
         object_format=remote.object_format,
         refs=sorted(refs.items()),
@@ -155,6 +161,7 @@ def _fetch(
         head_id=shown.get(b"HEAD"),
         objects=tally.objects,
         received=tally.received,
+        warning=warning,
     )
 
 

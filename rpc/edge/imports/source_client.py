@@ -12,7 +12,7 @@ import re
 import threading
 from binascii import hexlify, unhexlify
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator
-from itertools import chain
+from itertools import chain, islice
 from urllib.parse import urljoin, urlsplit
 
 import msgspec
@@ -119,6 +119,15 @@ class SourceClient:
                 arguments += [b"ref-prefix " + prefix for prefix in sorted({b"HEAD", *prefixes})]
             with self._post(remote, _command(remote, b"ls-refs", arguments)) as response:
                 return _parse_refs(self._packets(response, _LISTING_BYTES_MAX), remote)
+
+    def names(self, remote: Remote, count_max: int) -> list[bytes]:
+        """Returns the unchecked names of the first `count_max` refs, and reads no further."""
+        with self.translated():
+            if remote.advertised is not None:
+                return list(_parse_refs(remote.advertised[:count_max], remote)[1])
+            with self._post(remote, _command(remote, b"ls-refs", [])) as response:
+                lines = islice(self._packets(response, _LISTING_BYTES_MAX), count_max)
+                return list(_parse_refs(lines, remote)[1])
 
     def refs(self, remote: Remote, prefixes: Collection[bytes]) -> RefsView:
         """Returns a listing that is safe to pass on. HEAD's branch is among its refs."""

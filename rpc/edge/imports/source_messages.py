@@ -57,6 +57,7 @@ class Fetched:
     head_id: bytes | None
     objects: int
     received: int  # bytes
+    warning: str = ""  # about the refs that an import leaves behind
 
 
 class FetchAll(SourceRequest[Fetched]):

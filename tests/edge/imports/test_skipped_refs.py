@@ -1,0 +1,68 @@
+"""An import warns of the refs that it leaves behind, and these never make it fail."""
+
+import pytest
+from support.cli import runner
+from support.git import git
+from support.importing import answer, imported
+
+HIDDEN = (
+    "skipped 1 of the branches and tags, because this cluster hides or reserves their names; "
+    "push them under other names"
+)
+
+
+def update_refs(source, *commands):
+    for command in commands:
+        git("update-ref", *command.split(), cwd=source.root / "app.git")
+
+
+@pytest.mark.parametrize("version", [0, 2])
+def test_other_refs_are_counted_by_namespace(api, path, source, version):
+    def speak_v0(handler):
+        del handler.headers["Git-Protocol"]
+        return False
+
+    source.instead = speak_v0 if version == 0 else None
+    update_refs(source, "refs/notes/commits HEAD", "refs/notes/ci v1", "refs/x\u202ey/z HEAD")
+
+    others, hidden = imported(api, path, source.url("app.git")).warnings
+    assert "tags: refs/notes/ (2), refs/pull/ (1), refs/x (1); to keep them" in others
+    assert hidden == HIDDEN
+
+
+def test_a_complete_import_has_no_warning(api, path, source):
+    update_refs(source, "-d refs/pull/1/head", "-d refs/heads/hidden/one")
+    assert not imported(api, path, source.url("app.git")).warnings
+
+
+def lists_all_refs(handler):
+    return b"ls-refs" in handler.body and b"ref-prefix" not in handler.body
+
+
+def test_a_refused_listing_is_only_a_warning(api, path, source):
+    def refuse(handler):
+        if lists_all_refs(handler):
+            answer(handler, 403)
+        return lists_all_refs(handler)
+
+    source.instead = refuse
+    assert "could not be listed" in imported(api, path, source.url("app.git")).warnings[0]
+
+
+def test_a_long_listing_is_truncated_and_says_so(api, path, source):
+    def many(handler):
+        if lists_all_refs(handler):
+            lines = (b"%040d refs/n%d/%d\n" % (1, n % 12, n) for n in range(200_001))
+            body = b"".join(b"%04x%s" % (len(line) + 4, line) for line in lines) + b"0000"
+            answer(handler, 200, body, Content_Type="application/x-git-upload-pack-result")
+        return lists_all_refs(handler)
+
+    source.instead = many
+    warning = imported(api, path, source.url("app.git")).warnings[0]
+    assert "2 more namespaces, any beyond the first 200000 refs;" in warning
+
+
+def test_the_commands_print_the_warning(api, path, source, tmp_path):
+    run = runner(tmp_path, api.under_test.edge.config.listen.grpc)
+    assert "refs/pull/ (1)" in run("repo", "import", path, source.url("app.git")).stderr
+    assert f"warning: {path}: {HIDDEN}" in run("repo", "imports").stderr
