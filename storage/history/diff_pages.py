@@ -13,7 +13,6 @@ from quorepo.storage.history.history_source import History
 from quorepo.storage.history.patches import file_patch
 from quorepo.storage.history.renames import RenameOptions, find_renames
 
-_CONTEXT_LINES = 3
 _LINE_BYTES_MAX = 2000
 _BYTES_PER_LINE = 100  # a longer line counts as several lines
 _RENAME_PAIRS_MAX = 100 * 100  # beyond it, only equal files and equal names are renames
@@ -57,6 +56,8 @@ class PageOfDiff(Query[DiffPage]):
     lines_max: int
     file_lines_max: int
     diff_file_bytes_max: int
+    context_lines: int
+    ignores_space: bool  # as `git diff -w`
 
     def answer(self, history: History) -> DiffPage:
         old = history.root_of(self.old)[1] if self.old else None
@@ -69,7 +70,14 @@ class PageOfDiff(Query[DiffPage]):
             if left <= 0:
                 break
             change = changes[number]
-            patch = file_patch(history, change, _CONTEXT_LINES, bytes_max, with_text=True)
+            patch = file_patch(
+                history,
+                change,
+                self.context_lines,
+                bytes_max,
+                with_text=True,
+                ignores_space=self.ignores_space,
+            )
             file = FileDiff(
                 number, change, patch.additions, patch.deletions, patch.is_binary, patch.is_left_out
             )

@@ -41,10 +41,13 @@ def hunks(old: bytes, new: bytes) -> list[Hunk]:
     ]
 
 
-def patch(old: bytes, new: bytes, context_lines: int) -> tuple[bytes, int, int]:
+def patch(
+    old: bytes, new: bytes, context_lines: int, *, ignores_space: bool = False
+) -> tuple[bytes, int, int]:
     """Returns the hunks of a patch as text, and the numbers of added and deleted lines."""
     lines = 0
-    if start := needless_head(old, new):
+    # The trimming compares lines byte by byte.
+    if not ignores_space and (start := needless_head(old, new)):
         for _ in range(context_lines):
             start = old.rfind(b"\n", 0, max(0, start - 1)) + 1
         heading = _LAST_HEADING.match(old, 0, start)
@@ -52,7 +55,8 @@ def patch(old: bytes, new: bytes, context_lines: int) -> tuple[bytes, int, int]:
         lines = old.count(b"\n", 0, start)
         cut = _needless_tail(old, new, context_lines + _LOOKAHEAD_MAX)
         old, new = old[start : len(old) - cut], new[start : len(new) - cut]
-    found = _compared(old, new, context_lines)
+    flags = _FLAGS | DiffOption.IGNORE_WHITESPACE if ignores_space else _FLAGS
+    found = _compared(old, new, context_lines, flags)
     text = found.data
     if lines:
         text = _HUNK_HEADER.sub(
@@ -75,12 +79,12 @@ def _needless_tail(old: bytes, new: bytes, lines_kept: int) -> int:
     return len(old) - kept.end() if kept else 0
 
 
-def _compared(old: bytes, new: bytes, context_lines: int) -> Any:
+def _compared(old: bytes, new: bytes, context_lines: int, flags: DiffOption = _FLAGS) -> Any:
     """Returns libgit2's patch between two texts. The ids in its header mean nothing."""
     texts = getattr(_of_thread, "texts", None)
     if texts is None:
         texts = _of_thread.texts = _Texts()
-    return texts.compared(old, new, context_lines)
+    return texts.compared(old, new, context_lines, flags)
 
 
 class _Texts(pygit2.OdbBackend):
@@ -105,13 +109,13 @@ class _Texts(pygit2.OdbBackend):
         """Gives libgit2 the type and content of a blob."""
         return _BLOB, self._texts[oid]
 
-    def compared(self, old: bytes, new: bytes, context_lines: int) -> Any:
+    def compared(self, old: bytes, new: bytes, context_lines: int, flags: DiffOption) -> Any:
         """Diffs two texts with libgit2, and returns its patch."""
         self._texts = {_OLD: old, _NEW: new}
         one, other = self._repository[_OLD], self._repository[_NEW]
         self._texts = {}  # libgit2 has copied them
         # With a path, libgit2 would look for a diff driver in the machine's attribute files.
-        return one.diff(other, _FLAGS, old_as_path="", new_as_path="", context_lines=context_lines)
+        return one.diff(other, flags, old_as_path="", new_as_path="", context_lines=context_lines)
 
 
 _of_thread = threading.local()

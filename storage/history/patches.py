@@ -39,11 +39,13 @@ def file_patch(
     *,
     with_text: bool,
     attributes: Attributes | None = None,
+    ignores_space: bool = False,
 ) -> FilePatch:
     """Returns the patch of one file, as `git diff --full-index` writes it.
 
     A file of more than `bytes_max` bytes is not read, and neither is a patch kept that is longer.
     With `attributes`, `diff` and `-diff` override the guess whether a file is binary.
+    With `ignores_space`, lines that differ only in white space are equal, as with `-w`.
     """
     if change.old and change.new and change.old.oid == change.new.oid:
         history.spend(2)
@@ -73,7 +75,7 @@ def file_patch(
             text = head + _index_line(change) + b"Binary files %s and %s differ\n" % (one, other)
         return FilePatch(text, is_binary=True)
 
-    body, additions, deletions = _text_patch(old, new, context_lines)
+    body, additions, deletions = _text_patch(old, new, context_lines, ignores_space=ignores_space)
     if not with_text:
         return FilePatch(None, additions, deletions)
     if len(body) > bytes_max:
@@ -86,10 +88,12 @@ def file_patch(
     return FilePatch(lines + body, additions, deletions)
 
 
-def _text_patch(old: bytes, new: bytes, context_lines: int) -> tuple[bytes, int, int]:
+def _text_patch(
+    old: bytes, new: bytes, context_lines: int, *, ignores_space: bool = False
+) -> tuple[bytes, int, int]:
     from quorepo.storage.history.hunks import patch  # loads pygit2, which is slow
 
-    return patch(old, new, context_lines)
+    return patch(old, new, context_lines, ignores_space=ignores_space)
 
 
 def _type_change(

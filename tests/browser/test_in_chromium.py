@@ -15,6 +15,7 @@ from urllib.parse import quote, urlsplit
 
 import pytest
 from support.demo import Demo
+from support.git import WorkTree
 from support.lfs_http import lfs_at
 from support.waiting import eventually
 
@@ -138,6 +139,25 @@ def test_clicks_lead_to_every_page_and_none_has_a_fault(visit):
 def test_a_repositorys_text_stays_text(visit, place, text):
     visitor = visit(f"/{HOSTILE}.git/{place}")
     assert text in visitor.text()
+    visitor.inspect()
+
+
+def test_a_forks_changed_words_and_notes_have_no_fault(visit, cluster, tmp_path):
+    work, fork = WorkTree(tmp_path / "work"), f"agents/{'run' * 20}"
+    work.commit("Start", {"a.py": 'if not safe:\n    run("one", 1)  # now\n', "b": "a b\n"})
+    work.git("push", cluster.url("n1", "team/reviewed"), "main")
+    cluster.cli("repo", "fork", "team/reviewed", fork)
+    work.commit("Change", {"a.py": 'if safe:\n\trun("two", 1)  # later\n', "b": "a  b\n"})
+    work.git("notes", "add", "-m", f"{SCRIPT}{LONG}")
+    work.git("push", cluster.url("n1", fork), "main", "refs/notes/commits")
+
+    visitor = visit(f"/{fork}.git/commit/main")
+    assert SCRIPT in visitor.text()
+    assert "later" in visitor.tab.locator(".added mark").all_inner_texts()
+    visitor.inspect()
+    visitor.follow("Compare with the source")
+    visitor.follow("Hide white space changes")
+    assert "Only white space changed" in visitor.text()
     visitor.inspect()
 
 

@@ -20,6 +20,7 @@ from quorepo.cluster.state.lookups.access_changes import AccessChange, changes_a
 from quorepo.cluster.state.lookups.by_key import path_in
 from quorepo.cluster.state.lookups.members import checked_level
 from quorepo.cluster.state.lookups.paths import renamed_from
+from quorepo.cluster.state.machine.lookups.access import paths_of
 from quorepo.cluster.state.machine.rewind_records import CLOCKS_AGREE_MS, rewinds
 from quorepo.cluster.state.machine.schema.recovery import current_timeline, uses_access
 from quorepo.cluster.state.nonblocking_reader import Moment, NonblockingReader
@@ -136,6 +137,10 @@ class Directory:
     def resource(self, path: str) -> Resource:
         """What a normalized path names now."""
         return self.remembered(self._resource, path)
+
+    def paths_of(self, repository_id: str) -> list[str]:
+        """The paths that name a repository now, even in a cluster without access settings."""
+        return self.remembered(self._paths_of, repository_id)
 
     def renamed_from(self, path: str) -> Resource | None:
         """Where the repository is now that a rename took from a normalized path."""
@@ -318,6 +323,9 @@ class Directory:
 
         [row] = self._read(lambda connection: [path_in(connection, path)])
         return Resource(path, "" if row is None else row.repository_id)
+
+    def _paths_of(self, repository_id: str) -> list[str]:
+        return self._read(lambda connection: paths_of(connection, repository_id))
 
     def _renamed_from(self, path: str) -> Resource | None:
         [found] = self._read(lambda connection: [renamed_from(connection, path)])

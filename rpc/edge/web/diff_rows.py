@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import re
+
 from markupsafe import Markup
 
+from quorepo.rpc.edge.web.changed_words import ChangedWords
 from quorepo.storage.history.diff_pages import FileDiff
 from quorepo.storage.markup.escaping import code_html
 from quorepo.storage.markup.markup_jobs import Excerpt
 
 _CLASSES = {"+": ' class="added"', "-": ' class="removed"', " ": ""}
+# In the signs of a file's lines. A remark on a missing line end may follow the removed lines.
+_REPLACEMENT = re.compile(r"(-+)\\?(\+*)")
 
 DiffSide = tuple[int, bool]  # a file's number in its diff, and whether it is the new version
 Colours = dict[DiffSide, dict[int, str]]  # highlighted HTML by line number
@@ -35,19 +40,33 @@ def excerpts_of(files: list[FileDiff]) -> dict[DiffSide, Excerpt]:
     return found
 
 
-def diff_rows(colours: Colours, file: FileDiff) -> Markup:
+def _lines_html(colours: Colours, words: ChangedWords, file: FileDiff) -> list[str]:
+    """Returns the HTML of each line, with its colours and the marks on its changed words."""
+    texts = code_html(_shown_text(file)).split("\n")
+    html = [
+        colours.get((file.number, bool(new)), {}).get(new or old, text)
+        for (_, old, new, _), text in zip(file.lines, texts, strict=True)
+    ]
+
+    for found in _REPLACEMENT.finditer("".join(line[0] for line in file.lines)):
+        removed, added = slice(*found.span(1)), slice(*found.span(2))
+        marked = words.marked(html[removed], html[added])
+        html[removed], html[added] = marked[: len(found[1])], marked[len(found[1]) :]
+    return html
+
+
+def diff_rows(colours: Colours, words: ChangedWords, file: FileDiff) -> Markup:
     """Renders a file's diff as table rows.
 
     A row's anchor is `f3-R12` for line 12 of the fourth file; `L` marks a removed line.
     """
-    texts = code_html(_shown_text(file)).split("\n")
     rows = []
-    for (sign, old, new, _), text in zip(file.lines, texts, strict=True):
+    lines = _lines_html(colours, words, file)
+    for (sign, old, new, _), code in zip(file.lines, lines, strict=True):
         if sign not in _CLASSES:
             kind = "hunk" if sign == "@" else "remark"
-            rows.append(f'<tr class="{kind}"><td colspan="3"></td><td>{text}</td></tr>')
+            rows.append(f'<tr class="{kind}"><td colspan="3"></td><td>{code}</td></tr>')
             continue
-        code = colours.get((file.number, bool(new)), {}).get(new or old, text)
         anchor = f"f{file.number}-R{new}" if new else f"f{file.number}-L{old}"
         link = f'<a href="#{anchor}">{new or old}</a>'
         left, right = (old or "", link) if new else (link, "")

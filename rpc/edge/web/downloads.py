@@ -34,7 +34,7 @@ from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.read_slots import ReadSlots
 from quorepo.rpc.edge.request.request_context import count_sent
 from quorepo.rpc.edge.web.charsets import charset_of
-from quorepo.rpc.edge.web.history_pages import compared
+from quorepo.rpc.edge.web.compared_heads import ComparedHeads, compared
 from quorepo.rpc.edge.web.kept_answers import KeptAnswers
 from quorepo.rpc.edge.web.page import RepositoryPage, Route
 from quorepo.rpc.edge.web.spots import Spot, Spots, picture_type_of
@@ -64,6 +64,7 @@ class Downloads:
 
     blob_chunks: BlobChunks
     commits: VisibleCommits
+    heads: ComparedHeads
     history: HistoryReads
     lfs_files: LfsFiles
     memory: MemoryCaches
@@ -145,13 +146,18 @@ class Downloads:
 
     async def patch(self, page: RepositoryPage) -> web.StreamResponse:
         view, api = page.view, self.api
-        if is_ref(view, compared(page.rest, b"")[1][1]):  # the branch `fix.patch` has pages too
+        is_comparison, last = page.name == "compare", compared(page.rest, b"")[1][1]
+        # The branch `fix.patch` has pages too.
+        if await self.heads.is_ref(page, last) if is_comparison else is_ref(view, last):
             return page.redirect(f"{page.url(page.name, page.rest)}/{page.query_text}")
         asked, _, kind = page.rest.rpartition(b".")
-        dots, names = compared(asked, b"HEAD") if page.name == "compare" else (b"", (b"", asked))
+        dots, names = compared(asked, b"HEAD") if is_comparison else (b"", (b"", asked))
         named = functools.partial(self.commits.named, view, may_write=page.may_write)
-        base = (await named(names[0])).commit if dots else b""
-        head = (await named(names[1])).commit
+        if is_comparison:
+            base = (await named(names[0])).commit
+            head, _, _, view = await self.heads.named(page, names[1])
+        else:
+            base, head = b"", (await named(names[1])).commit
         limits = api.diff_files_max, api.diff_file_bytes_max, api.diff_bytes_max
         stream = streams.PatchFile(base, head, dots == b"..", kind == b"patch", *limits)
         parts = self.history.stream(view, streams.PatchFile, lambda _: stream, api.read_timeout_s)

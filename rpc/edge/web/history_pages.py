@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+from collections.abc import Callable
 from typing import Any, TypeVar
 
 from aiohttp import web
@@ -12,9 +13,13 @@ from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.reads.history import HistoryReads, head_of
 from quorepo.rpc.edge.reads.objects import commit_content, normal_path
 from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.visible_commits import VisibleCommits, default_name
+from quorepo.rpc.edge.web.changed_words import ChangedWords
 from quorepo.rpc.edge.web.charsets import charset_of
+from quorepo.rpc.edge.web.commit_notes import NOTES_REF, notes_of
 from quorepo.rpc.edge.web.commit_summaries import Summary, summary_of
+from quorepo.rpc.edge.web.compared_heads import ComparedHeads, compared
 from quorepo.rpc.edge.web.diff_rows import diff_rows
 from quorepo.rpc.edge.web.file_texts import FileTexts
 from quorepo.rpc.edge.web.page import RepositoryPage, Route
@@ -31,24 +36,26 @@ _FILES_MAX = 100
 _LINES_MAX = 3000  # no file begins on a page that has so many
 _FILE_LINES_MAX = 800
 _ALONE_LINES_MAX = 20_000  # of a file that has a page to itself
+_CONTEXT_LINES = 3
+_MORE_CONTEXT_LINES = 20
+_CONTEXT_LINES_MAX = 100
 _DAY_S = 86_400
 
 _T = TypeVar("_T")
-
-
-def compared(text: bytes, default: bytes) -> tuple[bytes, tuple[bytes, bytes]]:
-    """Splits `BASE...HEAD` or `BASE..HEAD` into the dots and the two names."""
-    dots = b".." if b".." in text and b"..." not in text else b"..."
-    left, _, right = text.rpartition(dots)
-    return dots, (left or default, right or default)
 
 
 class HistoryPages:
     """Serves the web pages `commits/REV/PATH`, `commit/REV` and `compare/BASE...HEAD`."""
 
     def __init__(
-        self, history: HistoryReads, reads: Reads, texts: FileTexts, api: ApiSection
+        self,
+        heads: ComparedHeads,
+        history: HistoryReads,
+        reads: Reads,
+        texts: FileTexts,
+        api: ApiSection,
     ) -> None:
+        self._heads = heads
         self._history = history
         self._reads = reads
         self._texts = texts
@@ -70,7 +77,7 @@ class HistoryPages:
         at = await self._commits.locate(page.view, page.rest, may_write=page.may_write)
         path = normal_path(at.path)
         query = LogQuery((at.commit,), paths=(path,) if path else (), follow=True)
-        log = await self._log(page, query)
+        log = await self._log(page, page.view, query)
         days = itertools.groupby(log["commits"], lambda one: one.committer.time // _DAY_S * _DAY_S)
         return await page.render(
             "commits.html",
@@ -91,14 +98,25 @@ class HistoryPages:
             return web.Response(body=content, content_type="text/plain", charset=charset)
         commit = await self._history.read(view, lambda it: summary_of(it, oid), small=True)
         parent = max(1, page.number("parent", 1, max(1, len(commit.parents))))
-        diff = await self._diff(page, commit.parents[parent - 1] if commit.parents else b"", oid)
+        notes = await self._history.read(view, lambda it: notes_of(it, view, oid), small=True)
+
+        old = commit.parents[parent - 1] if commit.parents else b""
         here = functools.partial(page.url, "commit", oid.hex(), parent=parent if parent > 1 else "")
-        return await page.render("commit.html", commit=commit, parent=parent, here=here, **diff)
+        return await page.render(
+            "commit.html",
+            commit=commit,
+            parent=parent,
+            notes=notes,
+            notes_ref=NOTES_REF,
+            head_url=page.url,
+            **await self._diff(page, view, old, oid, here),
+        )
 
     async def compare(self, page: RepositoryPage) -> web.Response:
         """Serves the compare page.
 
         Three dots show what HEAD changed since it left BASE; two dots compare directly.
+        HEAD may be in another repository, which then has the pages of its commits and files.
         """
         view = page.view
         if not page.rest and (asked := page.param_bytes("head").strip()):
@@ -107,29 +125,35 @@ class HistoryPages:
         choices, default = await ref_choices(self._reads.states, view), default_name(view)
         if not page.rest:
             return await page.render("compare.html", choices=choices, names=(default, b""), ends=())
+
         dots, names = compared(page.rest, default)
-        base, head = [
-            (await self._commits.named(view, name, may_write=page.may_write)).commit
-            for name in names
-        ]
-        bases = await self._ask(page, MergeBases([base, head]))
-        ahead, behind = await self._ask(page, Diverging(head, base, 0))
+        base = (await self._commits.named(view, names[0], may_write=page.may_write)).commit
+        head = await self._heads.named(page, names[1])
+        head_url = functools.partial(page.urls.repository, head.path)
+        base_from_head = names[0] if head.view is view else page.path.encode() + b":" + names[0]
+
+        bases = await self._ask(head.view, MergeBases([base, head.commit]))
+        ahead, behind = await self._ask(head.view, Diverging(head.commit, base, 0))
+        here = functools.partial(page.url, "compare", dots.join(names))
         is_direct = dots == b".." or not bases
         return await page.render(
             "compare.html",
             choices=choices,
             names=names,
-            ends=(base, head),
+            ends=(base, head.commit),
             ahead=ahead,
             behind=behind,
             is_related=bool(bases),
             is_direct=is_direct,
-            here=functools.partial(page.url, "compare", dots.join(names)),
-            **await self._log(page, LogQuery((head,), (base,))),
-            **await self._diff(page, base if is_direct else bases[0], head),
+            head_url=head_url,
+            reversed_url=head_url("compare", head.revision + b"..." + base_from_head),
+            **await self._log(page, head.view, LogQuery((head.commit,), (base,))),
+            **await self._diff(page, head.view, base if is_direct else bases[0], head.commit, here),
         )
 
-    async def _log(self, page: RepositoryPage, query: LogQuery) -> dict[str, Any]:
+    async def _log(
+        self, page: RepositoryPage, view: RepositoryView, query: LogQuery
+    ) -> dict[str, Any]:
         """The values for the macros of `commit_list.html`."""
         number = max(1, page.number("page", 1, _NUMBER_MAX))
         job = Log(query, (number - 1) * _COMMITS, _COMMITS)
@@ -138,11 +162,23 @@ class HistoryPages:
             return Page([summary_of(history, oid) for oid in found.items], found.more)
 
         timeout_s = self._api.read_timeout_s
-        found = await self._history.ask(page.view, Log, lambda _: job, finish, timeout_s)
+        found = await self._history.ask(view, Log, lambda _: job, finish, timeout_s)
         return {"commits": found.items, "has_older": found.more, "number": number}
 
-    async def _diff(self, page: RepositoryPage, old: bytes, new: bytes) -> dict[str, Any]:
-        """The values for `diff.html`. `?file=N` shows more of one file; `?start=N` pages."""
+    async def _diff(
+        self,
+        page: RepositoryPage,
+        view: RepositoryView,
+        old: bytes,
+        new: bytes,
+        here: Callable[..., str],
+    ) -> dict[str, Any]:
+        """The values for `diff.html`. `?file=N` shows more of one file; `?start=N` pages.
+
+        `here` builds the page's URL. The one among the values keeps `?w=` and `?context=`.
+        """
+        ignores_space = bool(page.number("w", 0, 1))
+        context = page.number("context", _CONTEXT_LINES, _CONTEXT_LINES_MAX)
         is_alone = bool(page.param("file"))
         start = page.number("file" if is_alone else "start", 0, _NUMBER_MAX)
         job = PageOfDiff(
@@ -153,15 +189,34 @@ class HistoryPages:
             lines_max=_LINES_MAX,
             file_lines_max=_ALONE_LINES_MAX if is_alone else _FILE_LINES_MAX,
             diff_file_bytes_max=self._api.diff_file_bytes_max,
+            context_lines=context,
+            ignores_space=ignores_space,
         )
-        diff = await self._ask(page, job)
-        colours = await self._texts.colours(page.view, (old, new, start, is_alone), diff.files)
-        rows = functools.partial(diff_rows, colours)
-        return {"diff": diff, "old": old, "new": new, "is_alone": is_alone, "rows": rows}
+        diff = await self._ask(view, job)
+        key = old, new, start, is_alone, context, ignores_space
+        colours = await self._texts.colours(view, key, diff.files)
 
-    async def _ask(self, page: RepositoryPage, job: Query[_T]) -> _T:
+        here = functools.partial(
+            here, w=1 if ignores_space else "", context="" if context == _CONTEXT_LINES else context
+        )
+        steps = (_MORE_CONTEXT_LINES, _CONTEXT_LINES_MAX)
+        return {
+            "diff": diff,
+            "old": old,
+            "new": new,
+            "is_alone": is_alone,
+            "ignores_space": ignores_space,
+            "more_context": next((step for step in steps if step > context), 0),
+            "has_more_context": context > _CONTEXT_LINES,
+            "here": here,
+            "rows": functools.partial(
+                diff_rows, colours, ChangedWords(ignores_space=ignores_space)
+            ),
+        }
+
+    async def _ask(self, view: RepositoryView, job: Query[_T]) -> _T:
         return await self._history.ask(
-            page.view,
+            view,
             type(job),
             lambda _: job,
             lambda _, answer: answer,

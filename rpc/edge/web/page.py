@@ -11,7 +11,9 @@ from urllib.parse import quote, unquote_to_bytes
 
 from aiohttp import web
 
+from quorepo.rpc.edge.reads.history import head_of
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.reads.visible_commits import default_name
 from quorepo.rpc.edge.request.request_context import count_sent
 from quorepo.rpc.edge.request.rights import Action, Identity
 from quorepo.rpc.edge.web.rendering import render
@@ -100,6 +102,7 @@ class RepositoryPage(Page):
     is_public: bool
     end_s: float  # when the repository is deleted; 0: never
     ssh_url: str  # empty: SSH is not served
+    source_path: str  # of a fork's source; empty if there is none that the visitor may read
     warning: str  # empty: the view has every acknowledged write
 
     @property
@@ -110,6 +113,16 @@ class RepositoryPage(Page):
     def url(self, /, *parts: str | bytes, **query: Value) -> str:
         """Returns the URL of another page of this repository."""
         return self.urls.repository(self.path, *parts, **query)
+
+    def source_comparison_url(self, revision: bytes) -> str:
+        """Returns the URL that compares a fork's revision with its source's default branch.
+
+        Without a revision it takes the fork's default branch, and is empty if that is missing.
+        """
+        if not revision and head_of(self.view) is None:
+            return ""
+        head = self.path.encode() + b":" + (revision or default_name(self.view))
+        return self.urls.repository(self.source_path, "compare", b"HEAD..." + head)
 
 
 class Route(NamedTuple):

@@ -283,8 +283,17 @@ class Site:
             is_public=is_public(self._directory, resource),
             end_s=ends_ms.get(view.repository_id, 0) / 1000,
             ssh_url=self._advertise.ssh_url(path),
+            source_path=self._readable_path(page, view.row.forked_from),
             warning=self._stale_reads.warning().removeprefix("warning: ").strip(),
         )
+
+    def _readable_path(self, page: Page, repository_id: str | None) -> str:
+        """Returns a repository's path; empty if it is deleted, or hidden from the visitor."""
+        if repository_id:
+            for path in self._directory.paths_of(repository_id):
+                if self._guard.may(page.identity, "read", Resource(path, repository_id)):
+                    return path
+        return ""
 
     async def _own(self, route: SiteRoute, page: Page) -> web.StreamResponse:
         async with self._request_context(page, "page"):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from quorepo.rpc.edge.access.demo_link import DemoLink
+from quorepo.rpc.edge.web.compared_heads import ComparedHeads
 from quorepo.rpc.edge.web.downloads import Downloads
 from quorepo.rpc.edge.web.file_pages import FilePages
 from quorepo.rpc.edge.web.file_texts import FileTexts
@@ -55,9 +56,11 @@ def _repository_routes(parts: ReadPath) -> list[Route]:
     last_commits = LastCommits(history, parts.memory)
     spots = Spots(parts.visible_commits, history)
     texts = FileTexts(history, parts.lfs_files, parts.memory, parts.states)
+    heads = ComparedHeads(parts.visible_commits, parts.guard, parts.stale_reads, parts.visible_refs)
     downloads = Downloads(
         blob_chunks=parts.blob_chunks,
         commits=parts.visible_commits,
+        heads=heads,
         history=history,
         lfs_files=parts.lfs_files,
         memory=parts.memory,
@@ -71,7 +74,7 @@ def _repository_routes(parts: ReadPath) -> list[Route]:
         *FilePages(history, last_commits, parts.memory, parts.reads, spots, texts, api).routes(),
         *downloads.routes(),
         *LfsPage(history, parts.lfs_files, parts.states, spots, api).routes(),
-        *HistoryPages(history, parts.reads, texts, api).routes(),
+        *HistoryPages(heads, history, parts.reads, texts, api).routes(),
         *RefLists(history, parts.states, parts.visible_refs, api).routes(),
         *SearchPage(history, parts.reads, api).routes(),
     ]

@@ -1,0 +1,87 @@
+"""Marks cover exactly the changed words, keep the HTML whole, and have a bounded cost."""
+
+import random
+import re
+
+import pytest
+
+from quorepo.rpc.edge.web import changed_words
+from quorepo.rpc.edge.web.changed_words import ChangedWords
+from quorepo.storage.markup.escaping import code_html
+
+
+def marked(old: str, new: str, *, ignores_space: bool = False) -> str:
+    """Both sides, with marks as brackets."""
+    sides = (code_html(text).split("\n") for text in (old, new))
+    lines = ChangedWords(ignores_space=ignores_space).marked(*sides)
+    return "|".join(lines).replace("<mark>", "[").replace("</mark>", "]")
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "expected"),
+    [
+        ("if not ok:", "if ok:", "if [not ]ok:|if ok:"),
+        ("say one two now", "say three four now", "say [one two] now|say [three four] now"),
+        ("a < b", "a > b", "a [&lt;] b|a [&gt;] b"),
+        ("call(a, b)", "call(a,\nc)", "call(a,[ b])|call(a,|[c])"),
+        ("nothing alike", "quite different", "nothing alike|quite different"),
+        ("end", "end\x01", 'end|end[<span class="t-unseen">U+0001</span>]'),
+    ],
+)
+def test_the_changed_words_are_marked(old, new, expected):
+    assert marked(old, new) == expected
+
+
+def test_white_space_is_marked_unless_it_is_ignored():
+    assert marked("  go(a)", "\tgo(b)") == "[  ]go([a])|[\t]go([b])"
+    assert marked("  go(a)", "\tgo(b)", ignores_space=True) == "  go([a])|\tgo([b])"
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("\U0001f469\u200d\U0001f4bb", "\U0001f469\u200d\U0001f680"),
+        ("\U0001f44d\U0001f3fb", "\U0001f44d\U0001f3ff"),
+        ("\u2764", "\u2764\ufe0f"),
+        ("\U0001f1e9\U0001f1ea", "\U0001f1e9\U0001f1f0"),
+        ("e\u0301", "e\u0300"),
+        ("\u0915\u094d\u0937", "\u0915\u094d\u0924"),
+    ],
+)
+def test_no_mark_divides_a_character(old, new):
+    assert marked(f"it is {old}", f"it is {new}") == f"it is [{old}]|it is [{new}]"
+
+
+def test_marks_stay_inside_colours_and_change_nothing_else():
+    chance = random.Random(1)
+
+    def line() -> str:
+        pieces = chance.choices(["a", "bc", " ", "<", "&", "\x01", "é", "("], k=chance.randrange(9))
+        forms = ("{}", '<span class="t-name">{}</span>')
+        return "".join(chance.choice(forms).format(code_html(piece)) for piece in pieces)
+
+    marks = 0
+    for _ in range(500):
+        old, new = ([line() for _ in range(chance.randint(1, 3))] for _ in range(2))
+        lines = ChangedWords(ignores_space=False).marked(old, new)
+        assert [re.sub("</?mark>", "", one) for one in lines] == old + new
+        for one in lines:
+            whole = r'<mark>(?:[^<&]|&\w+;|<span class="t-unseen">U\+0001</span>)+</mark>'
+            rest, count = re.subn(whole, "", one)
+            assert "mark>" not in rest
+            marks += count
+    assert marks > 500
+
+
+def test_long_blocks_and_the_end_of_a_large_page_are_not_compared(monkeypatch):
+    compared = []
+    real = changed_words._changed
+    monkeypatch.setattr(
+        changed_words, "_changed", lambda old, new: compared.append(len(old)) or real(old, new)
+    )
+    words = ChangedWords(ignores_space=False)
+    words.marked(["a " * 10_000], ["a b"])
+    assert not compared
+    for _ in range(1000):
+        words.marked(["a " * 500], ["a " * 499 + "b"])
+    assert 0 < sum(compared) <= 100_000
