@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import re
 
 from quorepo.rpc.edge.web.spots import Spot
@@ -24,6 +25,6 @@ def ignored_commits(history: History, spot: Spot) -> list[bytes]:
     if file is None or file.entry.type != BLOB or file.size > _FILE_BYTES_MAX:
         return []
 
-    lines = history.blob(file.entry.oid).splitlines()
+    lines = history.blob(file.entry.oid).removeprefix(codecs.BOM_UTF8).splitlines()
     names = (line.partition(b"#")[0].strip() for line in lines)
     return [bytes.fromhex(name.decode()) for name in names if _FULL_ID.fullmatch(name)]

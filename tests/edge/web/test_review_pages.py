@@ -112,7 +112,9 @@ def test_only_the_pages_blame_skips_the_listed_commits(client, get, push, work, 
     first = work.commit("one", {"a": old % "one" + "x=1\n" * padding})
     second = work.commit("two", {"a": old % "two" + "x=1\n" * padding})
     tidy = work.commit("tidy", {"a": new + "x = 1\n" * padding})
-    listed = f"# Formatting\r\n{tidy.upper()} # tidy\r\n{first}\nnonsense\n{'1' * 40}\n#{second}"
+    listed = (
+        f"\ufeff{tidy.upper()} # tidy\r\n# Formatting\r\n{first}\nnonsense\n{'1' * 40}\n#{second}"
+    )
     work.commit("list", {IGNORE_FILE: listed})
     push()
 
