@@ -84,14 +84,8 @@ def push_copies_of_refs(client, path):
     refs = list(client.refs.list(path))
     commands = [f"{'0' * 40} {ref.oid} refs/tags/copy{n}".encode() for n, ref in enumerate(refs)]
     commands[0] += b"\0report-status"
-    request = pkt_seq(*commands) + PackWriter().finish()
-    report = b"".join(client.transfers.receive_pack(path, request))
-    assert report.count(b"ok refs/tags/copy") == len(refs)
-
-
-def push_and_read_copies_of_refs(client, path):
-    push_copies_of_refs(client, path)
-    client.refs.get(path, "refs/tags/copy0")
+    list(client.transfers.receive_pack(path, pkt_seq(*commands) + PackWriter().finish()))
+    client.refs.get(path, f"refs/tags/copy{len(refs) - 1}")
 
 
 def steps(client, work, url, path, done):
@@ -159,7 +153,7 @@ def steps(client, work, url, path, done):
         "AddMirror push": lambda: mirrored(
             f"{path}-copy", f"{source}-sent", "push", f"{path}-sent"
         ),
-        "ReceivePack of many refs": lambda: push_and_read_copies_of_refs(client, f"{path}-sent"),
+        "ReceivePack of many refs": lambda: push_copies_of_refs(client, f"{path}-sent"),
         "Watch": lambda: next(client.events.watch(f"{path}-import", from_beginning=True)),
         "PurgeRepository": lambda: repositories.purge(
             repositories.delete(f"{path}-import").repository_id

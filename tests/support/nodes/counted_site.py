@@ -34,7 +34,7 @@ from quorepo.rpc.edge.reads.folder_tallies import FolderTallies
 from quorepo.rpc.edge.webhooks.routing import Routing
 from support.api.access_requests import FIELDS
 from support.api.api_calls import METHODS, call_at
-from support.api.repository_calls import ADA, push_copies_of_refs, reads, steps
+from support.api.repository_calls import ADA, reads, steps
 from support.edge import TOKEN
 from support.git import WorkTree
 from support.lfs_http import Lfs
@@ -229,8 +229,6 @@ def use_repository(site):
     site.measure("git push", work.git, "push", site.url(APP), "main")
     browser = Browser(site.node.http).sign_in(TOKEN)
     calls = reads(site.client, browser, APP) | steps(site.client, work, site.url(APP), APP, done)
-    # Without its read: either that or a job updates the cached refs, whichever comes first.
-    calls["ReceivePack of many refs"] = lambda: push_copies_of_refs(site.client, f"{APP}-sent")
     for name, call in calls.items():
         done[name] = site.measure(name, call)
     for name, url in (("/ of the site", "/"), ("/cluster", "/-/cluster")):

@@ -15,6 +15,8 @@ import uvloop
 
 from quorepo.cluster import core
 from quorepo.cluster.backup.archiver.repeated_tasks import RepeatedTasks
+from quorepo.cluster.state.nonblocking_reader import NonblockingReader
+from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.store import StateStore
 from quorepo.rpc.cli.demo.demo_folder import prepare
 from quorepo.rpc.edge.background import JobRunner
@@ -71,6 +73,7 @@ class SteppedNode:
         self.rounds, self.running, self.ahead_s = {}, set(), 0
         self._patch()
         self._charge_apply_to_jobs()
+        self._charge_views_to_one_job()
         self._changes = shared_file("changes")
         common = ["", "--config", str(self.node.config), "--runtime-dir", "."]
         changes = ["--changes-fd", str(self._changes.fileno())]
@@ -103,6 +106,18 @@ class SteppedNode:
             return _as_job(job, apply, store, entries, *more)
 
         CoreClient.propose, StateStore.apply_batch = note_proposer, apply_for_job
+
+    def _charge_views_to_one_job(self):
+        """After a write, the next call or a running job updates the cached view of the repository.
+        Which of them comes first is a matter of chance."""
+        self.running.add(name := "edge: cached views")
+
+        def for_job(read):
+            return lambda *given, **named: _as_job(name, functools.partial(read, *given, **named))
+
+        for reader in (NonblockingReader, StateReader):
+            reader.snapshot = for_job(reader.snapshot)
+            reader.changes_since = for_job(reader.changes_since)
 
     def _patch(self):
         spawn, start, jobs = core.Background.spawn, JobRunner._start, Edge.jobs
