@@ -498,11 +498,13 @@ def test_native_code_that_panics_is_a_corrupt_pack(
 
 
 WORKER_WITH_A_HUGE_RESULT = """
+import os
+
 from quorepo.storage import worker
 from quorepo.storage.history.queries import IsAncestor
 
 IsAncestor.run = lambda *_: ["x" * 2**20] * 1024
-worker.main()
+worker.main(os.getppid(), "error")
 """
 
 
@@ -510,7 +512,7 @@ def test_a_result_too_large_to_encode_names_the_memory_limit(store: PackStore) -
     job = IsAncestor(bytes(20), bytes(20))
     messages = LIMITS, jobs.Order.of(job, store.description()), job
     done = subprocess.run(
-        [sys.executable, "-c", WORKER_WITH_A_HUGE_RESULT, str(os.getpid()), "error"],
+        [sys.executable, "-c", WORKER_WITH_A_HUGE_RESULT],
         input=b"".join(piece for message in messages for piece in framed(encode(message))),
         stdout=subprocess.PIPE,
         check=True,
