@@ -21,6 +21,7 @@ from quorepo.cluster.state.store import StateStore
 from quorepo.rpc.cli.demo.demo_folder import prepare
 from quorepo.rpc.edge.background import JobRunner
 from quorepo.rpc.edge.core_client.client import CoreClient
+from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.wiring.edge import Edge
 from quorepo.rpc.node import archiver_main, core_main, edge_main
 from quorepo.storage.process import shared_file
@@ -73,7 +74,7 @@ class SteppedNode:
         self.rounds, self.running, self.ahead_s = {}, set(), 0
         self._patch()
         self._charge_apply_to_jobs()
-        self._charge_views_to_one_job()
+        self._charge_caches_to_jobs()
         self._changes = shared_file("changes")
         common = ["", "--config", str(self.node.config), "--runtime-dir", "."]
         changes = ["--changes-fd", str(self._changes.fileno())]
@@ -107,17 +108,23 @@ class SteppedNode:
 
         CoreClient.propose, StateStore.apply_batch = note_proposer, apply_for_job
 
-    def _charge_views_to_one_job(self):
-        """After a write, the next call or a running job updates the cached view of the repository.
-        Which of them comes first is a matter of chance."""
-        self.running.add(name := "edge: cached views")
+    def _charge_caches_to_jobs(self):
+        """After a write, the next call or a running job fills the caches again. Which of them
+        comes first is a matter of chance, and so is the moment at which a job writes."""
 
-        def for_job(read):
-            return lambda *given, **named: _as_job(name, functools.partial(read, *given, **named))
+        def charge(name, owner, method):
+            read = getattr(owner, method)
 
+            def for_job(*given, **named):
+                return _as_job(name, functools.partial(read, *given, **named))
+
+            self.running.add(name)
+            setattr(owner, method, for_job)
+
+        charge("edge: cached directory", Directory, "remembered")
         for reader in (NonblockingReader, StateReader):
-            reader.snapshot = for_job(reader.snapshot)
-            reader.changes_since = for_job(reader.changes_since)
+            charge("edge: cached views", reader, "snapshot")
+            charge("edge: cached views", reader, "changes_since")
 
     def _patch(self):
         spawn, start, jobs = core.Background.spawn, JobRunner._start, Edge.jobs
