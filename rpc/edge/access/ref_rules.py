@@ -15,7 +15,7 @@ from quorepo.cluster.state.machine.schema.policy_kinds import MIRROR, RULE
 from quorepo.rpc.edge.access.grants import may, subjects_of
 from quorepo.rpc.edge.access.mirror_records import PULL, decoded
 from quorepo.rpc.edge.access.ref_patterns import compile_patterns, is_literal, starts_of
-from quorepo.rpc.edge.access.rule_fields import RESTRICTIONS, Trait, fields_with
+from quorepo.rpc.edge.access.rule_fields import RESTRICTIONS, Trait, fields_with, has_trait
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import ANYONE, Identity, Resource
 from quorepo.v1 import rule_pb2
@@ -67,7 +67,7 @@ class RefRule:
 
     def has(self, traits: Trait) -> bool:
         """Whether the rule has a restriction with any of these traits, which must be of refs."""
-        return any(getattr(self, name) for name in fields_with(traits))
+        return has_trait(self, traits)
 
     @property
     def cache_failures(self) -> list[str]:

@@ -11,8 +11,6 @@ import enum
 import functools
 from typing import Final, NamedTuple
 
-from quorepo.v1.rule_pb2 import Rule
-
 
 class Trait(enum.Flag):
     """A property of a rule's field. Each comment says what follows from it."""
@@ -72,6 +70,6 @@ def fields_with(traits: Trait) -> tuple[str, ...]:
     return tuple(name for name, one in RESTRICTIONS.items() if one.traits & traits)
 
 
-def has_trait(rule: Rule, traits: Trait) -> bool:
-    """Returns whether a rule sets a field that has any of these traits."""
+def has_trait(rule: object, traits: Trait) -> bool:
+    """Returns whether a `Rule` or a `RefRule` sets a field that has any of these traits."""
     return any(getattr(rule, name) for name in fields_with(traits))

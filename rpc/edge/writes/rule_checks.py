@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 import itertools
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import TypeVar
 
 from quorepo.cluster.state.lookups.usage import counted_bytes
@@ -153,6 +153,11 @@ class RuleChecks:
         self.refused: dict[bytes, str] = {}
         self.is_full = False  # the size of the repository was a reason
 
+    @cached_property
+    def protecting(self) -> list[RefRule]:
+        """The rules that limit more than sizes. They also restrict the names of other refs."""
+        return [rule for rule in self._rules if rule.protects]
+
     def without_objects(self, push_bytes: int = 0, repository_bytes: int = 0) -> dict[bytes, str]:
         """Runs the checks that read no objects, and returns the refusals by ref name.
 
@@ -192,7 +197,7 @@ class RuleChecks:
 
         `is_new`: the request brings the repository's first history, so it rewrites none.
         """
-        rules = [rule for rule in self._rules if rule.protects]
+        rules = self.protecting
         if not rules:
             return
         replacements = [change for change in changes if change.name.startswith(_REPLACEMENTS)]
@@ -222,7 +227,7 @@ class RuleChecks:
 
         `first_ref` returns the name of the repository's first ref with a prefix.
         """
-        rules = [rule for rule in self._rules if rule.protects]
+        rules = self.protecting
         created = self._created(changes, refs)
         named = (name for rule in rules for name in rule.literal_names)
         twins = CaseTwins(first_ref, [*created, *named], head, rules)

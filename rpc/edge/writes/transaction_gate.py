@@ -269,7 +269,7 @@ class Gate:
         # The checks that need no worker come first. A ref that they refuse is not walked.
         new_packs = _packs_beyond(view, proposal)
         checks = await self._check_without_objects(proposal, terms, view, changes, new_packs)
-        if any(rule.protects for rule in terms.rules):
+        if checks.protecting:
             await self._check_shadowing(ctx, checks, proposal, view)
         if not to_walk:
             return checks.refused
@@ -487,7 +487,7 @@ def _is_first(proposal: Proposal, view: RepositoryView | None) -> bool:
 
 def _is_copy(ctx: RequestContext, proposal: Proposal, view: RepositoryView | None) -> bool:
     """Whether the refs come from elsewhere or from the past, so the caller chose no name."""
-    return _is_first(proposal, view) or proposal.verified.is_restore or bool(ctx.identity.mirror)
+    return _is_first(proposal, view) or _keeps_names(ctx, proposal)
 
 
 def _keeps_names(ctx: RequestContext, proposal: Proposal) -> bool:
