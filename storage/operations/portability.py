@@ -16,7 +16,7 @@ from quorepo.storage.history.revisions import shown
 
 _WARNINGS_MAX = 5  # they are stored in the log
 _PATH_CHARACTERS_MAX = 259  # MAX_PATH without the NUL; the clone's own folder takes some more
-_NOT_UTF8 = re.compile("[\udc80-\udcff]")
+NOT_UTF8 = re.compile("[\udc80-\udcff]")
 _ON_WINDOWS = {
     re.compile(rb'[\0-\x1f<>:"|?*\\]'): 'its name has a control character or one of <>:"|?*\\',
     re.compile(rb"[ .]\Z"): "its name ends with a space or a dot",
@@ -53,12 +53,12 @@ def _of_names(prefix: bytes, added: list[bytes], folder: Tree) -> Iterator[str]:
     """Yields at most one warning for each name that was added to the folder at `prefix`."""
     if not added:
         return
-    taken = {_folded(name): name for name in sorted(folder.keys() - added)}
+    taken = {folded(name): name for name in sorted(folder.keys() - added)}
     remaining = _PATH_CHARACTERS_MAX - len(characters(prefix))
     for name in added:
         path, text = prefix + name, characters(name)
-        twin = taken.setdefault(_folded(name), name)
-        cause = next((why for rule, why in _ON_WINDOWS.items() if rule.search(name)), "")
+        twin = taken.setdefault(folded(name), name)
+        cause = fault_on_windows(name)
         if twin != name:
             yield (
                 f"{shown(path)} and {shown(prefix + twin)} are one path on macOS or Windows: they "
@@ -66,7 +66,7 @@ def _of_names(prefix: bytes, added: list[bytes], folder: Tree) -> Iterator[str]:
             )
         elif cause:
             yield f"Windows cannot check out {shown(path)}: {cause}"
-        elif _NOT_UTF8.search(text):
+        elif NOT_UTF8.search(text):
             yield f"macOS cannot check out {shown(path)}: its name is not valid UTF-8"
         elif len(text) > remaining >= -1:  # otherwise a folder above it is too long already
             yield (
@@ -75,7 +75,12 @@ def _of_names(prefix: bytes, added: list[bytes], folder: Tree) -> Iterator[str]:
             )
 
 
-def _folded(name: bytes) -> str:
+def fault_on_windows(name: bytes) -> str:
+    """Returns why Windows refuses the name of a file or folder; empty if it does not."""
+    return next((why for rule, why in _ON_WINDOWS.items() if rule.search(name)), "")
+
+
+def folded(name: bytes) -> str:
     """Returns a name as the default file system of macOS compares it."""
     if name.isascii():
         return name.decode().lower()
