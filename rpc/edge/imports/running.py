@@ -88,6 +88,14 @@ class Operation:
         """Whether the operation has ended."""
         return self.state != "running"
 
+    def counts(self) -> dict[str, int]:
+        """Returns what the import has received, as fields of its log line."""
+        counts = {"bytes": self.bytes_done, "objects": self.objects}
+        if self.lfs != LfsOutcome():
+            counts["lfs_files"] = self.lfs.files
+            counts["lfs_files_missing"] = self.lfs.missing
+        return counts
+
     def stop(self, reason: QuorepoError | None = None) -> None:
         """Cancels the import unless it is over or proposed already."""
         if self.task is not None and not self.over and not self.proposed:
@@ -288,33 +296,34 @@ class Imports:
             with self._new.recording_outcome("url", operation.path) as log_fields:
                 log_fields["host"] = source.host
                 made = await self._import(operation, source, origin)
-
-                log_fields["bytes"] = operation.bytes_done
-                log_fields["objects"] = operation.objects
-                if operation.lfs != LfsOutcome():
-                    log_fields["lfs_files"] = operation.lfs.files
-                    log_fields["lfs_files_missing"] = operation.lfs.missing
+                log_fields.update(operation.counts())
             self._done(operation, made)
         except asyncio.CancelledError:
-            if operation.proposed:  # only when this process ends
-                operation.error = OutcomeUnknown(
-                    "the node was stopped while the import was being committed"
-                )
-            elif operation.error is not None and (record := current_change()) is not None:
-                record.failed(operation.error)  # the reason that `Operation.stop` was given
-            self._end(operation, "failed" if operation.error else "cancelled")
-        except QuorepoError as error:
-            self._metrics.errors.labels(error.reason).inc()
-            operation.error = error
-            if operation.proposed and isinstance(error, DamagedState):
-                operation.error = after_proposal(error)
-            self._end(operation, "failed")
+            self._cancelled(operation)
         except Exception as error:  # whatever it is, the operation has an end  # noqa: BLE001
-            message = self._failures.report(log, "import failed", operation.path, error)
-            operation.error = (
-                OutcomeUnknown(message) if operation.proposed else QuorepoError(message)
-            )
+            operation.error = self._report(operation, error)
             self._end(operation, "failed")
+
+    def _cancelled(self, operation: Operation) -> None:
+        """Ends an import whose task was cancelled. It has failed if there is a reason for that."""
+        if operation.proposed:  # only when this process ends
+            operation.error = OutcomeUnknown(
+                "the node was stopped while the import was being committed"
+            )
+        elif operation.error is not None and (record := current_change()) is not None:
+            record.failed(operation.error)  # the reason that `Operation.stop` was given
+        self._end(operation, "failed" if operation.error else "cancelled")
+
+    def _report(self, operation: Operation, error: Exception) -> QuorepoError:
+        """Counts or logs an import's failure, and returns the error that its callers get."""
+        if not isinstance(error, QuorepoError):
+            message = self._failures.report(log, "import failed", operation.path, error)
+            return OutcomeUnknown(message) if operation.proposed else QuorepoError(message)
+
+        self._metrics.errors.labels(error.reason).inc()
+        if operation.proposed and isinstance(error, DamagedState):
+            return after_proposal(error)
+        return error
 
     async def _import(self, operation: Operation, source: Source, origin: Origin) -> Made:
         layout = self._states.layout(GROUP_STORAGE)
