@@ -25,7 +25,6 @@ from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
 from quorepo.rpc.edge.core_client.rejections import foreign_request
 from quorepo.rpc.edge.imports.fetching import Source, fetch
 from quorepo.rpc.edge.imports.lfs_import import LfsImport, LfsImports, LfsMode, LfsOutcome
-from quorepo.rpc.edge.imports.source_messages import Fetched
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
 from quorepo.rpc.edge.request.damage import after_proposal
@@ -354,7 +353,8 @@ class Imports:
                 source, upload.path, self._config, self._node.proxy_url, refs_max, on_progress
             )
             on_progress(fetched.received, fetched.objects)
-            await self._warn_of_skipped_refs(fetched, origin)
+            if fetched.warning and origin.ctx is not None:
+                origin.ctx.warn(fetched.warning)
             if not fetched.refs:
                 self._progress_reporter(operation)(NewRepositories.COMMITTING)
                 empty = Content(fetched.object_format, [], fetched.head)
@@ -371,19 +371,6 @@ class Imports:
                 origin,
                 self._progress_reporter(operation),
                 files,
-            )
-
-    async def _warn_of_skipped_refs(self, fetched: Fetched, origin: Origin) -> None:
-        if origin.ctx is None:
-            return
-        if fetched.warning:
-            origin.ctx.warn(fetched.warning)
-
-        visible = await self._states.in_thread(lambda: self._new.visible(fetched.refs))
-        if count := len(fetched.refs) - len(visible):
-            origin.ctx.warn(
-                f"skipped {count} of the branches and tags, because this cluster hides or reserves "
-                "their names; push them under other names"
             )
 
     @staticmethod

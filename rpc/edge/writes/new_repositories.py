@@ -195,7 +195,7 @@ class NewRepositories:
     async def importable(
         self, refs: Sequence[tuple[bytes, bytes]], origin: Origin
     ) -> list[tuple[bytes, bytes]]:
-        """Returns the visible refs without those that would break clones, and warns of these.
+        """Returns the visible refs without those that would break clones, and warns of the rest.
 
         Raises: InvalidArgument if that leaves no ref.
         """
@@ -208,6 +208,11 @@ class NewRepositories:
         kept, skipped = await self._reads.states.in_thread(split)
         if skipped and not kept:
             raise InvalidArgument(f"there is nothing to import: {_skipped_warning(skipped)}")
+        if (hidden := len(refs) - len(kept) - len(skipped)) and origin.ctx is not None:
+            origin.ctx.warn(
+                f"skipped {hidden} of the refs, because this cluster hides or reserves their "
+                "names; push them under other names"
+            )
         if skipped and origin.ctx is not None:
             origin.ctx.warn(_skipped_warning(skipped))
         return kept

@@ -6,7 +6,7 @@ from support.git import git
 from support.importing import answer, imported
 
 HIDDEN = (
-    "skipped 1 of the branches and tags, because this cluster hides or reserves their names; "
+    "skipped 1 of the refs, because this cluster hides or reserves their names; "
     "push them under other names"
 )
 
@@ -33,6 +33,15 @@ def test_other_refs_are_counted_by_namespace(api, path, source, version):
 def test_a_complete_import_has_no_warning(api, path, source):
     update_refs(source, "-d refs/pull/1/head", "-d refs/heads/hidden/one")
     assert not imported(api, path, source.url("app.git")).warnings
+
+
+def test_a_bundle_warns_of_its_hidden_refs(api, path, history, tmp_path):
+    run = runner(tmp_path, api.under_test.edge.config.listen.grpc)
+    history.git("bundle", "create", str(tmp_path / "all"), "--all")
+    history.git("bundle", "create", str(tmp_path / "one"), "trunk")
+
+    assert HIDDEN in run("repo", "unbundle", path, str(tmp_path / "all")).stderr
+    assert "skipped" not in run("repo", "unbundle", f"{path}-2", str(tmp_path / "one")).stderr
 
 
 def lists_all_refs(handler):
