@@ -1,8 +1,8 @@
-"""Finds the new branches and tags that would take a protected ref's place in a clone.
+"""Finds the branches and tags whose place in a clone a new ref would take.
 
 A clone stores refs as files. macOS and Windows ignore the case of their names, and macOS also their
 Unicode normalization. So `Main` is a *twin* of `main`: a fetch writes both to one file. A twin is
-refused only if it escapes a rule that protects the other ref.
+refused only if it escapes a rule that protects the other ref. `portable_names.py` warns of others.
 
 The search follows a name letter by letter, and keeps the spellings with which some ref begins. So
 its cost grows with the name, and not with the number of refs.
@@ -11,6 +11,7 @@ its cost grows with the name, and not with the number of refs.
 from __future__ import annotations
 
 import bisect
+import collections
 import functools
 import re
 import unicodedata
@@ -19,13 +20,17 @@ from typing import Final, NamedTuple
 
 from quorepo.rpc.edge.access.ref_rules import RefRule
 from quorepo.rpc.edge.writes.ambiguous_names import rivals
-from quorepo.storage.history.letter_case import characters
+from quorepo.storage.operations.portability import folded
 from quorepo.storage.verify.fsck_names import HFS_IGNORED
 
+Starts = tuple[bytes, ...]  # a search finds only the refs with one of these prefixes
+
+STEPS_MAX: Final = 3_000_000  # some seconds; 10,000 new names of 60 letters take about half
 _KIND: Final = re.compile(rb"refs/(?:heads|tags)/")
 _SPELLINGS_MAX: Final = 64  # of one prefix; a million random names have far fewer
-_STEPS_MAX: Final = 3_000_000  # some seconds; 10,000 new names of 60 letters take about half
 _LOOKUP_STEPS: Final = 20
+_FOLDED_LENGTH_MAX: Final = 4  # of one character
+_CASED_END: Final = 0x1F000  # no later character has a case
 
 
 class _Rival(NamedTuple):
@@ -40,7 +45,7 @@ class SearchTooLarge(Exception):
 
 
 class CaseTwins:
-    """Searches one repository for the twins of new names."""
+    """Checks new names against the rules that protect their twins."""
 
     def __init__(
         self,
@@ -49,15 +54,10 @@ class CaseTwins:
         head: bytes,
         rules: Sequence[RefRule],
     ) -> None:
-        """`first_ref` returns the first stored name with a prefix. The `coming` names count too.
-        All `rules` protect refs."""
-        self._first_ref = first_ref
-        self._stored: dict[bytes, bytes | None] = {}  # its results
-        self._coming = sorted(coming)
+        """`first_ref` and `coming` are for `TwinSearch`. All `rules` protect refs."""
+        self._search = TwinSearch(first_ref, coming)
         self._head = head
         self._rules = rules
-        self._starts: tuple[bytes, ...] = ()  # of the refs whose rules the current name escapes
-        self._steps = 0
 
     def escaped(
         self, name: bytes, is_visible: Callable[[bytes], bool]
@@ -69,9 +69,9 @@ class CaseTwins:
         others = [rule for rule in self._rules if not rule.matches(name)]
         if not (others and (kind := _KIND.match(name))):  # a clone fetches no other refs
             return None
-        self._starts = tuple(start for rule in others for start in rule.starts)
+        starts = tuple(start for rule in others for start in rule.starts)
 
-        for rival in (*self._twins(name), *self._of_same_short_name(kind[0], name)):
+        for rival in (*self._twins(name, starts), *self._of_same_short_name(kind[0], name, starts)):
             for rule in others:
                 # A token's limit matches all other refs. One `Agent/x` must not bar all `agent/*`.
                 applies = rival.is_same_name or not rule.is_inverted
@@ -79,7 +79,7 @@ class CaseTwins:
                     return rival.name, rule
         return None
 
-    def _of_same_short_name(self, kind: bytes, name: bytes) -> Iterator[_Rival]:
+    def _of_same_short_name(self, kind: bytes, name: bytes, starts: Starts) -> Iterator[_Rival]:
         """Yields the refs that `name` would hide, as the tag `Origin/Main` hides a branch."""
         lowered = name.lower()
         if lowered.removeprefix(kind) in (b"head", b"origin/head"):
@@ -87,87 +87,135 @@ class CaseTwins:
 
         exact = {other for other, _ in rivals(name)}  # `ambiguous_names.py` has decided on these
         for other, _ in rivals(lowered):
-            twins = self._twins(other) if _KIND.match(other) else ()
+            twins = self._twins(other, starts) if _KIND.match(other) else ()
             yield from (one for one in twins if one.is_same_name and one.name not in exact)
 
-    def _twins(self, name: bytes) -> Iterator[_Rival]:
+    def _twins(self, name: bytes, starts: Starts) -> Iterator[_Rival]:
         """Yields the refs that share a file or folder with a branch or tag, and that ref itself."""
-        _, kind, *parts = name.split(b"/")
-        spellings = [b"refs/%s/" % kind]
-        for count, part in enumerate(parts, 1):
-            spellings = self._extended(spellings, part)
-            rest = b"".join(b"/" + one for one in parts[count:]) if spellings else b""
-            for spelling in spellings:
-                if spelling + rest != name:
-                    yield from self._at(spelling, rest)
-                elif not rest and name in self._firsts(name):
-                    yield _Rival(name, is_same_name=True)
-            spellings = self._extended(spellings, b"/")
+        for spelling, rest in self._search.spellings(name, starts):
+            if spelling + rest != name:
+                yield from self._at(spelling, rest)
+            elif not rest and name in self._search.firsts(name):
+                yield _Rival(name, is_same_name=True)
 
     def _at(self, spelling: bytes, rest: bytes) -> Iterator[_Rival]:
         """Yields the rivals at a twin of a name, or of its folder that `rest` follows."""
-        if spelling in self._firsts(spelling):
+        firsts = self._search.firsts
+        if spelling in firsts(spelling):
             yield _Rival(spelling, is_same_name=not rest)
 
-        below = self._firsts(spelling, b"/")
+        below = firsts(spelling, b"/")
         if below and rest:
-            yield _Rival(spelling + rest, spelling + rest in self._firsts(spelling, rest))
+            yield _Rival(spelling + rest, spelling + rest in firsts(spelling, rest))
         elif below:
             yield from (_Rival(name, is_same_name=False) for name in below)
 
-    def _extended(self, spellings: list[bytes], text: bytes) -> list[bytes]:
-        """Returns the spellings, each followed by some spelling of `text`, that refs begin with.
-        It leaves out those that no protected ref can begin with."""
-        for letter in _letters(text) if spellings else ():
-            spellings = [
-                start + end
-                for start in spellings
-                for end in _spellings_of(letter)
-                if self._may_be_protected(start + end) and self._firsts(start, end)
-            ]
-            if len(spellings) > _SPELLINGS_MAX or self._steps > _STEPS_MAX:
-                raise SearchTooLarge
-        return spellings
 
-    def _may_be_protected(self, prefix: bytes) -> bool:
-        return prefix.startswith(self._starts) or any(s.startswith(prefix) for s in self._starts)
+class TwinSearch:
+    """Searches one repository for other spellings of names. Its methods raise SearchTooLarge."""
 
-    def _firsts(self, start: bytes, end: bytes = b"") -> list[bytes]:
+    def __init__(
+        self,
+        first_ref: Callable[[bytes], bytes | None],
+        coming: Iterable[bytes] = (),
+        steps_max: int = STEPS_MAX,
+    ) -> None:
+        """`first_ref` returns the first stored name with a prefix. The `coming` names count too."""
+        self._first_ref = first_ref
+        self._stored: dict[bytes, bytes | None] = {}  # by prefix, the first name
+        self._coming = sorted(coming)
+        self._steps_left = steps_max
+
+    def refs_beside(self, name: bytes) -> Iterator[bytes]:
+        """Yields a ref for each other spelling of a branch or tag, or of one of its folders."""
+        for spelling, rest in self.spellings(name, (b"",)):
+            if spelling + rest != name:
+                yield from (one for one in self.firsts(spelling) if one == spelling)
+                yield from self.firsts(spelling, b"/")
+
+    def spellings(self, name: bytes, starts: Starts) -> Iterator[tuple[bytes, bytes]]:
+        """Yields the spellings that refs begin with, of each folder of a branch or tag and of its
+        whole name. Each comes with the rest of `name`."""
+        _, kind, *parts = name.split(b"/")
+        spellings = [b"refs/%s/" % kind]
+        for count, part in enumerate(parts, 1):
+            if not (spellings := self._extended(spellings, part, starts)):
+                return
+            rest = b"".join(b"/" + one for one in parts[count:])
+            yield from ((spelling, rest) for spelling in spellings)
+            spellings = self._extended(spellings, b"/", starts) if rest else []
+
+    def firsts(self, start: bytes, end: bytes = b"") -> list[bytes]:
         """Returns the first coming and the first stored name that begin with a spelling that was
         found, and then `end`."""
-        self._steps += 1
+        self._steps_left -= 1
         prefix = start + end
         place = bisect.bisect_left(self._coming, prefix)
         found = [one for one in self._coming[place : place + 1] if one.startswith(prefix)]
-
-        # If any stored name begins with `start`, the step before has found one.
-        may_be_stored = self._stored.get(start) or _KIND.fullmatch(start)
-        if may_be_stored and (stored := self._first_stored(prefix)):
+        if stored := self._first_stored(start, prefix):
             found.append(stored)
         return found
 
-    def _first_stored(self, prefix: bytes) -> bytes | None:
-        if prefix not in self._stored:
-            self._steps += _LOOKUP_STEPS
-            self._stored[prefix] = self._first_ref(prefix)
+    def _extended(self, spellings: list[bytes], text: bytes, starts: Starts) -> list[bytes]:
+        """Returns the spellings, each followed by some spelling of `text`, that refs begin with."""
+        letters = folded(text)
+        # By the number of letters that they cover. One character can cover several, as ß does.
+        found = {0: set(spellings)}
+        for place in range(len(letters)):
+            here = found.pop(place, set())
+            if len(here) > _SPELLINGS_MAX or self._steps_left < 0:
+                raise SearchTooLarge
+            if not (here or found):
+                return []
+
+            for length, end in _next_characters(letters[place : place + _FOLDED_LENGTH_MAX]):
+                for start in here:
+                    if _may_lead_to(start + end, starts) and self.firsts(start, end):
+                        found.setdefault(place + length, set()).add(start + end)
+        return sorted(found.get(len(letters), ()))
+
+    def _first_stored(self, start: bytes, prefix: bytes) -> bytes | None:
+        """Returns the first stored name with `prefix`, which begins with `start`."""
+        if prefix in self._stored:
+            return self._stored[prefix]
+
+        # The first name with `start` usually decides, because capitals sort before small letters.
+        first = self._stored[start] if start in self._stored else self._look_up(start)
+        if first is not None and first < prefix:
+            return self._look_up(prefix)
+        if first is None or not first.startswith(prefix):
+            first = None
+        self._stored[prefix] = first
+        return first
+
+    def _look_up(self, prefix: bytes) -> bytes | None:
+        self._steps_left -= _LOOKUP_STEPS
+        self._stored[prefix] = self._first_ref(prefix)
         return self._stored[prefix]
 
 
-def _letters(text: bytes) -> list[str]:
-    """Splits a name into characters, each with its combining marks."""
-    letters: list[str] = []
-    for character in unicodedata.normalize("NFC", HFS_IGNORED.sub("", characters(text))):
-        if letters and unicodedata.combining(character):
-            letters[-1] += character
-        else:
-            letters.append(character)
-    return letters
+def _may_lead_to(prefix: bytes, starts: Starts) -> bool:
+    return prefix.startswith(starts) or any(start.startswith(prefix) for start in starts)
 
 
 @functools.lru_cache(maxsize=4096)
-def _spellings_of(letter: str) -> list[bytes]:
-    folded = letter.casefold()
-    cases = {letter, letter.lower(), letter.upper(), folded, folded.upper()}
-    cases.add(folded.replace("\N{GREEK SMALL LETTER SIGMA}", "\N{GREEK SMALL LETTER FINAL SIGMA}"))
-    forms = {unicodedata.normalize(form, one) for one in cases for form in ("NFC", "NFD")}
-    return sorted(one.encode("utf-8", "surrogateescape") for one in cases | forms)
+def _next_characters(letters: str) -> list[tuple[int, bytes]]:
+    """Returns the characters that fold to a start of `letters`, each with that start's length."""
+    found = {(1, "")} if HFS_IGNORED.match(letters) else set()
+    for length in range(1, len(letters) + 1):
+        start = letters[:length]
+        found.update((length, one) for one in _unfolded().get(start, ()))
+        if len(composed := unicodedata.normalize("NFC", start)) == 1:
+            found.add((length, composed))
+    found.add((1, letters[0]))
+    return [(length, one.encode("utf-8", "surrogateescape")) for length, one in found]
+
+
+@functools.cache
+def _unfolded() -> dict[str, list[str]]:
+    """Returns the inverse of `folded`, for the characters that composing does not bring back."""
+    table = collections.defaultdict(list)
+    for one in map(chr, range(_CASED_END)):
+        if one.casefold() != one or not unicodedata.is_normalized("NFC", one):
+            table[folded(one.encode())].append(one)
+    return table

@@ -45,6 +45,11 @@ def rival(name, existing, protecting, *, hidden=(), lookups=None):
         ("CAF\u00c9", "cafe\u0301"),
         ("\u1112\u1161\u11ab", "\ud55c"),  # Hangul, decomposed
         ("\u039f\u03a3", "\u03bf\u03c2"),  # a final sigma
+        ("strasse", "stra\u00dfe"),  # APFS folds one letter to several
+        ("STRA\u1e9eE", "strasse"),
+        ("fix", "\ufb01x"),
+        ("master", "ma\u017fter"),
+        ("A\u200cb", "a\u200cb"),
         ("A\udcff", "a\udcff"),
         ("MAIN/x", "main"),
         ("Team", "team/main"),
