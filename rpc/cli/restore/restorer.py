@@ -35,6 +35,7 @@ from quorepo.storage.git.protocol.refnames import check_new_name
 from quorepo.storage.git.tables.commit_reader import CommitReader
 from quorepo.storage.history.misnamed_refs import misnamed, misnamed_warning
 from quorepo.storage.maintenance.consolidate import merge_packs
+from quorepo.storage.operations.portable_refs import unportable_warning
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import PackFile
 from quorepo.types import RefChange, RefUpdate, Revision
@@ -67,6 +68,9 @@ class Restorer:
                 self._create(Path(folder))
             elif self.plan.action == "update":
                 self._update(Path(folder))
+
+        if self.plan.changes and (warning := unportable_warning(self.plan.former.refs())):
+            self.plan.notes.append(f"warning: {warning}")
 
     def _update(self, folder: Path) -> None:
         plan, left = self.plan, self.plan.changes

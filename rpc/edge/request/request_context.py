@@ -215,7 +215,7 @@ class RequestContext:
         *("action", "client", "has_proposed", "number", "repository", "usage", "via"),
         *("may_report_cancel", "moment", "pasts", "counters", "keep_alive", "fills_cache", "needs"),
         *("_reset_phases", "failure", "phases", "conversation", "relies_on_advertisement"),
-        *("began_at", "warnings"),
+        *("began_at", "warnings", "has_warned_of_names"),
     )
 
     def __init__(
@@ -246,6 +246,7 @@ class RequestContext:
         self.deadline = math.inf  # by the loop's clock: a later answer would not reach the caller
         self.messages: tuple[str, ...] = ()  # for the pusher's terminal, such as a callback's
         self.warnings: tuple[str, ...] = ()
+        self.has_warned_of_names = False  # of refs; the later parts of a large push add no more
         # What grants or a signed token allowed: by path and action, the repository that was
         # authorized.
         self.allowed: dict[str, dict[Action, str]] = {}

@@ -38,6 +38,7 @@ from quorepo.rpc.edge.writes.landing import Landings
 from quorepo.rpc.edge.writes.lfs_checks import LfsChecker
 from quorepo.rpc.edge.writes.lfs_uploads import LfsUploads
 from quorepo.rpc.edge.writes.new_repositories import NewRepositories
+from quorepo.rpc.edge.writes.portable_names import PortableNames
 from quorepo.rpc.edge.writes.push import Pushes
 from quorepo.rpc.edge.writes.quotas import Quotas
 from quorepo.rpc.edge.writes.ref_parts import EntryLimit
@@ -188,8 +189,14 @@ class WritePath(ReadPath):
         self.lfs_checker = LfsChecker(
             self.guard, self.states, self.workers, self.metrics, config.advertise, config.limits
         )
+        self.portable_names = PortableNames(self.states, config.git)
         self.commit_names = CommitNames(
-            self.reads, self.visible_refs, self.workers, self.metrics, config.limits
+            self.portable_names,
+            self.reads,
+            self.visible_refs,
+            self.workers,
+            self.metrics,
+            config.limits,
         )
         self.gate = Gate(
             callbacks=self.callbacks,
@@ -210,6 +217,7 @@ class WritePath(ReadPath):
             core=self.core,
             entry_sharing=self.entry_sharing,
             gate=self.gate,
+            portable_names=self.portable_names,
             reads=self.reads,
             reservations=self.reservations,
             entry_limit=self.entry_limit,

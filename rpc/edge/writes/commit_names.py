@@ -15,6 +15,7 @@ from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.states import GROUP_STORAGE
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.request.request_context import RequestContext, current_request
+from quorepo.rpc.edge.writes.portable_names import PortableNames
 from quorepo.rpc.edge.writes.verification import Target
 from quorepo.storage.disk.layout import new_repository_id
 from quorepo.storage.errors import Rejected
@@ -34,6 +35,7 @@ _SCANNED_AT_ONCE_MAX = 200  # refs, on the event loop
 class CommitNames:
     """Compares the names of refs with the commits that a caller may read."""
 
+    portable_names: PortableNames
     reads: Reads
     visible_refs: VisibleRefs
     workers: WorkerPool
@@ -68,10 +70,11 @@ class CommitNames:
         return refused
 
     async def warn_of_stored(self, path: str, repository_id: str) -> None:
-        """Warns the caller of a repository's misnamed refs. A failure becomes a warning too,
-        because the caller's change is done."""
+        """Warns the caller of a repository's misnamed and unportable refs. A failure becomes a
+        warning too, because the caller's change is done."""
         ctx = current_request()
         assert ctx is not None, "every protocol serves its requests inside a context"
+        await self.portable_names.warn_of_all(ctx, repository_id)
         try:
             states = self.reads.states
             is_small = states.right_now(GROUP_STORAGE, lambda c: _has_few_refs(c, repository_id))

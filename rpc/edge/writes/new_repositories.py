@@ -53,6 +53,7 @@ from quorepo.storage.errors import (
 from quorepo.storage.git.protocol.refnames import check_clonable_name
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.operations.portable_refs import unportable_warning
 
 _BRANCHES = b"refs/heads/"
 _SKIPPED_NAMED_MAX = 10
@@ -272,6 +273,7 @@ class NewRepositories:
             OutcomeUnknown: retry with the same request id.
         """
         await self.check_refs(content)
+        await self._warn_of_names(content, origin)
         target = Target(path, None, content.object_format, content.transfer)
         changes = _changes(content)
 
@@ -318,6 +320,13 @@ class NewRepositories:
         if files:
             return await work
         return await self._tasks.finish(work, f"new repository {path}")
+
+    async def _warn_of_names(self, content: Content, origin: Origin) -> None:
+        """Warns of the refs that fail on macOS or Windows."""
+        names = (name for name, _oid in content.refs)
+        warning = await self._reads.states.in_thread(lambda: unportable_warning(names))
+        if warning and origin.ctx is not None:
+            origin.ctx.warn(warning)
 
     async def make_empty(
         self,

@@ -12,9 +12,10 @@ import dataclasses
 import itertools
 import math
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from quorepo.cluster.state.lookups.history import former_values
+from quorepo.cluster.state.machine.schema.paths import is_temporary
 from quorepo.cluster.state.path_answer import PathAnswer
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.git_settings import GitSection, is_hidden
@@ -25,9 +26,10 @@ from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin, Step
 from quorepo.rpc.edge.request.phases import Phase
-from quorepo.rpc.edge.request.record import REFS_MAX, RefChange, current_change
+from quorepo.rpc.edge.request.record import RefChange, current_change
 from quorepo.rpc.edge.writes.backlog_limit import BacklogLimit
 from quorepo.rpc.edge.writes.entry_sharing import EntrySharing
+from quorepo.rpc.edge.writes.portable_names import PortableNames
 from quorepo.rpc.edge.writes.push_checks import (
     ATOMIC_FAILURE,
     conflict_reason,
@@ -84,6 +86,7 @@ class Transactions:
         core: Core,
         entry_sharing: EntrySharing,
         gate: Gate,
+        portable_names: PortableNames,
         reads: Reads,
         reservations: Reservations,
         entry_limit: EntryLimit,
@@ -94,6 +97,7 @@ class Transactions:
         self._core = core
         self._entry_sharing = entry_sharing
         self._gate = gate
+        self._portable_names = portable_names
         self._reads = reads
         self._reservations = reservations
         self._entry_limit = entry_limit
@@ -345,10 +349,21 @@ class Transactions:
         for ref in result.refs if verdict.refused else ():
             if ref.status == log_pb2.REF_STATUS_REFUSED:
                 ref.refusal = verdict.refused.get(ref.name, "")
+
+        former = self._former(reservation, changes, result, proposal.origin)
         if (record := current_change()) is not None:
-            former = self._former(reservation, changes, result, proposal.origin)
             record.transacted(changes, result.refs, former)
+        if created := _created(changes, result, former or {}):
+            await self._warn_of_names(proposal, created)
         return result
+
+    async def _warn_of_names(self, proposal: Proposal, created: Sequence[bytes]) -> None:
+        """Warns the caller of new refs that fail on macOS or Windows."""
+        ctx, reservation = proposal.origin.ctx, proposal.reservation
+        # An import or a restored copy is checked as a whole, and a cache shows its forge's refs.
+        is_filled = proposal.final_path or is_temporary(reservation.path)
+        if ctx is not None and not (is_filled or proposal.verified.is_for_cache):
+            await self._portable_names.warn_of_new(ctx, reservation, created)
 
     def _former(
         self,
@@ -362,7 +377,7 @@ class Transactions:
             return {}
         counter = result.revision.counter
         return self._reads.changed(
-            reservation.group, reservation.repository_id, counter, step.request_id, REFS_MAX
+            reservation.group, reservation.repository_id, counter, step.request_id, len(changes)
         )
 
 
@@ -398,6 +413,20 @@ def _sets_a_ref(changes: Sequence[RefChange], result: log_pb2.TransactionResult)
         change.new and ref.status == log_pb2.REF_STATUS_OK
         for change, ref in zip(changes, result.refs, strict=False)
     )
+
+
+def _created(
+    changes: Sequence[RefChange],
+    result: log_pb2.TransactionResult,
+    former: Mapping[bytes, bytes | None],
+) -> list[bytes]:
+    """Returns the names of the refs that the transaction has created."""
+    created = []
+    for change, ref in zip(changes, result.refs, strict=False):
+        old = former.get(change.name, change.new) if change.any_old else change.expected
+        if change.new and not old and ref.status == log_pb2.REF_STATUS_OK:
+            created.append(change.name)
+    return created
 
 
 def _missed_a_pin(changes: Sequence[RefChange], result: log_pb2.TransactionResult) -> bool:

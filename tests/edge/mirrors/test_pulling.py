@@ -373,6 +373,17 @@ def test_a_branch_named_after_a_commit_is_mirrored_with_a_warning(api, client, o
     assert f"warning: refs/heads/{old.first}" in done.stderr
 
 
+def test_a_twin_is_mirrored_with_a_warning(api, client, old, tmp_path, caplog):
+    old.follow()
+    client.rules.set(old.path, "main", no_force=True)
+    old.push("main:refs/heads/Main")
+    assert old.synced() == {}
+    assert "unportable refs" in caplog.text
+
+    done = runner(tmp_path, api.under_test.edge.config.listen.grpc)("mirror", "sync", old.path)
+    assert "it differs from 'refs/heads/Main'" in done.stderr
+
+
 def test_it_skips_and_names_a_new_ref_that_breaks_clones(old):
     old.push("main:refs/heads/HEAD/x")
     assert list(old.follow()) == ["refs/heads/HEAD/x"]

@@ -524,6 +524,13 @@ def test_an_upload_through_the_api_with_another_hash_leaves_nothing(site, app, o
     assert not list(site.client.lfs.files(app))
 
 
+def test_a_copy_keeps_a_twin_and_warns(site, path, app, oids):
+    site.set(app, "refs/heads/Main", oids[0])
+    site.client.rules.set(f"{path}/", "main", no_force=True)
+    (note,) = site.restore(app, site.moment(), "--as", f"{app}2")["notes"]
+    assert "it differs from 'refs/heads/Main'" in note
+
+
 def test_a_copy_keeps_a_branch_named_after_a_commit_and_warns(site, path, app, oids):
     site.set(app, f"refs/heads/{oids[0]}", oids[1])
     site.client.rules.set(f"{path}/", "main", no_force=True)

@@ -2,13 +2,15 @@
 
 import bisect
 import itertools
+import random
 import re
 
 import pytest
 
 from quorepo.rpc.edge.access.ref_patterns import compile_patterns
 from quorepo.rpc.edge.access.ref_rules import RefRule
-from quorepo.rpc.edge.writes.case_twins import CaseTwins, SearchTooLarge
+from quorepo.rpc.edge.writes.case_twins import CaseTwins, SearchTooLarge, TwinSearch
+from quorepo.storage.operations.portable_refs import unportable_warning
 
 
 def branch(name):
@@ -19,7 +21,7 @@ def rule(glob, **more):
     return RefRule("rule", compile_patterns(glob, with_tags=False), no_force=True, **more)
 
 
-def rival(name, existing, protecting, *, hidden=(), lookups=None):
+def first_among(existing, lookups=None):
     refs = sorted(map(branch, existing))
 
     def first_ref(prefix):
@@ -28,6 +30,11 @@ def rival(name, existing, protecting, *, hidden=(), lookups=None):
         following = refs[bisect.bisect_left(refs, prefix) :][:1]
         return next((one for one in following if one.startswith(prefix)), None)
 
+    return first_ref
+
+
+def rival(name, existing, protecting, *, hidden=(), lookups=None):
+    first_ref = first_among(existing, lookups)
     twins = CaseTwins(first_ref, [branch(name)], branch("main"), [protecting])
     found = twins.escaped(branch(name), lambda one: one not in map(branch, hidden))
     return found and found[0].removeprefix(branch("")).decode("utf-8", "surrogateescape")
@@ -101,3 +108,29 @@ def test_a_flood_of_spellings_is_not_followed():
     with pytest.raises(SearchTooLarge):
         rival("feature-1", spellings, rule("*n"))
     assert rival("feature-1", spellings, rule("main", pattern="main")) is None
+
+
+def test_the_search_finds_what_a_comparison_with_all_names_finds():
+    chance = random.Random(1)
+    letters = [*"aAsS-\u00df\u017f\u00e9\u00c9\ud55c\udcff", "e\u0301", "ss", "\u1112\u1161\u11ab"]
+
+    def name():
+        parts = (
+            chance.choices(letters, k=chance.randint(1, 2)) for _ in range(chance.randint(1, 3))
+        )
+        return "/".join(map("".join, parts))
+
+    for _ in range(300):
+        new, *others = names = [name() for _ in range(12)]
+        beside = TwinSearch(first_among(names)).refs_beside(branch(new))
+        found = unportable_warning([branch(new)], beside)
+        expected = unportable_warning([branch(new)], map(branch, others))
+        assert ("differs" in found) == ("differs" in expected), names
+
+
+def test_a_new_branch_among_many_needs_few_lookups():
+    names = [f"agent/{agent}/task-{n}" for agent in range(32) for n in range(3000)]
+    lookups = []
+    search = TwinSearch(first_among([*names, "agent/17/Task-2999"], lookups))
+    assert [*search.refs_beside(branch("agent/17/task-2999"))] == [branch("agent/17/Task-2999")]
+    assert len(lookups) < 30
