@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import contextlib
 import gc
-import importlib
 import json
 import logging
 import os
@@ -61,8 +60,6 @@ from quorepo.storage.workers.memory import SMALL_BYTES_MAX, MemorySlots, data_by
 
 INTERNAL_ERROR: Final = "InternalError"  # the class name of what is no QuorepoError
 
-# The first push or fetch must not wait for an import.
-_PRELOADED: Final = ("quorepo.storage.verify.ingest_job",)
 _NICE: Final = 10
 # Without a job, before a worker gives memory back. Waking up also shows that it does not hang.
 _IDLE_S: Final = 5.0
@@ -88,8 +85,6 @@ def main(parent: int, log_level: LogLevel) -> int:
     limits = StorageLimits(**json.loads(first))
     _apply_limits(limits)
     configure_process_cache(limits.open_packs_max, limits.worker_cache_bytes_max)
-    for module in _PRELOADED:
-        importlib.import_module(module)
     freeze_imports()
     send_message(answers, Ready())
     try:
