@@ -382,10 +382,6 @@ class ReplacementChecks:
                 here = sorted(packs.difference(absent))
                 retain = Retain(roots.tips, roots.recent)
                 await self._compare(group, body, absent, here, retain)
-
-                # The check of the next attempt may block this node's log, so its worker starts now.
-                if ahead:
-                    await self._short_checks.start()
         except CorruptPack:
             if counter > body.computed_from:
                 return "stale"  # it may have been right at its revision

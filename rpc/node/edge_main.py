@@ -69,6 +69,8 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None, 
         edge = await stack.enter_async_context(
             open_edge(config, core, file_users, on_fatal=fail, changes=changes, front_count=fronts)
         )
+        # The first worker has shown that workers can start here, and a job gets another at once.
+        await edge.workers.end_idle_workers()
         tls = listener_certificates(config, edge.metrics)
         edge.node_reports.certificates += [certificate.report for certificate in tls.values()]
         contexts = {name: certificate.ssl_context() for name, certificate in tls.items()}

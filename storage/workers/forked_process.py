@@ -48,10 +48,10 @@ class ForkedProcess:
         (_, self.stdin), (self.stdout, _), (self.stderr, _) = pipes
         self._writers = [writer for _, writer in pipes]  # they own the sockets
         self._template = template
-        self._returncode: int | None = None
+        self.returncode: int | None = None  # or a negative signal number; None while it runs
         self._has_ended = asyncio.Event()
         self._loop = asyncio.get_running_loop()
-        self._loop.add_reader(template.fileno(), self._poll)
+        self._loop.add_reader(template.fileno(), self.poll)
 
     @classmethod
     async def start(cls, folder: str) -> ForkedProcess:
@@ -76,14 +76,9 @@ class ForkedProcess:
             on_failure.pop_all()
         return cls(template, NUMBER.unpack(answer)[0], streams)
 
-    @property
-    def returncode(self) -> int | None:
-        """The exit code, a negative signal number, or None while the process runs."""
-        self._poll()  # so that no job is given to a worker that has died with its template
-        return self._returncode
-
     def send_signal(self, number: int) -> None:
         """Sends a signal. Raises ProcessLookupError if the process has ended."""
+        self.poll()  # the id of an ended process may be another one's by now
         if self.returncode is not None:
             raise ProcessLookupError
         os.kill(self.pid, number)
@@ -103,8 +98,9 @@ class ForkedProcess:
         except TimeoutError:
             self._end(-signal.SIGKILL)
 
-    def _poll(self) -> None:
-        if self._returncode is not None:
+    def poll(self) -> None:
+        """Updates `returncode` now, without waiting for the event loop. It costs a system call."""
+        if self.returncode is not None:
             return
         try:
             answer = self._template.recv(NUMBER.size)
@@ -115,8 +111,8 @@ class ForkedProcess:
         self._end(NUMBER.unpack(answer)[0] if answer else -signal.SIGKILL)
 
     def _end(self, returncode: int) -> None:
-        if self._returncode is None:
-            self._returncode = returncode
+        if self.returncode is None:
+            self.returncode = returncode
             self._loop.remove_reader(self._template.fileno())
             self._template.close()
             self._has_ended.set()

@@ -37,12 +37,6 @@ class KeptWorker:
         """Whether there is a process now."""
         return self._pool is not None
 
-    async def start(self) -> None:
-        """Starts the process ahead of the next job. Raises Unavailable."""
-        async with self._turn:
-            await self._started()
-            self._stay_for_a_while()
-
     async def run(
         self,
         job: Job[_T],
@@ -56,7 +50,7 @@ class KeptWorker:
             try:
                 return await pool.run(job, repository, timeout_s, on_progress)
             finally:
-                self._stay_for_a_while()
+                self._timer = asyncio.get_running_loop().call_later(self._idle_s, self._end)
 
     async def _started(self) -> WorkerPool:
         self._stay()
@@ -68,9 +62,6 @@ class KeptWorker:
                 raise Unavailable(f"no worker process: {error}") from error
             self._pool = pool
         return self._pool
-
-    def _stay_for_a_while(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(self._idle_s, self._end)
 
     def _stay(self) -> None:
         if self._timer is not None:

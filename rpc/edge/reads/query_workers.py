@@ -24,7 +24,7 @@ from quorepo.storage.workers.jobs import Job
 from quorepo.storage.workers.shares import NO_HOOKS, FairSemaphore, LineHooks
 from quorepo.storage.workers.worker_pool import WorkerPool
 
-_OWN_PROCESSES: Final = 3  # at a time; each costs half a second of CPU, and 20 MB
+_OWN_PROCESSES: Final = 3  # at a time; each needs memory, and opens the repository's packs
 _PATIENCE_S: Final = 1.0
 _T = TypeVar("_T")
 

@@ -130,7 +130,9 @@ def test_a_hung_process_moves_the_leader(demo, sick, process, words):
 
 
 @pytest.mark.slow
-def test_stalled_workers_move_the_leader_and_fail_the_probe(demo):
+def test_stalled_workers_move_the_leader_and_fail_the_probe(demo, work, path):
+    work.commit("first")
+    work.git("push", "--quiet", demo.url("n2", path), "main")  # which starts a worker
     lead(demo, "n2", ask="n1")
     with standing_still(list(demo.worker_pids("n2"))):
         await_handover(demo, "n2", "n1", "the worker processes of n2")

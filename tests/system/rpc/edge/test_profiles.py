@@ -127,7 +127,9 @@ def test_a_wrong_request_is_refused(demo, node, duration_s, message):
         client.call(request)
 
 
-def test_every_process_has_metrics_and_the_page_lists_all_that_a_node_serves(demo):
+def test_every_process_has_metrics_and_the_page_lists_all_that_a_node_serves(demo, work, path):
+    work.commit("First")
+    work.git("push", demo.url("n2", path), "HEAD:refs/heads/main")  # which starts a worker
     figures = process_figures(demo, "n2")
     for process in ("supervisor", "core", "edge", "archiver", "template", "workers"):
         assert figures["process_cpu_seconds_total", process] > 0

@@ -75,6 +75,7 @@ def test_workers_come_from_a_template_without_secrets_that_is_replaced(
         work.git("push", "--quiet", demo.url("n3", path), "main")
         return bool(Path(f"/proc/{template()}/task/{template()}/children").read_text())
 
+    assert not demo.worker_pids("n3")  # a node that has had no job keeps none
     assert b"hunter2" not in Path(f"/proc/{template()}/environ").read_bytes()
     eventually(push_from_a_forked_worker)  # on a busy machine, the template may answer too late
 

@@ -397,7 +397,6 @@ async def test_a_prune_is_checked_once_and_then_only_what_came_since(setup: Setu
         refs.move(("c", setup.heads[0]))
         # It is beyond the revision of the command, and does the work all the same.
         await checks.check(GROUP, setup.command(right, prune_at=1).prune, ahead=True)
-        assert checks._short_checks.is_running  # the next check need not wait for a process
         # Without a file of the old packs the whole check could not be made again.
         for digest in setup.digests:
             pack, _ = setup.layout.pack_paths(setup.packs.repository_id, digest)

@@ -583,7 +583,7 @@ async def test_the_newest_job_is_next_once_a_client_left_after_a_long_wait(
 
 @contextlib.asynccontextmanager
 async def all_but_the_spare_taken(
-    monkeypatch: pytest.MonkeyPatch, queue_max: int = 4
+    monkeypatch: pytest.MonkeyPatch, folder: Path, queue_max: int = 4
 ) -> AsyncIterator[tuple[WorkerPool, Callable[[], None]]]:
     """A pool whose trials have no end, and the function that ends its long job."""
     for name, value in {"_PATIENCE_S": 0, "_TRIAL_CPU_S": 3600, "_TRIAL_S_MAX": 3600}.items():
@@ -597,7 +597,8 @@ async def all_but_the_spare_taken(
             pool._release(taken.pop())
 
     try:
-        await until(lambda: bool(pool._idle))
+        assert pool._started == 1  # no spare worker starts before a job needs it
+        assert await ingest(pool, PackStore(folder / "first"), small_pack())
         yield pool, end_long_job
     finally:
         end_long_job()
@@ -605,8 +606,8 @@ async def all_but_the_spare_taken(
     assert not any((pool._trials, pool._too_long, pool._urgent.line.waiting, children()))
 
 
-async def test_small_pushes_do_not_wait_for_a_long_job(store, monkeypatch) -> None:
-    async with all_but_the_spare_taken(monkeypatch, queue_max=0) as (pool, _):
+async def test_small_pushes_do_not_wait_for_a_long_job(store, tmp_path, monkeypatch) -> None:
+    async with all_but_the_spare_taken(monkeypatch, tmp_path, queue_max=0) as (pool, _):
         held = Ingest(store.description().layout.new_upload(), [], held=small_pack())
         assert (await pool.run(held, store.description(), 60)).pack
         with pytest.raises(CorruptPack):
@@ -620,7 +621,7 @@ async def test_small_pushes_do_not_wait_for_a_long_job(store, monkeypatch) -> No
 async def test_a_job_that_fails_its_trial_runs_again_and_its_like_get_none(
     store, tmp_path, monkeypatch
 ) -> None:
-    async with all_but_the_spare_taken(monkeypatch) as (pool, end_long_job):
+    async with all_but_the_spare_taken(monkeypatch, tmp_path) as (pool, end_long_job):
         with monkeypatch.context() as patch, stopped(*children()):
             patch.setattr(worker_pool, "_TRIAL_CPU_S", 0)
             long = asyncio.create_task(ingest(pool, store, small_pack(b"long")))
@@ -633,9 +634,11 @@ async def test_a_job_that_fails_its_trial_runs_again_and_its_like_get_none(
     assert store.quarantined() == set()
 
 
-async def test_a_push_does_not_wait_for_the_trials_of_questions(store, monkeypatch) -> None:
+async def test_a_push_does_not_wait_for_the_trials_of_questions(
+    store, tmp_path, monkeypatch
+) -> None:
     question = IsAncestor(bytes(20), bytes(20))
-    async with all_but_the_spare_taken(monkeypatch) as (pool, _):
+    async with all_but_the_spare_taken(monkeypatch, tmp_path) as (pool, _):
         with stopped(pool._idle[0].process.pid):  # the first trial's
             asking = (pool.run(question, store.description(), 600) for _ in range(2))
             asked = asyncio.gather(*asking)

@@ -155,6 +155,23 @@ async def test_a_dead_template_fails_only_the_running_job(template, store):
         assert all(map(has_ended, workers))
 
 
+async def test_a_job_polls_only_the_worker_that_gets_it(template, store, monkeypatch):
+    polled = []
+    async with running(3) as pool:
+        with monkeypatch.context() as patch:
+            patch.setattr(forked_process.ForkedProcess, "poll", lambda one: polled.append(one))
+            assert await ingest(pool, store)
+    assert len(polled) == 1
+
+
+async def test_a_pool_without_workers_forks_one_for_the_next_job(template, store):
+    async with running() as pool:
+        await pool.end_idle_workers()
+        assert not workers_of(template)
+        assert await ingest(pool, store)
+        assert len(workers_of(template)) == 1
+
+
 async def test_a_hung_template_delays_the_replacement_of_a_worker_only_briefly(
     template, store, monkeypatch
 ):
