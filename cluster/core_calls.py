@@ -1,6 +1,6 @@
 """A faster transport than gRPC for the frequent calls from edge to core.
 
-Every request needs a read index or a proposal, and even an idle edge keeps asking for the status.
+Every request needs a read index or a proposal, and even an idle edge keeps asking and reporting.
 gRPC costs several times as much time and CPU for each (`bench.core_calls`). Owns the frames and
 both ends of the socket. It uses the requests, answers, servicer and errors of the gRPC service, and
 must not know what they mean.
@@ -56,6 +56,8 @@ METHODS: Final = (
     ("ReplicateLfsFiles", core_pb2.ReplicateLfsFilesRequest, core_pb2.ReplicateLfsResponse),
     ("ReplicateLfsUpload", core_pb2.ReplicateLfsUploadRequest, core_pb2.ReplicateLfsResponse),
     ("GetStatus", core_pb2.CoreStatusRequest, core_pb2.CoreStatus),
+    ("ReportAccess", core_pb2.ReportAccessRequest, core_pb2.ReportAccessResponse),
+    ("Load", core_pb2.LoadRequest, core_pb2.LoadResponse),
 )
 _NUMBERS: Final[dict[type, int]] = {asked: number for number, (_, asked, _) in enumerate(METHODS)}
 

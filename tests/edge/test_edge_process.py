@@ -65,6 +65,9 @@ class _Service(core_pb2_grpc.CoreServicer):
     async def ReportAccess(self, request: Any, context: Any) -> Any:
         return core_pb2.ReportAccessResponse()
 
+    async def Load(self, request: Any, context: Any) -> Any:
+        return core_pb2.LoadResponse()
+
     async def GetStatus(self, request: Any, context: Any) -> Any:
         return await self._core.status()
 

@@ -346,9 +346,13 @@ class CoreClient:
 
     async def load(self, request: core_pb2.LoadRequest, timeout_s: float) -> core_pb2.LoadResponse:
         """Begins or joins a load, and tells how far it is. Raises Unavailable without a core."""
-        return await self._until_answered(
-            lambda deadline: self._stub.Load(request, timeout=deadline.left_s()), timeout_s
-        )
+
+        def call(deadline: _Deadline) -> Awaitable[core_pb2.LoadResponse]:
+            if request.HasField("readers"):  # a frequent report, which waits for nothing
+                return self._calls.call(request, deadline.left_s())
+            return self._stub.Load(request, timeout=deadline.left_s())
+
+        return await self._until_answered(call, timeout_s)
 
     async def renew_leases(
         self, request: core_pb2.RenewLeasesRequest, timeout_s: float
@@ -412,7 +416,7 @@ class CoreClient:
         """Tells the core which users this edge lets in. Raises Unavailable."""
 
         async def call(deadline: _Deadline) -> None:
-            await self._stub.ReportAccess(request, timeout=deadline.left_s())
+            await self._calls.call(request, deadline.left_s())
 
         await self._until_answered(call, timeout_s)
 

@@ -25,14 +25,19 @@ class Readers:
         self._states, self._contexts = states, contexts
         # From the report before: a request notes its revision only after it has read the state.
         self._applied_index = 0
+        self._read_at: int | None = None  # a `change_number`
 
     async def report(self) -> core_pb2.PackReaders:
         """Returns the oldest revision in use of each repository. Raises Unavailable."""
         readers = core_pb2.PackReaders(applied_index=self._applied_index)
         for ctx in self._contexts:
             _lower(readers, ctx.counters)
-        position = await self._states.in_group(GROUP_STORAGE, load_position)
-        self._applied_index = position.applied_index
+
+        seen = self._states.change_number
+        if seen is None or seen != self._read_at:
+            position = await self._states.in_group(GROUP_STORAGE, load_position)
+            self._applied_index = position.applied_index
+            self._read_at = seen
         return readers
 
 

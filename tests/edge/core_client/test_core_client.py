@@ -8,12 +8,14 @@ import tempfile
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import grpc
 import grpc.aio
 import pytest
 from support.edge import edge_config
 
+from quorepo.cluster.core_calls import serve_calls
 from quorepo.cluster.core_service import _refuse, _response, serve_edge
 from quorepo.cluster.proposals import Answer
 from quorepo.cluster.raft.interface import Outcome
@@ -119,6 +121,24 @@ async def serving(core: ScriptedCore, socket_path: Path) -> AsyncIterator[None]:
     async with contextlib.AsyncExitStack() as stack:
         await serve_edge(core, socket_path, stack)
         yield
+
+
+async def test_the_periodic_reports_need_no_grpc(socket_path: Path) -> None:
+    core = mock.Mock(
+        ReportAccess=mock.AsyncMock(return_value=core_pb2.ReportAccessResponse()),
+        Load=mock.AsyncMock(return_value=core_pb2.LoadResponse()),
+    )
+    access = core_pb2.ReportAccessRequest(file_users=["admin"])
+    readers = core_pb2.LoadRequest(readers=core_pb2.PackReaders(applied_index=7))
+    async with contextlib.AsyncExitStack() as stack:
+        await serve_calls(core, socket_path, stack, 0)
+        client = CoreClient(socket_path)
+        stack.push_async_callback(client.close)
+        await client.report_access(access, 30)
+        await client.load(readers, 30)
+
+    assert core.ReportAccess.call_args.args[0] == access
+    assert core.Load.call_args.args[0] == readers
 
 
 async def propose(socket_path: Path, *script: Any, timeout_s: float = 0.6) -> tuple[Any, Any]:

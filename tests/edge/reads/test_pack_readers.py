@@ -2,7 +2,7 @@
 
 from support.waiting import eventually
 
-from quorepo.rpc.edge.reads.pack_readers import readers_job
+from quorepo.rpc.edge.reads.pack_readers import Readers, readers_job
 
 
 def test_a_push_holds_its_revision_until_it_ends_and_a_watch_holds_none(
@@ -32,3 +32,21 @@ def test_a_push_holds_its_revision_until_it_ends_and_a_watch_holds_none(
     assert during == [{repository_id: 1}]
     eventually(lambda: node.do(report()) == {})
     assert node.core.tier.readers.applied_index
+
+
+def test_a_report_reads_the_state_only_after_a_change(api, work, path, monkeypatch):
+    node = api.under_test
+    states = node.edge.states
+    readers = Readers(states, [])
+    monkeypatch.setattr(type(states), "change_number", 1)
+    node.do(readers.report())
+    before = node.do(readers.report()).applied_index
+
+    work.commit("first")
+    work.git("push", node.url(path), "main")
+    node.do(readers.report())
+    assert node.do(readers.report()).applied_index == before
+
+    monkeypatch.setattr(type(states), "change_number", 2)
+    node.do(readers.report())
+    assert node.do(readers.report()).applied_index > before
