@@ -24,6 +24,7 @@ from quorepo.cluster.state.store import StateStore
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.logs import fields
+from quorepo.storage.ticks import next_tick
 
 log = logging.getLogger(__name__)
 
@@ -74,7 +75,7 @@ class Compactor:
     async def run(self) -> None:
         """Syncs packs and compacts the logs at each interval, for ever."""
         while True:
-            await asyncio.sleep(self._interval_s)
+            await next_tick(self._interval_s)
             await asyncio.get_running_loop().run_in_executor(None, self._sync_packs)
             await self.compact_due()
 

@@ -20,6 +20,7 @@ from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.layout import overwrite
 from quorepo.storage.errors import NO_SPACE
 from quorepo.storage.logs import fields
+from quorepo.storage.ticks import next_tick
 
 log = logging.getLogger(__name__)
 
@@ -86,7 +87,7 @@ class DiskProbe:
         """Probes the disk at each interval, for ever."""
         while True:
             await self.probe()
-            await asyncio.sleep(_INTERVAL_S / 2 if self._is_delayed else _INTERVAL_S)
+            await next_tick(_INTERVAL_S / 2 if self._is_delayed else _INTERVAL_S)
 
     async def probe(self) -> None:
         """Makes one test write, without a timeout. Logs a disk that fails or hangs."""

@@ -17,6 +17,7 @@ from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.storage.disk.disk_space import INODES_KEY, RESERVE_KEY, DiskReserve
 from quorepo.storage.logs import fields
+from quorepo.storage.ticks import next_tick
 
 log = logging.getLogger(__name__)
 
@@ -50,7 +51,7 @@ class DiskWatch:
         """Checks the disk at each interval, for ever."""
         while True:
             await self.check()
-            await asyncio.sleep(_POLL_INTERVAL_S)
+            await next_tick(_POLL_INTERVAL_S)
 
     async def check(self) -> None:
         """Publishes free space and renews the spare."""

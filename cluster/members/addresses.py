@@ -20,6 +20,7 @@ from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import Outcome
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.logs import fields
+from quorepo.storage.ticks import next_tick
 
 log = logging.getLogger(__name__)
 
@@ -50,7 +51,7 @@ class _Links(Protocol):
 async def find_moved(links: _Links, calls: _Finder, places: Sequence[PeerAddress]) -> None:
     """Looks at `places` for unreachable members, for ever, and tells their links the address."""
     while True:
-        await asyncio.sleep(_FIND_INTERVAL_S)
+        await next_tick(_FIND_INTERVAL_S)
         for place in places if links.unreached() else ():
             try:
                 found = await calls.identify(place, peer_pb2.IdentifyRequest(), _CALL_TIMEOUT_S)
@@ -75,7 +76,7 @@ async def call_founders(
     """
     request = peer_pb2.IdentifyRequest(member_address=own_address)
     while True:
-        await asyncio.sleep(_FIND_INTERVAL_S)
+        await next_tick(_FIND_INTERVAL_S)
         taken = set() if links.unreached() else {member.address for member in members()}
         for place in (place for place in places if place.address not in taken):
             try:

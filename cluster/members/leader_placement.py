@@ -32,6 +32,7 @@ from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import GroupStatus, ReplicaStatus
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.logs import fields
+from quorepo.storage.ticks import next_tick
 
 log = logging.getLogger(__name__)
 
@@ -99,15 +100,6 @@ def shared_status(build: Callable[[], core_pb2.CoreStatus]) -> Callable[[], core
     return cached(TTLCache(1, _SHARED_S, time.monotonic))(build)
 
 
-def _pause_s(now: float, step_s: float) -> float:
-    """Returns the time until the next multiple of `step_s`, so that all groups step together.
-
-    It skips a multiple that is very near, because a timer may fire a little early.
-    """
-    left_s = step_s - now % step_s
-    return left_s if left_s > step_s / 4 else left_s + step_s
-
-
 class LeaderPlacement:
     """Places the leadership of one group. Runs in the core's event loop."""
 
@@ -162,8 +154,7 @@ class LeaderPlacement:
             if move := self.next_move(status, fitness, now):
                 await self._hand_over(move)
 
-            step_s = _STEP_S if status.role == "leader" else _FOLLOWER_STEP_S
-            await asyncio.sleep(_pause_s(time.monotonic(), step_s))
+            await next_tick(_STEP_S if status.role == "leader" else _FOLLOWER_STEP_S)
 
     def describe(self, group: core_pb2.CoreGroupStatus) -> None:
         """Adds the voter to which this node could pass the leadership on."""

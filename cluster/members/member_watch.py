@@ -15,6 +15,7 @@ from prometheus_client import Gauge
 
 from quorepo.cluster.peer.clients import PeerAddress, PeerClients
 from quorepo.internal.v1 import core_pb2
+from quorepo.storage.ticks import next_tick
 
 INTERVAL_S = 2.0
 _FIRST_INTERVAL_S = 0.1  # until a member's round trip is known
@@ -78,7 +79,7 @@ class MemberWatch:
                     self._forget(peer.node)
                 for peer in others - tasks.keys():
                     tasks[peer] = group.create_task(self._follow(peer))
-                await asyncio.sleep(INTERVAL_S)
+                await next_tick(INTERVAL_S)
 
     def silent(self) -> set[str]:
         """Returns the members that answered none of the last few calls."""

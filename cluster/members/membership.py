@@ -32,6 +32,7 @@ from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.logs import fields
+from quorepo.storage.ticks import next_tick
 
 log = logging.getLogger(__name__)
 
@@ -143,7 +144,7 @@ class Membership:
         """Advances membership changes at each interval, for ever."""
         while True:
             await self.reconcile()
-            await asyncio.sleep(_POLL_INTERVAL_S)
+            await next_tick(_POLL_INTERVAL_S)
 
     async def reconcile(self) -> None:
         """Takes at most one step in each group that this node leads."""

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable, Sequence
 
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import GroupStatus
+from quorepo.storage.ticks import next_tick
 
 _TICK_MS = 500
 
@@ -24,7 +24,7 @@ class StallWatch:
 
     async def run(self, host: RaftHost, groups: Sequence[int]) -> None:
         while True:
-            await asyncio.sleep(_TICK_MS / 1000)
+            await next_tick(_TICK_MS / 1000)
             self.tick(host.status(group) for group in groups)
 
     def note_edge(self) -> None:

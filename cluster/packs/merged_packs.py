@@ -13,6 +13,7 @@ from quorepo.cluster.raft.host import RaftHost
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.packs.pack_set import REMOVED_PACKS_S
+from quorepo.storage.ticks import next_tick
 
 _POLL_INTERVAL_S = 0.5
 _TIME_SHARE_MAX = 0.02  # for rounds that no write waits for
@@ -43,7 +44,7 @@ class MergedPacks:
         """Removes packs that merges have replaced whenever the disk is low on space, for ever."""
         space, due_at = self._space, 0.0
         while True:
-            await asyncio.sleep(_POLL_INTERVAL_S)
+            await next_tick(_POLL_INTERVAL_S)
             began, margin = time.monotonic(), min(space.total_bytes() // 5, _MARGIN_BYTES_MAX)
             if self._waiters or (began >= due_at and self._lacks(margin)):
                 removed, self._are_left = await self._sweeper.sweep_merged(

@@ -30,6 +30,7 @@ from quorepo.cluster.state.sums.tables import table_in, tables_in
 from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.errors import DamagedState, Unavailable
 from quorepo.storage.logs import fields
+from quorepo.storage.ticks import next_tick
 
 log = logging.getLogger(__name__)
 
@@ -83,7 +84,7 @@ class StateScrub:
             # Each refused request would check a state again that is known to be damaged.
             if await asyncio.to_thread(self._take_marker) and self._replica.damage is None:
                 self.request()
-            await asyncio.sleep(_POLL_S)
+            await next_tick(_POLL_S)
 
     def _take_marker(self) -> bool:
         layout = self._replica.layout

@@ -25,6 +25,7 @@ from quorepo.cluster.state.sums.tables import SUMS_VERSION
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.errors import DamagedState, NotFound
 from quorepo.storage.tasks import log_failure
+from quorepo.storage.ticks import next_tick
 
 _STEP_S = 1.0
 _KEPT_STATE_POLL_S = 10.0
@@ -92,7 +93,7 @@ class StateWatch:
                 await group.comparisons.follow(heard)
             else:
                 await group.repairer.step()
-            await asyncio.sleep(_STEP_S)
+            await next_tick(_STEP_S)
 
     # ---- what the rest of the core asks
 

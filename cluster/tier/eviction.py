@@ -28,6 +28,7 @@ from quorepo.storage.errors import NO_SPACE, NotFound, QuorepoError, Unavailable
 from quorepo.storage.git.protocol.peeled_file import keep_peeled
 from quorepo.storage.logs import fields
 from quorepo.storage.packs.pack_set import describe
+from quorepo.storage.ticks import next_tick
 
 log = logging.getLogger(__name__)
 
@@ -76,7 +77,7 @@ class Evictor:
         # The edge may count on leases of the core before this one.
         patient_until = time.monotonic() + LEASE_S
         while True:
-            await asyncio.sleep(_POLL_INTERVAL_S)
+            await next_tick(_POLL_INTERVAL_S)
             if time.monotonic() < patient_until and not (self.awaited_bytes or disk.space.low()):
                 continue
             try:

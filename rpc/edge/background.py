@@ -26,6 +26,7 @@ from quorepo.storage.errors import (
     WorkerBug,
 )
 from quorepo.storage.logs import fields
+from quorepo.storage.ticks import next_tick
 
 if TYPE_CHECKING:  # the supervisor reads the file of users, and must not load gRPC for its job
     from quorepo.cluster.state.changes import Changes
@@ -157,9 +158,9 @@ async def is_deletion_paused(core: Core, pause_s_max: float = math.inf) -> bool:
 
 async def pause(interval_s: float, changes: Changes | None, idle_since: int | None) -> None:
     """Waits for one interval, and then for as long as the number of changes is `idle_since`."""
-    await asyncio.sleep(interval_s)
-    while changes is not None and changes.number == idle_since:  # noqa: ASYNC110
-        await asyncio.sleep(interval_s)
+    await next_tick(interval_s)
+    while changes is not None and changes.number == idle_since:
+        await next_tick(interval_s)
 
 
 @dataclasses.dataclass(eq=False, repr=False)

@@ -10,6 +10,7 @@ import os
 from quorepo.storage import hangs
 from quorepo.storage.heartbeat import BEAT, WATCH
 from quorepo.storage.logs import fields
+from quorepo.storage.ticks import next_tick
 
 log = logging.getLogger(__name__)
 
@@ -34,7 +35,7 @@ class ChildWatch:
         has_started = False
         why = None
         while why is None:
-            await asyncio.sleep(hangs.CHECK_INTERVAL_S)
+            await next_tick(hangs.CHECK_INTERVAL_S)
             lines = self._read().splitlines(keepends=True)
             for line in lines:
                 if line.startswith(WATCH):
