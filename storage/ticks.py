@@ -10,6 +10,7 @@ import asyncio
 
 _GRID_S_MAX = 1.0  # longer intervals need only meet the others, and then do so sooner
 _SHORTENED_MAX = 1 / 8  # of the grid, so that a slow step is still followed by a pause
+_PHASE_S = 0.025  # after Raft's heartbeats, whose thread would compete for the GIL
 _EARLY_S = 0.002  # an event loop may round a timer down
 
 
@@ -25,4 +26,4 @@ def tick_pause_s(now_s: float, interval_s: float) -> float:
 
 async def next_tick(interval_s: float) -> None:
     """Sleeps between two steps of a periodic task."""
-    await asyncio.sleep(tick_pause_s(asyncio.get_running_loop().time(), interval_s))
+    await asyncio.sleep(tick_pause_s(asyncio.get_running_loop().time() - _PHASE_S, interval_s))

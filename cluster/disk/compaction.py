@@ -87,7 +87,9 @@ class Compactor:
 
     async def compact_due(self) -> None:
         """Compacts the logs that have grown enough, then removes unneeded journal segments."""
-        for group, extent in (await asyncio.wrap_future(self._host.extents())).items():
+        extents = await asyncio.wrap_future(self._host.extents())
+        may_free = any(extent.journal_segments > 1 for extent in extents.values())
+        for group, extent in extents.items():
             self._metrics.observe_log(group, extent)
             kept = self._archive_pin(group, extent) if self._archive_pin else None
             needed = self.member_pin(extent)
@@ -97,8 +99,10 @@ class Compactor:
                 continue  # a cut would sync the state every second and drop nothing
             if self._is_due(extent) or await self._holds_back(group, extent):
                 await self._cut(group, extent, kept)
+                may_free = True
+
         # Between two of these errands the Raft thread has a turn, with heartbeats and all else.
-        while await asyncio.wrap_future(
+        while may_free and await asyncio.wrap_future(
             self._host.run_on(min(self._stores), lambda raft: raft.log.free_segment())
         ):
             pass

@@ -427,12 +427,14 @@ class RaftHost:
 
     def extents(self) -> Future[dict[int, LogExtent]]:
         """How long the log of each group and the whole journal are. Thread-safe."""
-        return self.run_on(
-            min(self._groups),
-            lambda _: {
-                n: group.snapshots.extent(self._journal) for n, group in self._groups.items()
-            },
-        )
+        wait: Wait[dict[int, LogExtent]] = Wait()
+
+        def run() -> None:  # it changes nothing, so no group needs a turn
+            groups = self._groups.items()
+            wait.future.set_result({n: one.snapshots.extent(self._journal) for n, one in groups})
+
+        self._inbox.post(run, waiter=wait)
+        return wait.future
 
     # ---- status
 

@@ -116,6 +116,15 @@ def test_an_idle_group_needs_no_turn_anywhere(monkeypatch: pytest.MonkeyPatch) -
     assert leader.group().engine.is_leader  # it heard them all the same
 
 
+def test_measuring_the_logs_needs_no_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, leader, _ = at_rest(7)
+    turns = count_turns(monkeypatch)
+    extents = leader.host.extents()
+    leader.host.step()
+    assert extents.result(0)
+    assert not turns
+
+
 def test_an_idle_leader_that_is_not_heard_steps_down() -> None:
     cluster, leader, followers = at_rest(9)
     cluster.partition([leader], followers, notice_s=60.0)
