@@ -59,6 +59,8 @@ class Bench:
         leader = demo.leader(_STORAGE)
         names = sorted(demo.nodes, key=lambda name: name != leader)
         cores, edges = ([str(demo.child_pid(n, kind)) for n in names] for kind in ("core", "edge"))
+        # Older releases have no template: their workers are children of the edge and the core.
+        templates = [str(pid) for name in names for pid in demo.child_pids(name, "template")]
         packs = [0]
         with Client(demo.nodes[leader].grpc, token=demo.token) as client:
 
@@ -67,15 +69,18 @@ class Bench:
                     packs.append(client.repositories.get(f"{_FOLDER}/{_NAME}").pack_count)
 
             urls = [demo.url(name, _FOLDER) for name in names]
-            figures = self._load(urls, {"pid": ",".join(cores + edges), **options}, count_packs)
+            pids = ",".join(cores + edges + templates)
+            figures = self._load(urls, {"pid": pids, **options}, count_packs)
             count_packs()
         times = figures["process_cpu_ms_each"]
         others = " and ".join(f"{times[pid]['own']:.2f}" for pid in cores[1:]) or "none"
+        workers = sum(time["descendants"] for time in times.values())
+        workers += sum(times[pid]["own"] for pid in templates)
         figures["packs"] = max(packs)
         figures["cpu"] = (
             f"leader's core {times[cores[0]]['own']:.2f}, other cores {others}, "
             f"all edges {sum(times[pid]['own'] for pid in edges):.2f}, "
-            f"all workers {sum(time['descendants'] for time in times.values()):.2f}"
+            f"all workers {workers:.2f}"
             + ("" if demo.leader(_STORAGE) == leader else "; THE LEADER CHANGED")
         )
         return figures
