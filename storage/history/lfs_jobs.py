@@ -17,9 +17,9 @@ from quorepo.storage.git.objects.tree_entries import TreeEntries
 from quorepo.storage.git.tables.commit_graph import Commit
 from quorepo.storage.git.tables.commit_reader import CommitReader
 from quorepo.storage.git.tables.walk import CommitRange
+from quorepo.storage.history.file_versions import FileVersions, Version
 from quorepo.storage.history.history_jobs import Query
 from quorepo.storage.history.history_source import History, is_folder
-from quorepo.storage.history.merge_base import merge_bases
 from quorepo.storage.history.rule_jobs import NewPack, changed_blobs, new_commits, open_with_new
 from quorepo.storage.lfs_pointer import POINTER_BYTES, Pointer, parse_pointer
 from quorepo.storage.packs.pack_set import PackSet
@@ -31,7 +31,6 @@ _CONFIG_BYTES_MAX = 1024 * 1024
 _REMOTE_URL = re.compile(rb"remote\..+\.lfsurl")
 
 _Folder: TypeAlias = "dict[bytes, _Folder]"  # by name; a file is an empty name in its own _Folder
-_Entry: TypeAlias = tuple[bytes, bytes] | None  # mode and id
 
 
 class FoundPointer(Struct):
@@ -226,7 +225,7 @@ class _Files:
     def __init__(self, reader: CommitReader, paths: Sequence[bytes]) -> None:
         self._reader = reader
         self._history = History(reader.objects)
-        self._bases = functools.cache(functools.partial(merge_bases, self._history))
+        self._versions = FileVersions(self._history)
         self._root: _Folder = {}
         for path in paths:
             folder = self._root
@@ -235,29 +234,15 @@ class _Files:
 
     def changed_by(self, commit: Commit) -> Iterator[bytes]:
         trees: list[bytes | None] = [self._reader.get(parent).tree for parent in commit.parents]
-        for path, (own, *others) in self._differing([commit.tree, *(trees or [None])]):
-            versions = dict(zip(commit.parents, others, strict=False))
-            taken = tuple(parent for parent, version in versions.items() if version == own)
-            left = (parent for parent, version in versions.items() if version != own)
-            if not taken or any(self._has_own_change(one, taken, path) for one in left):
+        for path, (own, *_) in self._differing([commit.tree, *(trees or [None])]):
+            if own != self._versions.merged(commit.parents, path):
                 yield path
 
     def discarded(self, old: bytes, new: bytes) -> Iterator[bytes]:
         differing = self._differing([self._reader.get(oid).tree for oid in (old, new)])
-        return (path for path, _ in differing if self._has_own_change(old, (new,), path))
+        return (path for path, _ in differing if self._versions.has_own_change(old, new, path))
 
-    def _has_own_change(self, commit: bytes, others: tuple[bytes, ...], path: bytes) -> bool:
-        """Whether the commit has changed the file since it parted from the others."""
-        before = [self._version(base, path) for base in self._bases(commit, others)]
-        return self._version(commit, path) not in (before or [None])
-
-    def _version(self, commit: bytes, path: bytes) -> _Entry:
-        tree: bytes | None = self._reader.get(commit).tree
-        for name in path.split(b"/"):
-            file, tree = _file_or_folder(self._history.tree(tree).get(name))
-        return file
-
-    def _differing(self, roots: list[bytes | None]) -> Iterator[tuple[bytes, list[_Entry]]]:
+    def _differing(self, roots: list[bytes | None]) -> Iterator[tuple[bytes, list[Version]]]:
         """The files that are not equal in all these trees, each with its version in each tree."""
         pending = [(b"", self._root, roots)]
         while pending:
@@ -274,7 +259,7 @@ class _Files:
                 pending.append((prefix + name + b"/", folder[name], [tree for _, tree in entries]))
 
 
-def _file_or_folder(entry: _Entry) -> tuple[_Entry, bytes | None]:
+def _file_or_folder(entry: Version) -> tuple[Version, bytes | None]:
     return (None, entry[1]) if entry and is_folder(entry[0]) else (entry, None)
 
 

@@ -197,10 +197,14 @@ class PackStore:
         )
 
     def add(
-        self, pack: bytes, tips: Sequence[Tip] = (), limits: StorageLimits | None = None
+        self,
+        pack: bytes,
+        tips: Sequence[Tip] = (),
+        limits: StorageLimits | None = None,
+        fsck: FsckPolicy | None = None,
     ) -> IngestResult:
         """Ingests and promotes."""
-        result = self.ingest(pack, tips, limits)
+        result = self.ingest(pack, tips, limits, fsck)
         assert result is not None
         promote_pack(self.layout, self.repository_id, result.digest)
         if result.digest not in self.digests:

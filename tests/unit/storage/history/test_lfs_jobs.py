@@ -3,46 +3,12 @@
 from __future__ import annotations
 
 import pytest
-from support.jobs import run_job
 from support.lfs_pointers import oid, pointer
-from support.repositories.packing import PackStore, PackWriter, commit, object_id, tree
+from support.repositories.packing import PackStore
+from support.repositories.whole_commits import Commits
 
 from quorepo.storage.history.lfs_jobs import FindChanges, FindDiscarded, FindPointers, FindUses
 from quorepo.storage.lfs_pointer import Pointer
-from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
-
-
-class Commits:
-    """Commits made from whole lists of files."""
-
-    def __init__(self, store: PackStore) -> None:
-        self._store = store
-        self._objects: dict[bytes, tuple[int, bytes]] = {}
-
-    def add(self, files: dict[str, bytes], *parents: bytes) -> bytes:
-        return self._keep(COMMIT, commit(self._tree(files), parents))
-
-    def run(self, job):
-        writer = PackWriter()
-        for kind, content in self._objects.values():
-            writer.whole(kind, content)
-        self._store.digests.clear()
-        self._store.add(writer.finish())
-        return run_job(job, self._store.description())
-
-    def _tree(self, files: dict[str, bytes]) -> bytes:
-        entries = []
-        for name in sorted({"".join(path.partition("/")[:2]) for path in files}):
-            if name in files:
-                entries.append(("100644", name.encode(), self._keep(BLOB, files[name])))
-            else:
-                below = {p.removeprefix(name): c for p, c in files.items() if p.startswith(name)}
-                entries.append(("40000", name[:-1].encode(), self._tree(below)))
-        return self._keep(TREE, tree(*entries))
-
-    def _keep(self, kind: int, content: bytes) -> bytes:
-        self._objects[object_id(kind, content)] = kind, content
-        return object_id(kind, content)
 
 
 @pytest.fixture
@@ -158,3 +124,15 @@ def test_a_forced_update_discards_what_only_the_old_value_changed(commits):
     keeps = [(base, main), (free, main), (free, base), (main, main)]
     found = commits.run(FindDiscarded([], discards + keeps, [b"a"]))
     assert [one.first for one in found] == [[b"a"]] * len(discards) + [[]] * len(keeps)
+
+
+def test_a_criss_cross_merge_cannot_undo_a_change(commits):
+    base = commits.add({"a": b"1"})
+    owners = commits.add({"a": b"2"}, base)
+    side = commits.add({"a": b"1", "b": b""}, base)
+    one = commits.add({"a": b"2", "b": b""}, owners, side)
+    newer = commits.add({"a": b"1", "b": b""}, one)  # the owner reverts it
+    other = commits.add({"a": b"2", "b": b""}, side, owners)
+    tips = [commits.add({"a": version, "b": b""}, newer, other) for version in (b"1", b"2")]
+    found = commits.run(FindChanges([], tips, [newer, other], [b"a"]))
+    assert [one.first for one in found] == [[], [b"a"]]
