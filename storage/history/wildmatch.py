@@ -59,6 +59,11 @@ def compile_wildcards(pattern: bytes) -> re.Pattern[bytes]:
     return re.compile(_joined(expressions, b"(?:[^/]*/)*?"))
 
 
+def is_malformed(pattern: bytes) -> bool:
+    """Returns whether a pattern has an open bracket or ends with a backslash."""
+    return compile_wildcards(pattern) is _NOTHING
+
+
 def _joined(parts: list[bytes], gap: bytes) -> bytes:
     """Joins expressions with `gap` between them, in atomic groups, which never backtrack."""
     return parts[0] + b"".join(b"(?>%b%b)" % (gap, part) for part in parts[1:])

@@ -1,0 +1,158 @@
+"""Which histories change a protected file."""
+
+import random
+
+import pytest
+from support.repositories.packing import PackStore, commit, tag, tree
+from support.repositories.whole_commits import Commits
+
+from quorepo.storage.errors import Rejected
+from quorepo.storage.operations import protected_files
+from quorepo.storage.operations.protected_files import FindProtectedChanges, RefMove
+from quorepo.storage.packs.packfile import COMMIT, TAG, TREE
+from quorepo.storage.verify.fsck_policy import FsckPolicy
+
+CI = "ci/jobs/run"
+TEXT = b"".join(b"line %d\n" % number for number in range(9))
+FIRST = {CI: TEXT, "code": b"1"}
+TOP, END = b"top\n" + TEXT, TEXT + b"end\n"
+LINK, SUBMODULE = ("120000", b"elsewhere"), ("160000", b"")
+
+
+@pytest.fixture
+def commits(tmp_path):
+    return Commits(PackStore(tmp_path))
+
+
+def found(commits, accepted, *moves, is_default=False):
+    """The path and the commit of each move's fault. A move is (old, new), or only the new tip."""
+    moves = [RefMove(*(m if isinstance(m, tuple) else (b"", m)), is_default) for m in moves]
+    faults = commits.run(FindProtectedChanges([], moves, accepted, ["/ci/jobs/"]))
+    return [fault and (fault.path.decode(), fault.commit) for fault in faults]
+
+
+@pytest.mark.parametrize(
+    ("files", "path"),
+    [
+        (FIRST | {CI: TOP}, CI),
+        (FIRST | {CI: ("100755", TEXT)}, CI),
+        (FIRST | {CI: ("120000", TEXT)}, CI),
+        (FIRST | {"ci/jobs/a/new": b""}, "ci/jobs/a/new"),
+        (FIRST | {"CI/Jobs/run": TEXT}, "CI/Jobs/run"),
+        (FIRST | {"CI": LINK}, "CI"),
+        ({"code": b"1"}, CI),
+        ({"code": b"1", "moved": TEXT}, CI),
+        ({"code": b"1", "ci": b"a file"}, CI),
+        ({"code": b"1", "ci": LINK}, "ci"),
+        ({"code": b"1", "ci/jobs": SUBMODULE}, "ci/jobs"),
+        ({"code": b"1", f"{CI}/below": TEXT}, CI),
+    ],
+)
+def test_each_kind_of_change_is_found_also_if_a_later_commit_undoes_it(commits, files, path):
+    base = commits.add(FIRST)
+    change = commits.add(files, base)
+    tips = change, commits.add(FIRST, change), commits.add(FIRST | {"ci/other": LINK}, base)
+    assert found(commits, [base], *tips) == [(path, change), (path, change), None]
+
+
+def test_a_new_history_must_not_bring_protected_files(commits):
+    with_files, without = commits.add(FIRST), commits.add({"code": b""})
+    assert found(commits, [], with_files, without) == [(CI, with_files), None]
+
+
+def test_tags_and_trees_are_checked(commits):
+    base = commits.add(FIRST)
+    change = commits.add(FIRST | {CI: TOP}, base)
+    tags = [commits.keep(TAG, tag(oid)) for oid in (base, change)]
+    trees = commits.tree(FIRST), commits.tree({"code": b""}), (base, commits.tree({"code": b""}))
+    assert found(commits, [base], *tags, *trees) == [None, (CI, change), (CI, b""), None, (CI, b"")]
+
+
+def test_a_merge_must_have_the_newer_version(commits):
+    base = commits.add(FIRST)
+    main = commits.add(FIRST | {CI: TOP}, base)
+    topic = commits.add(FIRST | {"code": b"2"}, base)
+    third = commits.add(FIRST | {"code": b"3"}, base)
+    orphan = commits.add({"code": b""})
+    for parents in (topic, main), (main, topic), (main, base), (topic, third, main), (orphan, main):
+        good, *bad = (
+            commits.add(f, *parents) for f in ({CI: TOP}, {CI: TEXT}, {CI: END}, {"a": b""})
+        )
+        assert found(commits, [main], good, *bad) == [None, *((CI, oid) for oid in bad)]
+
+
+@pytest.mark.parametrize(
+    ("ours", "theirs", "merged"),
+    [
+        (TOP, END, b"top\n" + END),
+        (("100755", TEXT), END, ("100755", END)),
+        (TOP, ("100755", END), ("100755", b"top\n" + END)),
+        (TOP, b"other\n" + TEXT, None),
+        (TOP, END + b"\0", None),
+        (TOP, ("120000", END), None),
+    ],
+)
+def test_two_changes_of_editors_pass_only_as_their_clean_merge(commits, ours, theirs, merged):
+    attributes = {".gitattributes": b"* merge=union\n"}
+    base = commits.add(FIRST | attributes)
+    sides = [commits.add({CI: version} | attributes, base) for version in (ours, theirs)]
+    wrong = ours, theirs, TEXT, b"top\nother\n" + TEXT, b"top\n" + END + b"\0"
+    bad = [commits.add({CI: version} | attributes, *sides) for version in wrong]
+    assert found(commits, sides, *bad) == [(CI, oid) for oid in bad]
+    if merged:
+        assert found(commits, sides, commits.add({CI: merged} | attributes, *sides)) == [None]
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_any_web_of_merges_has_the_last_version_that_it_reaches(commits, seed):
+    """An editor switches between two versions on main, so their content says nothing of age."""
+    chance, versions = random.Random(seed), (TEXT, TOP)
+    main = commits.add(FIRST)
+    ages, good, bad = {main: 0}, [], []
+    for number in range(60):
+        own = {"code": b"%d" % number}
+        if number % 10 == 0:
+            age = ages[main] + 1
+            main = commits.add(own | {CI: versions[age % 2]}, main)
+            ages[main] = age
+            continue
+        recent = list(ages)[-12:]
+        parents = chance.sample(recent, min(len(recent), chance.choice((1, 2, 2, 3))))
+        age = max(map(ages.get, parents))
+        good.append(commits.add(own | {CI: versions[age % 2]}, *parents))
+        bad.append(commits.add(own | {CI: versions[1 - age % 2]}, *parents))
+        ages[good[-1]] = age
+    assert found(commits, [main], *good, *bad) == [None] * len(good) + [(CI, oid) for oid in bad]
+
+
+def test_a_ref_may_gain_an_accepted_change_but_not_lose_one(commits):
+    base = commits.add(FIRST)
+    main = commits.add(FIRST | {CI: TOP}, base)
+    topic = commits.add(FIRST | {"code": b"2"}, base)
+    rebased = commits.add({CI: TOP, "code": b"2"}, main)
+    orphan = commits.add({"code": b""})
+    gains = (base, main), (topic, rebased), (orphan, main)
+    losses = (main, base), (main, topic), (rebased, topic), (main, orphan)
+    moved = CI, b""
+    assert found(commits, [main], base, *gains, *losses) == [None] * 4 + [moved] * 4
+    assert found(commits, [main], *gains, (main, rebased), is_default=True) == [moved] * 3 + [None]
+
+
+def test_a_second_entry_of_the_same_name_does_not_hide_in_a_merge(commits):
+    base = commits.add(FIRST)
+    sides = [commits.add({CI: TEXT, "code": code}, base) for code in (b"2", b"3")]
+    folders = [commits.tree({"jobs/run": text}) for text in (TOP, TEXT)]
+    root = commits.keep(TREE, tree(*(("40000", b"ci", folder) for folder in folders)))
+    merge = commits.keep(COMMIT, commit(root, sides))
+    job = FindProtectedChanges([], [RefMove(b"", merge, False)], sides, ["/ci/"])
+    [fault] = commits.run(job, FsckPolicy({"duplicateEntries": "ignore"}))
+    assert (fault.path.decode(), fault.commit) == (CI, merge)
+
+
+def test_a_commit_with_too_many_paths_is_refused(commits, monkeypatch):
+    monkeypatch.setattr(protected_files, "_ENTRIES_MAX", 1000)
+    folder = commits.tree({"file": b""})
+    for _ in range(40):
+        folder = commits.keep(TREE, tree(("40000", b"a", folder), ("40000", b"b", folder)))
+    with pytest.raises(Rejected, match="cannot be checked"):
+        found(commits, [], commits.keep(COMMIT, commit(folder)))
