@@ -24,7 +24,7 @@ PLATFORM = Signature("Agent platform", "agents@example.org")
 WORK_S = 3600
 KEPT_S = 600  # after a merge
 KEPT_FOR_PEOPLE_S = 7 * 24 * 3600  # after a refusal
-FORBIDDEN = b".ci"  # agents must not change their own checks, nor put a link in their place
+PROTECTED = ("/.ci/", "/.github/")  # agents must not change their own checks
 
 
 class Refused(Exception):
@@ -59,8 +59,6 @@ def review(client: quorepo.Client, repository: str, main: bytes, fork: str, tip:
     for change in changes:
         path = (change.new_path or change.old_path).decode(errors="replace")
         print(f"  {path} +{change.additions} -{change.deletions}")
-        if FORBIDDEN in (p.split(b"/")[0].lower() for p in (change.old_path, change.new_path)):
-            raise Refused(f"agents may not change {FORBIDDEN.decode()}")
 
 
 def run_task(client: quorepo.Client, repository: str, task: str, command: list[str]) -> int:
@@ -78,6 +76,8 @@ def run_task(client: quorepo.Client, repository: str, task: str, command: list[s
         ttl_s=WORK_S,
     )
     try:
+        # The fork's creator is its admin. CI may run on any push, so each push is checked.
+        client.rules.set(fork, "*", protected_files=PROTECTED)
         run_agent(command, branch, minted)
         if not client.refs.exists(fork, f"refs/heads/{branch}"):
             raise Refused("the agent pushed nothing")

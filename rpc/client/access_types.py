@@ -146,6 +146,8 @@ class Rule:
     set_from: str = added("")  # only admins of this path change the rule
     require_signatures: bool = added(False)
     sign_commits: bool = added(False)
+    protected_files: tuple[str, ...] = added(())
+    file_editors: tuple[str, ...] = added(())  # empty: nobody
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -36,7 +36,7 @@ SUBMODULES = ("submodules", ": mode 160000 is none of")
 PATCHES = ("patches", "author needs a name")
 ISSUER_URLS = ("issuers with a URL", "a path that its tokens stay below")
 # Options with a level whose field name would mislead.
-_DESCRIPTIONS = {"folder": "changing a folder's options"}
+_DESCRIPTIONS = {"folder": "changing a folder's options", "rule_with_files": "protecting files"}
 
 
 @contextlib.contextmanager

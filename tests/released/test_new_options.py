@@ -196,6 +196,19 @@ def test_a_node_of_0_7_0_and_level_12_refuse_a_cache(pytestconfig, tmp_path):
                 assert list(client.mirrors.list()) == []
 
 
+def test_a_node_of_0_12_0_and_level_14_refuse_protected_files(pytestconfig, tmp_path):
+    program = provide(RELEASE["0.12.0"], pytestconfig.cache.mkdir("released"))
+    with MixedDemo(tmp_path / "demo", program) as demo:
+        eventually(lambda: demo.levels("n1")[0] == 14)
+        demo.switch("n2", OURS)
+        for node, reason in ("n1", "NODE_TOO_OLD"), ("n2", "REJECTED"):
+            with demo.client(node) as client:
+                with pytest.raises(errors.ApiError, match="level 15") as refused:
+                    client.rules.set("/", "*", no_force=True, protected_files=".github/")
+                assert (refused.value.reason, refused.value.conclusion) == (reason, "rejected")
+                assert list(client.rules.list()) == []
+
+
 def test_an_agent_is_told_that_0_7_0_cannot_refuse_an_ambiguous_patch(pytestconfig, tmp_path):
     pytest.importorskip("mcp", reason="the extra mcp is not installed")
     from quorepo.rpc.cli.mcp.tools import Writes

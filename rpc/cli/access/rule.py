@@ -38,10 +38,23 @@ _SIZES = {
 _NUMBERS = (*_SIZES, "max_repositories")
 _QUOTA = ("max_total_bytes", "max_repositories")
 _BANS = ("no_callbacks", "no_webhooks", "no_mirrors", "close_past")
-_PUSHER = (
-    "Only this user, @group, ISSUER:SUB or callback's user PATH/:NAME may change the refs. "
-    "May be repeated."
-)
+_LISTS = {  # the option, its value and its help
+    "pushers": (
+        "--pusher",
+        "NAME",
+        "Only this user, @group, ISSUER:SUB or callback's user PATH/:NAME may change the refs.",
+    ),
+    "protected_files": (
+        "--protect-file",
+        "PATTERN",
+        "Let only file editors change these files. The syntax is that of .gitignore.",
+    ),
+    "file_editors": (
+        "--file-editor",
+        "NAME",
+        "Who may change the protected files, named as in --pusher. By default nobody.",
+    ),
+}
 
 _Function = Callable[..., Any]
 
@@ -54,8 +67,11 @@ def _restrictions(*, hidden: bool) -> Callable[[_Function], _Function]:
     """Adds a rule's options; the command gets the keyword arguments of `client.rules.set`."""
     options = [
         *(click.option(_option(k), is_flag=True, help=h, hidden=hidden) for k, h in _FLAGS.items()),
-        click.option(
-            "--pusher", "pushers", multiple=True, metavar="NAME", help=_PUSHER, hidden=hidden
+        *(
+            click.option(
+                name, key, multiple=True, metavar=value, help=f"{h} May be repeated.", hidden=hidden
+            )
+            for key, (name, value, h) in _LISTS.items()
         ),
         *(click.option(_option(k), type=Size(), help=h, hidden=hidden) for k, h in _SIZES.items()),
         click.option(
@@ -77,7 +93,7 @@ def _restrictions(*, hidden: bool) -> Callable[[_Function], _Function]:
 
 @click.group("rule", cls=CommandGroup)
 def rule() -> None:
-    """Protect refs and limit sizes.
+    """Protect refs and files, and limit sizes.
 
     All rules that match a ref apply, even to admins. See docs/rules.md.
 
@@ -100,12 +116,13 @@ def set_(
 
     It replaces the rule with the same path and pattern. A short pattern matches branches and tags.
     The number of matching refs is printed to standard error. Admins of narrower paths than yours
-    cannot change a rule with a size, a quota or a ban.
+    cannot change a rule with a size, a quota, a ban or protected files.
 
     \b
     Examples:
       quorepo access rule set team/app main --no-force --pusher @maintainers
       quorepo access rule set team/ 'refs/tags/*' --no-force
+      quorepo access rule set agents/ '*' --protect-file .github/ --file-editor platform
       quorepo access rule set / '*' --max-file-bytes 10000000
       quorepo access rule set agents/ '*' --max-total-bytes 50GB --max-repositories 1000
       quorepo access rule set tenants/ '*' --no-callbacks --no-webhooks --no-mirrors
@@ -113,8 +130,7 @@ def set_(
     given |= {key: given[key] or 0 for key in _NUMBERS}
     with api_client(settings) as client:
         change = client.rules.set(path, ref_pattern, request_id=request_id, **given)
-    document = {"path": path, "ref_pattern": ref_pattern, **given}
-    document["pushers"] = list(given["pushers"])
+    document = _with_lists({"path": path, "ref_pattern": ref_pattern, **given})
     sentence = f"set the rule {ref_pattern} on {path}: {_as_options(given)}"
     emit_change(change, document, settings.output, sentence)
     if change.matched_refs is None:
@@ -166,7 +182,7 @@ def list_(path: str, settings: Settings) -> None:
       quorepo access rule list team/app
     """
     with api_client(settings) as client:
-        rules = [dataclasses.asdict(r) | {"pushers": [*r.pushers]} for r in client.rules.list(path)]
+        rules = [_with_lists(dataclasses.asdict(each)) for each in client.rules.list(path)]
     rows = [(each["path"], each["ref_pattern"], _as_options(each)) for each in rules]
     emit(rules, settings.output, lambda: print_table("", ("path", "refs", "rule"), rows))
     # On standard error, because scripts may read the table's last column to its end.
@@ -196,11 +212,17 @@ def keys(repository: str, settings: Settings) -> None:
         note("this node has no key; an operator sets git.signing_key_file")
 
 
+def _with_lists(given: dict[str, Any]) -> dict[str, Any]:
+    return given | {key: list(given[key]) for key in _LISTS}
+
+
 def _as_options(given: Mapping[str, Any]) -> str:
-    return " ".join(_options(given))
+    # Only file patterns are quoted, because scripts may read the rest as older releases print it.
+    quoted = {"protected_files": list(map(shlex.quote, given["protected_files"]))}
+    return " ".join(_options({**given, **quoted}))
 
 
 def _options(given: Mapping[str, Any]) -> list[str]:
-    pairs = [("--pusher", name) for name in given["pushers"]]
+    pairs = [(option, value) for key, (option, *_) in _LISTS.items() for value in given[key]]
     pairs += [(_option(key), str(given[key])) for key in _NUMBERS if given[key]]
     return [*(_option(key) for key in _FLAGS if given[key]), *(w for pair in pairs for w in pair)]

@@ -46,6 +46,8 @@ class Rules:
         close_past: bool = False,
         require_signatures: bool = False,
         sign_commits: bool = False,
+        protected_files: str | Sequence[str] = (),
+        file_editors: str | Sequence[str] = (),
         request_id: str | None = None,
     ) -> AccessChange:
         """Sets a rule; it replaces the rule with the same path and pattern.
@@ -57,6 +59,8 @@ class Rules:
         `no_callbacks`, `no_webhooks` and `no_mirrors` ban those that lower admins own, and
         `close_past` keeps unreachable commits from readers.
         docs/signed-commits.md explains `require_signatures` and `sign_commits`.
+        Only the `file_editors` may change the `protected_files`, which are patterns as in
+        `.gitignore`. To end that protection, remove the rule.
         """
         quota = max_total_bytes, max_repositories
         sizes = max_file_bytes, max_push_bytes, max_repository_bytes
@@ -69,7 +73,7 @@ class Rules:
             ref_pattern=ref_pattern,
             no_force=no_force,
             no_delete=no_delete,
-            pushers=[pushers] if isinstance(pushers, str) else pushers,
+            pushers=_listed(pushers),
             max_file_bytes=max_file_bytes,
             max_push_bytes=max_push_bytes,
             max_repository_bytes=max_repository_bytes,
@@ -81,12 +85,16 @@ class Rules:
             close_past=close_past,
             require_signatures=require_signatures,
             sign_commits=sign_commits,
+            protected_files=_listed(protected_files),
+            file_editors=_listed(file_editors),
         )
 
         # An older node would silently drop the settings that it does not know. So the rule goes
         # into the field of its newest feature, and such a node refuses the request.
         request = pb.SetRuleRequest(request_id=codecs.request_uuid(request_id))
-        if require_signatures or sign_commits:
+        if protected_files or file_editors:
+            request.rule_with_files.CopyFrom(rule)
+        elif require_signatures or sign_commits:
             request.rule_with_signatures.CopyFrom(rule)
         elif no_callbacks or no_webhooks or no_mirrors or close_past:
             request.rule_with_ban.CopyFrom(rule)
@@ -130,3 +138,7 @@ class Rules:
         """What the repositories at or below a path use together, and the path's quota."""
         answer: pb.GetPathUsageResponse = self._calls.unary(pb.GetPathUsageRequest(path=path))
         return taken(PathUsage, answer)
+
+
+def _listed(given: str | Sequence[str]) -> Sequence[str]:
+    return [given] if isinstance(given, str) else given

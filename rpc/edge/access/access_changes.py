@@ -18,6 +18,7 @@ from quorepo.cluster.state.machine.lookups.access import CredentialRow
 from quorepo.cluster.state.machine.schema.access import (
     CACHE_LEVEL,
     EVICTION_LEVEL,
+    FILE_RULE_LEVEL,
     FORGE_LEVEL,
     ID_BYTES,
     KEY_UPDATE_LEVEL,
@@ -286,6 +287,8 @@ def _level_of_policy(policy: SetPolicy) -> int:
 
 def _level_of_rule(policy: SetPolicy) -> int:
     rule = Rule.FromString(policy.record)
+    if has_trait(rule, Trait.FILES):
+        return FILE_RULE_LEVEL
     if has_trait(rule, Trait.SIGNATURES):
         return FORGE_LEVEL
     if policy.expected_digest or has_trait(rule, Trait.BAN):

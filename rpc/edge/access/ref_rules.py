@@ -45,7 +45,10 @@ class RefRule:
     max_repository_bytes: int = 0
     require_signatures: bool = False
     pushers: frozenset[str] = frozenset()
+    protected_files: tuple[str, ...] = ()
+    may_edit: bool = True  # the protected files
     shown_pushers: str = ""  # for refusals; empty if the caller may not see them
+    shown_editors: str = ""  # likewise
     set_from: str = ""  # the folder or repository whose admins may change a stored rule
 
     def satisfies(self, other: RefRule) -> bool:
@@ -72,11 +75,11 @@ class RefRule:
     @property
     def cache_failures(self) -> list[str]:
         """When the rule makes the jobs fail that read from this caller's cache."""
+        is_exempt = {"pushers": self.may_push, "protected_files": self.may_edit}
         return [
             RESTRICTIONS[name].fails_cache
             for name in fields_with(Trait.OF_REFS)
-            if RESTRICTIONS[name].fails_cache
-            and (not self.may_push if name == "pushers" else getattr(self, name))
+            if RESTRICTIONS[name].fails_cache and not is_exempt.get(name, not getattr(self, name))
         ]
 
     @property
@@ -139,17 +142,30 @@ def rules_for(
     if not directory.is_in_use:
         return tuple(_of_token(identity, resource))
     names = pusher_names(directory, caller_name(identity))
-    stored = directory.remembered(_stored, directory, names, resource)
+    editor_names = () if _is_delegated(identity) else names
+    stored = directory.remembered(_stored, directory, names, editor_names, resource)
     # Only writers can list rules, and readers see the errors of mirrors and imports.
-    if not all(rule.may_push for rule in stored) and (
+    if not all(rule.may_push and rule.may_edit for rule in stored) and (
         identity.mirror or is_import or not may(directory, identity, "write", resource)
     ):
-        stored = [dataclasses.replace(rule, shown_pushers="") for rule in stored]
+        stored = [dataclasses.replace(rule, shown_pushers="", shown_editors="") for rule in stored]
     return (
         *directory.remembered(_of_mirror, directory, identity.mirror, resource.repository_id),
         *stored,
         *_of_token(identity, resource),
     )
+
+
+def _is_delegated(identity: Identity) -> bool:
+    """Whether the caller has a minted token or a CI job's, which runs code that others write."""
+    return bool(identity.minted_by) or any(one.is_minted or one.parts for one in identity.limits)
+
+
+def who_can_edit(rule: RefRule) -> str:
+    """Returns the end of a refusal that names the way to change a rule's protected files."""
+    if not rule.shown_editors:
+        return ": only a file editor can change it; an admin names one with --file-editor"
+    return f": only {rule.shown_editors} can change it, and not with a minted or CI token"
 
 
 def who_can_push(rule: RefRule, applicable: Iterable[RefRule]) -> str:
@@ -170,12 +186,12 @@ def who_can_push(rule: RefRule, applicable: Iterable[RefRule]) -> str:
     return f"{text} ({len(others) + 1} rules apply)" if len(others) > 1 else text
 
 
-def _shown_pushers(pushers: Sequence[str]) -> str:
+def _shown_names(given: Sequence[str]) -> str:
     names = [
         name if len(name) <= _PUSHER_CHARACTERS_MAX else f"{name[:_PUSHER_CHARACTERS_MAX]}..."
-        for name in pushers[:_PUSHERS_SHOWN_MAX]
+        for name in given[:_PUSHERS_SHOWN_MAX]
     ]
-    if more := len(pushers) - len(names):
+    if more := len(given) - len(names):
         names.append(f"{more} more")
     return f"{', '.join(names[:-1])} and {names[-1]}" if len(names) > 1 else "".join(names)
 
@@ -199,13 +215,16 @@ def _of_mirror(directory: Directory, acting: bytes, repository_id: str) -> list[
     return [RefRule("the removal of the mirror", re.compile(b""), may_push=False)] if acting else []
 
 
-def _stored(directory: Directory, names: tuple[str, ...], resource: Resource) -> list[RefRule]:
+def _stored(
+    directory: Directory, names: tuple[str, ...], editor_names: tuple[str, ...], resource: Resource
+) -> list[RefRule]:
     rules = []
     for row in directory.rows(access.policies_on, RULE, resource.scopes):
         rule = rule_pb2.Rule.FromString(row.record)
         path = row.scope if row.scope.endswith("/") else resource.path
         restrictions = {name: getattr(rule, name) for name in fields_with(Trait.OF_REFS)}
         restrictions["pushers"] = frozenset(rule.pushers)
+        restrictions["protected_files"] = tuple(rule.protected_files)
         rules.append(
             RefRule(
                 f"rule {row.name!r} on {path!r}",
@@ -213,7 +232,9 @@ def _stored(directory: Directory, names: tuple[str, ...], resource: Resource) ->
                 row.scope,
                 row.name,
                 may_push=not rule.pushers or not set(rule.pushers).isdisjoint(names),
-                shown_pushers=_shown_pushers(rule.pushers),
+                may_edit=not rule.protected_files or bool({*rule.file_editors} & {*editor_names}),
+                shown_pushers=_shown_names(rule.pushers),
+                shown_editors=_shown_names(rule.file_editors),
                 set_from=rule.set_from or path,
                 **restrictions,
             )

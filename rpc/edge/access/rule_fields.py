@@ -19,11 +19,13 @@ class Trait(enum.Flag):
     PROTECTS = enum.auto()  # the refs also keep their names, their objects and their path
     CHECKS_ANCESTRY = enum.auto()  # HEAD cannot be detached
     CHECKS_COMMITS = enum.auto()  # likewise; and a cache passes on no unchecked objects
+    NAMES_USERS = enum.auto()  # a new user of such a name is told what it inherits
     LIMITS_TENANT = enum.auto()  # only an admin of `set_from` may change the rule
     # Older nodes drop these, so each has a level, and its own field in `SetRuleRequest`.
     QUOTA = enum.auto()
     BAN = enum.auto()
     SIGNATURES = enum.auto()
+    FILES = enum.auto()
 
 
 class Restriction(NamedTuple):
@@ -44,12 +46,18 @@ RESTRICTIONS: Final = {
     ),
     "no_delete": Restriction(Trait.OF_REFS | Trait.PROTECTS),
     "pushers": Restriction(
-        Trait.OF_REFS | Trait.PROTECTS, "on its refs, because you are not among its pushers"
+        Trait.OF_REFS | Trait.PROTECTS | Trait.NAMES_USERS,
+        "on its refs, because you are not among its pushers",
     ),
     "require_signatures": Restriction(
         Trait.OF_REFS | Trait.PROTECTS | Trait.CHECKS_COMMITS | Trait.SIGNATURES,
         "on a commit without a known signature",
     ),
+    "protected_files": Restriction(
+        Trait.OF_REFS | Trait.PROTECTS | Trait.CHECKS_COMMITS | Trait.LIMITS_TENANT | Trait.FILES,
+        "on a change of a protected file, because you are not among its file editors",
+    ),
+    "file_editors": Restriction(Trait.NAMES_USERS | Trait.FILES),
     "max_file_bytes": Restriction(_SIZE | Trait.CHECKS_COMMITS, "on a file over --max-file-bytes"),
     "max_push_bytes": Restriction(_SIZE, "on a download over --max-push-bytes"),
     "max_repository_bytes": Restriction(_SIZE, "on a repository over --max-repository-bytes"),
@@ -73,3 +81,9 @@ def fields_with(traits: Trait) -> tuple[str, ...]:
 def has_trait(rule: object, traits: Trait) -> bool:
     """Returns whether a `Rule` or a `RefRule` sets a field that has any of these traits."""
     return any(getattr(rule, name) for name in fields_with(traits))
+
+
+def named_users(rule: Rule) -> set[str]:
+    """Returns the users, groups and issuers to which a rule gives a right."""
+    lists = (getattr(rule, name) for name in fields_with(Trait.NAMES_USERS))
+    return {one.partition(":")[0] for names in lists for one in names}

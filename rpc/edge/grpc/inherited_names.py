@@ -6,6 +6,7 @@ from functools import partial
 
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.lookups.locks import lock_counts
+from quorepo.rpc.edge.access.rule_fields import named_users
 from quorepo.rpc.edge.grpc.integrations import Integrations
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.states import States
@@ -36,7 +37,7 @@ async def inherited_by(
         found["the right to push under rules"] = [
             f"{row.name!r} on {path!r}"
             for path, row in await integrations.rules_naming({name})
-            if any(one.partition(":")[0] == name for one in Rule.FromString(row.record).pushers)
+            if name in named_users(Rule.FromString(row.record))
         ]
 
         locks = await states.in_every_group(partial(lock_counts, owners={name}))

@@ -17,6 +17,7 @@ from quorepo.internal.v1.webhook_pb2 import StoredWebhook
 from quorepo.rpc.edge.access.grants import administers
 from quorepo.rpc.edge.access.mirror_records import decoded
 from quorepo.rpc.edge.access.owners import Kind, Owners, owner_name
+from quorepo.rpc.edge.access.rule_fields import named_users
 from quorepo.rpc.edge.callbacks.records import Callback
 from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.reads.directory import Directory
@@ -80,8 +81,8 @@ class _OwnerIndex:
         pages = access.policy_scope_pages(state, RULE) if changes is None else [changed]
         for page in pages:
             for row in access.policies_on(state, RULE, tuple(page)):
-                for pusher in Rule.FromString(row.record).pushers:
-                    self._scopes.setdefault(pusher.partition(":")[0], set()).add(row.scope)
+                for name in named_users(Rule.FromString(row.record)):
+                    self._scopes.setdefault(name, set()).add(row.scope)
         self._log_index = applied
 
 
@@ -101,7 +102,7 @@ class Integrations:
         return await self._find(lambda state: self._by_owner.find(state, {user}))
 
     async def rules_naming(self, names: set[str]) -> list[tuple[str, PolicyRow]]:
-        """Returns (path, rule) for all rules that may have one of these pushers, on any path."""
+        """Returns (path, rule) for all rules that may have one of these names, on any path."""
         rows = await self._directory.many_rows(
             lambda state: policies_with_paths(state, RULE, self._by_owner.scopes(state, names))
         )

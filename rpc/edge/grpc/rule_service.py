@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from google.protobuf import text_format
 
 from quorepo.cluster.state.machine.lookups import access
@@ -33,6 +35,7 @@ from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.request.rights import NAME, Resource, normalize_scope
 from quorepo.storage.errors import InvalidArgument, PermissionDenied, Rejected
 from quorepo.storage.names import normalize_path
+from quorepo.storage.operations.file_patterns import checked_file_patterns
 from quorepo.v1 import access_pb2, rule_pb2, rule_pb2_grpc
 
 _PAGE_SIZE, _PAGE_SIZE_MAX = 100, 1000
@@ -85,6 +88,8 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
         stored = self._directory.rows(access.policies_on, RULE, resource.scopes[:1])
         replaced = next((row for row in stored if row.name == pattern), None)
         others = [rule_at(resource, row) for row in stored if row.name != pattern]
+        if replaced and not request.HasField("rule_with_files"):
+            _require_no_files(rule_at(resource, replaced))
         owned = self._with_owner(rule, resource)
         _check_rule_count(resource, owned, others)
 
@@ -125,7 +130,9 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
         if dropped:
             report.warnings.append(f"this replaces the former rule, and so drops: {dropped}")
 
-        report.warnings.extend(filter(None, map(self._unknown_pusher, rule.pushers)))
+        report.warnings.extend(filter(None, map(self._unknown_name, rule.pushers)))
+        editors = (name for name in rule.file_editors if name not in rule.pushers)
+        report.warnings.extend(filter(None, (self._unknown_name(e, "editor") for e in editors)))
         return report
 
     async def _ban_warnings(self, resource: Resource, rule: rule_pb2.Rule) -> list[str]:
@@ -200,7 +207,7 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
             report.warnings.append(f"{pattern!r} may match fewer refs than you mean; {advice}")
         return report
 
-    def _unknown_pusher(self, name: str) -> str:
+    def _unknown_name(self, name: str, what: str = "pusher") -> str:
         """A warning if the name stands for nobody now; else empty."""
         directory, (source, colon, _sub) = self._directory, name.partition(":")
         if not colon:
@@ -210,8 +217,8 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
         ):
             return ""
         if NAME.fullmatch(source):
-            return f"pusher {name!r}: issuer {source!r} does not exist"
-        return f"pusher {name!r}: no callback authenticates on exactly that path"
+            return f"{what} {name!r}: issuer {source!r} does not exist"
+        return f"{what} {name!r}: no callback authenticates on exactly that path"
 
     async def RemoveRule(
         self, request: rule_pb2.RemoveRuleRequest, context: Context
@@ -286,6 +293,11 @@ def _given_rule(request: rule_pb2.SetRuleRequest) -> rule_pb2.Rule:
             "an older node would drop signatures in this field",
             next_step="use rule_with_signatures",
         )
+    if any(has_trait(rule, Trait.FILES) for rule in (*older_fields, request.rule_with_signatures)):
+        raise InvalidArgument(
+            "an older node would drop protected files in this field",
+            next_step="use rule_with_files",
+        )
 
     given = [field.name for field, _ in request.ListFields() if field.message_type]
     if len(given) > 1:
@@ -300,11 +312,29 @@ def _given_rule(request: rule_pb2.SetRuleRequest) -> rule_pb2.Rule:
     return rule
 
 
+def _require_no_files(replaced: rule_pb2.Rule) -> None:
+    """Raises Rejected if a rule protects files, for a request that may not know of them.
+
+    An older client that lists a rule and sets it again would otherwise drop the protection.
+    """
+    if has_trait(replaced, Trait.FILES):
+        raise Rejected(
+            f"rule {replaced.ref_pattern!r} on {replaced.path!r} protects files, and this request "
+            "would end that; nothing was changed",
+            next_step="repeat the protected files, with a client of 0.13.0 or later; "
+            "or remove the rule first",
+        )
+
+
 def _restrictions(given: rule_pb2.Rule) -> rule_pb2.Rule:
-    if len(given.pushers) > _PUSHERS_MAX:
-        raise InvalidArgument(f"a rule has {_PUSHERS_MAX} pushers at most", next_step="use a group")
+    """Returns a rule's restrictions in their stored form. Raises InvalidArgument."""
+    if given.file_editors and not given.protected_files:
+        raise InvalidArgument("the rule has file editors, but protects no files")
+
     restrictions = {name: getattr(given, name) for name in RESTRICTIONS}
-    restrictions["pushers"] = sorted(set(map(_checked_pusher, given.pushers)))
+    restrictions["pushers"] = _checked_names(given.pushers, "pusher")
+    restrictions["file_editors"] = _checked_names(given.file_editors, "file editor")
+    restrictions["protected_files"] = checked_file_patterns(given.protected_files)
     rule = rule_pb2.Rule(**restrictions)
     if not rule.ByteSize():
         raise InvalidArgument(
@@ -353,7 +383,13 @@ def _dropped(record: bytes, rule: rule_pb2.Rule) -> str:
     return text_format.MessageToString(former, as_one_line=True)
 
 
-def _checked_pusher(name: str) -> str:
+def _checked_names(names: Sequence[str], what: str) -> list[str]:
+    if len(names) > _PUSHERS_MAX:
+        raise InvalidArgument(f"a rule has {_PUSHERS_MAX} {what}s at most", next_step="use a group")
+    return sorted({_checked_name(name, what) for name in names})
+
+
+def _checked_name(name: str, what: str) -> str:
     source, colon, sub = name.partition(":")
     if not colon:
         return checked_subject(name)
@@ -362,7 +398,7 @@ def _checked_pusher(name: str) -> str:
         source = normalize_scope(f"{folder}/") if slash else ""
     if not (source and 0 < len(sub) <= _SUB_CHARACTERS_MAX and sub.isprintable()):
         raise InvalidArgument(
-            f"{name[:80]!r} is not a valid pusher",
+            f"{name[:80]!r} is not a valid {what}",
             next_step="write ISSUER:SUB, or PATH/:NAME for a callback's user; * stands for all",
         )
     return f"{source}:{sub}"

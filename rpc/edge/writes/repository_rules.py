@@ -13,7 +13,7 @@ from quorepo.cluster.state.machine.schema.paths import is_temporary
 from quorepo.cluster.state.machine.schema.policy_kinds import CALLBACK, RULE
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.guard import Guard
-from quorepo.rpc.edge.access.ref_rules import RefRule, rules_for, who_can_push
+from quorepo.rpc.edge.access.ref_rules import RefRule, rules_for, who_can_edit, who_can_push
 from quorepo.rpc.edge.access.restrictions import Restrictions, Transfer
 from quorepo.rpc.edge.access.rule_fields import Trait
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
@@ -82,7 +82,8 @@ class RepositoryRules:
             # A detached HEAD is what clones check out, and no transaction has checked its commit.
             checks_commits = rule.has(Trait.CHECKS_ANCESTRY | Trait.CHECKS_COMMITS)
             may_point = not (command.detached_oid and checks_commits)
-            if rule.may_push and may_point:
+            may_switch = rule.may_push and rule.may_edit  # another branch has other files
+            if may_switch and may_point:
                 continue
             if command.any_old:
                 command.any_old = False
@@ -90,8 +91,10 @@ class RepositoryRules:
                 command.expected_branch = b"" if view.row.detached_head else view.row.head
             if applies(rule):
                 self._metrics.rule_refusals.labels("head").inc()
-                what = "detaching" if rule.may_push else "update by this user"
+                what = "detaching" if may_switch else "update by this user"
                 who = "" if rule.may_push else who_can_push(rule, filter(applies, rules))
+                if rule.may_push and not rule.may_edit:
+                    who = who_can_edit(rule)
                 raise RefsRefused({_HEAD: f"{what} prohibited by {rule.name}{who}"})
 
     async def ask_about_head(

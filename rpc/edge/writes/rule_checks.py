@@ -17,7 +17,7 @@ from quorepo.cluster.state.machine.schema.special_values import INHERITED_COUNTE
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.git_settings import GitSection, is_hidden
 from quorepo.rpc.edge.access.commit_keys import CommitKeys
-from quorepo.rpc.edge.access.ref_rules import RefRule, pusher_names, who_can_push
+from quorepo.rpc.edge.access.ref_rules import RefRule, pusher_names, who_can_edit, who_can_push
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
@@ -33,11 +33,14 @@ from quorepo.storage.history.rule_jobs import FindForced, FindLargeFiles, NewPac
 from quorepo.storage.history.signed_commits import FindUnsigned, ListSigners
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.operations.protected_files import FileChange, FindProtectedChanges, RefMove
 from quorepo.storage.packs.pack_set import describe
 from quorepo.storage.workers.jobs import Job
 from quorepo.storage.workers.worker_pool import WorkerPool
 
 _T = TypeVar("_T")
+# Takes a rule, its changes, and the arguments of `new_history.Find`.
+_Find = Callable[[RefRule, Sequence[RefChange], list[bytes], int], Awaitable[list[str]]]
 
 _NON_FAST_FORWARD = "non-fast-forward"  # git's words, receive-pack.c update()
 _DELETION = "deletion"  # git says "deletion prohibited"
@@ -288,6 +291,8 @@ class RuleChecks:
                 await self._check_history(
                     rule, [rule], changes, before, "file_bytes", self._large_files
                 )
+            if not rule.may_edit:
+                await self._check_files(rule, changes, before)
             if rule.require_signatures and changes:
                 trusted = [other for other in self._rules if other.satisfies(rule)]
                 held: set[bytes] = set()
@@ -312,6 +317,20 @@ class RuleChecks:
                 if is_forced:
                     self._refuse(change, rule, "force", _NON_FAST_FORWARD)
 
+    async def _check_files(
+        self, rule: RefRule, changes: Sequence[RefChange], view: RepositoryView | None
+    ) -> None:
+        """Refuses the changes that would change a protected file."""
+        default_branch = view.head if view else b""
+        advice = who_can_edit(rule)
+        for change in changes:
+            # It could be created again at an older commit.
+            if change.name == default_branch and change.expected and change.new is None:
+                self._refuse(change, rule, "files", _DELETION, advice)
+
+        find = partial(self._changed_files, default_branch)
+        await self._check_history(rule, [rule], changes, view, "files", find, advice)
+
     async def _check_history(
         self,
         rule: RefRule,
@@ -319,7 +338,8 @@ class RuleChecks:
         changes: Sequence[RefChange],
         view: RepositoryView | None,
         check: str,
-        find: Callable[[RefRule, list[bytes], list[bytes], int], Awaitable[list[str]]],
+        find: _Find,
+        advice: str = "",
     ) -> None:
         """Refuses the changes in whose new commits `find` reports a fault.
 
@@ -329,7 +349,6 @@ class RuleChecks:
         if not changes:
             return
 
-        tips = [change.new or b"" for change in changes]
         refs, head = (view.refs, view.head) if view else ({}, b"")
 
         # New commits usually build on their ref's old value or on the default branch. Those are
@@ -341,10 +360,10 @@ class RuleChecks:
         async def all_accepted() -> set[bytes]:
             return await self._checker.states.in_thread(lambda: _tips_under(trusted, refs))
 
-        faults = await find_faults(partial(find, rule, tips), near, all_accepted, len(refs))
+        faults = await find_faults(partial(find, rule, changes), near, all_accepted, len(refs))
         for change, fault in zip(changes, faults, strict=True):
             if fault:
-                self._refuse(change, rule, check, fault)
+                self._refuse(change, rule, check, fault, advice)
 
     def _needs_walk(self, change: RefChange) -> bool:
         """Returns whether a change may add commits to its ref, and is not refused yet."""
@@ -352,15 +371,31 @@ class RuleChecks:
         return has_new_value and change.name not in self.refused
 
     async def _large_files(
-        self, rule: RefRule, tips: list[bytes], accepted: list[bytes], commits_max: int
+        self, rule: RefRule, changes: Sequence[RefChange], accepted: list[bytes], commits_max: int
     ) -> list[str]:
+        tips = [change.new or b"" for change in changes]
         limit = rule.max_file_bytes
         files = await self._run(FindLargeFiles(self._packs, tips, accepted, limit, commits_max))
         return [_over(f"file {_shown(f.path)}", f.size, limit) if f else "" for f in files]
 
-    async def _unsigned(
-        self, rule: RefRule, tips: list[bytes], accepted: list[bytes], commits_max: int
+    async def _changed_files(
+        self,
+        default_branch: bytes,
+        rule: RefRule,
+        changes: Sequence[RefChange],
+        accepted: list[bytes],
+        commits_max: int,
     ) -> list[str]:
+        moves = [
+            RefMove(c.expected or b"", c.new or b"", c.name == default_branch) for c in changes
+        ]
+        job = FindProtectedChanges(self._packs, moves, accepted, rule.protected_files, commits_max)
+        return [_file_fault(found) if found else "" for found in await self._run(job)]
+
+    async def _unsigned(
+        self, rule: RefRule, changes: Sequence[RefChange], accepted: list[bytes], commits_max: int
+    ) -> list[str]:
+        tips = [change.new or b"" for change in changes]
         keys = self._checker.commit_keys
         job = ListSigners(self._packs, tips, accepted, commits_max=commits_max)
         key_ids, callers = await self._run(job)
@@ -398,7 +433,8 @@ def _against_replacements(rules: Sequence[RefRule], is_new: bool) -> RefRule | N
     for rule in rules:
         rewrites = rule.no_force and not is_new and rule.scope not in spared
         # A replaced tree or blob changes what a signed commit shows.
-        if rule.is_for_history and (rewrites or rule.require_signatures or not rule.may_push):
+        is_barred = not (rule.may_push and rule.may_edit)
+        if rule.is_for_history and (rewrites or rule.require_signatures or is_barred):
             return rule
     return None
 
@@ -414,6 +450,11 @@ def _may_create(change: RefChange) -> bool:
 
 def _moves(change: RefChange) -> bool:
     return bool(change.expected and change.new and change.expected != change.new)
+
+
+def _file_fault(change: FileChange) -> str:
+    how = f"in commit {change.commit.hex()[:12]}" if change.commit else "by moving the ref"
+    return f"change of {_shown(change.path)} {how}"
 
 
 def _over(what: str, size: int, limit: int) -> str:

@@ -41,7 +41,9 @@ def test_the_example_platform(api, work, path):
         assert is_kept("clash", timedelta(days=7))
 
         for task, script in {"sly": "mkdir .ci; date > .ci/check", "link": "ln -s x .ci"}.items():
-            assert "agents may not change .ci" in run(task, f"{script}; {COMMIT}").stdout
+            done = run(task, f"{script}; {COMMIT}")
+            assert (done.returncode, "change of '.ci" in done.stderr) == (1, True), done.stderr
+            assert not client.refs.exists(f"agents/{task}", f"refs/heads/agent/{task}")
         done = run("orphan", f"git checkout -q --orphan o; {COMMIT} origin HEAD:agent/orphan")
         assert is_kept("orphan", timedelta(days=7)), done.stderr
 

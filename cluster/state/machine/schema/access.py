@@ -19,6 +19,7 @@ UNIQUE_WEBHOOK_LEVEL = 14  # of `SetPolicy.unique_url`
 CACHE_LEVEL = 13  # of folders on demand, and of `expected_digest` for a mirror's state
 KEY_UPDATE_LEVEL = 13  # of `AddCredential.replaces`
 RENEWAL_LEVEL = 14  # of `AddCredential.renews` and `VALID_SINCE`
+FILE_RULE_LEVEL = 15  # of rules that protect files
 OPENPGP_DIGEST_BYTES = 20  # its fingerprint; the digests of other credentials have 32 bytes
 ID_BYTES = 8  # the start of a credential's digest names it among the credentials of its user
 

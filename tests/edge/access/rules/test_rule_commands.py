@@ -116,7 +116,8 @@ def test_the_commands(api, admin, team, tmp_path):
     run("set", team, "main", *contract, *more)
     [listed] = json.loads(run("list", team, "-o", "json"))
     given = [team, "main", True, True, ["@a", "b:*"], 1, 2, 3, 0, 0]
-    assert list(listed.values()) == [*given, False, False, False, False, "admin", "/", False, False]
+    others = [False, False, False, False, "admin", "/", False, False, [], []]
+    assert list(listed.values()) == [*given, *others]
     run("set", team, "main", "--no-delete")
     assert [word for word in run("list", team).split() if "--no" in word] == ["--no-delete"]
     assert "restricts nothing" in run("set", team, "main", code=1)

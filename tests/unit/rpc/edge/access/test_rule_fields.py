@@ -24,7 +24,7 @@ def test_the_gate_gets_each_restriction_of_refs():
 
 
 def test_each_restriction_can_be_set_by_the_command_and_the_client():
-    assert {*command._FLAGS, *command._NUMBERS, "pushers"} == set(RESTRICTIONS)
+    assert {*command._FLAGS, *command._NUMBERS, *command._LISTS} == set(RESTRICTIONS)
     assert fields_with(Trait.QUOTA) == command._QUOTA
     assert fields_with(Trait.BAN) == command._BANS == get_args(Ban)
     assert set(RESTRICTIONS) <= set(inspect.signature(Rules.set).parameters)

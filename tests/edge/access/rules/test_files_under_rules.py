@@ -1,0 +1,230 @@
+"""Protected files: every way to move a ref, who is exempt, and setting the rule."""
+
+import json
+import re
+import shlex
+
+import pytest
+from support import importing
+from support.access import mint
+from support.cli import runner
+from support.git import refs_of
+from support.http_backend import backend, bare_clone
+from support.levels import raise_level
+from support.load.operators import ADA
+from support.ssh import make_key, needs_openssh, with_key
+
+from quorepo import errors
+from quorepo.rpc.edge.writes.rule_checks import RuleChecks
+from quorepo.types import FileAction, RefTransaction, RefUpdate
+from quorepo.v1 import rule_pb2
+
+CI, MAIN = ".github/ci.yml", "refs/heads/main"
+PATCH = f"--- a/{CI}\n+++ b/{CI}\n@@ -1 +1 @@\n-second\n+evil\n"
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _newest_level(api):
+    raise_level(api.under_test)
+
+
+@pytest.fixture
+def evil(api, admin, team, app, work, push):
+    """A change of CI that the repository stores, but only a repository outside the folder has.
+
+    The folder protects CI on all refs, and `admin` has changed it twice on `main`.
+    """
+    admin.rules.set(team, "*", protected_files=".github/", file_editors="admin")
+    for text in ("first", "second"):
+        work.commit(text, {CI: f"{text}\n"})
+        assert push("main") == {}
+    work.git("switch", "--quiet", "--create", "evil")
+    oid = work.commit("evil", {CI: "evil\n"})
+    assert push("evil") == {}
+    admin.repositories.fork(app, f"open/{app}")
+    admin.refs.delete(app, ["refs/heads/evil"])
+    return oid
+
+
+def denied(words="prohibited by rule '\\*'.*: only admin can change it"):
+    return pytest.raises(errors.PermissionDenied, match=words)
+
+
+def test_no_call_changes_a_protected_file(
+    api, admin, writer, user, team, app, evil, work, tmp_path
+):
+    outside, do = f"open/{app}", writer.operations
+    admin.access.grant(user.user, "admin", outside)
+    action, person = FileAction("write", CI, b"evil"), {"author": ADA}
+    foreign = {"source_repository": outside}
+    work.git("bundle", "create", str(tmp_path / "bundle"), "evil")
+
+    def in_batch():
+        update = RefTransaction(app, [RefUpdate(MAIN, evil, None)])
+        raise writer.refs.update_many([update])[0].error
+
+    ways = {
+        "commit": lambda: do.commit_files(app, "main", [action], message="m", **person),
+        "patch": lambda: do.apply_patch(app, "main", PATCH, message="m", **person),
+        "merge": lambda: do.merge(app, "main", evil, **person),
+        "squash": lambda: do.merge(app, "main", "evil", mode="squash", **person, **foreign),
+        "merge to a ref": lambda: do.merge(app, "other", evil, to_ref="refs/x/y", **person),
+        "cherry-pick": lambda: do.cherry_pick(app, "main", evil, committer=ADA),
+        "revert": lambda: do.revert(app, "main", "main", **person),
+        "rebase": lambda: do.rebase(app, "other", evil, committer=ADA),
+        "branch": lambda: do.create_branch(app, "new", evil),
+        "tag": lambda: do.create_tag(app, "new", evil, message="m", tagger=ADA),
+        "fetch": lambda: do.fetch_ref(app, "refs/heads/new", "evil", **foreign),
+        "update": lambda: writer.refs.update(app, [RefUpdate(MAIN, evil, None)]),
+        "batch": in_batch,
+        "undo": lambda: writer.refs.restore(app, ["main"], before=moved_main),
+        "deletion": lambda: writer.refs.delete(app, [MAIN]),
+        "default branch": lambda: writer.refs.set_default_branch(app, "other"),
+        "detached HEAD": lambda: writer.refs.set_head(app, oid=evil),
+        "bundle": lambda: writer.imports.from_bundle(f"{team}new", tmp_path / "bundle"),
+        "fork": lambda: writer.repositories.fork(outside, f"{team}new"),
+        "separate fork": lambda: writer.repositories.fork(outside, f"{team}new", separate=True),
+        "rename": lambda: writer.repositories.rename(outside, f"{team}new"),
+    }
+    moved_main = next(iter(admin.refs.log(app, MAIN))).revision
+    before = refs_of(api.under_test.url(app))
+    for name, way in ways.items():
+        with pytest.raises(errors.PermissionDenied) as refused:
+            way()
+        assert re.search(r"by rule '\*'.* can change it", str(refused.value)), name
+    assert refs_of(api.under_test.url(app)) == before
+    assert [each.path for each in admin.repositories.list(prefix=team)] == [app]
+
+
+@pytest.mark.parametrize("door", ["http", pytest.param("ssh", marks=needs_openssh)])
+def test_no_push_changes_a_protected_file(api, admin, user, team, app, evil, push, tmp_path, door):
+    via = {"token": user.token}
+    if door == "ssh":
+        admin.users.add_key(user.user, make_key(tmp_path / "key"))
+        address = api.under_test.edge.config.listen.ssh
+        via = {"url": f"ssh://git@{address}/{app}", "environment": with_key(tmp_path / "key")}
+    rule = f"prohibited by rule '*' on {team!r}: only admin can change it"
+    rule += ", and not with a minted or CI token"
+    new_commit = f"change of {CI!r} in commit {evil[:12]} {rule}"
+
+    assert push("evil:main", "evil:new", "evil:refs/tags/t", "main:fine", **via) == dict.fromkeys(
+        ("main", "new", "t"), new_commit
+    )
+    assert push("evil:refs/land/main", **via) == {"main": new_commit}
+    assert push("+main~:main", **via) == {"main": f"change of {CI!r} by moving the ref {rule}"}
+    [why] = push(f"main~:refs/replace/{evil}", **via).values()
+    assert why.startswith("replacing objects prohibited")
+
+
+def test_an_import_and_a_mirror_need_an_editor(api, admin, team, app, evil, work, tmp_path):
+    admin.rules.set(team, "*", protected_files=".github/", file_editors="boss")
+    before = refs_of(api.under_test.url(app))
+    bare_clone(work.path, tmp_path / "served/app.git")
+    with backend(tmp_path / "served") as source:
+        why = str(importing.failed(api, f"{team}new", source.url("app.git")))
+        assert CI in why
+        assert "boss" not in why, "readers see the errors of imports"
+
+        admin.mirrors.add(app, source.url("app.git"), "pull", overwrite=True)
+        [mirror] = admin.mirrors.sync(app)
+        assert CI in str(mirror)
+        admin.mirrors.remove(app)
+    assert refs_of(api.under_test.url(app)) == before
+
+
+def test_an_agents_tool_is_told_the_rule(writer, app, evil):
+    pytest.importorskip("mcp", reason="the extra mcp is not installed")
+    from quorepo.rpc.cli.mcp.tools import Writes
+
+    with denied():
+        Writes(writer, ADA).apply_patch(app, "main", "Change it", PATCH)
+
+
+def test_ordinary_work_passes(writer, user, app, evil, work, push):
+    work.git("switch", "--quiet", "--create", "topic", "main~")
+    work.commit("work", {"code": "1"})
+    assert push("topic", "topic:rebased", "topic:landed", token=user.token) == {}
+
+    writer.operations.rebase(app, "rebased", "main", committer=ADA)
+    work.git("merge", "--quiet", "--no-edit", "main")
+    assert push("topic", ":other", token=user.token) == {}
+    assert push("topic~:refs/land/main", token=user.token) == {}
+    writer.operations.merge(app, "main", "topic", author=ADA)
+
+
+def test_only_an_editor_brings_a_change_to_the_default_branch(admin, user, team, app, evil, push):
+    assert push("evil") == {}
+    assert list(push("evil:main", "evil:copy", token=user.token)) == ["main"]
+
+    admin.rules.set(team, "*", protected_files=".github/", file_editors=f"@{user.user}s")
+    assert list(push("evil:main")) == ["main"], "an admin is no editor"
+    admin.users.add_to_group(f"@{user.user}s", user.user)
+    assert push("evil:main", token=user.token) == {}
+
+
+def test_an_unprotected_ref_has_no_accepted_history(admin, user, team, app, evil, push):
+    admin.rules.remove(team, "*")
+    admin.rules.set(team, "release/*", protected_files=".github/")
+    assert push("evil", token=user.token) == {}
+    [why] = push("evil:release/1").values()
+    assert why.endswith("an admin names one with --file-editor")
+
+
+def test_a_minted_token_is_no_editor(api, admin, team, app, evil, push):
+    _, of_fork = admin.repositories.fork_with_token(app, f"{team}task", write=True)
+    assert list(push("evil", token=mint(api, app, write=True))) == ["evil"]
+    assert list(push("evil", url=api.under_test.url(f"{team}task", of_fork.token))) == ["evil"]
+    assert push("evil") == {}
+
+
+def test_forks_of_an_editor_and_within_the_folder_walk_nothing(
+    admin, writer, team, app, evil, push, monkeypatch
+):
+    monkeypatch.setattr(RuleChecks, "_run", None)
+    admin.repositories.fork(f"open/{app}", f"{team}from-outside")
+    writer.repositories.fork(app, f"{team}inside")
+    assert push("evil") == {}
+
+
+def test_a_tenant_cannot_change_the_rule(admin, writer, user, team, app, evil):
+    admin.access.grant(user.user, "admin", team)
+    with denied("only an admin of '/'"):
+        writer.rules.set(team, "*", protected_files=".github/", file_editors=user.user)
+    with denied("only an admin of '/'"):
+        writer.rules.remove(team, "*")
+
+
+def test_a_request_that_may_not_know_of_files_cannot_drop_them(admin, team):
+    admin.rules.set(team, "*", no_force=True, protected_files=".github/")
+    before = list(admin.rules.list(team))
+    for known in {"no_force": True}, {"require_signatures": True}:
+        with pytest.raises(errors.ApiError, match="protects files"):
+            admin.rules.set(team, "*", **known)
+
+    rule = {"path": team, "ref_pattern": "*", "no_force": True}
+    for field in "rule", "rule_with_quota", "rule_with_ban", "rule_with_signatures":
+        with pytest.raises(errors.InvalidArgument, match="rule_with_files"):
+            admin.call(rule_pb2.SetRuleRequest(**{field: rule | {"protected_files": ["a"]}}))
+    with pytest.raises(errors.InvalidArgument, match="protects no files"):
+        admin.rules.set(team, "*", file_editors="admin")
+    assert list(admin.rules.list(team)) == before
+
+    [warning] = admin.call(rule_pb2.SetRuleRequest(rule_with_files=rule)).warnings[-1:]
+    assert 'drops: protected_files: ".github/"' in warning
+
+
+def test_a_new_user_is_told_of_an_inherited_exemption(api, admin, team, tmp_path):
+    name = f"ci-{team[:-1]}"
+    assert name in admin.rules.set(team, "*", protected_files="a", file_editors=name).warnings[-1]
+    run = runner(tmp_path, api.under_test.edge.config.listen.grpc)
+    assert f"'*' on {team!r}" in run("user", "add", name).stderr
+
+
+def test_the_command_lists_options_that_set_the_rule_again(api, team, tmp_path):
+    run = runner(tmp_path, api.under_test.edge.config.listen.grpc)
+    options = ["--protect-file", "/*", "--protect-file", "!/my docs/", "--file-editor", "admin"]
+    run("access", "rule", "set", team, "*", *options)
+    table = run("access", "rule", "list", team, COLUMNS="200").stdout
+    assert shlex.split(table.strip().splitlines()[-1])[2:] == options
+    [listed] = json.loads(run("access", "rule", "list", team, "--output", "json").stdout)
+    assert (listed["protected_files"], listed["file_editors"]) == (["/*", "!/my docs/"], ["admin"])
