@@ -4,6 +4,7 @@ import pytest
 from support.raw_http import request
 from support.waiting import eventually
 
+from quorepo.cluster.problem_kinds import Kind
 from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.edge.health.services import Service
 from quorepo.storage.errors import Unavailable
@@ -143,3 +144,10 @@ def test_a_drained_node_leaves_the_balancer_unless_it_knows_that_it_is_the_last(
     assert [probe_after(starting, other_pushes=False) for _ in range(2)] == [503, 503]
     assert [probe_after(drained, other_pushes=False) for _ in range(2)] == [503, 200]
     assert probe_after(drained, other_pushes=True) == 503
+
+
+def test_every_kind_of_problem_has_a_metric_before_it_occurs(server):
+    server.do(server.edge.health_watch.check())
+
+    value = server.edge.metrics.registry.get_sample_value
+    assert [kind for kind in Kind if value("quorepo_health_problems", {"kind": kind}) is None] == []

@@ -6,13 +6,16 @@ import re
 import tomllib
 
 import pytest
-from support.access import add_user
+from support.access import add_user, git_request, mint
 from support.callbacks import NO, SECRET, serving_hook
+from support.raw_http import CAPABILITIES, ZERO, commands
 from support.repositories.flawed import commit_with_dot_git, commit_without_email
+from support.repositories.packing import git_bytes
 
 from quorepo.rpc.config.git_settings import GitSection
 
 MAIN = "refs/heads/main"
+WORKER_LIMITS = {"object_bytes_max", "push_objects_max", "push_inflated_bytes_max"}
 
 
 @pytest.fixture
@@ -34,6 +37,14 @@ def offered_setting(refusal):
 
 def push(site, work, path, *refspecs):
     site.push(work, path.replace(" ", "%20"), *refspecs)
+
+
+def reload_limit(site, key):
+    """Restarts the workers if they enforce this limit, because they read it only at their start."""
+    node = site.api.under_test
+    if key in WORKER_LIMITS:
+        node.do(node.edge.workers.close())
+        node.do(node.edge.workers.start())
 
 
 def test_an_admin_restores_flaws_of_form_whatever_the_settings(site, work, app, set_fsck):
@@ -68,6 +79,23 @@ def test_nobody_else_passes_the_checks_by_a_restore_or_a_paths_name(
     assert site.paths(f"{path}/") == []
 
 
+def test_a_push_that_claims_to_restore_needs_all_rights_of_an_admin(site, work, path):
+    oid = commit_without_email(work)
+    body = commands(f"{ZERO} {oid} {MAIN}", capabilities=f"{CAPABILITIES} restore-to={path}")
+    body += git_bytes(
+        "pack-objects", "--stdout", "--revs", cwd=work.path, stdin=f"{oid}\n".encode()
+    )
+    site.client.repositories.create(path)
+
+    def report(token):
+        return git_request(site.api, token, f"/{path}.git/git-receive-pack", body).report()
+
+    admin = add_user(site.api, "admin").token
+    for token in (add_user(site.api, "write").token, mint(site.api, path, admin, write=True)):
+        assert "missingEmail" in report(token)[0]
+    assert f"ok {MAIN}" in report(admin)
+
+
 def test_another_flaw_needs_a_setting_for_the_final_path(site, work, path, app, set_fsck):
     set_fsck({app: {"hasDotgit": "warn"}})
     push(site, work, app, f"{commit_with_dot_git(work)}:{MAIN}")
@@ -93,6 +121,9 @@ def test_another_flaw_needs_a_setting_for_the_final_path(site, work, path, app, 
         ("ref_name_bytes_max", 16),
         ("ref_name_levels_max", 3),
         ("worker_timeout_s", 1e-6),
+        ("object_bytes_max", 1000),
+        pytest.param("push_objects_max", 1, marks=pytest.mark.slow),
+        pytest.param("push_inflated_bytes_max", 1000, marks=pytest.mark.slow),
     ],
 )
 def test_a_limit_that_was_lowered_since_is_named(site, work, path, monkeypatch, key, lowered):
@@ -105,7 +136,9 @@ def test_a_limit_that_was_lowered_since_is_named(site, work, path, monkeypatch, 
 
     with monkeypatch.context() as patch:
         patch.setitem(site.api.under_test.edge.config.limits.__dict__, key, lowered)
+        reload_limit(site, key)
         refusal = site.refusal(app, at, "--as", f"{app}2")
+    reload_limit(site, key)
     assert f"next: change limits.{key} on the nodes, restart them" in refusal
     assert site.paths(f"{path}/") == [app]
 

@@ -1,12 +1,15 @@
 """Real nodes with broken links behave like the model in tests/support/link_model.py."""
 
+import contextlib
 import os
+import subprocess
+import sys
 import time
 
 import pytest
 from google.protobuf.json_format import ParseDict
 from support.git import WorkTree
-from support.nodes.sites import cluster_at_sites
+from support.nodes.sites import CALM, cluster_at_sites
 from support.waiting import eventually
 
 from quorepo.rpc.edge.health.assessment import assess
@@ -16,12 +19,38 @@ pytestmark = pytest.mark.system
 
 THREE = ("n1", "n2", "n3")
 FIVE = (*THREE, "n4", "n5")
+LAB = "10.99.0.254"  # the address of what runs beside the machines
+RECEIVER = f"""
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+class Handler(BaseHTTPRequestHandler):
+    def do_POST(self):
+        print(self.rfile.read(int(self.headers["Content-Length"])).decode(), flush=True)
+        self.send_response(204)
+        self.end_headers()
+
+HTTPServer(("{LAB}", 8000), Handler).serve_forever()
+"""
 
 
 @pytest.fixture
 def three(tmp_path):
-    with cluster_at_sites(tmp_path) as sites:
+    settings = CALM | {"callbacks.allow_http": "true", "callbacks.allow_private": "true"}
+    with cluster_at_sites(tmp_path, settings=settings) as sites:
         yield sites
+
+
+@contextlib.contextmanager
+def webhook(sites, folder, file):
+    """Adds a webhook whose events go into a file."""
+    argv = sites.argv_beside([sys.executable, "-c", RECEIVER])
+    with file.open("w") as output, subprocess.Popen(argv, stdout=output) as receiver:
+        try:
+            url = f"http://{LAB}:8000/"
+            sites.api("n1", "WebhookService/AddWebhook", path=folder, url=url, secret="s" * 32)
+            yield
+        finally:
+            receiver.kill()
 
 
 def health(sites, name):
@@ -38,18 +67,20 @@ def ready(sites, service=""):
 
 
 def push_large(sites, work, name, path):
-    work.commit(f"at {name}", {"noise": os.urandom(1_000_000)})
+    commit = work.commit(f"at {name}", {"noise": os.urandom(1_000_000)})
     sites.git("-C", str(work.path), "push", sites.url(name, path), "main")
+    return commit
 
 
 def test_all_nodes_serve_again_after_the_link_between_the_two_leaders_is_cut(three, tmp_path):
     three.lead("n2", group=1)
-    with three.broken_links(("n1", "n2")):
+    events = tmp_path / "events"
+    with webhook(three, "team/", events), three.broken_links(("n1", "n2")):
         eventually(lambda: three.leaders("n3") == ["n3", "n3"], what="both leaders at n3")
         eventually(lambda: ready(three) == set(THREE))
         work = WorkTree(tmp_path / "work")
-        for name in THREE:
-            push_large(three, work, name, "bridged")
+        commits = [push_large(three, work, name, "team/bridged") for name in THREE]
+        eventually(lambda: all(one in events.read_text() for one in commits), what="the webhooks")
 
         for asked in ("n1", "n3"):
             down = ["the link between n1 and n2 is down in both directions"]

@@ -12,11 +12,13 @@ from pathlib import Path
 
 import pytest
 from support.demo import free_base_port
+from support.leave_nothing import descendants
 from support.waiting import eventually
 
 pytestmark = pytest.mark.system
 
 QUOREPO = (sys.executable, "-m", "quorepo")
+OTHER_LISTENERS = ("http", "metrics", "peer", "ssh")  # `raft` is bound once the cluster has formed
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="a network namespace needs root")
 
 
@@ -96,12 +98,11 @@ def test_a_hangup_stops_a_node_on_a_terminal(config):
 def test_no_process_would_dump_its_keys(config):
     """A pipe in `core_pattern` ignores the limit, so the filter must leave out all memory too."""
     allowing = 'ulimit -Sc "$(ulimit -Hc)" && echo 0x33 > /proc/$$/coredump_filter && exec "$@"'
-    with unit(config, "sh", "-c", allowing, "sh") as (node, manager, journal):
+    with unit(config, "sh", "-c", allowing, "sh") as (node, manager, _):
         assert next_state(manager).startswith(b"READY=1\n")
-        children = re.findall(r"process started.* pid=(\d+)", journal.read_text())
-        assert len(children) >= 2
+        eventually(lambda: len([*descendants(node.pid)]) >= 4, what="a template and a worker")
 
-        for pid in (node.pid, *map(int, children)):
+        for pid in (node.pid, *descendants(node.pid)):
             assert resource.prlimit(pid, resource.RLIMIT_CORE)[0] == 0
             assert int(Path(f"/proc/{pid}/coredump_filter").read_text(), 16) == 0
 
@@ -120,7 +121,7 @@ def test_only_a_passing_failure_to_listen_is_tried_again(config, address, code, 
 
 
 @pytest.mark.parametrize(
-    "key", ["grpc", *(pytest.param(key, marks=pytest.mark.slow) for key in ("http", "peer"))]
+    "key", ["grpc", *(pytest.param(key, marks=pytest.mark.slow) for key in OTHER_LISTENERS)]
 )
 def test_a_start_on_a_port_in_use_ends_by_saying_so(config, key):
     with socket.create_server(("127.0.0.1", 0)) as other:

@@ -3,11 +3,15 @@
 import itertools
 import random
 import re
+from types import SimpleNamespace
 
 import pytest
 from support.link_model import GROUPS, Model, both_ways, names, subsets
 
 from quorepo.cluster.members.fitness import Sign, own_signs
+from quorepo.cluster.members.links import Links
+from quorepo.cluster.node_report import NodeReport
+from quorepo.internal.v1 import core_pb2
 
 THREE, FIVE = names(3), names(5)
 EVERY_CUT = {
@@ -18,9 +22,9 @@ HUNG = {"edge_silent_ms": 20_000}
 GOAL_S = 30
 
 
-def informed(voters, broken):
+def informed(voters, broken, **options):
     """Returns a model whose nodes have had time to learn of each other's links."""
-    model = Model(voters, broken)
+    model = Model(voters, broken, **options)
     model.exchange(0)
     model.exchange(0)
     return model
@@ -72,14 +76,23 @@ def test_from_every_pair_of_leaders_leadership_settles_where_it_serves_the_most(
                 assert len(storage) == 1, story
 
 
-@pytest.mark.parametrize("cuts", EVERY_CUT)
-def test_health_and_the_probe_tell_the_truth(cuts):
+@pytest.mark.parametrize(
+    ("cuts", "pairs_max"),
+    [
+        ("directed among three", 9),
+        ("undirected among five", 1),
+        pytest.param("undirected among five", 25, marks=pytest.mark.slow),
+    ],
+)
+def test_health_and_the_probe_tell_the_truth(cuts, pairs_max):
     """Asking n1 is enough, because the enumeration gives it every role."""
     voters, every = EVERY_CUT[cuts]
+    chance = random.Random(0)
     for broken in every:
         model = informed(voters, broken)
-        for leader in model.electable()[:1]:
-            model.leaders = dict.fromkeys(GROUPS, leader)
+        pairs = list(itertools.product(model.electable(), repeat=2))
+        for leaders in chance.sample(pairs, min(pairs_max, len(pairs))):
+            model.leaders = dict(zip(GROUPS, leaders, strict=True))
             check_probes(model)
             health = model.health("n1")
             check_named_links(model, health)
@@ -104,12 +117,13 @@ def check_named_links(model, health):
     known = {pair for pair in model.broken if set(pair) <= running and set(pair) & heard}
     assert named == known, sorted(model.broken)
     assert (health.verdict == "healthy") == (not model.broken)
-    for service in health.services:
-        assert service.pushes <= model.is_majority(model.reach(service.node))
 
 
 def check_promise(model, health):
-    story = (health.next_failure, sorted(model.broken))
+    story = (health.next_failure, model.leaders, sorted(model.broken))
+    for service in health.services:
+        assert service.pushes <= model.is_majority(model.reach(service.node)), story
+
     promise = re.match(r"any (one|2) nodes? may fail", health.next_failure)
     promised = {"one": 1, "2": 2}[promise[1]] if promise else 0
 
@@ -149,6 +163,39 @@ def test_no_node_fails_the_probe_if_none_reaches_a_majority():
         FIVE, isolated("n5", FIVE) | both_ways([*itertools.product(FIVE[:2], FIVE[2:])])
     )
     assert not any(report.condition.lacks_majority for report in model.reports.values())
+
+
+@pytest.mark.parametrize("older", [["n3"], ["n2", "n3"], THREE], ids=len)
+def test_an_older_members_absent_fields_prove_no_broken_link_and_fail_no_probe(older):
+    for broken in EVERY_CUT["directed among three"][1]:
+        model = informed(THREE, broken, older=older)
+        conditions = {node: status.condition for node, status in model.reports.items()}
+        assert Links.of(conditions).broken == broken
+
+        for leader in model.electable():
+            model.leaders = dict.fromkeys(GROUPS, leader)
+            check_probes(model)
+
+
+@pytest.mark.parametrize("node", FIVE)
+def test_a_real_node_reports_its_links_as_the_model_does(node):
+    model = informed(FIVE, {("n5", "n2"), ("n3", "n5"), *both_ways([("n4", "n5")])})
+    answers, modelled = model.answers[node], model.reports[node].condition
+    heard = {name: answer.status.condition for name, answer in answers.items()}
+    members = SimpleNamespace(answers=answers, silent=set, fresh_conditions=lambda: heard)
+    report = NodeReport(
+        groups=GROUPS, version="", ssh_address="", registry=None, metrics=None, levels=None,
+        formation=SimpleNamespace(identity=SimpleNamespace(node=node)), space=None, probe=None,
+        serve_without_majority=False,
+        host=SimpleNamespace(status=lambda group: model.group_status(node, group)),
+        broken_links=lambda: (set(modelled.silent_peers), set(modelled.unheard_peers)),
+    )  # fmt: skip
+
+    report._describe_links(real := core_pb2.CoreCondition(), members)
+
+    assert Links.of({node: real}) == Links.of({node: modelled})
+    assert real.reports_unheard
+    assert real.lacks_majority == modelled.lacks_majority == (node == "n5")
 
 
 # ---- over time
@@ -282,6 +329,15 @@ def test_a_flapping_link_moves_the_leaders_once(preferred):
     assert run.model.leaders[1] == ("n1" if preferred else "n3")
 
 
+@pytest.mark.parametrize("figure", ["edge_silent_ms", "apply_wait_ms", "pack_write_ms"])
+def test_a_leader_hands_over_in_time_from_the_start_of_a_hang(figure):
+    run = running(THREE, ["n1", "n1"])
+    for second in range(GOAL_S):
+        run.model.conditions["n1"] = {figure: 1000 * second}
+        run.advance(1)
+    assert "n1" not in run.model.leaders.values()
+
+
 def test_a_voter_that_was_an_unfit_leader_a_moment_ago_bridges_a_cut_in_time():
     run = running(THREE, ["n3", "n3"])
     run.model.conditions["n3"] = HUNG
@@ -338,6 +394,10 @@ def test_after_any_faults_leadership_settles_at_a_fit_node_that_reaches_all(seed
         assert len(late) == len({group for _, group, _, _ in late}), f"seed {seed}"
         for _, _, source, target in late:
             assert target in model.preferred or source not in fit, f"seed {seed}"
+
+        print("seed", seed)
+        check_probes(model)
+        check_promise(model, model.health("n1"))
 
 
 def troubled_run(chance, seed):

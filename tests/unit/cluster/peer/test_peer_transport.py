@@ -294,6 +294,19 @@ async def test_a_node_on_a_new_disk_does_not_call_itself(lab: Lab) -> None:
     assert connected == [{"peer": "n1"}]
 
 
+async def test_both_ends_know_the_direction_of_a_broken_link(lab: Lab) -> None:
+    limits = TransportLimits(broken_after_s=0)
+    one, two = await lab.node("n1", limits=limits), await lab.node("n2", limits=limits)
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        blocked = one.replica(f"127.0.0.1:{closed.getsockname()[1]}")
+        two.transport.set_replicas([blocked, two.replica()])
+        connect(one, two)
+
+        await wait_until(lambda: one.transport.broken() == (set(), {"n2"}))
+        await wait_until(lambda: two.transport.broken() == ({"n1"}, set()))
+
+
 async def test_a_member_may_live_until_a_call_to_it_has_failed(lab: Lab) -> None:
     node = await lab.node("n1")
     with socket.socket() as closed:

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import random
+import re
 import shutil
 import sqlite3
 from types import SimpleNamespace
@@ -349,11 +350,29 @@ def test_outvoted_rows_are_not_called_right_because_they_match_their_sums(copy_o
     assert read_record(layout).damage is None
 
 
+def configure(monkeypatch, layout):
+    config = SimpleNamespace(node=SimpleNamespace(data_dir=layout.data_dir))
+    monkeypatch.setattr(node_config, "load_config", lambda _: config)
+
+
+def test_the_operator_sees_the_lost_range_before_anything_changes(sound, copy_of, monkeypatch):
+    layout, path = copy_of(STORAGE)
+    zero_page(path, pages_of(sound[STORAGE], "ref_changes")[3])
+    damaged = path.read_bytes()
+    configure(monkeypatch, layout)
+
+    refused = CliRunner().invoke(clear_disk_error, ["--config", __file__, "--accept-state"])
+
+    assert refused.exit_code != 0
+    assert re.search(r"table ref_changes, from (?!its).* to (?!its)", refused.stderr)
+    assert current(layout).read_bytes() == damaged
+    assert not (layout.data_dir / acceptance.KEPT_FOLDER).exists()
+
+
 def test_lost_access_data_needs_its_own_confirmation(copy_of, monkeypatch):
     layout, path = copy_of(DIRECTORY)
     change_rows(path, "UPDATE users SET disabled = 0")
-    config = SimpleNamespace(node=SimpleNamespace(data_dir=layout.data_dir))
-    monkeypatch.setattr(node_config, "load_config", lambda _: config)
+    configure(monkeypatch, layout)
     words = ["--config", __file__, "--accept-state", "--yes", "-o", "json"]
 
     refused = CliRunner().invoke(clear_disk_error, words)

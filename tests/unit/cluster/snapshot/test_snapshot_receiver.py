@@ -9,6 +9,7 @@ from concurrent.futures import Future
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 from prometheus_client import CollectorRegistry
@@ -17,12 +18,13 @@ from quorepo.cluster.apply import ApplyThread
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.raft.interface import RaftConfig
+from quorepo.cluster.repair.watch import StateWatch
 from quorepo.cluster.snapshot import receiver as module
 from quorepo.cluster.snapshot.receiver import SnapshotReceiver
 from quorepo.cluster.snapshot.staging import FORMAT_VERSION
 from quorepo.cluster.state.machine.lookups.pack_table import PackLocation
 from quorepo.cluster.state.store import StateStore
-from quorepo.internal.v1 import log_pb2, peer_pb2
+from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import StorageFull, Unavailable
 from quorepo.storage.objectformat import ObjectFormat
@@ -46,6 +48,14 @@ class Source:
     async def OpenSnapshot(self, *_: object, **__: object) -> peer_pb2.SnapshotManifest:
         self.opened += 1
         return self._manifest
+
+
+def reported_error(receiver: SnapshotReceiver, layout: GroupLayout) -> str:
+    """Returns what the node's status tells health of its snapshots."""
+    replica = mock.Mock(group=GROUP, layout=layout)
+    replica.describe.return_value = core_pb2.CoreState(group=GROUP)
+    [report] = StateWatch("n2", [replica], mock.Mock(), list, receiver, 0, mock.Mock()).describe()
+    return report.snapshot_error
 
 
 @pytest.mark.parametrize(
@@ -96,6 +106,7 @@ async def test_snapshot_of_a_newer_format_or_another_group_is_not_received(
     told = [record for record in caplog.records if record.message == message]
     assert len(told) == 3
     assert receiver.lasting_error(GROUP)
+    assert reported_error(receiver, layout) == receiver.lasting_error(GROUP)
     stores[GROUP].applied_index = 8  # from the log of another leader
     assert not receiver.lasting_error(GROUP)
     assert all(words in str(vars(record)) for record in told)

@@ -10,6 +10,7 @@ from quorepo.v1.cluster_pb2 import GetStatusResponse
 
 VOTERS = [{"node": name, "votes": True} for name in ("n1", "n2", "n3")]
 STUCK = {"damage": "rows", "lacks_source": True}
+PASSED_AGAIN = {"passed_again": True, "repaired_ms": 1, "repaired_damage": "rows"}
 BEHIND = {"confirmed": True, "snapshot_error": "refused"}
 
 
@@ -41,6 +42,7 @@ def problems(*states):
         ((STUCK, STUCK, {}), "state_damaged", "stop n3 and run there"),
         ((STUCK, {**STUCK, "applied_index": 9}, BEHIND), "state_damaged", "stop n2 and run there"),
         (({"differs_from": ["n2"]}, {"differs_from": ["n1"]}), "state_differs", "start n3;"),
+        ((PASSED_AGAIN, {}, {}), "state_repaired", "check the disk and memory of n1"),
         (({}, {}, BEHIND), "snapshot_failing", "check the log"),
         (({}, {}, BEHIND), "next_failure", "do not stop another voter"),
     ],
