@@ -83,6 +83,18 @@ def refresh(api):
     api.under_test.do(api.under_test.edge.issuer_keys.refresh_all())
 
 
+def test_a_job_is_no_editor_of_protected_files(api, client, ci, app, work):
+    client.access.bind(ci.name, "write", claims=OURS, repositories=app, operations=["write"])
+    jobs = f"{ci.name}:*"
+    client.rules.set(app, "*", pushers=jobs, protected_files="ci", file_editors=jobs)
+    url = api.under_test.url(app, ci.token(GITHUB))
+    work.commit("code", {"code": "1"})
+    work.git("push", url, "main")
+
+    work.commit("workflow", {"ci": "1"})
+    assert "not with a minted or CI token" in work.git("push", url, "main", check=False).stderr
+
+
 @pytest.mark.parametrize(
     ("name", "shape"), [("github", GITHUB), ("gitlab", GITLAB), ("k8s", KUBERNETES)]
 )

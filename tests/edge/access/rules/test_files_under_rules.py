@@ -93,7 +93,7 @@ def test_no_call_changes_a_protected_file(
             way()
         assert re.search(r"by rule '\*'.* can change it", str(refused.value)), name
     assert refs_of(api.under_test.url(app)) == before
-    assert [each.path for each in admin.repositories.list(prefix=team)] == [app]
+    assert [each.path for each in admin.repositories.list(team)] == [app]
 
 
 @pytest.mark.parametrize("door", ["http", pytest.param("ssh", marks=needs_openssh)])
@@ -120,7 +120,8 @@ def test_an_import_and_a_mirror_need_an_editor(api, admin, team, app, evil, work
     admin.rules.set(team, "*", protected_files=".github/", file_editors="boss")
     before = refs_of(api.under_test.url(app))
     bare_clone(work.path, tmp_path / "served/app.git")
-    with backend(tmp_path / "served") as source:
+    mirroring = api.under_test.running(api.under_test.edge.mirror_runner.job())
+    with backend(tmp_path / "served") as source, mirroring:
         why = str(importing.failed(api, f"{team}new", source.url("app.git")))
         assert CI in why
         assert "boss" not in why, "readers see the errors of imports"
