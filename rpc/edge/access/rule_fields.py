@@ -11,6 +11,8 @@ import enum
 import functools
 from typing import Final, NamedTuple
 
+from quorepo.v1.rule_pb2 import Rule
+
 
 class Trait(enum.Flag):
     """A property of a rule's field. Each comment says what follows from it."""

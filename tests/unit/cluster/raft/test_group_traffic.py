@@ -117,7 +117,7 @@ def test_an_idle_group_needs_no_turn_anywhere(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_measuring_the_logs_needs_no_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster, leader, _ = at_rest(7)
+    _, leader, _ = at_rest(7)
     turns = count_turns(monkeypatch)
     extents = leader.host.extents()
     leader.host.step()
