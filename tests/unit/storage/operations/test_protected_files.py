@@ -8,6 +8,7 @@ from support.repositories.whole_commits import Commits
 
 from quorepo.storage.errors import Rejected
 from quorepo.storage.operations import protected_files
+from quorepo.storage.operations.line_merges import merge_lines
 from quorepo.storage.operations.protected_files import FindProtectedChanges, RefMove
 from quorepo.storage.packs.packfile import COMMIT, TAG, TREE
 from quorepo.storage.verify.fsck_policy import FsckPolicy
@@ -16,6 +17,7 @@ CI = "ci/jobs/run"
 TEXT = b"".join(b"line %d\n" % number for number in range(9))
 FIRST = {CI: TEXT, "code": b"1"}
 TOP, END = b"top\n" + TEXT, TEXT + b"end\n"
+WITH_MARKERS = merge_lines([TEXT, TOP, b"other\n" + TEXT], (b"", b""), 7, is_union=False)[0]
 LINK, SUBMODULE = ("120000", b"elsewhere"), ("160000", b"")
 
 
@@ -53,6 +55,12 @@ def test_each_kind_of_change_is_found_also_if_a_later_commit_undoes_it(commits, 
     change = commits.add(files, base)
     tips = change, commits.add(FIRST, change), commits.add(FIRST | {"ci/other": LINK}, base)
     assert found(commits, [base], *tips) == [(path, change), (path, change), None]
+
+
+def test_a_link_above_protected_files_cannot_become_a_file(commits):
+    base = commits.add({"ci": LINK})
+    change = commits.add({"ci": b"a file"}, base)
+    assert found(commits, [base], change) == [("ci", change)]
 
 
 def test_a_new_history_must_not_bring_protected_files(commits):
@@ -97,6 +105,7 @@ def test_two_changes_of_editors_pass_only_as_their_clean_merge(commits, ours, th
     base = commits.add(FIRST | attributes)
     sides = [commits.add({CI: version} | attributes, base) for version in (ours, theirs)]
     wrong = ours, theirs, TEXT, b"top\nother\n" + TEXT, b"top\n" + END + b"\0"
+    wrong += ("120000", b"top\n" + END), WITH_MARKERS
     bad = [commits.add({CI: version} | attributes, *sides) for version in wrong]
     assert found(commits, sides, *bad) == [(CI, oid) for oid in bad]
     if merged:
