@@ -22,7 +22,7 @@ from quorepo.rpc.edge.health.clock_problems import (
     log_time_problems,
 )
 from quorepo.rpc.edge.health.group_problems import group_problems, next_failure_text
-from quorepo.rpc.edge.health.link_problems import broken_links
+from quorepo.rpc.edge.health.link_problems import broken_links, is_cut_off
 from quorepo.rpc.edge.health.member_problems import (
     fence_problems,
     membership_problems,
@@ -30,7 +30,7 @@ from quorepo.rpc.edge.health.member_problems import (
 )
 from quorepo.rpc.edge.health.problem import SEVERITIES, Problem, is_member
 from quorepo.rpc.edge.health.procedures import leave_old_cluster
-from quorepo.rpc.edge.health.services import Service, service_of
+from quorepo.rpc.edge.health.services import CUT_OFF, Service, service_of
 from quorepo.rpc.edge.health.setting_problems import (
     access_problems,
     setting_problems,
@@ -153,7 +153,9 @@ def _services(
     services = []
     for node in members:
         service = service_of(node, offsets_s.get(node.name, 0.0), has_leaders=has_leaders)
-        if node.name in url_down and not service.why:
+        if is_cut_off(node, status):
+            service = dataclasses.replace(service, why=CUT_OFF)
+        elif node.name in url_down and not service.why:
             # Only `why` changes, because readiness depends on the other fields.
             service = dataclasses.replace(service, why="but its URL is down")
 

@@ -22,6 +22,17 @@ def links_of(status: cluster_pb2.GetStatusResponse) -> Links:
     return dataclasses.replace(links, broken=links.broken | lost)
 
 
+def is_cut_off(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> bool:
+    """Whether the asked node gets no answer from any process of a node, but another node does."""
+    is_silent = not (node.reachable or node.HasField("condition"))
+    return is_silent and any(
+        link.peer == node.name
+        for other in status.nodes
+        if other.name != status.answered_by and node.name not in other.condition.silent_peers
+        for link in other.condition.links
+    )
+
+
 def broken_links(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
     """Yields a problem for each broken link between two nodes that take part in Raft."""
     reported, asked = _reported(status), status.answered_by

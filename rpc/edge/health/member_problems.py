@@ -14,10 +14,10 @@ from quorepo.cluster.problem_kinds import Kind
 from quorepo.rpc.common.loopback import stays_here
 from quorepo.rpc.edge.health.fitness_problems import RESTART_ADVICE, fitness_problems
 from quorepo.rpc.edge.health.group_problems import is_heard
+from quorepo.rpc.edge.health.link_problems import is_cut_off
 from quorepo.rpc.edge.health.problem import Problem, is_member
 from quorepo.rpc.edge.health.procedures import come_back, leave_old_cluster
 from quorepo.rpc.edge.health.services import service_of, why_not_ready
-from quorepo.rpc.edge.health.slowness import round_trips
 from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.external_calls import DNS
 from quorepo.v1 import cluster_pb2
@@ -163,10 +163,10 @@ def _for_a_silent_node(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStat
             f"its core answers, so {node.name} is running: check its log and its load, and that "
             f"{status.answered_by} can reach its gRPC port"
         )
-    if heard_by := sorted(one for one, peer in round_trips(status) if peer == node.name):
-        step += (
-            f". It answered {', '.join(heard_by)} seconds ago: if it is running, check the link "
-            f"between {status.answered_by} and {node.name}"
+    if is_cut_off(node, status):
+        return (
+            f"check the link between {status.answered_by} and {node.name}, because it answered "
+            f"another node seconds ago. If it has stopped since, {step}"
         )
     return step
 

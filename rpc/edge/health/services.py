@@ -9,6 +9,7 @@ from quorepo.cluster.node_phase import DRAIN_PHASES, NodePhase
 from quorepo.rpc.edge.health.clock_problems import clock_text, is_refused
 from quorepo.v1 import cluster_pb2
 
+CUT_OFF = "it answers other nodes, but not the asked one"
 _MAY_BE_OLD = "there is no majority: they may be old"
 _LEARNER_MAY_BE_OLD = "this learner is behind, or has no majority: clones may be old"
 _DRAINED = "it is drained"
@@ -28,7 +29,7 @@ class Service:
     def what(self) -> str:
         """What the node serves, in words."""
         if not self.clones:
-            return "nothing"
+            return "possibly pushes and clones" if self.why == CUT_OFF else "nothing"
         return "pushes and clones" if self.pushes else "clones only"
 
     @property

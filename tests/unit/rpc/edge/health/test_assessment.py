@@ -449,6 +449,14 @@ def test_a_broken_link_is_named_with_its_direction():
     assert "may fail" not in found.next_failure
 
 
+def test_a_node_that_answers_others_is_not_said_to_have_stopped():
+    down(2)(status := picture())
+    status.nodes[0].condition.silent_peers.append("n3")
+    status.nodes[1].condition.links.add(peer="n3", round_trip_ms=1)
+    assert "; possibly pushes and clones at n3 (it answers other" in assess(status).served
+    assert steps(status, "node_silent").startswith("check the link between n1 and n3")
+
+
 def test_the_links_of_a_node_that_is_down_are_not_named():
     down(2)(status := picture())
     for one in status.nodes[:2]:
