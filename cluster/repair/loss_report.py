@@ -21,6 +21,8 @@ def report_lines(
 
     for loss in losses:
         line = f"rows may be wrong or lost in {loss}"
+        if loss.missing_percent:
+            line += f"; about {loss.missing_percent} % of them are missing"
         if affected := _paths_in(loss, paths):
             line += f"; repositories: {len(affected)}{_listed(affected, names_max)}"
         yield line

@@ -18,7 +18,14 @@ from quorepo.cluster.state.machine.schema.migrations import migrate
 from quorepo.cluster.state.machine.schema.row_checks import Key
 from quorepo.cluster.state.sums.checks import key_condition, read_rows, total_of_rows
 from quorepo.cluster.state.sums.head import Head, read_head
-from quorepo.cluster.state.sums.tables import STORED_SUM, Row, SummedTable, encode_row, tables_in
+from quorepo.cluster.state.sums.tables import (
+    STORED_SUM,
+    Row,
+    Sum,
+    SummedTable,
+    encode_row,
+    tables_in,
+)
 from quorepo.storage.errors import DamagedState
 
 # ruff: noqa: S608 - only names from the schema are put into the queries
@@ -34,6 +41,14 @@ class Loss(NamedTuple):
     table: str  # or ANY_TABLE
     first: Key = ()  # empty: from the table's start
     last: Key = ()  # empty: to its end
+    expected_bytes: int = 0  # of its rows, by the sums; 0 if they do not tell
+    copied_bytes: int = 0
+
+    @property
+    def missing_percent(self) -> int:
+        """How much of the range's rows is gone, by size and rounded down."""
+        missing = self.expected_bytes - self.copied_bytes
+        return 100 * missing // self.expected_bytes if missing > 0 else 0
 
     def is_in(self, table: str) -> bool:
         return self.table in (table, ANY_TABLE)
@@ -208,17 +223,28 @@ class Salvage:
         losses: list[Loss] = []
         for start, stop, stored_sum in ranges:
             rows = read_rows(self._target, table, start, stop)
-            if STORED_SUM.pack(*table.sum_of(list(map(encode_row, rows)))) == stored_sum:
+            copied = table.sum_of(list(map(encode_row, rows)))
+            if STORED_SUM.pack(*copied) == stored_sum:
                 continue
-            first = () if start == table.lowest_key else start
+
+            loss = Loss(table.name, () if start == table.lowest_key else start)
             if losses and losses[-1].last == start:
-                first = losses.pop().first
-            losses.append(Loss(table.name, first, stop or ()))
+                loss = losses.pop()
+            expected_bytes = loss.expected_bytes + _size_in(stored_sum)
+            copied_bytes = loss.copied_bytes + copied.row_bytes
+            losses.append(Loss(table.name, loss.first, stop or (), expected_bytes, copied_bytes))
         return losses
 
 
 class _Unreadable(Exception):
     """A read of the damaged file has failed. An error of the new file must not look like that."""
+
+
+def _size_in(stored_sum: object) -> int:
+    """Returns the size of the rows that a stored sum covers; 0 if the sum is malformed."""
+    if not isinstance(stored_sum, bytes) or len(stored_sum) != STORED_SUM.size:
+        return 0
+    return max(Sum(*STORED_SUM.unpack(stored_sum)).row_bytes, 0)
 
 
 def _key_text(key: Key) -> str:

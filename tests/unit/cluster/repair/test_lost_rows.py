@@ -259,6 +259,7 @@ def test_losses_and_fixes_name_some_paths_and_a_file_names_all(node, monkeypatch
     assert "of a new one: 1 (team/r03)" in listed
     assert "totals of LFS files corrected: 1 (team/r07)" in listed
     assert re.search(r"table refs, .*repositories: 25 \(team/r00, .*r19, and 5 more\)", listed)
+    assert re.search(r"table refs, [^;]*; about 100 % of them are missing;", listed)
     [report] = node.folder.glob("before-accept/*/losses.txt")
     assert str(report) in listed
     assert "team/r24" in report.read_text()
