@@ -49,6 +49,7 @@ class ForkedProcess:
         self._writers = [writer for _, writer in pipes]  # they own the sockets
         self._template = template
         self.returncode: int | None = None  # or a negative signal number; None while it runs
+        self.has_lost_template = False  # which kills it
         self._has_ended = asyncio.Event()
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(template.fileno(), self.poll)
@@ -108,6 +109,7 @@ class ForkedProcess:
             return
         except ConnectionError:
             answer = b""
+        self.has_lost_template = not answer
         self._end(NUMBER.unpack(answer)[0] if answer else -signal.SIGKILL)
 
     def _end(self, returncode: int) -> None:

@@ -150,7 +150,7 @@ async def test_a_dead_template_fails_only_the_running_job(template, store):
             template.kill()
             template.wait()
             assert await ingest(pool, store)
-        with pytest.raises(Unavailable, match="died"):
+        with pytest.raises(Unavailable, match="died with the template"):
             await job
         assert all(map(has_ended, workers))
 
