@@ -124,7 +124,7 @@ def way_out(path: str, message_id: str) -> str:
     if not message_id or not can_be_relaxed(message_id):
         return ""
     key = json.dumps(path, ensure_ascii=False)  # TOML quotes in the same way
-    return f'an operator can allow it: git.fsck = {{ {key} = {{ {message_id} = "warn" }} }}'
+    return f'an operator can allow it under [git.fsck]: {key} = {{ {message_id} = "warn" }}'
 
 
 class FsckPolicy:

@@ -181,6 +181,8 @@ def absence(archived: ArchivedState, path: str) -> NotFound:
         elif name and name != path:
             facts.append(f"it was called {name!r} then")
             step = f"give --repository {name}"
+            if row.deleted_ms is None and _named(latest, row)[0] == path:
+                step += f" for a copy there; add --as {path} to roll back the renamed one"
         else:
             since_ms = max(row.created_ms, _named(latest, row)[1])
             until = f" until {time_text(row.deleted_ms)}" if row.deleted_ms else ""

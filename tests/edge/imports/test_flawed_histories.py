@@ -34,7 +34,7 @@ def flawed(work):
 
 
 def setting(path):
-    return f'git.fsck = {{ "{path}" = {{ hasDotgit = "warn" }} }}'
+    return f'[git.fsck]: "{path}" = {{ hasDotgit = "warn" }}'
 
 
 def test_a_refused_bundle_names_a_setting_that_works(client, allow, work, flawed, path, tmp_path):

@@ -555,7 +555,7 @@ def test_a_refused_ref_holds_up_no_other_and_comes_once(old, follow, work, monke
     assert advance(old) == refs_of(old.here)[MAIN]
     said = work.git("fetch", old.here, "odd", check=False).stderr
     assert "refs/heads/odd was not updated" in said
-    assert f'git.fsck = {{ "{old.path}" = {{ missingSpaceBeforeEmail' in said
+    assert f'[git.fsck]: "{old.path}" = {{ missingSpaceBeforeEmail' in said
     assert downloads == [[MAIN.encode()]]
     advance(old, "odd")
     assert old.synced() == {}

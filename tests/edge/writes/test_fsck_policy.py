@@ -46,7 +46,7 @@ def test_the_most_exact_path_decides(server: EdgeUnderTest, work: WorkTree) -> N
     refused = work.git("push", server.url("new/history"), f"{oid}:refs/heads/main", check=False)
     assert refused.returncode != 0
     assert "zeroPaddedFilemode" in refused.stderr
-    assert 'git.fsck = { "new/history" = { zeroPaddedFilemode = "warn" } }' in refused.stderr
+    assert '[git.fsck]: "new/history" = { zeroPaddedFilemode = "warn" }' in refused.stderr
     for path in ("new/of-old", "old/history"):
         work.git("push", "--quiet", server.url(path), f"{oid}:refs/heads/main")
         assert refs_of(server.url(path))["refs/heads/main"] == oid

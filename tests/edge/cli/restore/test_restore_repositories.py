@@ -205,6 +205,7 @@ def test_a_path_means_what_it_meant_then(site, path, app):
     created = site.moment()
     repositories.rename(app, new)
     renamed = site.moment()
+    assert f"--repository {app} for a copy there; add --as {new} " in site.refusal(new, created)
     repositories.delete(new)
     deleted = site.moment()
     assert "it existed from" in site.refusal(app, before)
