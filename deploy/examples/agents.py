@@ -4,7 +4,8 @@
 
 COMMAND is the agent. It runs in a clone of the fork, commits, and calls `git push`. A real platform
 runs it in a sandbox. The platform itself holds no clone: quorepo compares and merges. Its token is
-in QUOREPO_TOKEN, and needs `write` on REPOSITORY and on agents/. See docs/forge.md.
+in QUOREPO_TOKEN, and needs `write` on REPOSITORY and on agents/, or `admin` on agents/ if a rule
+protects that whole folder. See docs/forge.md.
 """
 
 # ruff: noqa: T201 - this program reports on standard output

@@ -31,6 +31,8 @@ _MISTAKES: Final = {
     r"\A#": "git takes it for a comment; write \\# for a name",
     r"\\\w": "separate folders with /",
     r"(?<!\\)[,;]": "give each pattern separately, without braces, or write \\, and \\; for a name",
+    r"(?<!\\) [.*/!]|/ ": "give each pattern separately, or write a backslash before the space",
+    r"\A[\"']": "leave out the quotes, or write a backslash before the first",
     r"(?:\A|/)\.\.?(?:/|\Z)": "paths have no . or ..; a leading / stands for the top folder",
     r"//|\A/?\Z": "it has an empty name; * stands for all files",
     r"\A\^|\$\Z": "it is not a regular expression; write \\^ and \\$ for a name",
@@ -146,6 +148,11 @@ class FilePatterns:
         reached = set(pending)
         reached |= {(n, at + 1) for n, at in reached if self._patterns[n].names[at] is None}
         return Place(False, frozenset(reached))
+
+
+def has_short_name(path: bytes) -> bool:
+    """Returns whether a name in a path looks like an alias on Windows, which any pattern covers."""
+    return any(_Spelling.of(name).is_short for name in _SEPARATORS.split(path))
 
 
 def _fits(pattern: _Pattern, kind: Kind) -> bool:

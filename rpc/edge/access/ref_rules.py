@@ -164,7 +164,7 @@ def _is_delegated(identity: Identity) -> bool:
 def who_can_edit(rule: RefRule) -> str:
     """Returns the end of a refusal that names the way to change a rule's protected files."""
     if not rule.shown_editors:
-        return ": only a file editor can change it; an admin names one with --file-editor"
+        return ": only the rule's file editors can change it; an admin adds one with --file-editor"
     return f": only {rule.shown_editors} can change it, and not with a minted or CI token"
 
 

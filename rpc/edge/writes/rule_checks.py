@@ -33,6 +33,7 @@ from quorepo.storage.history.rule_jobs import FindForced, FindLargeFiles, NewPac
 from quorepo.storage.history.signed_commits import FindUnsigned, ListSigners
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.operations.file_patterns import has_short_name
 from quorepo.storage.operations.protected_files import FileChange, FindProtectedChanges, RefMove
 from quorepo.storage.packs.pack_set import describe
 from quorepo.storage.workers.jobs import Job
@@ -329,6 +330,7 @@ class RuleChecks:
                 self._refuse(change, rule, "files", _DELETION, advice)
 
         find = partial(self._changed_files, default_branch)
+        advice += "; leave the change out of your history, or ask an editor to bring it"
         await self._check_history(rule, [rule], changes, view, "files", find, advice)
 
     async def _check_history(
@@ -454,7 +456,8 @@ def _moves(change: RefChange) -> bool:
 
 def _file_fault(change: FileChange) -> str:
     how = f"in commit {change.commit.hex()[:12]}" if change.commit else "by moving the ref"
-    return f"change of {_shown(change.path)} {how}"
+    alias = " (a short name, which may be any file on Windows)" * has_short_name(change.path)
+    return f"change of {_shown(change.path)}{alias} {how}"
 
 
 def _over(what: str, size: int, limit: int) -> str:

@@ -105,6 +105,7 @@ def test_no_push_changes_a_protected_file(api, admin, user, team, app, evil, pus
         via = {"url": f"ssh://git@{address}/{app}", "environment": with_key(tmp_path / "key")}
     rule = f"prohibited by rule '*' on {team!r}: only admin can change it"
     rule += ", and not with a minted or CI token"
+    rule += "; leave the change out of your history, or ask an editor to bring it"
     new_commit = f"change of {CI!r} in commit {evil[:12]} {rule}"
 
     assert push("evil:main", "evil:new", "evil:refs/tags/t", "main:fine", **via) == dict.fromkeys(
@@ -141,6 +142,24 @@ def test_an_agents_tool_is_told_the_rule(writer, app, evil):
         Writes(writer, ADA).apply_patch(app, "main", "Change it", PATCH)
 
 
+def test_a_refusal_explains_a_short_name(user, evil, work, push):
+    work.git("switch", "--quiet", "main")
+    work.commit("backup", {"backup~2/file": ""})
+    assert "short name" in push("main", token=user.token)["main"]
+
+
+def test_an_editor_lets_a_fork_catch_up(admin, writer, team, app, evil, push):
+    fork, source = f"{team}fork", {"source_repository": app}
+    writer.repositories.fork(app, fork)
+    writer.operations.create_branch(fork, "task", "other")
+    assert push("evil:main") == {}
+    with denied("ask an editor to bring it"):
+        writer.operations.merge(fork, "task", "main", author=ADA, **source)
+
+    admin.operations.fetch_ref(fork, "refs/heads/upstream", "main", **source)
+    writer.operations.merge(fork, "task", "main", author=ADA, **source)
+
+
 def test_ordinary_work_passes(writer, user, app, evil, work, push):
     work.git("switch", "--quiet", "--create", "topic", "main~")
     work.commit("work", {"code": "1"})
@@ -168,7 +187,7 @@ def test_an_unprotected_ref_has_no_accepted_history(admin, user, team, app, evil
     admin.rules.set(team, "release/*", protected_files=".github/")
     assert push("evil", token=user.token) == {}
     [why] = push("evil:release/1").values()
-    assert why.endswith("an admin names one with --file-editor")
+    assert "an admin adds one with --file-editor" in why
 
 
 def test_a_minted_token_is_no_editor(api, admin, team, app, evil, push):

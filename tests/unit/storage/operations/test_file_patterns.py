@@ -101,6 +101,8 @@ def test_a_link_is_protected_where_it_could_supply_a_protected_path():
         (["./ci"], "leading /"),
         ([".github\\workflows"], "separate folders"),
         *(([text], "separately") for text in ("a;b", "a, b", "*.{yml,yaml}", "a\nb", "\ufeffa")),
+        *(([text], "separately") for text in (".github .ci", "ci/ Makefile", "a *.env")),
+        *(([text], "quotes") for text in ('"*.env"', "'ci/'")),
         ([r"^ci/.*"], "regular expression"),
         *(([text], "not closed") for text in ("a[b", "a\\", "[a/b]")),
         (["x" * 257], "more than 256"),
