@@ -134,7 +134,11 @@ class _Checkup:
             text = f"object {referrer.hex()} refers to it, and it does not exist"
             self._report_damage("missingObject", text, oid, referrer)
             return
-        found = self._history.objects.type_at(*located)
+
+        try:
+            found = self._history.objects.type_at(*located)
+        except DamagedPack:  # the check of its pack has reported that
+            return
         if found != kind:
             have, want = (TYPE_NAMES[number].decode() for number in (found, kind))
             text = f"object {referrer.hex()} refers to it as a {want}, it is a {have}"

@@ -14,6 +14,7 @@ from support.git import WorkTree, clone
 from support.levels import raise_level
 from support.lfs_http import Lfs, named
 from support.ref_names import accepting_all_names
+from support.repositories.packing import git_bytes
 from support.state.damage import flip_bit
 
 from quorepo import errors
@@ -351,14 +352,20 @@ def test_a_limit_is_the_way_out_only_if_it_can_be_raised_enough(
     assert "raise limits." not in told
 
 
-def test_equal_refs_are_no_success_if_objects_are_lost(site, app, oids):
+@pytest.mark.parametrize("place", ["content", "header"])
+def test_equal_refs_are_no_success_if_objects_are_lost(site, app, oids, place):
     at = site.moment()
     assert site.restore(app, at)["action"] == "none"
     key = site.client.repositories.get(app).repository_id
     packs = site.api.under_test.edge.states.layout(1).repositories.glob(f"{key}.git/**/*.pack")
     oldest = max(packs, key=lambda pack: pack.stat().st_size)
     oldest.chmod(0o600)
-    flip_bit(oldest, 100_000)
+    if place == "content":
+        flip_bit(oldest, 100_000)
+    else:
+        with oldest.with_suffix(".idx").open("rb") as index, oldest.open("r+b") as pack:
+            entries = git_bytes("show-index", cwd=oldest.parent, stdin=index.read()).splitlines()
+            os.pwrite(pack.fileno(), b"\0", max(int(line.split()[0]) for line in entries))
 
     assert re.search("has lost objects.*\nnext: .* --as", site.refusal(app, at))
 
