@@ -29,6 +29,7 @@ from quorepo.cluster.repair.consistency import Change, make_consistent
 from quorepo.cluster.repair.loss_report import report_lines
 from quorepo.cluster.repair.lost_packs import recreate_pack_rows
 from quorepo.cluster.repair.lost_paths import add_spare_paths
+from quorepo.cluster.repair.lost_refs import recreate_refs
 from quorepo.cluster.repair.record import read_record, save_record, set_in_service
 from quorepo.cluster.repair.salvage import ANY_TABLE, Loss, Salvage
 from quorepo.cluster.state.database import check_file, check_version, connect_reader, finding_damage
@@ -150,7 +151,9 @@ def _draft(layout: GroupLayout, path: Path, journal: Journal) -> Draft | None:
         if _has_lost_position(state, salvage.losses(), salvage.head):
             _restore_position(state, layout.group, salvage.head, journal)
         losses = salvage.losses()
-        fixes = make_consistent(state, {loss.table for loss in losses})
+        if fixes := recreate_refs(state, losses):
+            losses = salvage.losses()  # the sums show which ranges are whole again
+        fixes += make_consistent(state, {loss.table for loss in losses})
         unapplied = itertools.chain.from_iterable(_unapplied_batches(state, journal))
         fixes += recreate_pack_rows(state, layout, losses, unapplied)
         state.execute("COMMIT")

@@ -112,11 +112,18 @@ def _advice(step: Step, guide: str) -> str:
                 f"start it; {_DISPUTE_GUIDE}"
             )
         case Action.ACCEPT:
-            return (
-                f"restart the machine of {step.nodes[0]}, in case its memory failed; if this "
-                f"lasts, restore a backup, or stop {step.nodes[0]} and run there: quorepo "
-                f"node clear-disk-error --accept-state; first {_NO_SOURCE_GUIDE}"
+            first, *others = step.nodes
+            advice = (
+                f"restart the machine of {first}, in case its memory failed; if this lasts, "
+                f"restore a backup, or stop {first} and run there: quorepo node clear-disk-error "
+                "--accept-state"
             )
+            if others:  # the reports do not say how much each has lost
+                advice += (
+                    "; it lists the losses before it asks, so compare them with those of "
+                    f"{', '.join(others)}, and accept only the smallest"
+                )
+            return f"{advice}; first {_NO_SOURCE_GUIDE}"
 
 
 def _failing_snapshot(

@@ -166,7 +166,7 @@ def test_a_pack_gets_no_row_if_none_is_lost(node):
     node.apply()
     change_rows(node.path(STORAGE), "DELETE FROM refs")
 
-    assert not node.accept()
+    assert "packs" not in node.accept()
 
 
 def test_a_repository_that_is_permanently_deleted_gets_no_packs(node):
@@ -195,6 +195,36 @@ def test_the_journal_still_prunes_a_recreated_pack_and_applies_later_pushes(node
 
     assert node.rows(STORAGE, "SELECT digest FROM packs") == {(kept.digest,), (late.digest,)}
     assert len(node.rows(STORAGE, "SELECT name FROM refs")) == 3
+
+
+@pytest.fixture
+def with_history(node):
+    """Returns the refs of a node on which one has moved, one is deleted, and HEAD has changed."""
+    for change in ("main", 1), ("gone", 1), ("other", 3), ("main", 2, 1), ("gone", None, 1):
+        name, *values = change
+        node.storage(transaction(update(f"refs/heads/{name}", *values), repository_id="a"))
+    node.storage(pb.SetHead(repository_id="a", branch=b"refs/heads/other", any_old=True))
+    node.apply()
+    refs = node.rows(STORAGE, "SELECT * FROM refs")
+    assert len(refs) == 2
+    return refs
+
+
+def test_lost_refs_come_back_from_their_history(node, with_history, monkeypatch):
+    change_rows(node.path(STORAGE), "DELETE FROM refs")
+
+    listed = run_command(node, monkeypatch)
+
+    assert "lost refs recreated from their history: 2" in listed
+    assert "group 1: its checks find no wrong or lost row" in listed
+    assert node.rows(STORAGE, "SELECT * FROM refs") == with_history
+
+
+def test_a_damaged_history_gives_no_ref_an_older_value(node, with_history):
+    change_rows(node.path(STORAGE), "DELETE FROM refs")
+    change_rows(node.path(STORAGE), "DELETE FROM ref_changes WHERE old_oid IS NOT NULL")
+    node.accept()
+    assert not node.rows(STORAGE, "SELECT * FROM refs")
 
 
 def create(node, *paths):
@@ -253,6 +283,7 @@ def test_losses_and_fixes_name_some_paths_and_a_file_names_all(node, monkeypatch
     change_rows(node.path(STORAGE), "DELETE FROM repositories WHERE repository_id = 'r03'")
     change_rows(node.path(STORAGE), "DELETE FROM lfs_files")
     change_rows(node.path(STORAGE), "DELETE FROM refs")
+    change_rows(node.path(STORAGE), "DELETE FROM ref_changes")
 
     listed = run_command(node, monkeypatch)
 

@@ -41,6 +41,7 @@ def problems(*states):
         ((STUCK, STUCK, {"confirmed": True}), "state_damaged", "wait until the state of n3"),
         ((STUCK, STUCK, {}), "state_damaged", "stop n3 and run there"),
         ((STUCK, {**STUCK, "applied_index": 9}, BEHIND), "state_damaged", "stop n2 and run there"),
+        ((STUCK, STUCK, STUCK), "state_damaged", "compare them with those of n2, n3"),
         (({"differs_from": ["n2"]}, {"differs_from": ["n1"]}), "state_differs", "start n3;"),
         ((PASSED_AGAIN, {}, {}), "state_repaired", "check the disk and memory of n1"),
         (({}, {}, BEHIND), "snapshot_failing", "check the log"),
