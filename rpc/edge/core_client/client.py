@@ -347,10 +347,13 @@ class CoreClient:
     async def load(self, request: core_pb2.LoadRequest, timeout_s: float) -> core_pb2.LoadResponse:
         """Begins or joins a load, and tells how far it is. Raises Unavailable without a core."""
 
-        def call(deadline: _Deadline) -> Awaitable[core_pb2.LoadResponse]:
+        async def call(deadline: _Deadline) -> core_pb2.LoadResponse:
+            answer: core_pb2.LoadResponse
             if request.HasField("readers"):  # a frequent report, which waits for nothing
-                return self._calls.call(request, deadline.left_s())
-            return self._stub.Load(request, timeout=deadline.left_s())
+                answer = await self._calls.call(request, deadline.left_s())
+            else:
+                answer = await self._stub.Load(request, timeout=deadline.left_s())
+            return answer
 
         return await self._until_answered(call, timeout_s)
 
