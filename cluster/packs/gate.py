@@ -1,4 +1,10 @@
-"""Keeps an entry out of the journal until its packs are here (cluster/DESIGN.md, invariant 2)."""
+"""The pack gate: keeps a log entry out of the journal until its packs are on this node's disk.
+
+Raft commits an entry once a majority has it in its journal. So that majority also has the objects
+that the entry's refs point to, whichever nodes the pack was sent to (cluster/DESIGN.md, invariant
+2). A follower fetches the packs that it lacks. A pack that replaces others must also pass this
+node's own check.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,15 @@
-"""Compares one replica's totals with those of its peers, and acts on the result."""
+"""Compares one replica's state with those of its peers, and acts on the result.
+
+A replica's own checks miss rows that were written wrongly together with their sums, as by a bug in
+apply. But all replicas apply the same log, so at one log index their sums must have the same total.
+
+- If a majority has this replica's total, its state is confirmed, and may repair others.
+- If a majority agrees on another total, it is outvoted, and counts as damaged.
+- If totals differ without a majority, it is disputed. It serves, but is not copied.
+
+The totals in the regular statuses only raise a suspicion; each action needs fresh reports.
+`verdicts.py` makes the decisions.
+"""
 
 from __future__ import annotations
 

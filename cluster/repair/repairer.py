@@ -1,4 +1,12 @@
-"""Takes a damaged replica of a running node up to the restart that installs a sound snapshot."""
+"""Repairs a running node's damaged state: stages a sound peer's snapshot, and restarts the core.
+
+Invariant: the snapshot is at least as new as the damaged state, so nothing that this replica has
+applied is lost. Members repair one at a time, because each stops serving meanwhile. If a repair
+fails, the replica serves again unless it was outvoted, since it cannot tell its wrong rows then.
+
+Without a sound peer nothing is replaced. The fault may then be in the sums, which `recount.py`
+finds out. `switch.py` installs the staged snapshot at the next start.
+"""
 
 from __future__ import annotations
 

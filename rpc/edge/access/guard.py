@@ -1,5 +1,8 @@
 """Authorizes requests: the one component that decides, for every protocol, what a caller may do.
 
+A request can outlast its permission. So the guard records in the request's context what it has
+allowed, and cancels the request if that right ends before the request has proposed a change.
+
 A caller that may not read a repository gets the same answer as if it did not exist. Must not know
 HTTP routes or gRPC services.
 """

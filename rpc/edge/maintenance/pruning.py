@@ -1,20 +1,20 @@
-"""Prune: every replica removes the objects that no ref has reached during the grace time.
+"""Pruning: every replica removes the objects that no ref has reached during the grace period.
 
-Owns when a repository is looked at, and the steps:
+Invariant: a prune removes no object that a ref, a recent former value of a ref or a recent pack
+needs, as of the revision at which the log applies it. It has four steps:
 
-    look     what refs and young packs lead to, in a worker; the rest is dead
-    build    a pack of what lives in the packs that hold dead objects
-    prove    every replica checks it, at whatever revision it is at by then
-    order    the command, for the revision of this moment; again when a push came in between
+1. A worker walks from those roots. The objects that it does not reach are dead.
+2. It copies the live objects of the packs that hold dead ones into a new pack.
+3. Every replica checks for itself that the new pack loses nothing that is needed.
+4. The edge proposes to switch the packs, naming the repository's current revision.
 
-The log refuses a prune when any transaction came since the revision it was computed from: the new
-transaction may need what was dead. In a repository that is pushed to all the time the first three
-steps are always overtaken. But they need not be repeated: what they found stays true of everything
-that was there, and only what came since has to be looked at. Each replica does that in milliseconds
-(cluster/packs/replacements.py), so the last step is short and is tried many times. Must not know
-HTTP or gRPC, nor what is in a pack.
+Apply refuses the switch if a transaction has come since, because it may need a dead object again.
+In a busy repository, one always comes during the first three steps. Their results still hold for
+the objects that existed then, so each replica checks only the new ones, in milliseconds
+(cluster/packs/replacements.py). The last step is therefore cheap, and is retried many times.
 
-An LFS file goes in the command that drops the last blob that names the file.
+An LFS file is removed by the command that drops the last pointer to it. This module also decides
+when a prune is due. Must not know HTTP or gRPC, nor what is in a pack.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
-"""The read path: path -> repository -> one consistent view of it, linearizable by default.
+"""The read path: resolves a path to a repository, and returns one consistent view of it.
 
-Owns the cache of views by revision and the peeled values of tags.
+By default a view has every write that was acknowledged before the read began, because the node
+first waits for a read index (cluster/raft/read_index.py). A view belongs to one revision and never
+changes, so requests share views through a cache, which also has the peeled values of tags.
+
 Must not know HTTP, gRPC or how a view is sent to a client.
 """
 

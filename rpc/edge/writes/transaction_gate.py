@@ -1,9 +1,11 @@
 """The gate that every transaction passes between its verification and its proposal.
 
-It asks for the *terms*: the caller's credential and right, the rules, the callbacks, the quotas,
-and whether the repository uses LFS. If there is anything to examine, it pins old values, examines
-the changes, and asks for the terms again, until they are the terms that it examined by. So nothing
-slow lies between the last check and the proposal.
+Invariant: a change is proposed only under the *terms* that it was checked against. Those are the
+caller's credential and role, the rules, the callbacks, the quotas, and whether LFS is in use.
+
+Checks can take long, and both the terms and the refs may change meanwhile. So the gate pins the old
+value of each ref, which apply then compares. After the checks it reads the terms again, and starts
+over if they differ. Nothing slow lies between that last read and the proposal.
 """
 
 from __future__ import annotations
