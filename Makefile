@@ -96,7 +96,7 @@ demo: $(VENV)/.runtime
 	$(BIN)/python -m compileall -q quorepo rpc cluster storage
 	$(BIN)/quorepo demo $(DEMO_ARGS)
 
-# Installs what the tests need, and tests each promise of the README. SUITES="unit edge" runs suites of tests/suites.toml instead.
+# Installs what the tests need, and tests each promise of docs/guarantees.md. SUITES="unit edge" runs suites of tests/suites.toml instead.
 # In this and the next targets, TEST_ARGS goes to pytest: a folder or file runs all its tests, and --slow adds the long ones.
 # Without the `=`, pytest takes the suite `deploy` for the folder of that name.
 test: SUITES ?= first

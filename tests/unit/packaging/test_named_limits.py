@@ -1,4 +1,4 @@
-"""The limits that the README names are those of the configuration's models."""
+"""The limits that docs/guarantees.md names are those of the configuration's models."""
 
 import re
 from pathlib import Path
@@ -7,12 +7,12 @@ from quorepo.rpc.common.units import parse_bytes
 from quorepo.rpc.config.sections import WorkersSection
 from quorepo.storage.limits import StorageLimits
 
-README = Path(__file__).parents[3] / "README.md"
+PAGE = Path(__file__).parents[3] / "docs/guarantees.md"
 MODELS = {"limits": StorageLimits, "workers": WorkersSection}
 
 
-def test_a_limit_of_the_readme_has_that_default():
-    section = README.read_text(encoding="utf-8").partition("\n## Limits\n")[2].partition("\n## ")[0]
+def test_a_limit_of_the_page_has_that_default():
+    section = PAGE.read_text(encoding="utf-8").partition("\n## Limits\n")[2].partition("\n## ")[0]
     rows = re.findall(r"^\| `([a-z_]+)\.([a-z0-9_]+)` \| ([^|]+) \|", section, re.MULTILINE)
     assert rows
     assert {f"{section}.{name}": getattr(MODELS[section](), name) for section, name, _ in rows} == {

@@ -28,8 +28,9 @@ def test_the_sample_has_tests_of_every_suite_that_has_quick_ones():
     assert SUITES.keys() - sampled == {"unit", "edge", "hosts"}
 
 
-def test_make_test_shows_each_promise_of_the_readme():
-    table = (ROOT / "README.md").read_text().partition("## Guarantees")[2].partition("\n## ")[0]
+def test_make_test_shows_each_guarantee():
+    page = (ROOT / "docs/guarantees.md").read_text()
+    table = page.partition("## Guarantees")[2].partition("\n## ")[0]
     rows = [re.findall(r"`tests/(.*?)`", row) for row in re.findall(r"(?m)^\| [A-Z].*", table)]
     assert len(rows) >= 13
     assert [
