@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import os
 from types import SimpleNamespace
 from unittest import mock
 
@@ -14,12 +15,15 @@ from support.state.state_log import Log, RecordingFiles, transaction, update
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.repair import record, recount, repairer
 from quorepo.cluster.repair.fetching import stage_snapshot
+from quorepo.cluster.repair.peers import Peers
 from quorepo.cluster.repair.replica import Replica
 from quorepo.cluster.repair.verdicts import Peer
+from quorepo.cluster.state.generations import out_of_service_file
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
 from quorepo.internal.v1.core_pb2 import CoreStatus, Recount
 from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.errors import Unavailable
 
 
 @pytest.fixture
@@ -64,6 +68,20 @@ async def test_a_finding_from_before_the_rebuild_raises_no_second_alarm(replica)
     assert replica.damage.finding == "new"
 
 
+@pytest.mark.parametrize("other", [{"index": 4}, {"total": b"other"}], ids=["index", "total"])
+async def test_the_verdict_of_another_recount_ends_no_alarm(replica, other):
+    recounts = recount.Recounts("a", replica, mock.Mock())
+    hashed = await recounts.take_step(Recount(step=Recount.STEP_HASH, index=5))
+    own = {"step": Recount.STEP_REBUILD, "index": 5, "total": hashed.total}
+
+    with pytest.raises(Unavailable):
+        await recounts.take_step(Recount(**own | other))
+    assert replica.damage is not None
+
+    await recounts.take_step(Recount(**own))
+    assert replica.damage is None
+
+
 @pytest.mark.parametrize(
     ("indexes", "is_recounted"), [((0, 0, 0), True), ((2, 2, 2), True), ((1, 2, 3), False)]
 )
@@ -103,3 +121,48 @@ async def test_a_failed_attempt_is_forgotten_when_its_source_turns_out_to_be_dam
 
     report = replica.describe(all_totals=False)
     assert (report.lacks_source, report.repair_error) == (True, "")
+
+
+async def try_repair(replica, monkeypatch, answers, staged=lambda *_: contextlib.nullcontext()):
+    """Takes one step without its pauses. `answers` returns the peers' statuses at each question."""
+    monkeypatch.setattr(repairer, "_CATCH_UP_S", 0)
+    monkeypatch.setattr(repairer, "_RANDOM", SimpleNamespace(random=lambda: 0))
+    replica.damaged_at -= 60
+
+    peers = Peers("", None, list)
+    peers.ask = mock.AsyncMock(side_effect=answers)
+    receiver = SimpleNamespace(cancel=mock.AsyncMock(), staged=staged)
+    await repairer.Repairer("a", replica, peers, mock.AsyncMock(), receiver, mock.Mock()).step()
+
+
+@pytest.mark.parametrize(("outvoted_by", "serves"), [([], True), (["b", "c"], False)])
+async def test_after_a_failed_repair_an_outvoted_replica_stays_out_of_service(
+    replica, monkeypatch, outvoted_by, serves
+):
+    """No lookup would notice its wrong rows, because they match their sums."""
+    replica.damage.outvoted_by = outvoted_by
+    await replica.set_in_service(serves)
+    download = mock.Mock(side_effect=Unavailable("no snapshot"))
+
+    await try_repair(replica, monkeypatch, lambda: [peer("b", applied_index=5)], download)
+
+    assert replica.repair_error == "no snapshot"
+    assert replica.is_in_service == serves
+    assert os.path.exists(out_of_service_file(replica.layout)) != serves
+
+
+@pytest.mark.parametrize("has_rival", [False, True])
+async def test_a_repair_gives_way_to_one_that_began_at_the_same_moment(
+    replica, monkeypatch, has_rival
+):
+    """Two replicas that are out of service at once would leave no majority."""
+
+    def answers():
+        is_announced = replica.describe(all_totals=False).repairing
+        other = peer("c", damage="rows", repairing=has_rival and is_announced)
+        return [peer("b", applied_index=5), other]
+
+    await try_repair(replica, monkeypatch, answers)
+
+    assert replica.is_in_service == has_rival
+    assert replica.is_repairing == replica.damage.is_staged == (not has_rival)

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 from prometheus_client import CollectorRegistry
-from support.state.state_log import Log, RecordingFiles, oid, transaction, update
+from support.state.state_log import REPOSITORY, Log, RecordingFiles, oid, transaction, update
 
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.disk.opening import UnusableState, open_disk
@@ -31,7 +31,7 @@ from quorepo.cluster.snapshot.staging import StagedSnapshot
 from quorepo.cluster.state.generations import Origin, current_generation, state_path
 from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.state.sums.head import Trust
-from quorepo.internal.v1 import peer_pb2
+from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage import failpoints
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout
@@ -208,6 +208,30 @@ async def test_the_replaced_state_is_kept_for_a_week(tmp_path, monkeypatch):
         SimpleNamespace(layout=layout, record=record, use_store=a_day_without_purges)
     )
     assert (days, kept_folder(layout).exists()) == ([True] * 7, False)
+
+
+@pytest.mark.parametrize("erasure", [log_pb2.PurgeRepository, log_pb2.EndRetention])
+async def test_the_replaced_state_goes_with_the_next_purge_or_erasure(
+    tmp_path, monkeypatch, erasure
+):
+    layout, log = damaged(tmp_path, 7), Log()
+    finish_repair(layout)
+    log.entries = history(10)[:7]
+    log.now_ms = log.entries[-1].time_ms
+    bodies = [kind(repository_id=REPOSITORY) for kind in (log_pb2.DeleteRepository, erasure)]
+
+    async def after_the_next_entry(action):
+        assert bodies, "the replaced state has outlasted the erasure"
+        store.apply_batch([log.command(bodies.pop(0), request=len(bodies))], RecordingFiles())
+        return action(store)
+
+    monkeypatch.setattr(watch, "_KEPT_STATE_POLL_S", 0)
+    with contextlib.closing(StateStore.open(layout)) as store:
+        record = read_record(layout)
+        await watch._expire_kept_state(
+            SimpleNamespace(layout=layout, record=record, use_store=after_the_next_entry)
+        )
+    assert (bodies, kept_folder(layout).exists()) == ([], False)
 
 
 def test_a_flipped_bit_invents_no_record(tmp_path):
