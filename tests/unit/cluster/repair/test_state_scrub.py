@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 from support.state.state_log import Log, RecordingFiles, oid, transaction, update
-from support.state.wrong_rows import change_rows
+from support.state.wrong_rows import change_rows, losing_writes_of_refs
 
 from quorepo.cluster.repair import scrub
 from quorepo.cluster.repair.record import read_record
@@ -41,6 +41,22 @@ async def test_each_pass_over_the_directory_checks_its_local_indexes(tmp_path, m
             passes.cancel()
 
     assert "local_lost" in replica.damage.finding
+
+
+async def test_a_pass_notices_old_rows_that_match_their_old_sums(tmp_path):
+    layout, log = GroupLayout(tmp_path, 1), Log()
+    layout.create()
+    first, second = (log.command(transaction(update("refs/tags/a", n + 1, n))) for n in (0, 1))
+    with contextlib.closing(StateStore.open(layout)) as store:
+        store.apply_batch([first], RecordingFiles())
+        with losing_writes_of_refs(store.path):
+            store.apply_batch([second], RecordingFiles())
+        disk = SimpleNamespace(layouts={1: layout}, stores={1: store})
+        replica = Replica(1, disk, asyncio.Lock(), mock.Mock(), mock.Mock())
+
+        await scrub.StateScrub(replica, 0)._pass(with_structure=False, is_urgent=True)
+
+    assert replica.damage is not None
 
 
 @pytest.fixture

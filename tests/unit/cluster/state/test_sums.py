@@ -18,7 +18,7 @@ from support.state.state_log import (
     transaction,
     update,
 )
-from support.state.wrong_rows import change_rows
+from support.state.wrong_rows import change_rows, losing_writes_of_refs
 
 from quorepo.cluster.state import database
 from quorepo.cluster.state import store as store_module
@@ -276,6 +276,29 @@ def test_the_full_check_notices_a_damaged_range(store, change):
 
     with pytest.raises(DamagedState):
         store.read("checking", check_everything)
+
+
+def test_the_full_check_notices_old_rows_that_match_their_old_sums(store):
+    log = Log()
+    apply(store, log.command(tags([1], 1)))
+    with losing_writes_of_refs(store.path):
+        apply(store, log.command(tags([1], 2)))
+
+    store.read("looking", lambda connection: check_rows(connection, "refs", REPOSITORY))
+    with pytest.raises(DamagedState):
+        store.read("checking", check_everything)
+
+
+@pytest.mark.parametrize("change", ["UPDATE refs SET oid = zeroblob(20)", "DELETE FROM refs"])
+def test_a_damaged_ref_stops_apply_instead_of_making_a_push_stale(store, monkeypatch, change):
+    """The other replicas accept that push. A refusal writes no ref, so no later check sees it."""
+    monkeypatch.setattr(connection_module, "_TRUSTED_S", 0)
+    log = Log()
+    apply(store, log.command(transaction(update("refs/heads/main", 1))))
+    change_rows(store.path, change)
+
+    with pytest.raises(DamagedState):
+        apply(store, log.command(transaction(update("refs/heads/main", 2, 1))))
 
 
 @pytest.mark.parametrize("body", [FORK, tags(range(100), 1, "s"), tags(range(100), 0)])
