@@ -90,6 +90,19 @@ def test_what_is_needed_again_stays(site):
     assert site.restored("new") == {b"old and large"}
 
 
+def test_a_young_object_gets_no_mark_although_no_record_names_it_yet(site):
+    site.push("app", b"first")
+    site.base()
+    site.pass_days(0)
+    before = set(site.files("segments/*/*") + site.files("receipts/*"))
+    site.push("app", b"young", inline=False)
+    for record in set(site.files("segments/*/*") + site.files("receipts/*")) - before:
+        record.unlink()  # the archiver has come only as far as the pack
+
+    assert not [name for name in plan(site).to_mark if name.startswith("packs/")]
+    assert [name for name in plan(site, in_days=51).to_mark if name.startswith("packs/")]
+
+
 def test_an_outdated_plan_spares_what_was_written_again(site):
     site.work()
     run(site)
