@@ -38,10 +38,10 @@ def backup(**values):
     return {"backup": {"url": "s3://b", "has_report": True, **values}}
 
 
-def views(*reports):
+def views(*reports, nodes=NODES):
     return {
         name: core_pb2.CoreNodeView(**{"node": name, "phase": "serving", "condition": {}} | report)
-        for name, report in zip(NODES, reports, strict=True)
+        for name, report in zip(nodes, reports, strict=True)
     }
 
 
@@ -70,6 +70,15 @@ def test_a_leader_that_is_much_worse_than_a_majority_has_successors(leader, othe
     fitness = Fitness(views(leader, others, others), NODES)
     assert fitness.worse_than_majority("n1") == {sign}
     assert fitness.better_voters("n1") == {"n2", "n3"}
+
+
+@pytest.mark.parametrize(
+    "second", [NO_STORE, backup()], ids=["fails too", "has not tried the store"]
+)
+def test_a_successor_must_be_free_of_the_leaders_fault(second):
+    five = (*NODES, "n4", "n5")
+    fitness = Fitness(views(NO_STORE, second, STORE, STORE, STORE, nodes=five), five)
+    assert fitness.better_voters("n1") == {"n3", "n4", "n5"}
 
 
 CALM = {

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import dataclasses
 import fcntl
+import itertools
 import os
 import socket
 import subprocess
@@ -134,6 +135,17 @@ def test_waiting_for_a_disk_or_a_cpu_is_no_hang(monkeypatch, excuse):
     monkeypatch.setattr(hangs, "_read_threads", lambda *_: {1: thread})
     detector = hangs.HangDetector(1)
     assert any(detector.check(missed_heartbeat=True) for _ in range(3 * CHECKS)) == (not excuse)
+
+
+@pytest.mark.parametrize("excuse", [{}, {"is_held": True}, {"is_runnable": True}])
+def test_a_watched_thread_that_waits_for_a_disk_or_a_cpu_is_no_hang(monkeypatch, excuse):
+    """Unlike the main thread, it does not count as its own helper."""
+    apply = dataclasses.replace(hangs._Thread(False, False, sleeps=7, cpu_s=1), **excuse)
+    main = (hangs._Thread(False, False, sleeps, cpu_s=1) for sleeps in itertools.count(1))
+    monkeypatch.setattr(hangs, "_read_threads", lambda *_: {1: next(main), 2: apply})
+    detector = hangs.HangDetector(1)
+    detector.watch(2, "apply")
+    assert any(detector.check() for _ in range(3 * CHECKS)) == (not excuse)
 
 
 def test_a_process_that_is_queued_for_a_file_lock_is_recognized(tmp_path):
