@@ -3,13 +3,14 @@
 from unittest import mock
 
 import pytest
-from support.access import add_user, create, grant, reading, revoke_token
+from support.access import add_user, create, grant, outcome, reading, revoke_token
 from support.issuers import Platform
 from support.levels import raise_level
 
 import quorepo
 from quorepo import errors
 from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.rights import ANONYMOUS, Resource
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.storage.errors import PermissionDenied, Unauthenticated, Unavailable
@@ -56,6 +57,31 @@ def test_an_owner_needs_a_valid_credential_and_a_current_node(api, node):
     revoke_token(api, user)
     with pytest.raises(Unauthenticated):
         in_loop(node, owners.record, identity, "webhook", Resource("/"))
+
+
+def test_a_lagging_node_catches_up_before_it_honours_a_grant(api, node, team, monkeypatch):
+    """A login catches up too, but a connection may be much older than its request."""
+    create(api, app := f"{team}/app")
+    identity = identity_of(node, (user := add_user(api, "write", app)).token)
+
+    async def write():
+        with RequestContext(node.edge.guard, identity):
+            await node.edge.guard.authorize("write", app)
+
+    node.do(write())
+    with mock.patch.object(node.core, "apply", side_effect=Unavailable("behind")):
+        outcome(grant, api, user.user, "read", app)  # so far only on the other nodes
+    missing, read_index = [node.core.commands[-1]], node.core.read_index
+
+    async def catch_up(*arguments, **named):
+        if missing:
+            node.core.apply(0, missing.pop())
+        return await read_index(*arguments, **named)
+
+    monkeypatch.setattr(node.core, "read_index", catch_up)
+    monkeypatch.setattr(Directory, "is_due", True)
+    with pytest.raises(PermissionDenied):
+        node.do(write())
 
 
 def test_a_cut_off_node_answers_alike_for_hidden_and_absent_repositories(api, team):

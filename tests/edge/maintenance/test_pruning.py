@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import threading
+import time
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -14,6 +15,7 @@ from support.access import delete, undelete
 from support.edge import EdgeUnderTest
 from support.git import WorkTree, clone, git
 from support.grpc_api import Api, serving_api
+from support.levels import raise_level
 from support.maintenance import (
     looked_after,
     optimize_elsewhere,
@@ -25,10 +27,13 @@ from support.repositories.packing import git_bytes
 from support.waiting import eventually
 
 from quorepo.internal.v1.core_pb2 import CoreCondition
+from quorepo.rpc.edge.maintenance.history_cuts import HistoryWasCut
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.storage.errors import NotFound, Unavailable
 from quorepo.v1.repository_pb2 import ForkRepositoryRequest
+
+DAY_S = 86_400
 
 
 def force_away(api: Api | EdgeUnderTest, work: WorkTree, path: str, size: int = 0) -> str:
@@ -161,6 +166,27 @@ def test_an_automatic_prune_stops_if_the_pause_has_begun(work: WorkTree, tmp_pat
             node.core.condition = CoreCondition(deletion_pause_s=pause_s)
             node.do(node.edge.pruning.prune_if_worthwhile(key, "r", Origin.new("test")))
             assert (bytes.fromhex(gone) in view_of(api, "r").packs) == bool(pause_s)
+
+
+def test_a_grace_time_beyond_the_cut_history_is_refused_before_any_work(
+    work, tmp_path, monkeypatch
+):
+    """Only the history says that the commit was reachable until two days ago."""
+    days, real_ns = 0, time.time_ns
+    monkeypatch.setattr(time, "time_ns", lambda: real_ns() + days * DAY_S * 10**9)
+    with serving_api(tmp_path / "data", storage={"prune_grace_s": 0}) as api:
+        node = api.under_test
+        raise_level(node)
+        work.commit("first")
+        work.git("push", "--quiet", node.url("r"), "HEAD:refs/tags/gone")
+        days = 2
+        work.git("push", "--quiet", node.url("r"), ":refs/tags/gone")
+        days = 4
+        node.do(node.edge.history_cuts.cut(Origin.new("test"), node.edge.clock.now_ms()))
+
+        with pytest.raises(HistoryWasCut):
+            run_maintenance(api, "r", "prune", grace_s=3 * DAY_S)
+        assert not node.core.checked.outcomes
 
 
 @pytest.mark.parametrize("step", ["_build", "_order"])

@@ -1,5 +1,6 @@
 """Rules hold for every call of the API that changes a ref or moves a repository."""
 
+import asyncio
 import os
 import uuid
 
@@ -12,11 +13,13 @@ from support.grpc_api import Refused
 from support.http_backend import backend, bare_clone
 from support.issuers import Platform
 from support.load.operators import ADA
+from support.maintenance import run_maintenance
 
 import quorepo
-from quorepo.errors import PermissionDenied, ReferenceMismatch
+from quorepo.errors import ApiError, PermissionDenied, ReferenceMismatch
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
 from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.writes.transaction_gate import Gate
 from quorepo.types import FileAction, RefTransaction, RefUpdate
 
 MAIN, OTHER = "refs/heads/main", "refs/heads/other"
@@ -106,6 +109,43 @@ def test_any_old_counts_only_for_the_value_that_was_checked(admin, app, after_jo
         with denied("non-fast-forward"):
             admin.refs.update(app, updates)
     assert admin.refs.get(app, MAIN).oid == (ahead if rival_is_behind else rival)
+
+
+def test_an_update_that_was_stale_at_the_check_stays_stale(admin, app, work, after_job):
+    """No rule has examined it, so it must not win when the ref gets its expected value."""
+    behind = work.head()
+    ahead = commit(admin, app, "ahead", b"1", start="main").commit_oid
+    forward = RefUpdate(OTHER, commit(admin, app, "x", b"2", start="other").commit_oid, None)
+    admin.rules.set(app, "*", no_force=True)
+    after_job("rules", lambda: admin.refs.update(app, [RefUpdate(MAIN, ahead, None)]))
+
+    with pytest.raises(ReferenceMismatch):
+        admin.refs.update(app, [RefUpdate(MAIN, behind, ahead), forward])
+    assert admin.refs.get(app, MAIN).oid == ahead
+
+
+def test_rules_do_not_judge_a_commit_that_was_pruned_after_its_verification(
+    api, admin, app, monkeypatch
+):
+    gone = commit(admin, app, "gone", b"1", start="main").commit_oid
+    admin.refs.delete(app, ["refs/heads/gone"])
+    admin.rules.set(app, "main", no_force=True)
+    admin.refs.delete(app, [OTHER])  # so that log time passes the first deletion
+    check = Gate.check
+
+    async def after_a_prune(gate, proposal):
+        await asyncio.to_thread(run_maintenance, api, app, "prune", grace_s=0.0)
+        return await check(gate, proposal)
+
+    def refusal():
+        with pytest.raises(ApiError) as refused:
+            admin.refs.update(app, [RefUpdate(MAIN, gone, None)])
+        return type(refused.value), str(refused.value)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Gate, "check", after_a_prune)
+        overtaken = refusal()
+    assert overtaken == refusal()
 
 
 def test_a_batch_may_be_longer_than_the_queue_of_the_workers(admin, app, work):
