@@ -487,6 +487,8 @@ class Pruning:
                     one.digest for one in rows
                 }:
                     raise
+                # Apply gives the same refusal for a cut history, which no retry can fix.
+                await self._require_history_since(view, built.before_ms)
                 self._metrics.prune_attempts_overtaken.inc()
             await asyncio.sleep(random.uniform(0, _PAUSE_S_MAX))  # noqa: S311
         raise Unavailable(

@@ -168,9 +168,8 @@ def test_an_automatic_prune_stops_if_the_pause_has_begun(work: WorkTree, tmp_pat
             assert (bytes.fromhex(gone) in view_of(api, "r").packs) == bool(pause_s)
 
 
-def test_a_grace_time_beyond_the_cut_history_is_refused_before_any_work(
-    work, tmp_path, monkeypatch
-):
+@pytest.mark.parametrize("is_cut_first", [True, False], ids=["before any work", "meanwhile"])
+def test_a_grace_time_beyond_the_cut_history_is_refused(work, tmp_path, monkeypatch, is_cut_first):
     """Only the history says that the commit was reachable until two days ago."""
     days, real_ns = 0, time.time_ns
     monkeypatch.setattr(time, "time_ns", lambda: real_ns() + days * DAY_S * 10**9)
@@ -179,14 +178,26 @@ def test_a_grace_time_beyond_the_cut_history_is_refused_before_any_work(
         raise_level(node)
         work.commit("first")
         work.git("push", "--quiet", node.url("r"), "HEAD:refs/tags/gone")
+        work.commit("dead", {"dead": ""})
+        for refspec in "HEAD:refs/tags/dead", ":refs/tags/dead":
+            work.git("push", "--quiet", node.url("r"), refspec)
         days = 2
         work.git("push", "--quiet", node.url("r"), ":refs/tags/gone")
         days = 4
-        node.do(node.edge.history_cuts.cut(Origin.new("test"), node.edge.clock.now_ms()))
+
+        async def cut():
+            node.core.before_prune = None
+            await node.edge.history_cuts.cut(Origin.new("test"), node.edge.clock.now_ms())
+
+        if is_cut_first:
+            node.do(cut())
+        else:
+            node.do(node.edge.history_cuts.cut(Origin.new("test"), 1))  # only advances log time
+            node.core.before_prune = cut
 
         with pytest.raises(HistoryWasCut):
             run_maintenance(api, "r", "prune", grace_s=3 * DAY_S)
-        assert not node.core.checked.outcomes
+        assert bool(node.core.checked.outcomes) != is_cut_first
 
 
 @pytest.mark.parametrize("step", ["_build", "_order"])
