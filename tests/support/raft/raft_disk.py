@@ -46,6 +46,12 @@ class MemoryJournal:
         self._pending: list[tuple[int, int, Record | None]] = []
         self.crash_in_sync = False
 
+    def extent(self) -> tuple[int, int]:
+        return 0, 1  # it has one segment, and no size
+
+    def record_bytes(self, group: int) -> int:
+        return 0
+
     def first_index(self, group: int) -> int:
         return 1 if self._logs.get(group) else 0
 

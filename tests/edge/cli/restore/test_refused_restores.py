@@ -32,7 +32,7 @@ def set_fsck(site):
 
 
 def offered_setting(refusal):
-    return tomllib.loads(re.search(r"git\.fsck = .*? } }", refusal)[0])["git"]["fsck"]
+    return tomllib.loads(re.search(r"\[git\.fsck\]: (.*? })", refusal)[1])
 
 
 def push(site, work, path, *refspecs):
