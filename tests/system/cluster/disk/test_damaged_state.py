@@ -414,7 +414,7 @@ def test_a_single_node_serves_the_rest_until_its_operator_accepts_the_state(tmp_
         demo.cli(*accept, "--yes")
         demo.restart("n1")
         wait_until_ready(demo, "n1")
-        assert MAIN not in refs_of(demo.url("n1", "damaged"))
+        assert MAIN in refs_of(demo.url("n1", "damaged"))  # from its history
         push(demo, work, "damaged")
         assert demo.cli("cluster", "verify").returncode == 0
 
