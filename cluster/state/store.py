@@ -405,7 +405,11 @@ class StateStore:
             # The journal is cut up to what this reports. It may be the only copy of lost entries.
             if load_position(self._connection).applied_index < self.applied_index:
                 raise FatalError("it has lost entries, which a restart applies again")
-            self._connection.execute("UPDATE local SET syncs = syncs + 1")
+
+            # No sum covers this row, and without a change the commit would sync nothing.
+            count = "UPDATE local SET syncs = syncs + 1 WHERE typeof(syncs) = 'integer'"
+            if not self._connection.execute(count).rowcount:
+                raise DamagedState("its counter of syncs is missing or malformed")
             failpoint("state.sync.before_commit")
 
     def _retry_if_disk_full(self, transaction: Callable[[], T]) -> T:

@@ -278,6 +278,12 @@ def test_the_full_check_notices_a_damaged_range(store, change):
         store.read("checking", check_everything)
 
 
+def test_a_sync_that_could_write_nothing_is_no_success(store):
+    change_rows(store.path, "DELETE FROM local")
+    with pytest.raises(DamagedState):
+        store.sync()
+
+
 def test_the_full_check_notices_old_rows_that_match_their_old_sums(store):
     log = Log()
     apply(store, log.command(tags([1], 1)))
