@@ -33,6 +33,11 @@ def to_bytes(value: str | bytes) -> bytes:
     return value.encode() if isinstance(value, str) else bytes(value)
 
 
+def texts(given: str | Sequence[str] | None) -> Sequence[str]:
+    """Returns the items of an argument that may be one text, several, or None."""
+    return [given] if isinstance(given, str) else given or []
+
+
 def request_uuid(given: str | uuid.UUID | None) -> str:
     """Returns the given request id as text, or a new one. All attempts of a change share it."""
     return str(given or new_request_uuid())

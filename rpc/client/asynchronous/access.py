@@ -261,10 +261,13 @@ class Access:
             raise InvalidArgument.unsent("operations or refs is empty")
         claims, globs = claims or {}, globs or {}
         binding = pb.Binding(
-            name=name, repositories=_many(repositories), operations=operations, refs=_many(refs)
+            name=name,
+            repositories=codecs.texts(repositories),
+            operations=operations,
+            refs=codecs.texts(refs),
         )
         for claim in {**claims, **globs}:
-            values, patterns = _many(claims.get(claim)), _many(globs.get(claim))
+            values, patterns = codecs.texts(claims.get(claim)), codecs.texts(globs.get(claim))
             binding.conditions.add(claim=claim, values=values, globs=patterns)
         request = pb.SetBindingRequest(
             request_id=codecs.request_uuid(request_id), issuer_name=issuer, binding=binding
@@ -305,7 +308,3 @@ class Access:
 
     async def _change(self, request: Message) -> AccessChange:
         return taken(AccessChange, await self._calls.unary(request))
-
-
-def _many(given: str | Sequence[str] | None) -> Sequence[str]:
-    return [given] if isinstance(given, str) else given or []

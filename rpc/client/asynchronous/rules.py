@@ -72,7 +72,7 @@ class Rules:
             ref_pattern=ref_pattern,
             no_force=no_force,
             no_delete=no_delete,
-            pushers=_listed(pushers),
+            pushers=codecs.texts(pushers),
             max_file_bytes=max_file_bytes,
             max_push_bytes=max_push_bytes,
             max_repository_bytes=max_repository_bytes,
@@ -84,8 +84,8 @@ class Rules:
             close_past=close_past,
             require_signatures=require_signatures,
             sign_commits=sign_commits,
-            protected_files=_listed(protected_files),
-            file_editors=_listed(file_editors),
+            protected_files=codecs.texts(protected_files),
+            file_editors=codecs.texts(file_editors),
         )
 
         # An older node would silently drop the settings that it does not know. So the rule goes
@@ -139,7 +139,3 @@ class Rules:
         """What the repositories at or below a path use together, and the path's quota."""
         answer: pb.GetPathUsageResponse = await self._calls.unary(pb.GetPathUsageRequest(path=path))
         return taken(PathUsage, answer)
-
-
-def _listed(given: str | Sequence[str]) -> Sequence[str]:
-    return [given] if isinstance(given, str) else given
