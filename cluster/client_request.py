@@ -8,7 +8,7 @@ from __future__ import annotations
 from google.protobuf.message import DecodeError
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.storage.logs import request_text
+from quorepo.storage.processes.logs import request_text
 
 
 def asked_as(command: log_pb2.Command) -> bytes:

@@ -89,9 +89,9 @@ from quorepo.storage.disk.disk_space import DiskReserve, keep_spare
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.errors import DamagedState, FatalError, Unavailable
-from quorepo.storage.heartbeat import beat_on_loop
-from quorepo.storage.logs import fields
-from quorepo.storage.process import report_io_error, report_listening
+from quorepo.storage.processes.heartbeat import beat_on_loop
+from quorepo.storage.processes.logs import fields
+from quorepo.storage.processes.process import report_io_error, report_listening
 
 log = logging.getLogger(__name__)
 

@@ -54,8 +54,8 @@ from quorepo.storage.errors import (
     StorageFull,
     Unavailable,
 )
-from quorepo.storage.logs import Work, fields, work_for
-from quorepo.storage.tasks import log_failure, shielded
+from quorepo.storage.processes.logs import Work, fields, work_for
+from quorepo.storage.processes.tasks import log_failure, shielded
 
 log = logging.getLogger(__name__)
 

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.errors import FatalError
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -32,7 +32,7 @@ from quorepo.cluster.state.member_levels import Levels
 from quorepo.cluster.wrong_disk import WrongDisk
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
-from quorepo.storage.external_calls import stalled
+from quorepo.storage.processes.external_calls import stalled
 
 # Twice the time for which the DNS of Kubernetes may give out a pod's former address.
 _FOUND_WITHIN_S = 60.0

@@ -31,7 +31,7 @@ from quorepo.cluster.state.member_levels import Levels
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.certainty import Certainty
 from quorepo.storage.errors import InvalidArgument, QuorepoError, Rejected, Unavailable
-from quorepo.storage.logs import Work, fields, forget_work, work_for
+from quorepo.storage.processes.logs import Work, fields, forget_work, work_for
 
 log = logging.getLogger(__name__)
 

@@ -32,7 +32,7 @@ from quorepo.cluster.snapshot.sender import SnapshotSource
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.errors import Unavailable
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

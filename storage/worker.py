@@ -28,14 +28,14 @@ from typing import IO, Final, cast
 
 from quorepo.storage.disk.mapped_files import report_bus_errors
 from quorepo.storage.errors import CorruptPack, FatalError, QuorepoError
-from quorepo.storage.garbage import collect_seldom, freeze_imports, release_memory
 from quorepo.storage.git.builder.fetch_jobs import forget_visible
-from quorepo.storage.heartbeat import offer_stacks
 from quorepo.storage.limits import StorageLimits
-from quorepo.storage.logs import LogLevel, configure_logging
 from quorepo.storage.packs.pack_set import REMOVED_PACKS_S, configure_process_cache, process_cache
-from quorepo.storage.process import die_with_parent, raise_oom_score
-from quorepo.storage.sampler import FOLDER_VARIABLE, offer_samples
+from quorepo.storage.processes.garbage import collect_seldom, freeze_imports, release_memory
+from quorepo.storage.processes.heartbeat import offer_stacks
+from quorepo.storage.processes.logs import LogLevel, configure_logging
+from quorepo.storage.processes.process import die_with_parent, raise_oom_score
+from quorepo.storage.processes.sampler import FOLDER_VARIABLE, offer_samples
 from quorepo.storage.workers.job_frames import (
     decode,
     encode,

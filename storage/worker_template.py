@@ -20,11 +20,11 @@ import socket
 import sys
 from typing import Final, NamedTuple, cast
 
-from quorepo.storage import heartbeat
-from quorepo.storage.garbage import collect_seldom, freeze_imports, release_memory
-from quorepo.storage.logs import LogLevel
-from quorepo.storage.process import die_with_parent, report_listening
-from quorepo.storage.sampler import FOLDER_VARIABLE
+from quorepo.storage.processes import heartbeat
+from quorepo.storage.processes.garbage import collect_seldom, freeze_imports, release_memory
+from quorepo.storage.processes.logs import LogLevel
+from quorepo.storage.processes.process import die_with_parent, report_listening
+from quorepo.storage.processes.sampler import FOLDER_VARIABLE
 from quorepo.storage.workers.forked_process import NUMBER, SOCKET_NAME
 
 # The most frequent jobs. Each further module costs an idle node memory.

@@ -23,8 +23,8 @@ from quorepo.cluster.raft.interface import LogExtent, RaftConfig
 from quorepo.cluster.state.store import StateStore
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout
-from quorepo.storage.logs import fields
-from quorepo.storage.ticks import next_tick
+from quorepo.storage.processes.logs import fields
+from quorepo.storage.processes.ticks import next_tick
 
 log = logging.getLogger(__name__)
 

@@ -24,7 +24,7 @@ from quorepo.cluster.raft.promises import Promised
 from quorepo.cluster.wrong_disk import record_wrong_disk
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage.errors import FatalError
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -19,8 +19,8 @@ from pathlib import Path
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.layout import overwrite
 from quorepo.storage.errors import NO_SPACE
-from quorepo.storage.logs import fields
-from quorepo.storage.ticks import next_tick
+from quorepo.storage.processes.logs import fields
+from quorepo.storage.processes.ticks import next_tick
 
 log = logging.getLogger(__name__)
 

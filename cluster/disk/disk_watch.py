@@ -16,8 +16,8 @@ from collections.abc import Callable
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.storage.disk.disk_space import INODES_KEY, RESERVE_KEY, DiskReserve
-from quorepo.storage.logs import fields
-from quorepo.storage.ticks import next_tick
+from quorepo.storage.processes.logs import fields
+from quorepo.storage.processes.ticks import next_tick
 
 log = logging.getLogger(__name__)
 

@@ -41,9 +41,9 @@ from quorepo.storage.errors import (
     Rejected,
     Unavailable,
 )
-from quorepo.storage.external_calls import STALLED_S, ExternalCall
 from quorepo.storage.failpoints import failpoint
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.external_calls import STALLED_S, ExternalCall
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -26,8 +26,8 @@ from quorepo.cluster.peer.certificates import (
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.changed_files import CHECK_INTERVAL_S, file_stamps
 from quorepo.storage.errors import Unavailable
-from quorepo.storage.external_calls import call_external
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.external_calls import call_external
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

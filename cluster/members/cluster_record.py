@@ -14,7 +14,7 @@ from typing import Protocol
 
 from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.storage.errors import Unavailable
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -42,7 +42,7 @@ from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.disk.ownership import owned_like
 from quorepo.storage.errors import ConfigError, FatalError, Unavailable
 from quorepo.storage.failpoints import failpoint
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

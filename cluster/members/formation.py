@@ -47,9 +47,9 @@ from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import ConfigError, FatalError, Unavailable
-from quorepo.storage.external_calls import STALLED_S, ExternalCall
 from quorepo.storage.failpoints import failpoint
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.external_calls import STALLED_S, ExternalCall
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -31,7 +31,7 @@ from quorepo.internal.v1 import peer_pb2, peer_pb2_grpc
 from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.errors import ConfigError, Unavailable
 from quorepo.storage.failpoints import failpoint
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

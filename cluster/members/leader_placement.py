@@ -31,8 +31,8 @@ from quorepo.cluster.peer.distances import majority_distances_ms
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import GroupStatus, ReplicaStatus
 from quorepo.internal.v1 import core_pb2
-from quorepo.storage.logs import fields
-from quorepo.storage.ticks import next_tick
+from quorepo.storage.processes.logs import fields
+from quorepo.storage.processes.ticks import next_tick
 
 log = logging.getLogger(__name__)
 

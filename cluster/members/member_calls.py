@@ -23,8 +23,8 @@ from quorepo.cluster.repair.watch import StateWatch
 from quorepo.cluster.state.levels import LEVEL_MIN
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.errors import DamagedState, Unavailable
-from quorepo.storage.logs import fields
-from quorepo.storage.tasks import log_failure
+from quorepo.storage.processes.logs import fields
+from quorepo.storage.processes.tasks import log_failure
 
 log = logging.getLogger(__name__)
 

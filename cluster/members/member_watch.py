@@ -15,7 +15,7 @@ from prometheus_client import Gauge
 
 from quorepo.cluster.peer.clients import PeerAddress, PeerClients
 from quorepo.internal.v1 import core_pb2
-from quorepo.storage.ticks import next_tick
+from quorepo.storage.processes.ticks import next_tick
 
 INTERVAL_S = 2.0
 _FIRST_INTERVAL_S = 0.1  # until a member's round trip is known

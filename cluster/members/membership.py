@@ -31,8 +31,8 @@ from quorepo.cluster.state.member_levels import Levels
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.failpoints import failpoint
-from quorepo.storage.logs import fields
-from quorepo.storage.ticks import next_tick
+from quorepo.storage.processes.logs import fields
+from quorepo.storage.processes.ticks import next_tick
 
 log = logging.getLogger(__name__)
 

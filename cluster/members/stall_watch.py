@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import GroupStatus
-from quorepo.storage.ticks import next_tick
+from quorepo.storage.processes.ticks import next_tick
 
 _TICK_MS = 500
 

@@ -19,8 +19,8 @@ from quorepo.storage.errors import (
     StorageFull,
     Unavailable,
 )
-from quorepo.storage.external_calls import DaemonThreads
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.external_calls import DaemonThreads
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -28,7 +28,7 @@ from quorepo.cluster.state.machine.shared_entries import pushed_packs
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.disk.lfs_files import lfs_name, lfs_oid
 from quorepo.storage.errors import FatalError, QuorepoError, StorageFull, Unavailable
-from quorepo.storage.logs import Work, fields, work_for
+from quorepo.storage.processes.logs import Work, fields, work_for
 
 log = logging.getLogger(__name__)
 

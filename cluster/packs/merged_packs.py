@@ -13,7 +13,7 @@ from quorepo.cluster.raft.host import RaftHost
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.packs.pack_set import REMOVED_PACKS_S
-from quorepo.storage.ticks import next_tick
+from quorepo.storage.processes.ticks import next_tick
 
 _POLL_INTERVAL_S = 0.5
 _TIME_SHARE_MAX = 0.02  # for rounds that no write waits for

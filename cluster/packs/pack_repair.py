@@ -48,7 +48,7 @@ from quorepo.storage.disk.links import CopyFailed
 from quorepo.storage.disk.unreadable_packs import note_unreadable
 from quorepo.storage.errors import NO_SPACE, QuorepoError, Unavailable
 from quorepo.storage.failpoints import failpoint
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

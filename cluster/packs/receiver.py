@@ -67,7 +67,7 @@ from quorepo.storage.errors import (
     StorageFull,
     Unavailable,
 )
-from quorepo.storage.logs import Work, fields, work_for
+from quorepo.storage.processes.logs import Work, fields, work_for
 
 log = logging.getLogger(__name__)
 

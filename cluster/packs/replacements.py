@@ -37,7 +37,6 @@ from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import CorruptPack, InvalidArgument, QuorepoError, Unavailable
 from quorepo.storage.limits import StorageLimits
-from quorepo.storage.logs import fields
 from quorepo.storage.maintenance.maintenance_jobs import (
     CheckPruneAgain,
     CheckReplacement,
@@ -46,7 +45,8 @@ from quorepo.storage.maintenance.maintenance_jobs import (
 from quorepo.storage.maintenance.maintenance_plan import SHORT, PackSize
 from quorepo.storage.maintenance.replacement import NewPack
 from quorepo.storage.packs.pack_set import PackSetDescription, describe
-from quorepo.storage.tasks import log_failure, shielded
+from quorepo.storage.processes.logs import fields
+from quorepo.storage.processes.tasks import log_failure, shielded
 from quorepo.storage.workers.kept_worker import KeptWorker
 from quorepo.storage.workers.worker_pool import WorkerPool
 

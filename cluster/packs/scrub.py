@@ -53,8 +53,8 @@ from quorepo.storage.disk.unreadable_packs import (
 )
 from quorepo.storage.errors import QuorepoError, Unavailable
 from quorepo.storage.failpoints import failpoint
-from quorepo.storage.logs import fields
 from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -48,7 +48,7 @@ from quorepo.storage.errors import (
     InvalidArgument,
     Unavailable,
 )
-from quorepo.storage.logs import Work, work_for
+from quorepo.storage.processes.logs import Work, work_for
 
 _BATCHED_BYTES_MIN = 8 * 1024 * 1024  # by then a stream has shown whether its link is slow
 

@@ -75,7 +75,7 @@ from quorepo.storage.disk.layout import DERIVED_KINDS, FORMER_KINDS, GroupLayout
 from quorepo.storage.disk.lfs_files import lfs_folders, lfs_name, lfs_oids_in
 from quorepo.storage.disk.links import sweep_copies
 from quorepo.storage.disk.schedules import Schedule
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -29,7 +29,7 @@ from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKey
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from quorepo.storage.errors import ConfigError
-from quorepo.storage.external_calls import read_external
+from quorepo.storage.processes.external_calls import read_external
 
 EXPIRY_WARNING = datetime.timedelta(days=30)
 AUTHORITY_WARNING = datetime.timedelta(days=365)

@@ -18,7 +18,7 @@ from grpc import aio
 from quorepo.cluster.peer.certificates import MEMBER_DNS_NAME, Credentials, node_dns_name
 from quorepo.internal.v1 import core_pb2, peer_pb2, peer_pb2_grpc
 from quorepo.storage import errors
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -26,8 +26,8 @@ from quorepo.cluster.peer.certificates import (
 from quorepo.cluster.peer.clients import Keepalive
 from quorepo.cluster.peer.sockets import connect, listening_sockets
 from quorepo.storage.errors import FatalError
-from quorepo.storage.linux_constants import TCP_USER_TIMEOUT
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.linux_constants import TCP_USER_TIMEOUT
+from quorepo.storage.processes.logs import fields
 from quorepo.storage.tls_errors import IsolatedSocket
 
 log = logging.getLogger(__name__)

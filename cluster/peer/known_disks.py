@@ -43,7 +43,7 @@ from quorepo.storage.disk.disk_space import reclaim_space
 from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.errors import BAD_BLOCK, NO_SPACE, FatalError, StorageFull
 from quorepo.storage.failpoints import failpoint
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -38,7 +38,7 @@ from quorepo.cluster.peer.resolver import Resolver, grpc_target, host_of
 from quorepo.cluster.peer.sockets import connect
 from quorepo.cluster.peer.stability import LinkStability
 from quorepo.internal.v1 import log_pb2, peer_pb2
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

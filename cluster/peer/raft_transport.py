@@ -35,7 +35,7 @@ from quorepo.cluster.peer.roster import Roster, node_of_replica
 from quorepo.cluster.peer.stability import LinkStability
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.errors import Unavailable
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from urllib.parse import quote, unquote
 
-from quorepo.storage.external_calls import DNS, STALLED_S, call_external
+from quorepo.storage.processes.external_calls import DNS, STALLED_S, call_external
 
 _SLOW_S = 0.25  # a lookup that takes longer delays nobody who has an address to try
 _NSSWITCH = Path("/etc/nsswitch.conf")

@@ -7,7 +7,7 @@ import time
 from collections import Counter, defaultdict, deque
 from typing import Literal
 
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 WINDOW_S = 60.0
 UNSTABLE_BREAKS = 5  # of one direction within the window; a restart or a pause causes one or two

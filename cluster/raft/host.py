@@ -48,7 +48,7 @@ from quorepo.cluster.raft.votes import VoteFile
 from quorepo.cluster.raft.wire import WireError, decode_message, encode_message
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.failpoints import failpoint
-from quorepo.storage.heartbeat import WAKE_S, watch_this_thread
+from quorepo.storage.processes.heartbeat import WAKE_S, watch_this_thread
 
 log = logging.getLogger(__name__)
 

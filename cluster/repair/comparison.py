@@ -23,7 +23,7 @@ from quorepo.cluster.repair.scrub import StateScrub
 from quorepo.cluster.repair.verdicts import Comparison, Peer, Totals, compare
 from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.state.sums.head import Trust
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

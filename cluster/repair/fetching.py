@@ -12,7 +12,7 @@ from quorepo.cluster.snapshot.download import SnapshotDownload
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError, QuorepoError, StorageFull
 from quorepo.storage.failpoints import failpoint
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 from quorepo.version import __version__
 
 log = logging.getLogger(__name__)

@@ -12,7 +12,7 @@ import grpc
 from quorepo.cluster.peer.clients import PeerAddress, PeerClients
 from quorepo.cluster.repair.verdicts import Peer
 from quorepo.internal.v1 import core_pb2
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -21,7 +21,7 @@ from quorepo.cluster.state.generations import out_of_service_file, state_path
 from quorepo.storage.disk.checked_json import decode_checked, encode_checked
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, write_durably
 from quorepo.storage.errors import BAD_BLOCK, NO_SPACE
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

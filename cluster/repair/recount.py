@@ -27,7 +27,7 @@ from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.state.sums.head import Trust
 from quorepo.internal.v1.core_pb2 import Recount
 from quorepo.storage.errors import Unavailable
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -22,7 +22,7 @@ from quorepo.cluster.repair.recount import Recounts
 from quorepo.cluster.repair.replica import Replica
 from quorepo.cluster.repair.verdicts import Peer, is_majority, sound_peers
 from quorepo.cluster.snapshot.receiver import SnapshotReceiver
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -26,7 +26,7 @@ from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.state.sums.head import Trust
 from quorepo.cluster.state.sums.tables import SUMS_VERSION
 from quorepo.internal.v1 import core_pb2
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

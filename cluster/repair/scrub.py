@@ -29,8 +29,8 @@ from quorepo.cluster.state.sums.head import read_head
 from quorepo.cluster.state.sums.tables import table_in, tables_in
 from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.errors import DamagedState, Unavailable
-from quorepo.storage.logs import fields
-from quorepo.storage.ticks import next_tick
+from quorepo.storage.processes.logs import fields
+from quorepo.storage.processes.ticks import next_tick
 
 log = logging.getLogger(__name__)
 

@@ -33,8 +33,8 @@ from quorepo.cluster.state.generations import current_generation, state_path
 from quorepo.storage.disk.inventory import packs_anywhere
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.failpoints import failpoint
-from quorepo.storage.logs import fields
-from quorepo.storage.process import restart_other_processes
+from quorepo.storage.processes.logs import fields
+from quorepo.storage.processes.process import restart_other_processes
 
 log = logging.getLogger(__name__)
 

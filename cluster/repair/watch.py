@@ -24,8 +24,8 @@ from quorepo.cluster.state.machine.apply import Position
 from quorepo.cluster.state.sums.tables import SUMS_VERSION
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.errors import DamagedState, NotFound
-from quorepo.storage.tasks import log_failure
-from quorepo.storage.ticks import next_tick
+from quorepo.storage.processes.tasks import log_failure
+from quorepo.storage.processes.ticks import next_tick
 
 _STEP_S = 1.0
 _KEPT_STATE_POLL_S = 10.0

@@ -46,7 +46,7 @@ from quorepo.storage.errors import (
     InvalidArgument,
     StorageFull,
 )
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -52,8 +52,8 @@ from quorepo.storage.errors import (
     QuorepoError,
     Unavailable,
 )
-from quorepo.storage.logs import fields
-from quorepo.storage.tasks import shielded
+from quorepo.storage.processes.logs import fields
+from quorepo.storage.processes.tasks import shielded
 
 log = logging.getLogger(__name__)
 

@@ -24,7 +24,7 @@ from quorepo.cluster.tier.stores import TierAndArchive, redacting_errors, requir
 from quorepo.cluster.tier.storing import places
 from quorepo.internal.v1 import archiver_pb2, log_pb2
 from quorepo.storage.disk.layout import GroupLayout
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -26,9 +26,9 @@ from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.lfs_files import lfs_folders, lfs_name, lfs_oids_in
 from quorepo.storage.errors import NO_SPACE, NotFound, QuorepoError, Unavailable
 from quorepo.storage.git.protocol.peeled_file import keep_peeled
-from quorepo.storage.logs import fields
 from quorepo.storage.packs.pack_set import describe
-from quorepo.storage.ticks import next_tick
+from quorepo.storage.processes.logs import fields
+from quorepo.storage.processes.ticks import next_tick
 
 log = logging.getLogger(__name__)
 

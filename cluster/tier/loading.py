@@ -36,8 +36,8 @@ from quorepo.storage.disk.links import CopyFailed
 from quorepo.storage.disk.syncing import fsync_paths
 from quorepo.storage.errors import QuorepoError, StorageFull, Unavailable
 from quorepo.storage.failpoints import failpoint
-from quorepo.storage.logs import fields
 from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.processes.logs import fields
 from quorepo.storage.workers.shares import Slots
 
 log = logging.getLogger(__name__)

@@ -34,7 +34,7 @@ from quorepo.cluster.tier.cached_disk import BadCopy, ForeignArchive, StoreFails
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.failpoints import failpoint
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

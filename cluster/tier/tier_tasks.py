@@ -27,7 +27,7 @@ from quorepo.storage.disk.layout import GroupLayout, fsync_dir
 from quorepo.storage.disk.lfs_files import described
 from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.errors import QuorepoError
-from quorepo.storage.heartbeat import watch_this_thread
+from quorepo.storage.processes.heartbeat import watch_this_thread
 
 _TICK_S = 1.0
 _RETRY_S_MAX = 5.0

@@ -20,8 +20,8 @@ from quorepo.rpc.cli.common.platforms import (
     explain_undecodable_input,
     use_unix_streams,
 )
-from quorepo.storage.core_dumps import forbid_core_dumps
-from quorepo.storage.garbage import collect_seldom
+from quorepo.storage.processes.core_dumps import forbid_core_dumps
+from quorepo.storage.processes.garbage import collect_seldom
 
 _CODES = "\n".join(f"  {code:<4} {meaning}" for code, meaning in EXIT_CODES.items())
 EPILOG = f"""\b

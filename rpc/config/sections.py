@@ -17,7 +17,7 @@ from pydantic import Field, create_model, field_validator
 from quorepo.cluster.config_section import AbsolutePath, ReloadedPath, Section
 from quorepo.rpc.config.config_types import NodeName, machine_name, split_address
 from quorepo.storage.limits import GIB, KIB, MIB, StorageLimits
-from quorepo.storage.logs import LogFormat, LogLevel, configure_logging
+from quorepo.storage.processes.logs import LogFormat, LogLevel, configure_logging
 from quorepo.storage.workers.memory import (
     auto_front_count,
     default_worker_bytes,

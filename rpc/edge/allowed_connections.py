@@ -26,7 +26,7 @@ from urllib3.exceptions import HTTPError
 
 from quorepo.rpc.common.client_tls import client_context
 from quorepo.rpc.common.connecting import connect_to_first, resolve
-from quorepo.storage.external_calls import DNS, waiting_for
+from quorepo.storage.processes.external_calls import DNS, waiting_for
 
 _NAT64 = ipaddress.ip_network("64:ff9b::/96")
 _IPV4_BYTES = 4

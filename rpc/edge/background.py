@@ -25,8 +25,8 @@ from quorepo.storage.errors import (
     Unavailable,
     WorkerBug,
 )
-from quorepo.storage.logs import fields
-from quorepo.storage.ticks import next_tick
+from quorepo.storage.processes.logs import fields
+from quorepo.storage.processes.ticks import next_tick
 
 if TYPE_CHECKING:  # the supervisor reads the file of users, and must not load gRPC for its job
     from quorepo.cluster.state.changes import Changes

@@ -22,8 +22,8 @@ from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.storage.disk.changed_files import CHECK_INTERVAL_S, file_stamps
 from quorepo.storage.errors import ConfigError
-from quorepo.storage.external_calls import ExternalCall, read_external
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.external_calls import ExternalCall, read_external
+from quorepo.storage.processes.logs import fields
 from quorepo.storage.verify.fsck_policy import FsckPolicy
 
 log = logging.getLogger(__name__)

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Iterator
 from typing import Generic, TypeVar
 
-from quorepo.storage.tasks import shielded
+from quorepo.storage.processes.tasks import shielded
 
 _T = TypeVar("_T")
 

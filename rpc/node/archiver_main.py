@@ -13,8 +13,8 @@ import sys
 import threading
 from pathlib import Path
 
-from quorepo.storage.heartbeat import beat_on_thread
-from quorepo.storage.process import run_child
+from quorepo.storage.processes.heartbeat import beat_on_thread
+from quorepo.storage.processes.process import run_child
 
 log = logging.getLogger(__name__)
 
@@ -43,7 +43,7 @@ def _run() -> int:
     from quorepo.rpc.config.sections import start_logging
     from quorepo.storage.disk.disk_space import DiskReserve
     from quorepo.storage.disk.layout import GroupLayout
-    from quorepo.storage.garbage import freeze_imports
+    from quorepo.storage.processes.garbage import freeze_imports
 
     os.nice(_NICENESS)  # before the first thread, because each thread has its own value
     config = load_config(arguments.config)

@@ -1,4 +1,4 @@
-"""The supervisor's end of a child's heartbeat pipe (storage/heartbeat.py)."""
+"""The supervisor's end of a child's heartbeat pipe (storage/processes/heartbeat.py)."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ import contextlib
 import logging
 import os
 
-from quorepo.storage import hangs
-from quorepo.storage.heartbeat import BEAT, WATCH
-from quorepo.storage.logs import fields
-from quorepo.storage.ticks import next_tick
+from quorepo.storage.processes import hangs
+from quorepo.storage.processes.heartbeat import BEAT, WATCH
+from quorepo.storage.processes.logs import fields
+from quorepo.storage.processes.ticks import next_tick
 
 log = logging.getLogger(__name__)
 

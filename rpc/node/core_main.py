@@ -11,7 +11,7 @@ import os
 import sys
 from typing import TYPE_CHECKING
 
-from quorepo.storage.process import run_child
+from quorepo.storage.processes.process import run_child
 
 if TYPE_CHECKING:
     from quorepo.cluster.backup.site.fence import FenceSettings
@@ -41,7 +41,7 @@ def _run() -> int:
     from quorepo.rpc.config.node_config import load_config, load_peer_credentials
     from quorepo.rpc.config.sections import start_logging
     from quorepo.rpc.node.enrol import tls_files
-    from quorepo.storage.garbage import freeze_imports
+    from quorepo.storage.processes.garbage import freeze_imports
 
     config = load_config(arguments.config)
     start_logging("core", config.node.name, config.log)

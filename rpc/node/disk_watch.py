@@ -24,8 +24,8 @@ from quorepo.rpc.node.out_of_service import answer_probes
 from quorepo.storage.disk.disk_error import note_of, write_note
 from quorepo.storage.disk.disk_space import keep_spare, reclaim_space
 from quorepo.storage.errors import NO_SPACE
-from quorepo.storage.logs import fields
-from quorepo.storage.process import DAMAGE
+from quorepo.storage.processes.logs import fields
+from quorepo.storage.processes.process import DAMAGE
 
 log = logging.getLogger(__name__)
 

@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from quorepo.storage.errors import FatalError
-from quorepo.storage.heartbeat import beat_on_loop
-from quorepo.storage.process import report_io_error, report_listening, run_child
+from quorepo.storage.processes.heartbeat import beat_on_loop
+from quorepo.storage.processes.process import report_io_error, report_listening, run_child
 
 if TYPE_CHECKING:
     import ssl
@@ -46,8 +46,8 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None, 
     from quorepo.rpc.edge.health.loop_lag import watch_loop_lag
     from quorepo.rpc.edge.wiring.edge import open_edge
     from quorepo.rpc.node.edge_stop import EdgeStop
-    from quorepo.storage.garbage import freeze_imports
-    from quorepo.storage.logs import fields
+    from quorepo.storage.processes.garbage import freeze_imports
+    from quorepo.storage.processes.logs import fields
 
     config_text = read_config_text(config_path)
     config = load_config(config_path, text=config_text)

@@ -26,7 +26,7 @@ from quorepo.rpc.edge.grpc.grpc_server import GrpcServer
 from quorepo.rpc.edge.http.http_server import stop_listening
 from quorepo.rpc.edge.wiring.edge import Edge
 from quorepo.storage.errors import QuorepoError
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 if TYPE_CHECKING:  # a node without listen.ssh does not load that library
     from quorepo.rpc.edge.ssh.ssh_server import SshServer

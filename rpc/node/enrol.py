@@ -21,8 +21,8 @@ from quorepo.cluster.members.enrolment import (
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.node.systemd import notify
 from quorepo.storage.errors import ConfigError, FatalError
-from quorepo.storage.logs import fields
-from quorepo.storage.process import PARENT_VARIABLE
+from quorepo.storage.processes.logs import fields
+from quorepo.storage.processes.process import PARENT_VARIABLE
 
 log = logging.getLogger(__name__)
 

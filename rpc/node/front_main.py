@@ -15,8 +15,8 @@ import sys
 from pathlib import Path
 
 from quorepo.storage.errors import FatalError
-from quorepo.storage.heartbeat import beat_on_loop
-from quorepo.storage.process import EXIT_OK, report_io_error, report_listening, run_child
+from quorepo.storage.processes.heartbeat import beat_on_loop
+from quorepo.storage.processes.process import EXIT_OK, report_io_error, report_listening, run_child
 
 log = logging.getLogger(__name__)
 
@@ -37,7 +37,7 @@ async def _serve(arguments: argparse.Namespace) -> int:
     from quorepo.rpc.edge.request.failures import exit_at_once
     from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
     from quorepo.rpc.edge.wiring.front import Front
-    from quorepo.storage.garbage import freeze_imports
+    from quorepo.storage.processes.garbage import freeze_imports
 
     def fail(error: FatalError) -> None:
         report_io_error(error)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 
-from quorepo.storage.process import run_child
+from quorepo.storage.processes.process import run_child
 
 
 def _run() -> int:

@@ -12,8 +12,8 @@ from typing import Any
 from quorepo.cluster.members.cluster_record import Founding
 from quorepo.rpc.common import kubernetes
 from quorepo.storage.errors import Unavailable
-from quorepo.storage.external_calls import ExternalCall, call_external
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.external_calls import ExternalCall, call_external
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

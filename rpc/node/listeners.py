@@ -11,7 +11,7 @@ from quorepo.cluster.peer.sockets import listening_sockets
 from quorepo.rpc.config.config_types import split_address
 from quorepo.rpc.config.listener_config import ListenSection
 from quorepo.storage.errors import ConfigError, FatalError
-from quorepo.storage.process import EXIT_UNAVAILABLE
+from quorepo.storage.processes.process import EXIT_UNAVAILABLE
 
 
 def check_listeners(listen: ListenSection, *, may_be_in_use: bool = False) -> None:

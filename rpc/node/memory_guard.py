@@ -16,8 +16,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from quorepo.storage.limits import GIB, MIB
-from quorepo.storage.logs import fields
-from quorepo.storage.machine import MemoryLimits, usable_cores
+from quorepo.storage.processes.logs import fields
+from quorepo.storage.processes.machine import MemoryLimits, usable_cores
 
 log = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ import ssl
 from quorepo.cluster.peer.certificates import Credentials, load_pair
 from quorepo.cluster.peer.sockets import host_to_bind
 from quorepo.rpc.config.config_types import split_address
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

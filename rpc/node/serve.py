@@ -24,17 +24,17 @@ from quorepo.rpc.node.runtime_dir import runtime_directory
 from quorepo.rpc.node.supervisor import Supervisor, archiver_child, node_children
 from quorepo.storage.disk.disk_error import finding, next_step, read_note
 from quorepo.storage.errors import FatalError
-from quorepo.storage.log_relay import relayed_stderr
-from quorepo.storage.logs import fields, print_error
-from quorepo.storage.machine import MemoryLimits, usable_memory_bytes
-from quorepo.storage.process import (
+from quorepo.storage.processes.log_relay import relayed_stderr
+from quorepo.storage.processes.logs import fields, print_error
+from quorepo.storage.processes.machine import MemoryLimits, usable_memory_bytes
+from quorepo.storage.processes.process import (
     EXIT_ALREADY_RUNNING,
     EXIT_OK,
     print_traceback,
     run_process,
     shared_file,
 )
-from quorepo.storage.sampler import FIFO_NAME, FOLDER_VARIABLE, offer_samples
+from quorepo.storage.processes.sampler import FIFO_NAME, FOLDER_VARIABLE, offer_samples
 
 if TYPE_CHECKING:
     from quorepo.cluster.peer.certificates import Credentials

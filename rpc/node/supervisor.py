@@ -26,16 +26,16 @@ from typing import Protocol
 from quorepo.rpc.node.child_watch import ChildWatch
 from quorepo.rpc.node.systemd import feed_watchdog, notify
 from quorepo.storage.errors import FatalError
-from quorepo.storage.heartbeat import HEARTBEAT_VARIABLE
-from quorepo.storage.logs import fields
-from quorepo.storage.process import (
+from quorepo.storage.processes.heartbeat import HEARTBEAT_VARIABLE
+from quorepo.storage.processes.logs import fields
+from quorepo.storage.processes.process import (
     EXIT_OK,
     LISTENING_VARIABLE,
     PARENT_VARIABLE,
     REPORTS_VARIABLE,
     RESTART_OTHERS_SIGNAL,
 )
-from quorepo.storage.tasks import log_failure
+from quorepo.storage.processes.tasks import log_failure
 from quorepo.storage.workers.forked_process import WORKER_VARIABLES
 
 log = logging.getLogger(__name__)

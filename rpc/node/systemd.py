@@ -7,7 +7,7 @@ import logging
 import os
 import socket
 
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -11,8 +11,8 @@ import sys
 from pathlib import Path
 
 from quorepo.storage.errors import QuorepoError
-from quorepo.storage.logs import fields
-from quorepo.storage.process import raise_oom_score, run_child
+from quorepo.storage.processes.logs import fields
+from quorepo.storage.processes.process import raise_oom_score, run_child
 
 log = logging.getLogger("quorepo.rpc.node.trial_main")
 

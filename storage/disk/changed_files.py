@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from pathlib import Path
 
-from quorepo.storage.external_calls import read_external
+from quorepo.storage.processes.external_calls import read_external
 
 CHECK_INTERVAL_S = 5.0  # between two checks of files that are taken while a node runs
 

@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import Literal
 
 from quorepo.storage.errors import NO_SPACE, StorageFull
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -20,7 +20,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from quorepo.storage.errors import NO_SPACE
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -26,7 +26,7 @@ from quorepo.storage.disk.unreadable_packs import (
     unmapped_marker,
 )
 from quorepo.storage.errors import BAD_BLOCK
-from quorepo.storage.logs import fields, print_error
+from quorepo.storage.processes.logs import fields, print_error
 
 log = logging.getLogger(__name__)
 

@@ -20,7 +20,7 @@ from pathlib import Path
 import msgspec
 
 from quorepo.storage.disk.checked_json import decode_checked, encode_checked
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

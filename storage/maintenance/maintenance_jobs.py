@@ -14,7 +14,6 @@ from msgspec.structs import replace
 
 from quorepo.storage.errors import CorruptPack, InvalidArgument
 from quorepo.storage.lfs_pointer import Pointer
-from quorepo.storage.logs import fields
 from quorepo.storage.maintenance.consolidate import merge_packs
 from quorepo.storage.maintenance.delta_search import SearchOptions
 from quorepo.storage.maintenance.islands import Islands
@@ -29,6 +28,7 @@ from quorepo.storage.maintenance.retention import (
 from quorepo.storage.maintenance.search_marks import searched_bytes
 from quorepo.storage.packs.pack_set import PackSet, PackSetDescription
 from quorepo.storage.packs.packfile import PackFile
+from quorepo.storage.processes.logs import fields
 from quorepo.storage.verify.ingest import IngestResult, index_in_progress
 from quorepo.storage.workers.jobs import Job, JobContext
 

@@ -12,8 +12,8 @@ import sys
 from collections.abc import AsyncIterator, Iterable
 from typing import Any, Final
 
-from quorepo.storage.logs import fields, level_of_workers
-from quorepo.storage.sampler import FOLDER_VARIABLE
+from quorepo.storage.processes.logs import fields, level_of_workers
+from quorepo.storage.processes.sampler import FOLDER_VARIABLE
 from quorepo.storage.workers.forked_process import WORKER_VARIABLES, ForkedProcess
 from quorepo.storage.workers.job_frames import FRAME_HEADER, body_size, decode
 

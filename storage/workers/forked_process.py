@@ -15,7 +15,7 @@ import socket
 import struct
 from typing import Final
 
-from quorepo.storage.logs import level_of_workers
+from quorepo.storage.processes.logs import level_of_workers
 
 SOCKET_NAME: Final = "workers.sock"  # in the node's runtime folder
 NUMBER: Final = struct.Struct("i")

@@ -22,8 +22,8 @@ from pathlib import Path
 from typing import Final
 
 from quorepo.storage.limits import MIB, StorageLimits
-from quorepo.storage.logs import fields
-from quorepo.storage.machine import (
+from quorepo.storage.processes.logs import fields
+from quorepo.storage.processes.machine import (
     MemoryLimits,
     allocation_hooks,
     is_unlimited_pod,

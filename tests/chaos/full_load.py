@@ -33,7 +33,10 @@ from support.waiting import eventually
 _FORBIDDEN = re.compile(
     "killing a hung process|process ended, restarting|worker died|transferring leadership"
 )
-_BURNER = "from quorepo.storage.process import die_with_parent\ndie_with_parent()\nwhile True: pass"
+_BURNER = (
+    "from quorepo.storage.processes.process import die_with_parent\n"
+    "die_with_parent()\nwhile True: pass"
+)
 _TIMEOUT_S = 600
 _LARGE_PUSHES_MAX = 40  # spread over the run, which bounds its disk space
 _PUSHES_PER_REPACK = {"small": 20, "large": 2}

@@ -41,7 +41,7 @@ from quorepo.cluster.state.machine.lookups.tier import stored_among, tier_of
 from quorepo.internal.v1 import archive_pb2, log_pb2
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.failpoints import failpoint
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 logger = logging.getLogger(__name__)
 

@@ -16,7 +16,7 @@ from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.internal.v1 import archive_pb2
 from quorepo.storage.disk.layout import DERIVED_KINDS, derived_path
 from quorepo.storage.disk.links import CopyFailed, share
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 logger = logging.getLogger(__name__)
 

@@ -27,7 +27,7 @@ from quorepo.cluster.state.machine.lookups.tier import holder_of, stored_among
 from quorepo.cluster.state.machine.rewind_records import last_rewind
 from quorepo.internal.v1 import archiver_pb2
 from quorepo.storage.errors import Rejected
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 logger = logging.getLogger(__name__)
 

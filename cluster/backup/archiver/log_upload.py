@@ -25,7 +25,7 @@ from quorepo.cluster.state.machine.apply import load_position
 from quorepo.cluster.state.machine.rewind_records import rewinds
 from quorepo.cluster.state.machine.schema.recovery import FIRST_TIMELINE
 from quorepo.storage.failpoints import failpoint
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 logger = logging.getLogger(__name__)
 

@@ -16,7 +16,7 @@ from collections.abc import Callable, Set
 from quorepo.cluster.backup.archiver.archiver_node import CoreAway
 from quorepo.internal.v1.archiver_pb2 import ArchiverProblem
 from quorepo.storage.errors import QuorepoError
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -21,7 +21,7 @@ from quorepo.cluster.backup.archive.timelines import timeline_numbers
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.errors import Unavailable
-from quorepo.storage.process import PARENT_VARIABLE
+from quorepo.storage.processes.process import PARENT_VARIABLE
 
 _FIRST_S = 600.0  # a new node has other work
 _POLL_S = 60.0

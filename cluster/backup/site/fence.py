@@ -19,7 +19,7 @@ from pathlib import Path
 from quorepo.cluster.backup.site.fence_record import SUPERSEDED_STEP, FenceRecord, superseded_text
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.errors import QuorepoError, Unavailable
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

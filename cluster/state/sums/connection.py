@@ -17,7 +17,7 @@ from quorepo.cluster.state.sums.checks import Piece, check_table
 from quorepo.cluster.state.sums.head import Trust, read_head, schema_crc
 from quorepo.cluster.state.sums.tables import SummedTable, summed_tables
 from quorepo.storage.errors import DamagedState
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

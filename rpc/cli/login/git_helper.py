@@ -17,7 +17,7 @@ from quorepo.rpc.cli.common.saved_login import (
     load_login,
     make_refresh_due,
 )
-from quorepo.storage.core_dumps import forbid_core_dumps
+from quorepo.storage.processes.core_dumps import forbid_core_dumps
 
 _STATE = "state[]=quorepo:"
 # git-lfs asks again after every refusal, without end. So many in quick succession stop it.

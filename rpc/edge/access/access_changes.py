@@ -64,7 +64,7 @@ from quorepo.rpc.edge.request.damage import skipped_if_unavailable
 from quorepo.rpc.edge.request.origin import Clock, Origin, Step
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.storage.errors import NotFound, OutcomeUnknown, QuorepoError, Rejected, Unavailable
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 from quorepo.v1.access_pb2 import Issuer
 from quorepo.v1.rule_pb2 import Rule
 

@@ -13,7 +13,7 @@ from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.users_file import UsersFile
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.storage.errors import Unauthenticated
-from quorepo.storage.external_calls import STALLED_S, ExternalCall
+from quorepo.storage.processes.external_calls import STALLED_S, ExternalCall
 
 CODE_FILE = "demo-link"
 _USER = "admin"

@@ -55,9 +55,9 @@ from quorepo.storage.errors import (
     RepositoryNotFound,
     Unavailable,
 )
-from quorepo.storage.logs import fields
 from quorepo.storage.moments import split_address
 from quorepo.storage.names import AT, last_argument, normalize_path
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -26,7 +26,7 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import ALLOWED, Identity, Limit, Resource
 from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.storage.errors import QuorepoError, Unauthenticated, Unavailable
-from quorepo.storage.tasks import shielded
+from quorepo.storage.processes.tasks import shielded
 
 _REMEMBERED_MAX = 10_000
 _FAILURE_REMEMBERED_S = 1.0

@@ -27,8 +27,8 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY
 from quorepo.rpc.edge.request.origin import Clock, Origin
 from quorepo.storage.errors import InvalidArgument, NotFound, QuorepoError, Unavailable
-from quorepo.storage.logs import fields
-from quorepo.storage.tasks import shielded
+from quorepo.storage.processes.logs import fields
+from quorepo.storage.processes.tasks import shielded
 from quorepo.v1 import access_pb2
 
 log = logging.getLogger(__name__)

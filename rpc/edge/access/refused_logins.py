@@ -16,7 +16,7 @@ from typing import Final
 from quorepo.rpc.edge.access.credential_expiry import RENEW_KEY, credential_name
 from quorepo.rpc.edge.access.signed_tokens import RefusedToken
 from quorepo.rpc.edge.request.rights import Proof
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -30,8 +30,8 @@ from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.request.rights import NAME, Identity, Proof, Role
 from quorepo.storage.disk.changed_files import CHECK_INTERVAL_S, file_stamps
 from quorepo.storage.errors import ConfigError
-from quorepo.storage.external_calls import call_external
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.external_calls import call_external
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

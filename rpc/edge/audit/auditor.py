@@ -28,7 +28,7 @@ from quorepo.storage.errors import (
     Unauthenticated,
     Unavailable,
 )
-from quorepo.storage.logs import request_text
+from quorepo.storage.processes.logs import request_text
 
 _TEXT_CHARACTERS_MAX = 300
 _ACTIONS = {"git-upload-pack": "fetch", "git-receive-pack": "push", "git-upload-archive": "archive"}

@@ -29,7 +29,7 @@ from quorepo.cluster.state.machine.schema.recovery import HistoryTable
 from quorepo.cluster.state.reader import StateReader
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.edge.audit.audit_entries import Entry, Key, Query, Scan, Step, scan
-from quorepo.storage.logs import request_text
+from quorepo.storage.processes.logs import request_text
 
 _REFS_MAX = 100
 _ACTIONS = {"replace": "optimize"}

@@ -18,8 +18,8 @@ from quorepo.rpc.edge.audit.audit_entries import Entry, Kind
 from quorepo.rpc.edge.audit.trail_files import FileSet
 from quorepo.rpc.edge.background import BackgroundJob, NeedsOperator
 from quorepo.storage.disk.disk_space import DiskReserve
-from quorepo.storage.logs import fields
-from quorepo.storage.tasks import shielded
+from quorepo.storage.processes.logs import fields
+from quorepo.storage.processes.tasks import shielded
 
 log = logging.getLogger(__name__)
 

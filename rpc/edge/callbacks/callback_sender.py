@@ -40,8 +40,8 @@ from quorepo.rpc.edge.request.origin import Clock
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.slots import FairThreads, line_hooks
 from quorepo.storage.errors import Unavailable
-from quorepo.storage.external_calls import waiting_for
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.external_calls import waiting_for
+from quorepo.storage.processes.logs import fields
 from quorepo.storage.workers.shares import Slots
 
 log = logging.getLogger(__name__)

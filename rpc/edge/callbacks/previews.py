@@ -30,7 +30,7 @@ from quorepo.storage.disk.layout import DERIVED_KINDS, GroupLayout, derived_path
 from quorepo.storage.disk.links import CopyFailed, share
 from quorepo.storage.errors import RepositoryNotFound, Unauthenticated, Unavailable
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.tasks import shielded
+from quorepo.storage.processes.tasks import shielded
 
 
 class Previews:

@@ -42,7 +42,7 @@ from quorepo.storage.errors import (
     Unavailable,
 )
 from quorepo.storage.failpoints import failpoint
-from quorepo.storage.logs import current_work
+from quorepo.storage.processes.logs import current_work
 
 PROPOSE_TIMEOUT_S = 10.0  # for a command to be applied, where the caller has no deadline
 CORE_TIMEOUT_S = 4.0  # for a status; above what the core gives its peers

@@ -26,7 +26,7 @@ from quorepo.rpc.edge.request.request_context import current_request
 from quorepo.rpc.edge.request.rights import ANONYMOUS, Identity, Proof
 from quorepo.storage.errors import PermissionDenied, Rejected
 from quorepo.storage.limits import StorageLimits
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -106,10 +106,10 @@ from quorepo.storage.git.protocol.upload_pack import (
 )
 from quorepo.storage.git.tables.commit_reader import existing
 from quorepo.storage.limits import StorageLimits
-from quorepo.storage.logs import fields
 from quorepo.storage.moments import path_of
 from quorepo.storage.packs.pack_set import healed_ns
 from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, at_once
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

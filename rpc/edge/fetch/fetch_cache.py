@@ -36,7 +36,7 @@ from quorepo.storage.git.builder.fetch_jobs import (
 from quorepo.storage.git.protocol.fetch_request import Negotiation
 from quorepo.storage.git.tables.file_check import StoredFile
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.tasks import log_failure, shielded
+from quorepo.storage.processes.tasks import log_failure, shielded
 
 # Makes the answer in the new file, if one is needed, and returns the job's result.
 Build = Callable[[Path, Notify], Awaitable[BuiltPack]]

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from quorepo.rpc.edge.fronts.link import Link
 from quorepo.rpc.edge.request.node_counts import NodeCounts
-from quorepo.storage.process import shared_file
+from quorepo.storage.processes.process import shared_file
 
 FRONTS_SOCKET = "fronts.sock"  # in the node's private folder
 HTTP, SSH, _RUNNING = range(3)  # the counters; the first two are also the kinds of connections

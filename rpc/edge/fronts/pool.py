@@ -33,9 +33,9 @@ from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.node_counts import NodeCounts, format_counts
 from quorepo.storage.errors import OutcomeUnknown, QuorepoError
-from quorepo.storage.logs import fields
-from quorepo.storage.process import shared_file
-from quorepo.storage.tasks import log_failure
+from quorepo.storage.processes.logs import fields
+from quorepo.storage.processes.process import shared_file
+from quorepo.storage.processes.tasks import log_failure
 from quorepo.v1.observation_pb2 import ActivityNode, CancelRequestResponse, GetActivityResponse
 
 log = logging.getLogger(__name__)

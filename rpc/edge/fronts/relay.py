@@ -23,7 +23,7 @@ from aiohttp.http_exceptions import HttpProcessingError
 from quorepo.rpc.edge.http.smart_http import StreamedResponse, error_response
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.storage.errors import Unavailable
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ from typing import Any
 from urllib.parse import unquote
 
 from quorepo.rpc.edge.request.record import REFS_MAX, Change, RefChange
-from quorepo.storage.logs import request_text
+from quorepo.storage.processes.logs import request_text
 from quorepo.v1 import (
     access_pb2,
     callback_pb2,

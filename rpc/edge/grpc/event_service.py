@@ -36,8 +36,8 @@ from quorepo.rpc.edge.request.request_context import current_request, user_serve
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.request.slots import OwnSlots
 from quorepo.storage.errors import LimitExceeded, RepositoryNotFound, Unavailable
-from quorepo.storage.logs import fields
 from quorepo.storage.names import normalize_path
+from quorepo.storage.processes.logs import fields
 from quorepo.storage.workers.shares import Shares, user_of
 from quorepo.v1 import event_pb2, event_pb2_grpc
 

@@ -30,7 +30,7 @@ from quorepo.rpc.edge.grpc.transfer_service import TransferService
 from quorepo.rpc.edge.health.readiness import Readiness
 from quorepo.rpc.edge.listening import when_free
 from quorepo.storage.errors import ConfigError
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -64,8 +64,8 @@ from quorepo.storage.errors import (
     Unauthenticated,
     Unavailable,
 )
-from quorepo.storage.logs import work_for
-from quorepo.storage.tasks import shielded
+from quorepo.storage.processes.logs import work_for
+from quorepo.storage.processes.tasks import shielded
 from quorepo.storage.workers.shares import Shares
 
 log = logging.getLogger(__name__)

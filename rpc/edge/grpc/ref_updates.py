@@ -51,9 +51,9 @@ from quorepo.storage.errors import (
 )
 from quorepo.storage.git.protocol.refnames import check_ref_name
 from quorepo.storage.limits import StorageLimits, exceeded_by_name
-from quorepo.storage.logs import work_for
 from quorepo.storage.names import normalize_path
 from quorepo.storage.packs.packfile import COMMIT
+from quorepo.storage.processes.logs import work_for
 from quorepo.v1 import common_pb2, errors_pb2, ref_pb2
 
 _BRANCHES = b"refs/heads/"

@@ -16,7 +16,7 @@ from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, PROPOSE_TIMEOUT_
 from quorepo.rpc.edge.core_client.rejections import check_result
 from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
 from quorepo.storage.errors import ConfigError, InvalidArgument, Rejected
-from quorepo.storage.external_calls import STALLED_S, ExternalCall
+from quorepo.storage.processes.external_calls import STALLED_S, ExternalCall
 from quorepo.v1 import tier_pb2 as pb
 
 _PAGE_FILES = 5000

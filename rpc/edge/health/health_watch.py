@@ -22,7 +22,7 @@ from quorepo.rpc.edge.health.cluster_status import ClusterStatus
 from quorepo.rpc.edge.health.readiness import Readiness
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.request.slots import PushSlots
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 from quorepo.v1 import cluster_pb2
 
 log = logging.getLogger(__name__)

@@ -14,7 +14,7 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

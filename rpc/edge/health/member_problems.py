@@ -19,7 +19,7 @@ from quorepo.rpc.edge.health.problem import Problem, is_member
 from quorepo.rpc.edge.health.procedures import come_back, leave_old_cluster
 from quorepo.rpc.edge.health.services import service_of, why_not_ready
 from quorepo.storage.empty_disk_advice import advice_to_empty
-from quorepo.storage.external_calls import DNS
+from quorepo.storage.processes.external_calls import DNS
 from quorepo.v1 import cluster_pb2
 
 _BEHIND_S_MAX = 60.0

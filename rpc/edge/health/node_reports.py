@@ -28,7 +28,7 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.webhooks.dispatch import Dispatch
 from quorepo.storage.disk.schedules import overdue_jobs
-from quorepo.storage.external_calls import stalled
+from quorepo.storage.processes.external_calls import stalled
 from quorepo.storage.workers.worker_pool import WorkerPool
 from quorepo.v1 import cluster_pb2
 

@@ -19,8 +19,8 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from quorepo.storage.hangs import hung_kills
-from quorepo.storage.log_relay import dropped_lines
+from quorepo.storage.processes.hangs import hung_kills
+from quorepo.storage.processes.log_relay import dropped_lines
 
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")

@@ -1,6 +1,6 @@
 """Takes a profile of all processes of this node: wakes their samplers, and joins the reports.
 
-storage/sampler.py describes the other side. Must not know who asks.
+storage/processes/sampler.py describes the other side. Must not know who asks.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from typing import Any
 
 from quorepo.rpc.edge.health.process_metrics import Process, node_pids
 from quorepo.storage.errors import Rejected
-from quorepo.storage.logs import fields
-from quorepo.storage.sampler import FIFO_NAME, SOCKET_NAME
+from quorepo.storage.processes.logs import fields
+from quorepo.storage.processes.sampler import FIFO_NAME, SOCKET_NAME
 from quorepo.v1.observation_pb2 import ProfileResponse
 
 log = logging.getLogger(__name__)

@@ -37,8 +37,8 @@ from quorepo.rpc.edge.request.http_keys import ANSWERED_READ, RECORD
 from quorepo.rpc.edge.request.rights import EVERYTHING
 from quorepo.storage.errors import FatalError, QuorepoError, Unauthenticated
 from quorepo.storage.limits import StorageLimits
-from quorepo.storage.linux_constants import TCP_USER_TIMEOUT
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.linux_constants import TCP_USER_TIMEOUT
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -21,7 +21,7 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import ANONYMOUS
 from quorepo.storage.disk.changed_files import CHECK_INTERVAL_S
 from quorepo.storage.errors import ConfigError, Unavailable
-from quorepo.storage.external_calls import ExternalCall
+from quorepo.storage.processes.external_calls import ExternalCall
 from quorepo.v1 import access_pb2
 
 _PROVIDERS_MAX = 10

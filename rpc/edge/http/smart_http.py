@@ -58,10 +58,10 @@ from quorepo.storage.errors import (
     Unavailable,
 )
 from quorepo.storage.git.protocol.pktline import FLUSH, encode, error_packet
-from quorepo.storage.heartbeat import is_supervisor_hung
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.moments import normalize_address
 from quorepo.storage.names import normalize_path
+from quorepo.storage.processes.heartbeat import is_supervisor_hung
 
 _ACTIONS: dict[str, Action] = {UPLOAD_PACK: "read", RECEIVE_PACK: "write"}
 

@@ -32,7 +32,7 @@ from quorepo.rpc.edge.imports.source_messages import (
     TransferLfs,
 )
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, QuorepoError, Rejected
-from quorepo.storage.logs import pass_on
+from quorepo.storage.processes.logs import pass_on
 from quorepo.storage.workers.child_process import error_lines, receive_message, start_child
 from quorepo.storage.workers.job_frames import encode, framed
 

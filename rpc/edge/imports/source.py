@@ -40,9 +40,9 @@ from quorepo.rpc.edge.imports.source_messages import (
 )
 from quorepo.rpc.edge.imports.source_push import list_for_push, send_push
 from quorepo.storage.errors import NotFound
-from quorepo.storage.logs import LogLevel, configure_logging, fields
-from quorepo.storage.process import die_with_parent
-from quorepo.storage.sampler import offer_samples
+from quorepo.storage.processes.logs import LogLevel, configure_logging, fields
+from quorepo.storage.processes.process import die_with_parent
+from quorepo.storage.processes.sampler import offer_samples
 from quorepo.storage.workers.job_frames import (
     decode,
     encode_in_child,

@@ -40,9 +40,9 @@ from quorepo.storage.errors import QuorepoError, Unavailable
 from quorepo.storage.git.builder.fetch_jobs import Derive
 from quorepo.storage.git.tables.pack_changes import CHANGES_OBJECTS_MIN, SMALL_CHANGES_OBJECTS_MIN
 from quorepo.storage.limits import StorageLimits
-from quorepo.storage.logs import fields
 from quorepo.storage.packs.entry_table import TABLE_OBJECTS_MIN
 from quorepo.storage.packs.pack_set import PackSetDescription
+from quorepo.storage.processes.logs import fields
 from quorepo.storage.workers.kept_worker import KeptWorker
 
 log = logging.getLogger(__name__)

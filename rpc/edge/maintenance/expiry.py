@@ -26,7 +26,7 @@ from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.rpc.edge.writes.repository_paths import Repositories
 from quorepo.rpc.edge.writes.reservations import Reservation
 from quorepo.storage.errors import NotFound
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -16,7 +16,7 @@ from quorepo.rpc.edge.request.origin import Clock, Origin, Origins
 from quorepo.rpc.edge.webhooks.records import waiting_since
 from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.errors import OutcomeUnknown, Rejected, Unavailable
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

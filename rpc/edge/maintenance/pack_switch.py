@@ -35,9 +35,9 @@ from quorepo.rpc.edge.writes.verification import pack_addition
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.inventory import is_stored
 from quorepo.storage.limits import StorageLimits
-from quorepo.storage.logs import fields
 from quorepo.storage.maintenance.maintenance_plan import PackSize
 from quorepo.storage.packs.pack_set import PackSetDescription
+from quorepo.storage.processes.logs import fields
 from quorepo.storage.verify.ingest import IngestResult
 from quorepo.storage.workers.jobs import Job
 from quorepo.storage.workers.kept_worker import KeptWorker

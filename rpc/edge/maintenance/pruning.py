@@ -57,10 +57,10 @@ from quorepo.rpc.edge.writes.repository_paths import object_format_message
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import NotFound, Unavailable
 from quorepo.storage.lfs_pointer import Pointer
-from quorepo.storage.logs import fields
 from quorepo.storage.maintenance.maintenance_jobs import Prune, Pruned, Retain
 from quorepo.storage.maintenance.maintenance_plan import turn_of
 from quorepo.storage.packs.pack_set import describe
+from quorepo.storage.processes.logs import fields
 from quorepo.storage.verify.ingest import IngestResult
 
 log = logging.getLogger(__name__)

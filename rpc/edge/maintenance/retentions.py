@@ -28,7 +28,7 @@ from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
 from quorepo.rpc.edge.request.origin import Clock, Origin
 from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.errors import NotFound, OutcomeUnknown
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -26,8 +26,8 @@ from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE, States
 from quorepo.rpc.edge.request.origin import Clock, Origin
 from quorepo.storage.disk.lfs_files import lfs_name
 from quorepo.storage.errors import OutcomeUnknown, Rejected, Unavailable
-from quorepo.storage.logs import fields
 from quorepo.storage.moments import Moment
+from quorepo.storage.processes.logs import fields
 from quorepo.v1.cluster_pb2 import RewindTimeRequest, RewindTimeResponse
 
 log = logging.getLogger(__name__)

@@ -24,7 +24,7 @@ from quorepo.rpc.common.loopback import stays_here
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.tls import api_credentials
 from quorepo.storage.errors import ConfigError, Unavailable
-from quorepo.storage.external_calls import ExternalCall
+from quorepo.storage.processes.external_calls import ExternalCall
 
 PASSED_ON = "quorepo-passed-on"  # metadata of a call that came from another node
 _OPTIONS = [

@@ -63,8 +63,8 @@ from quorepo.storage.errors import (
 )
 from quorepo.storage.git.builder.fetch_jobs import ObjectSizes
 from quorepo.storage.git.tables.commit_reader import existing
-from quorepo.storage.logs import fields
-from quorepo.storage.tasks import shielded
+from quorepo.storage.processes.logs import fields
+from quorepo.storage.processes.tasks import shielded
 from quorepo.storage.workers.shares import Shares, Slots, admitted
 
 log = logging.getLogger(__name__)

@@ -25,8 +25,8 @@ from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.rights import ANONYMOUS
 from quorepo.rpc.edge.writes.quotas import QuotaExceeded, Quotas
 from quorepo.storage.errors import QuorepoError
-from quorepo.storage.logs import fields
 from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -24,7 +24,7 @@ from quorepo.rpc.edge.reads.states import GROUP_STORAGE
 from quorepo.rpc.edge.request.origin import Clock, Origin
 from quorepo.rpc.edge.shared_calls import SharedCalls
 from quorepo.storage.errors import NotFound, OutcomeUnknown, StorageFull, Unavailable
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

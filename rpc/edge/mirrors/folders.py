@@ -41,8 +41,8 @@ from quorepo.storage.errors import (
     RepositoryNotFound,
     Unavailable,
 )
-from quorepo.storage.logs import fields
 from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.processes.logs import fields
 from quorepo.storage.workers.shares import user_of
 
 log = logging.getLogger(__name__)

@@ -30,9 +30,9 @@ from quorepo.rpc.edge.mirrors.refusal_budget import RefusalBudget
 from quorepo.rpc.edge.request.slots import FairThreads
 from quorepo.rpc.edge.shared_calls import SharedCalls
 from quorepo.storage.errors import NotFound, Unavailable
-from quorepo.storage.external_calls import ExternalCall
 from quorepo.storage.git.protocol.advertise import RefsView
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.external_calls import ExternalCall
+from quorepo.storage.processes.logs import fields
 from quorepo.storage.workers.shares import named
 
 if TYPE_CHECKING:

@@ -64,7 +64,7 @@ from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import CorruptPack, LimitExceeded, QuorepoError, Unavailable
 from quorepo.storage.history.history_source import History
 from quorepo.storage.limits import StorageLimits
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

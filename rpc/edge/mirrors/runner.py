@@ -55,7 +55,7 @@ from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.origin import Clock, Origin
 from quorepo.rpc.edge.request.request_context import counted_as, share_of_owner
 from quorepo.storage.errors import NotFound, QuorepoError, RepositoryNotFound, Unavailable
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 from quorepo.storage.workers.shares import Shares, user_of
 
 log = logging.getLogger(__name__)

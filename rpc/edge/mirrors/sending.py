@@ -40,7 +40,7 @@ from quorepo.storage.git.protocol.fetch_request import FetchRequest
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.lfs_jobs import FindPointers
 from quorepo.storage.history.merge_base import is_ancestor
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 from quorepo.storage.workers.worker_pool import WorkerPool
 
 log = logging.getLogger(__name__)

@@ -38,7 +38,7 @@ from quorepo.rpc.edge.request.origin import Clock
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.shared_rounds import Rounds
 from quorepo.storage.errors import DamagedState, Unavailable
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

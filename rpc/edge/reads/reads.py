@@ -47,7 +47,7 @@ from quorepo.storage.moments import Moment, split_address
 from quorepo.storage.names import AT, invisible_part
 from quorepo.storage.packs.open_packs import open_newest
 from quorepo.storage.packs.pack_set import REMOVED_PACKS_S, PackCache
-from quorepo.storage.tasks import shielded
+from quorepo.storage.processes.tasks import shielded
 
 Consistency = Literal["linearizable", "local"]
 

@@ -10,7 +10,7 @@ import msgspec
 
 from quorepo.rpc.edge.reads.folder_tallies import Totals
 from quorepo.storage.disk.layout import write_new
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -27,7 +27,7 @@ from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.timestamp_file import MAJORITY_SEEN, TimestampFile
 from quorepo.rpc.edge.request.origin import Clock
 from quorepo.storage.errors import Unavailable
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -8,7 +8,7 @@ import os
 from pathlib import Path
 
 from quorepo.storage.disk.layout import overwrite
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.storage.errors import FatalError, QuorepoError
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

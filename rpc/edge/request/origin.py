@@ -17,7 +17,7 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.request.request_context import RequestContext, current_request
 from quorepo.rpc.request_ids import made_at_ms, new_request_uuid
 from quorepo.storage.errors import InvalidArgument
-from quorepo.storage.logs import Work, current_work, work_for
+from quorepo.storage.processes.logs import Work, current_work, work_for
 
 _REQUEST_ID_BYTES = 16
 

@@ -21,7 +21,7 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from quorepo.rpc.edge.request.phases import Ended, Phases
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 from quorepo.version import __version__
 
 log = logging.getLogger(__name__)

@@ -5,8 +5,8 @@ protocol (git over HTTP and SSH, gRPC) begins a `Change` when a request arrives 
 answer. Inner code adds what only it knows (the request id, the old values of refs) through
 `current_change()`. So no service writes a line of its own. Must not know any protocol.
 
-Part of it comes from clients and stays text (`storage/logs.py` quotes it). Secrets never get here:
-no credential, no value of a push option, no URL of an import.
+Part of it comes from clients and stays text (`storage/processes/logs.py` quotes it). Secrets
+never get here: no credential, no value of a push option, no URL of an import.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from quorepo.storage.errors import (
     Unauthenticated,
     Unavailable,
 )
-from quorepo.storage.logs import Work, current_work, forget_work, request_text, work_for
+from quorepo.storage.processes.logs import Work, current_work, forget_work, request_text, work_for
 
 log = logging.getLogger("quorepo.rpc.record")  # users filter by this name (docs/audit.md)
 

@@ -20,7 +20,7 @@ from quorepo.rpc.edge.request.request_context import (
     user_served,
 )
 from quorepo.storage.errors import Unavailable
-from quorepo.storage.external_calls import DaemonThreads
+from quorepo.storage.processes.external_calls import DaemonThreads
 from quorepo.storage.workers.shares import LineHooks, Shares, Slots, Waiter, admitted
 
 _REVIEW_INTERVAL_S = 1.0  # so soon a waiting push notices a stop or a lost grant

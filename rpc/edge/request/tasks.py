@@ -8,8 +8,8 @@ from collections.abc import Coroutine
 from typing import Any, TypeVar
 
 from quorepo.rpc.edge.request.record import current_change
-from quorepo.storage.logs import fields
-from quorepo.storage.tasks import shielded
+from quorepo.storage.processes.logs import fields
+from quorepo.storage.processes.tasks import shielded
 
 log = logging.getLogger(__name__)
 

@@ -12,7 +12,7 @@ from quorepo.rpc.edge.request.phases import Ended, Phases
 from quorepo.rpc.edge.request.record import Change, outcome_of
 from quorepo.rpc.edge.request.traces import Traces
 from quorepo.storage.errors import QuorepoError
-from quorepo.storage.logs import request_text
+from quorepo.storage.processes.logs import request_text
 
 log = logging.getLogger("quorepo.rpc.slow")  # users filter by this name (docs/audit.md)
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from quorepo.rpc.edge.request.phases import Ended, Phases
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ from quorepo.rpc.config.cluster_config import TlsSection
 from quorepo.rpc.config.sections import SshSection
 from quorepo.rpc.edge.ssh.defaults import is_marked
 from quorepo.storage.errors import ConfigError
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -23,8 +23,8 @@ from quorepo.rpc.edge.ssh.lfs_session import LfsCommand, LfsCommands, TransferDe
 from quorepo.rpc.edge.ssh.ssh_client import Streams
 from quorepo.rpc.edge.ssh.ssh_session import GitCommand, GitCommands
 from quorepo.storage.errors import FatalError, QuorepoError, Unauthenticated
-from quorepo.storage.logs import fields
 from quorepo.storage.moments import path_of
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger("quorepo.rpc.edge.ssh.ssh_server")  # users may filter by this name
 

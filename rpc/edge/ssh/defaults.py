@@ -22,7 +22,7 @@ from quorepo.rpc.config.cluster_config import TlsSection
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.errors import ConfigError
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

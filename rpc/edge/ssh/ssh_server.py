@@ -30,7 +30,7 @@ from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.ssh.algorithms import Algorithms
 from quorepo.rpc.edge.ssh.commands import FAILED, Serve, Session
 from quorepo.storage.errors import Unauthenticated, Unavailable
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")  # cryptography's, of DSA, which is not used here

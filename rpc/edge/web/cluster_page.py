@@ -15,7 +15,7 @@ from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.web.cluster_picture import drawn_nodes, prose_and_commands, timeline
 from quorepo.rpc.edge.web.page import Page, SiteRoute
 from quorepo.storage.errors import PermissionDenied, Unavailable
-from quorepo.storage.tasks import shielded
+from quorepo.storage.processes.tasks import shielded
 from quorepo.v1.observation_pb2 import GetActivityResponse, RunningRequest
 
 _REFRESH_S = 5

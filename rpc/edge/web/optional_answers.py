@@ -10,7 +10,7 @@ from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.errors import QuorepoError, WorkerBug
 from quorepo.storage.history.history_jobs import Query
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

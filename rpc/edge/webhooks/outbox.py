@@ -25,7 +25,7 @@ from quorepo.rpc.edge.webhooks.receivers import Receiver
 from quorepo.rpc.edge.webhooks.records import Webhook, encoded
 from quorepo.rpc.edge.webhooks.slots import DeliverySlots
 from quorepo.storage.errors import FatalError, QuorepoError
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 from quorepo.v1.webhook_pb2 import Delivery
 
 log = logging.getLogger(__name__)

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Hashable, Iterator
 from quorepo.rpc.edge.callbacks.callback_sender import NotDelivered
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.webhooks.window import Outcome, Window
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -29,7 +29,7 @@ from quorepo.rpc.edge.lfs.committed_files import CommittedFiles
 from quorepo.rpc.edge.webhooks.mistakes import WebhookWarnings
 from quorepo.rpc.edge.wiring.maintenance import MaintenanceParts
 from quorepo.rpc.edge.writes.server_commits import Operations
-from quorepo.storage.sampler import FOLDER_VARIABLE
+from quorepo.storage.processes.sampler import FOLDER_VARIABLE
 
 
 def edge_services(parts: MaintenanceParts) -> list[object]:

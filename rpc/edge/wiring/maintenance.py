@@ -28,7 +28,7 @@ from quorepo.rpc.edge.maintenance.time_rewind import TimeRewind
 from quorepo.rpc.edge.members.member_changes import Members
 from quorepo.rpc.edge.members.peer_channels import PeerChannels
 from quorepo.rpc.edge.wiring.outbound import Outbound
-from quorepo.storage.sampler import FOLDER_VARIABLE
+from quorepo.storage.processes.sampler import FOLDER_VARIABLE
 from quorepo.storage.workers.memory import waiting_jobs
 
 

@@ -22,8 +22,8 @@ from quorepo.storage.errors import Rejected
 from quorepo.storage.history.misnamed_refs import FindMisnamed, Ref, misnamed_warning, other_id
 from quorepo.storage.history.rule_jobs import NewPack
 from quorepo.storage.limits import StorageLimits
-from quorepo.storage.logs import fields
 from quorepo.storage.packs.pack_set import describe
+from quorepo.storage.processes.logs import fields
 from quorepo.storage.workers.worker_pool import WorkerPool
 
 log = logging.getLogger(__name__)

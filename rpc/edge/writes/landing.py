@@ -56,8 +56,8 @@ from quorepo.storage.errors import (
 from quorepo.storage.history.rule_jobs import NewPack
 from quorepo.storage.history.signed_commits import ListSigners
 from quorepo.storage.limits import StorageLimits
-from quorepo.storage.logs import fields
 from quorepo.storage.operations.landing import Landed, LandPushes, ListPushed, NotLanded, Pushed
+from quorepo.storage.processes.logs import fields
 from quorepo.storage.workers.shares import admitted
 from quorepo.storage.workers.worker_pool import WorkerPool
 

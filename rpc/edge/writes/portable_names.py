@@ -19,8 +19,8 @@ from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.writes.case_twins import STEPS_MAX, SearchTooLarge, TwinSearch
 from quorepo.rpc.edge.writes.reservations import Reservation
 from quorepo.storage.errors import Rejected
-from quorepo.storage.logs import fields
 from quorepo.storage.operations.portable_refs import FETCHED, unportable_warning
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

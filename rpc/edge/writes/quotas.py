@@ -35,7 +35,7 @@ from quorepo.rpc.edge.request.request_context import RequestContext, current_req
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.storage.errors import PermissionDenied
-from quorepo.storage.tasks import shielded
+from quorepo.storage.processes.tasks import shielded
 from quorepo.v1 import rule_pb2
 
 log = logging.getLogger(__name__)

@@ -52,7 +52,7 @@ from quorepo.storage.errors import (
     QuorepoError,
     Unavailable,
 )
-from quorepo.storage.logs import fields
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

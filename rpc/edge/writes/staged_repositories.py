@@ -30,7 +30,7 @@ from quorepo.rpc.edge.writes.reservations import Reservation, Reservations
 from quorepo.rpc.edge.writes.transactions import Series, Transactions, refusal_reasons
 from quorepo.rpc.edge.writes.verification import Target, Verification, Verified, Verifier
 from quorepo.storage.errors import NotFound, OutcomeUnknown, QuorepoError, Rejected, Unavailable
-from quorepo.storage.logs import fields, request_text
+from quorepo.storage.processes.logs import fields, request_text
 
 log = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.request_context import user_served
 from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.writes.rule_checks import RefsRefused
-from quorepo.storage.tasks import shielded
+from quorepo.storage.processes.tasks import shielded
 from quorepo.storage.workers.shares import Shares
 
 _FORKS_MAX: Final = 64  # api.calls_max no longer counts them

@@ -15,8 +15,8 @@ from pathlib import Path
 
 from quorepo.storage.disk.layout import write_unsynced
 from quorepo.storage.git.protocol.ref_table import Block, RefTable
-from quorepo.storage.logs import fields
 from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

@@ -27,9 +27,9 @@ from quorepo.storage.disk.layout import (
     write_unsynced,
 )
 from quorepo.storage.disk.mapped_files import discard_derived, map_derived
-from quorepo.storage.logs import fields
 from quorepo.storage.packs.packfile import PackFile
 from quorepo.storage.packs.shared_pack import file_identity
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

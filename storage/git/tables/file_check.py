@@ -18,9 +18,9 @@ from quorepo.storage.disk.unreadable_packs import note_unreadable
 from quorepo.storage.errors import BAD_BLOCK
 from quorepo.storage.git.tables.commit_graph import graph_checksum
 from quorepo.storage.git.tables.pack_changes import changes_checksum
-from quorepo.storage.logs import fields
 from quorepo.storage.packs.entry_table import entries_checksum
 from quorepo.storage.packs.fast_zlib import zlib
+from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 

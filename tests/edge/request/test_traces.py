@@ -161,7 +161,7 @@ def test_an_edge_needs_the_extra_only_on_demand_and_then_names_it(receiver):
         import os, sys
         sys.modules["opentelemetry"] = None
         from quorepo.rpc.edge.wiring.read_path import open_traces
-        from quorepo.storage.logs import configure_logging
+        from quorepo.storage.processes.logs import configure_logging
         configure_logging("edge")
         assert open_traces("n1", print) is None
         os.environ["OTEL_SDK_DISABLED"] = "false"

@@ -24,7 +24,7 @@ from quorepo.rpc.edge.core_client.client import CoreClient
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.wiring.edge import Edge
 from quorepo.rpc.node import archiver_main, core_main, edge_main
-from quorepo.storage.process import shared_file
+from quorepo.storage.processes.process import shared_file
 from support.edge import TOKEN
 from support.nodes.counted_work import JOB
 from support.waiting import PATIENCE_S, eventually

@@ -11,7 +11,7 @@ from quorepo.cluster.state.levels import LEVEL
 from quorepo.rpc.edge.access.users_file import FileUsers
 from quorepo.rpc.edge.http.http_server import start_server
 from quorepo.rpc.edge.wiring.edge import open_edge
-from quorepo.storage.logs import configure_logging
+from quorepo.storage.processes.logs import configure_logging
 from support.edge import TOKEN, edge_config
 from support.push_cost import counters
 from support.push_cost.node import CountedCore, GitConnection, run_workers_here

@@ -24,7 +24,7 @@ from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.writes import reservations
 from quorepo.rpc.edge.writes.reservations import Reservation, Reservations
 from quorepo.storage.errors import AlreadyExists, NotFound
-from quorepo.storage.tasks import shielded
+from quorepo.storage.processes.tasks import shielded
 from support.load.one_order import ABSENT, TAKEN, Call, choose
 from support.state.state_log import Machine, result_of
 

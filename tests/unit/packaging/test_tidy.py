@@ -125,7 +125,8 @@ def test_nobody_sleeps_instead_of_waiting_for_a_condition(folder: str) -> None:
     for path in python_files(folder):
         if "sleep" not in path.read_text(encoding="utf-8"):
             continue
-        if name_of(path) == "storage/sampler.py":  # it measures what threads do during a pause
+        # It measures what threads do during a pause.
+        if name_of(path) == "storage/processes/sampler.py":
             continue
         loops = (node for node in nodes_of(path) if isinstance(node, ast.While))
         polls = {id(node) for loop in loops for node in ast.walk(loop)}

@@ -61,7 +61,7 @@ def test_a_push_the_api_and_the_cli_work(tmp_path):
 
 def test_json_logs_are_valid_in_any_locale():
     program = (
-        "import logging; from quorepo.storage.logs import configure_logging; "
+        "import logging; from quorepo.storage.processes.logs import configure_logging; "
         f"configure_logging('edge', form='json'); logging.error({BRANCH!a})"
     )
     done = subprocess.run(

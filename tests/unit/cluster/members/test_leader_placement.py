@@ -12,7 +12,7 @@ from quorepo.cluster.members.leader_placement import LeaderPlacement
 from quorepo.cluster.members.member_watch import MemberAnswer, MemberWatch
 from quorepo.cluster.raft.interface import GroupStatus, ReplicaStatus
 from quorepo.internal.v1 import core_pb2, log_pb2
-from quorepo.storage.ticks import tick_pause_s
+from quorepo.storage.processes.ticks import tick_pause_s
 
 NODES = ("n1", "n2", "n3")
 LINKS = [{"peer": "n1", "round_trip_ms": 1}, {"peer": "n3", "round_trip_ms": 120}]

@@ -32,13 +32,13 @@ from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.rpc.config import node_config
 from quorepo.rpc.node import core_main
-from quorepo.storage import garbage, logs
 from quorepo.storage.disk.layout import GroupLayout, ensure_repository, retire_repository
 from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.disk.unreadable_packs import note_unreadable, take_unreadable
 from quorepo.storage.errors import DamagedPack, Unavailable
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import PackCache
+from quorepo.storage.processes import garbage, logs
 
 GROUP = 1
 CONTENTS = [b"the first pack" * 1000, b"the second pack" * 2000]

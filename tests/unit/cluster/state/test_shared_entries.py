@@ -22,7 +22,7 @@ from quorepo.cluster.state.machine.commands import REQUEST_WINDOW_MS, check_comm
 from quorepo.cluster.state.machine.shared_entries import MEMBERS_MAX, results_in, share_entry
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import InvalidArgument
-from quorepo.storage.logs import request_text
+from quorepo.storage.processes.logs import request_text
 
 
 @pytest.fixture

@@ -27,7 +27,7 @@ from quorepo.storage.errors import (
     Unauthenticated,
     Unavailable,
 )
-from quorepo.storage.logs import LogFormat, configure_logging
+from quorepo.storage.processes.logs import LogFormat, configure_logging
 
 OLD, NEW = b"\1" * 20, b"\2" * 20
 PAIR = re.compile(r' (\w+)=("(?:[^"\\]|\\.)*"|[^\s"]+)')

@@ -22,7 +22,7 @@ from quorepo.rpc.node.disk_watch import DiskWatch, is_disk_error
 from quorepo.rpc.node.supervisor import ChildSpec, Supervisor
 from quorepo.storage.disk.disk_error import FILE_NAME, read_note
 from quorepo.storage.errors import FatalError
-from quorepo.storage.process import cause_of
+from quorepo.storage.processes.process import cause_of
 
 
 def failure(name: str) -> FatalError:
@@ -102,7 +102,7 @@ def test_a_torn_note_counts(tmp_path: Path, content: bytes) -> None:
 
 FAILS_AS_IT_STOPS = """
 import errno, os, signal
-from quorepo.storage.process import report_io_error, run_child
+from quorepo.storage.processes.process import report_io_error, run_child
 def main():
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     os.kill(os.getppid(), signal.SIGTERM)

@@ -16,11 +16,11 @@ from support.demo import has_ended
 from support.waiting import PATIENCE_S, eventually
 
 from quorepo.rpc.node.supervisor import ChildSpec, RestartPolicy, Supervisor
-from quorepo.storage import hangs, heartbeat
+from quorepo.storage.processes import hangs, heartbeat
 
 PROGRAM = """
 import ctypes, itertools, os, signal, sys, threading, time
-from quorepo.storage import heartbeat
+from quorepo.storage.processes import heartbeat
 
 def deadlock():
     threading.Event().wait()

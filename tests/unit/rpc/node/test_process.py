@@ -11,7 +11,7 @@ import pytest
 
 from quorepo.rpc.edge.request.failures import exit_at_once
 from quorepo.storage.errors import ConfigError, FatalError
-from quorepo.storage.process import PARENT_VARIABLE, run_process
+from quorepo.storage.processes.process import PARENT_VARIABLE, run_process
 
 
 def raising(error: BaseException) -> int:
@@ -50,7 +50,7 @@ def test_a_bug_keeps_its_traceback() -> None:
 
 def test_a_child_may_open_as_many_files_as_the_system_lets_it() -> None:
     code = (
-        "import resource as r; from quorepo.storage.process import run_child; "
+        "import resource as r; from quorepo.storage.processes.process import run_child; "
         "print(run_child('test', lambda: r.getrlimit(r.RLIMIT_NOFILE)[0] - 999))"
     )
     shell = f'ulimit -S -n 100; ulimit -H -n 1000; exec {sys.executable} -c "{code}"'
@@ -61,7 +61,7 @@ def test_a_child_may_open_as_many_files_as_the_system_lets_it() -> None:
 def test_a_quiet_child_frees_what_only_a_cycle_holds() -> None:
     code = """
 import gc, sys, threading, weakref
-from quorepo.storage import garbage, process
+from quorepo.storage.processes import garbage, process
 class Buffer: ...
 def main():
     buffer, freed = Buffer(), threading.Event()
@@ -77,7 +77,7 @@ sys.exit(process.run_child("test", main))
 
 
 def test_a_child_whose_parent_is_gone_before_it_asks_ends_at_once() -> None:
-    code = "from quorepo.storage.process import die_with_parent as d; d(); print('alive')"
+    code = "from quorepo.storage.processes.process import die_with_parent as d; d(); print('alive')"
     for parent, expected in ((str(os.getpid()), "alive\n"), ("1", "")):
         result = subprocess.run(
             [sys.executable, "-c", code],

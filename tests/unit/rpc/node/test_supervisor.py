@@ -94,7 +94,7 @@ async def test_a_child_that_never_starts_ends_the_node_unless_the_disk_is_full(t
 async def test_unreadable_blocks_are_no_failed_starts(tmp_path: Path) -> None:
     reads_bad_blocks = """
     import os, resource, signal, sys
-    from quorepo.storage.process import report_listening
+    from quorepo.storage.processes.process import report_listening
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     report_listening()
     with open(sys.argv[1], "ab", buffering=0) as file:
@@ -189,7 +189,7 @@ def test_kill_9_of_the_supervisor_takes_every_descendant_along(tmp_path: Path) -
                 spec = ChildSpec("edge", (sys.executable, __file__, "edge", sys.argv[2]))
                 asyncio.run(Supervisor([spec]).run())
             else:
-                from quorepo.storage.process import PARENT_VARIABLE, die_with_parent
+                from quorepo.storage.processes.process import PARENT_VARIABLE, die_with_parent
                 die_with_parent()
                 if sys.argv[1] == "edge":
                     environment = {**os.environ, PARENT_VARIABLE: str(os.getpid())}

@@ -20,7 +20,7 @@ from quorepo.rpc.config.sections import LimitsSection, WorkersSection
 from quorepo.storage.errors import ConfigError, CorruptPack
 from quorepo.storage.limits import GIB, MIB, StorageLimits
 from quorepo.storage.packs.packfile import BLOB
-from quorepo.storage.sampler import FOLDER_VARIABLE
+from quorepo.storage.processes.sampler import FOLDER_VARIABLE
 from quorepo.storage.verify.ingest_job import Ingest
 from quorepo.storage.workers import memory
 from quorepo.storage.workers.worker_pool import WorkerPool

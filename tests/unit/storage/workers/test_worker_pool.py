@@ -22,7 +22,7 @@ from support.jobs import UnknownJob, sent
 from support.load.virtual_bursts import QueueClock
 from support.repositories.packing import PackStore, PackWriter, object_id, tree
 
-from quorepo.storage import hangs, worker
+from quorepo.storage import worker
 from quorepo.storage.errors import (
     CorruptPack,
     InvalidArgument,
@@ -38,6 +38,7 @@ from quorepo.storage.history.streams import Bundle, WriteStream
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.packs.packfile import BLOB, TREE
+from quorepo.storage.processes import hangs
 from quorepo.storage.verify.ingest_job import Ingest
 from quorepo.storage.workers import jobs, worker_pool
 from quorepo.storage.workers.job_frames import decode, encode, encode_in_pieces, framed, read_body

@@ -18,7 +18,7 @@ from support.waiting import PATIENCE_S, eventually
 from quorepo.storage.errors import CorruptPack, Unavailable
 from quorepo.storage.limits import MIB, StorageLimits
 from quorepo.storage.packs.packfile import BLOB
-from quorepo.storage.sampler import FIFO_NAME, FOLDER_VARIABLE
+from quorepo.storage.processes.sampler import FIFO_NAME, FOLDER_VARIABLE
 from quorepo.storage.verify.ingest_job import Ingest
 from quorepo.storage.workers import forked_process
 from quorepo.storage.workers.worker_pool import WorkerPool

@@ -9,7 +9,7 @@ from support.state.state_log import transaction, update
 from quorepo.cluster.state.path_answer import PathAnswer
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.reads.stored_results import STAGING_PREFIX
-from quorepo.storage.logs import request_text
+from quorepo.storage.processes.logs import request_text
 
 
 def mended(report):

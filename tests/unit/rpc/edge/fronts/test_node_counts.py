@@ -8,7 +8,7 @@ import pytest
 from quorepo.rpc.edge.request import uploads
 from quorepo.rpc.edge.request.node_counts import BODY_BYTES, NodeCalls, NodeCounts, format_counts
 from quorepo.storage.errors import Unavailable
-from quorepo.storage.process import shared_file
+from quorepo.storage.processes.process import shared_file
 from quorepo.storage.workers.shares import Shares, named
 
 MIB = 1024**2

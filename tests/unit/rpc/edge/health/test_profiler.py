@@ -9,10 +9,12 @@ import sys
 import pytest
 
 from quorepo.rpc.edge.health import profiler
-from quorepo.storage.sampler import FIFO_NAME, FOLDER_VARIABLE
+from quorepo.storage.processes.sampler import FIFO_NAME, FOLDER_VARIABLE
 
 _BUSY = "print(flush=True)\nwhile True: pass"
-_SAMPLED = f"from quorepo.storage.sampler import offer_samples\noffer_samples('worker')\n{_BUSY}"
+_SAMPLED = (
+    f"from quorepo.storage.processes.sampler import offer_samples\noffer_samples('worker')\n{_BUSY}"
+)
 
 
 @pytest.mark.parametrize(

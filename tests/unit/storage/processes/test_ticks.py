@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from quorepo.storage.ticks import tick_pause_s
+from quorepo.storage.processes.ticks import tick_pause_s
 
 
 @pytest.mark.parametrize("error_s", [-0.001, 0.0, 0.004], ids=["early", "exact", "late"])

@@ -13,7 +13,7 @@ LINES = 6000  # of 1 KB each: more than the backlog
 PROGRAM = f"""
 import logging, os, subprocess, sys, time
 from pathlib import Path
-from quorepo.storage import log_relay, logs
+from quorepo.storage.processes import log_relay, logs
 
 def flood():
     for number in range({LINES}):
@@ -70,7 +70,7 @@ def test_a_reader_that_has_gone_stops_nothing(tmp_path):
 
 CHILD_OF_STOPPED = f"""
 import logging, os, signal, time
-from quorepo.storage import logs, pipes
+from quorepo.storage.processes import logs, pipes
 
 logs.configure_logging("edge")
 os.kill(os.getppid(), signal.SIGSTOP)
@@ -84,7 +84,7 @@ logging.info("continued")
 """
 PARENT = f"""
 import pathlib, subprocess, sys
-from quorepo.storage import log_relay, logs
+from quorepo.storage.processes import log_relay, logs
 
 log_relay._EXIT_WAIT_S = {PATIENCE_S}
 logs.configure_logging("supervisor")

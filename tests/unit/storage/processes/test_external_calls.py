@@ -7,9 +7,15 @@ import pytest
 from support.waiting import PATIENCE_S, eventually
 
 from quorepo.cluster.peer.certificates import read_private
-from quorepo.storage import external_calls
 from quorepo.storage.errors import Unavailable
-from quorepo.storage.external_calls import DNS, DaemonThreads, ExternalCall, stalled, waiting_for
+from quorepo.storage.processes import external_calls
+from quorepo.storage.processes.external_calls import (
+    DNS,
+    DaemonThreads,
+    ExternalCall,
+    stalled,
+    waiting_for,
+)
 
 
 @pytest.fixture(autouse=True)

@@ -17,9 +17,9 @@ from collections.abc import AsyncIterator, Set
 from pathlib import Path
 from typing import Protocol
 
-from quorepo.storage.heartbeat import STACKS_SIGNAL
-from quorepo.storage.logs import fields
-from quorepo.storage.sampler import FOLDER_VARIABLE
+from quorepo.storage.processes.heartbeat import STACKS_SIGNAL
+from quorepo.storage.processes.logs import fields
+from quorepo.storage.processes.sampler import FOLDER_VARIABLE
 
 log = logging.getLogger(__name__)
 

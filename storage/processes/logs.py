@@ -20,7 +20,7 @@ import sys
 import time
 from typing import Any, Literal, TextIO, get_args
 
-from quorepo.storage.pipes import unread_bytes
+from quorepo.storage.processes.pipes import unread_bytes
 
 LogLevel = Literal["debug", "info", "warning", "error"]
 LogFormat = Literal["text", "json"]

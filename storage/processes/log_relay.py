@@ -21,9 +21,9 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from quorepo.storage.linux_constants import F_GETPIPE_SZ, F_SETPIPE_SZ
-from quorepo.storage.logs import DROPPED_MARK, RELAY_VARIABLE, stream_id, warning_line
-from quorepo.storage.sampler import FOLDER_VARIABLE
+from quorepo.storage.processes.linux_constants import F_GETPIPE_SZ, F_SETPIPE_SZ
+from quorepo.storage.processes.logs import DROPPED_MARK, RELAY_VARIABLE, stream_id, warning_line
+from quorepo.storage.processes.sampler import FOLDER_VARIABLE
 
 log = logging.getLogger(__name__)
 

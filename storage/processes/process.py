@@ -20,10 +20,10 @@ from pathlib import Path
 from typing import IO
 
 from quorepo.storage.errors import NO_SPACE, ConfigError, FatalError, QuorepoError
-from quorepo.storage.garbage import collect_regularly, collect_seldom
-from quorepo.storage.heartbeat import connect_heartbeat
-from quorepo.storage.logs import print_error
-from quorepo.storage.sampler import offer_samples
+from quorepo.storage.processes.garbage import collect_regularly, collect_seldom
+from quorepo.storage.processes.heartbeat import connect_heartbeat
+from quorepo.storage.processes.logs import print_error
+from quorepo.storage.processes.sampler import offer_samples
 
 EXIT_OK = 0
 EXIT_UNAVAILABLE = 69  # sysexits.h EX_UNAVAILABLE: the machine lacks an address, for now

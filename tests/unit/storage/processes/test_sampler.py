@@ -10,11 +10,11 @@ import socket
 import subprocess
 import sys
 
-from quorepo.storage.sampler import FIFO_NAME, FOLDER_VARIABLE, SOCKET_NAME
+from quorepo.storage.processes.sampler import FIFO_NAME, FOLDER_VARIABLE, SOCKET_NAME
 
 _PROGRAM = """
 import select, threading, time
-from quorepo.storage.sampler import offer_samples
+from quorepo.storage.processes.sampler import offer_samples
 
 def burst(secret):
     until = time.thread_time() + 0.001

@@ -4,7 +4,7 @@ import asyncio
 import logging
 
 from quorepo.storage.errors import Rejected
-from quorepo.storage.tasks import log_failure, shielded
+from quorepo.storage.processes.tasks import log_failure, shielded
 
 
 async def test_a_refusal_after_the_caller_has_left_is_no_error(caplog):

@@ -1,7 +1,7 @@
 """A child's side of hang detection: its heartbeat, its essential threads and its stacks.
 
 All go to the supervisor as lines on one pipe; without a supervisor, nothing is sent. The parent's
-side is storage/hangs.py. Must not import anything heavy.
+side is storage/processes/hangs.py. Must not import anything heavy.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import threading
 import time
 from typing import TYPE_CHECKING
 
-from quorepo.storage.pipes import unread_bytes
+from quorepo.storage.processes.pipes import unread_bytes
 
 if TYPE_CHECKING:
     import asyncio

@@ -14,7 +14,7 @@ import pytest
 from grpc._cython import cygrpc
 from support.peer_nodes import wait_until
 
-from quorepo.storage.logs import (
+from quorepo.storage.processes.logs import (
     LogFormat,
     LogLevel,
     Work,

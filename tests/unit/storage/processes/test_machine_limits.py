@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from quorepo.storage.machine import (
+from quorepo.storage.processes.machine import (
     MemoryLimits,
     is_unlimited_pod,
     usable_cores,
