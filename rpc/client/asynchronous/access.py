@@ -179,7 +179,7 @@ class Access:
         issuer = pb.Issuer(
             name=name,
             public_keys=[key for content in files for key in pem_public_keys(content)],
-            below=[below] if isinstance(below, str) else below,
+            below=codecs.texts(below),
             operations=operations,
             audience=audience,
             life_max_s=lifetime_s(life_max_s),

@@ -51,14 +51,14 @@ class Mirrors:
             path=path,
             url=url,
             direction=pb.Mirror.Direction.Value(f"DIRECTION_{direction.upper()}"),
-            refs=[refs] if isinstance(refs, str) else refs,
+            refs=codecs.texts(refs),
             overwrite=overwrite,
             interval_s=interval_s or 0,
         )
         if folder is not None:
             options = dataclasses.asdict(folder)
-            if isinstance(options["repositories"], str):  # a letter `*` would choose them all
-                options["repositories"] = [options["repositories"]]
+            # Split into letters, one text with a `*` would choose them all.
+            options["repositories"] = codecs.texts(options["repositories"])
             mirror.folder.CopyFrom(pb.MirrorFolder(**options))
         request = pb.AddMirrorRequest(
             request_id=codecs.request_uuid(request_id), mirror=mirror, authorization=authorization
@@ -106,8 +106,8 @@ class Mirrors:
         if repositories is not None and not repositories:
             raise ValueError("repositories is empty; pass '*' for all, or None to keep them")
         folder = pb.MirrorFolderChange(
-            repositories=[repositories] if isinstance(repositories, str) else repositories,
-            refs=[refs] if isinstance(refs, str) else refs,
+            repositories=codecs.texts(repositories),
+            refs=codecs.texts(refs),
             default_refs=refs is not None and not refs,
             interval_s=interval_s, max_age_s=max_age_s, wait_s=wait_s, refuse_stale=refuse_stale,
             expire_s=expire_s, on_demand=on_demand, evict=evict,

@@ -50,8 +50,8 @@ class Webhooks:
             path=path,
             url=url,
             secret=secret,
-            events=[events] if isinstance(events, str) else events,
-            ref_patterns=[ref_patterns] if isinstance(ref_patterns, str) else ref_patterns,
+            events=codecs.texts(events),
+            ref_patterns=codecs.texts(ref_patterns),
             replaces=replaces,
             unique=unique,
         )
