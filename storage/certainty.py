@@ -3,6 +3,8 @@
 Each of them repeats a request under one request id, and a refusal speaks only for the attempt that
 it answers (cluster/DESIGN.md, invariant 8). The client imports this module, so it must import
 nothing else of the project.
+
+It also owns the words for that conclusion. Nodes of every release send them in an error's text.
 """
 
 from __future__ import annotations
@@ -10,6 +12,21 @@ from __future__ import annotations
 from typing import Generic, TypeVar
 
 _Cause = TypeVar("_Cause")
+
+NOTHING_CHANGED = "nothing was changed"
+
+
+def with_conclusion(cause: str) -> str:
+    """Adds that nothing was changed, for plain text. An error takes `unchanged=True` instead."""
+    return f"{cause}; {NOTHING_CHANGED}"
+
+
+def without_conclusion(quoted: str) -> str:
+    """Returns another error's text without the claim that nothing was changed.
+
+    That claim is about one step or attempt, and may be false for the request that quotes it.
+    """
+    return quoted.replace(f"; {NOTHING_CHANGED}", "")
 
 
 class Certainty(Generic[_Cause]):

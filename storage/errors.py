@@ -31,6 +31,8 @@ from __future__ import annotations
 import errno
 from typing import ClassVar, Literal, Self
 
+from quorepo.storage.certainty import with_conclusion, without_conclusion
+
 
 class QuorepoError(Exception):
     """Base of all errors that a client may see."""
@@ -40,7 +42,17 @@ class QuorepoError(Exception):
     reason: ClassVar[str] = "INTERNAL"
     conclusion: ClassVar[Literal["rejected", "applied", "unknown"]] = "unknown"
 
-    def __init__(self, message: str, *, next_step: str = "", **metadata: str) -> None:
+    def __init__(
+        self, message: str, *, next_step: str = "", unchanged: bool = False, **metadata: str
+    ) -> None:
+        """`unchanged` adds to the message that nothing was changed. It is not the default, because
+        a read or a later step of a request may be rejected too. An error with another `conclusion`
+        never says so, even if the cause that it quotes does."""
+        if self.conclusion != "rejected":
+            message = without_conclusion(message)
+        elif unchanged:
+            message = with_conclusion(message)
+
         super().__init__(message)
         self.message = message
         self.next_step = next_step
@@ -144,8 +156,10 @@ class LimitExceeded(Rejected):
     http_status = 413
     reason = "LIMIT_EXCEEDED"
 
-    def __init__(self, message: str, *, limit: str, next_step: str = "") -> None:
-        super().__init__(message, next_step=next_step, limit=limit)
+    def __init__(
+        self, message: str, *, limit: str, next_step: str = "", unchanged: bool = False
+    ) -> None:
+        super().__init__(message, next_step=next_step, unchanged=unchanged, limit=limit)
         self.limit = limit
 
 
@@ -263,8 +277,19 @@ class FatalError(BaseException):
     EXIT_WRONG_DISK: ClassVar[int] = 76  # on record; the next start takes part in nothing
     EXIT_CONFIG: ClassVar[int] = 78
 
-    def __init__(self, message: str, *, exit_code: int = EXIT_BUG) -> None:
-        super().__init__(message)
+    def __init__(
+        self,
+        message: str,
+        *,
+        next_step: str = "",
+        unchanged: bool = False,
+        exit_code: int = EXIT_BUG,
+    ) -> None:
+        """`unchanged` adds to the message that nothing was changed; `next_step` follows that."""
+        if unchanged:
+            message = with_conclusion(message)
+
+        super().__init__(f"{message}; {next_step}" if next_step else message)
         self.exit_code = exit_code
 
     @classmethod

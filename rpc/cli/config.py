@@ -11,6 +11,7 @@ from quorepo.rpc.cli.common.command_groups import CommandGroup
 from quorepo.rpc.cli.common.failures import EXIT_FOUND, Failure
 from quorepo.rpc.cli.common.options import config_option, output_option
 from quorepo.rpc.cli.common.output import emit, print_json, print_table, print_yaml
+from quorepo.storage.certainty import NOTHING_CHANGED
 
 
 @click.group("config", cls=CommandGroup)
@@ -89,7 +90,7 @@ def validate(
         for problem in found:
             click.echo(problem)
         if found:
-            verdict = f"{len(found)} problem(s); a node would not start, nothing was changed"
+            verdict = f"{len(found)} problem(s); a node would not start, {NOTHING_CHANGED}"
         elif strict and warnings:
             verdict = f"{len(warnings)} warning(s); a node would start, but clients may fail"
         else:

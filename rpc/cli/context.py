@@ -169,7 +169,8 @@ def _refuse_if_logged_in(name: str) -> None:
 
     if load_contexts().get(name).login_file():
         raise Failure(
-            f"context {name!r} belongs to a login; nothing was changed",
+            f"context {name!r} belongs to a login",
+            unchanged=True,
             next_step=f"quorepo logout --context {name}",
         )
 
@@ -180,7 +181,8 @@ def _absolute(path: str | None) -> str | None:
     absolute = Path(path).expanduser().absolute()
     if not absolute.is_file():
         raise Failure(
-            f"{str(absolute)!r} is not a file; nothing was changed",
+            f"{str(absolute)!r} is not a file",
+            unchanged=True,
             next_step="write the token (or the CA) into a file first, readable by you only",
             exit_code=EXIT_USAGE,
         )

@@ -157,7 +157,8 @@ def _default_branch(client: Client, repository: str) -> bytes:
     name = client.refs.default_branch(repository).name
     if not name:
         raise Failure(
-            f"HEAD of {repository!r} points to no branch; nothing was changed",
+            f"HEAD of {repository!r} points to no branch",
+            unchanged=True,
             next_step="name the branch with --branch",
             exit_code=EXIT_USAGE,
         )

@@ -12,6 +12,7 @@ from quorepo.rpc.cli.common.completers import complete_repository
 from quorepo.rpc.cli.common.older_nodes import lacks_revision, needed_field
 from quorepo.rpc.cli.common.options import Settings, common_options, request_id_option
 from quorepo.rpc.cli.common.output import emit_done, note, text
+from quorepo.storage.certainty import with_conclusion
 
 if TYPE_CHECKING:
     from quorepo.errors import ApiError
@@ -93,7 +94,7 @@ def _failure(error: ApiError, source: Source, settings: Settings) -> click.Click
 
     if needed_field(error) == "author":
         return click.UsageError(
-            "this merge makes a commit, so it needs --author or QUOREPO_AUTHOR; nothing was changed"
+            with_conclusion("this merge makes a commit, so it needs --author or QUOREPO_AUTHOR")
         )
     failure = failure_of(error, settings)
     if isinstance(error, MergeConflict):

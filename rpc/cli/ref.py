@@ -24,6 +24,7 @@ from quorepo.rpc.cli.common.options import (
 )
 from quorepo.rpc.cli.common.output import emit, emit_done, emit_one, moment, note, print_table, text
 from quorepo.rpc.common.labels import with_label
+from quorepo.storage.certainty import NOTHING_CHANGED
 
 if TYPE_CHECKING:
     from quorepo.types import RefChange, RefLogEntry, RefRestore, Revision
@@ -323,7 +324,7 @@ def restore(
             planned = call(dry_run=True, expected_plan=plan)
             plan, again = planned.plan, f"{same} --plan {planned.plan} --yes"
             if dry_run or not planned.changes:
-                _emit(planned, at, settings, f"nothing was changed; to do it: {again}", undo=None)
+                _emit(planned, at, settings, f"{NOTHING_CHANGED}; to do it: {again}", undo=None)
                 return
             note(_heading(at) + change_lines(planned.changes, planned.change_count))
             confirm(f"Change these refs of {repository!r}?", yes=False, again=again)
@@ -358,7 +359,7 @@ def _emit(
         "undo": undo,
     }
     summary = f"{change_lines(result.changes, result.change_count)}\n{last_line}"
-    unchanged = "the refs are as they were then; nothing was changed"
+    unchanged = f"the refs are as they were then; {NOTHING_CHANGED}"
     emit_done(document, settings.output, _heading(at) + (summary if result.changes else unchanged))
 
 

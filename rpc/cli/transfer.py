@@ -140,7 +140,7 @@ def _broken(reason: str, pushes: bool, fetch_code: int = EXIT_FAILED) -> Failure
             next_step="push again (harmless)",
             exit_code=EXIT_UNKNOWN,
         )
-    return Failure(f"{reason}; nothing was changed", next_step="fetch again", exit_code=fetch_code)
+    return Failure(reason, unchanged=True, next_step="fetch again", exit_code=fetch_code)
 
 
 class _CutOff(Exception):

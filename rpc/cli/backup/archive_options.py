@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from quorepo.cluster.backup.archive.faults import ArchiveRefused
-from quorepo.rpc.cli.common.client import api_client
+from quorepo.rpc.cli.common.client import api_client, split_message
 from quorepo.rpc.cli.common.failures import (
     EXIT_FAILED,
     EXIT_UNAVAILABLE,
@@ -96,8 +96,8 @@ def under_way(work: str, again: str = "repeat the command") -> Iterator[None]:
 
 
 def _failure(error: QuorepoError, exit_code: int) -> Failure:
-    step = error.next_step or ""
-    return Failure(str(error).removesuffix(f"; {step}"), next_step=step, exit_code=exit_code)
+    cause, conclusion = split_message(error)
+    return Failure(cause, conclusion=conclusion, next_step=error.next_step, exit_code=exit_code)
 
 
 def as_url(text: str) -> str:

@@ -21,6 +21,7 @@ from quorepo.rpc.cli.common.moments import PointInTime
 from quorepo.rpc.cli.common.options import Settings, common_options
 from quorepo.rpc.cli.common.output import emit, emit_done, moment, note, print_table, say, warn
 from quorepo.rpc.cli.node.change_dialog import change_document, refuse_impossible, show_plan
+from quorepo.storage.certainty import NOTHING_CHANGED
 
 _CODES = {"healthy": 0, "degraded": EXIT_FOUND, "unavailable": EXIT_UNAVAILABLE}
 
@@ -133,9 +134,9 @@ def finish_upgrade(dry_run: bool, yes: bool, settings: Settings) -> None:
         if plan.former_level <= _LEVEL_OF_0_7 < plan.level:
             note("the former release cannot restore a backup after the rise; copy that first")
         if plan.level == plan.former_level:
-            done = f"the cluster is at level {plan.level} already: nothing was changed"
+            done = f"the cluster is at level {plan.level} already: {NOTHING_CHANGED}"
         elif dry_run:
-            done = f"the level would rise {rise}: nothing was changed"
+            done = f"the level would rise {rise}: {NOTHING_CHANGED}"
         else:
             question = f"Raise the level {rise}? No node can be rolled back afterwards"
             confirm(question, yes=yes, again="quorepo cluster finish-upgrade --yes")

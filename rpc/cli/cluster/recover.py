@@ -26,6 +26,7 @@ from quorepo.rpc.cli.common.options import config_option, output_option
 from quorepo.rpc.cli.common.output import emit, note
 from quorepo.rpc.cli.common.platforms import require_linux
 from quorepo.rpc.cli.common.scratch import scratch_folder
+from quorepo.storage.certainty import NOTHING_CHANGED
 
 if TYPE_CHECKING:
     from quorepo.cluster.backup.site.takeover import Report
@@ -95,7 +96,7 @@ def recover(
             preview = takeover.preview({}, scratch if best is survivors[0] else folder)
         _show(node, survivors, best, preview, output if dry_run else None)
         if dry_run:
-            note("dry run: nothing was changed")
+            note(f"dry run: {NOTHING_CHANGED}")
             return
 
         if node.backup.url and not takeover.is_prepared:
@@ -135,7 +136,8 @@ def _refuse_working_cluster(survivor: Survivor, node: NodeConfig) -> None:
     if old.leaders:
         raise Failure(
             f"the cluster still works, led by {', '.join(old.leaders)}, and a recovery would "
-            "supersede it; nothing was changed",
+            "supersede it",
+            unchanged=True,
             next_step="for a trial on a copy, remove backup.url from its configuration; otherwise "
             "stop the other nodes first",
             exit_code=EXIT_REFUSED,
@@ -161,7 +163,8 @@ def _show(
     if best.data_dir != node.node.data_dir:
         raise Failure(
             f"the log in {best.data_dir} (node {best.node}) goes further than the one in "
-            f"{node.node.data_dir}; nothing was changed",
+            f"{node.node.data_dir}",
+            unchanged=True,
             next_step=f"run this on {best.node}'s machine, with its configuration",
             exit_code=EXIT_REFUSED,
         )

@@ -25,6 +25,7 @@ from quorepo.rpc.cli.common.failures import EXIT_REFUSED, Failure
 from quorepo.rpc.cli.common.options import config_option, output_option
 from quorepo.rpc.cli.common.output import emit, note
 from quorepo.rpc.cli.common.platforms import require_linux
+from quorepo.storage.certainty import NOTHING_CHANGED
 
 if TYPE_CHECKING:
     from quorepo.cluster.backup.site.old_site import OldSite
@@ -74,7 +75,7 @@ def take_over(config: str, output: str, **flags: bool) -> None:
         lines += [f"next: {step}" for step in report["next"]]
     emit(report, output, lambda: click.echo("\n".join(lines)))
     if flags["dry_run"]:
-        note("dry run: nothing was changed")
+        note(f"dry run: {NOTHING_CHANGED}")
 
 
 promote = copy.copy(take_over)
@@ -145,7 +146,7 @@ def _check(old: OldSite, node: NodeConfig, flags: dict[str, bool]) -> None:
 
 
 def _refused(why: str, next_step: str) -> Failure:
-    return Failure(f"{why}; nothing was changed", next_step=next_step, exit_code=EXIT_REFUSED)
+    return Failure(why, unchanged=True, next_step=next_step, exit_code=EXIT_REFUSED)
 
 
 def _lines(report: Report, node: NodeConfig, *, is_planned: bool) -> list[str]:

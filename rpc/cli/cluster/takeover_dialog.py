@@ -84,7 +84,8 @@ def _dry_run_folder() -> Iterator[Path]:
             yield folder
     except OSError as error:
         raise Failure(
-            f"the dry run cannot work on a copy in {parent}: {error}; nothing was changed",
+            f"the dry run cannot work on a copy in {parent}: {error}",
+            unchanged=True,
             next_step="run it as the node's user, with a TMPDIR that has space for the journal and "
             "twice the state",
         ) from error
@@ -203,7 +204,8 @@ def _lock(data_dir: Path, stack: contextlib.ExitStack, *, writes: bool) -> None:
 
     if not data_dir.is_dir():
         raise Failure(
-            f"{data_dir} does not exist; nothing was changed",
+            f"{data_dir} does not exist",
+            unchanged=True,
             next_step="run this on a survivor's machine, with its configuration",
             exit_code=EXIT_REFUSED,
         )
@@ -217,7 +219,8 @@ def _lock(data_dir: Path, stack: contextlib.ExitStack, *, writes: bool) -> None:
                 stack.enter_context(kept_stopped(data_dir))
     except (Unavailable, Rejected) as error:
         raise Failure(
-            f"a node runs on {data_dir}; nothing was changed",
+            f"a node runs on {data_dir}",
+            unchanged=True,
             next_step="stop it first (systemctl stop quorepo); if it still finds a majority, "
             "nothing needs recovering",
             exit_code=EXIT_REFUSED,

@@ -23,6 +23,7 @@ from quorepo.rpc.cli.common.options import Settings
 from quorepo.rpc.cli.common.output import note
 from quorepo.rpc.cli.common.saved_login import is_login
 from quorepo.rpc.common.units import DAY_S
+from quorepo.storage.certainty import NOTHING_CHANGED
 
 if TYPE_CHECKING:
     from quorepo import Client
@@ -108,8 +109,6 @@ def failure_of(error: ApiError, settings: Settings, *, done: str = "") -> Failur
         conclusion = done
     elif isinstance(error, errors.NotFound | errors.PermissionDenied) and not error.request_id:
         conclusion = conclusion_of_lookup(conclusion)
-    elif error.conclusion == "rejected":
-        conclusion = conclusion or "nothing was changed"
 
     next_step = error.next_step
     exit_code = EXIT_FAILED
@@ -132,7 +131,13 @@ def failure_of(error: ApiError, settings: Settings, *, done: str = "") -> Failur
     elif isinstance(error, errors.NotFound):
         next_step = next_step or _listing_command(error.metadata, cause)
 
-    return Failure(cause, conclusion=conclusion, next_step=next_step, exit_code=exit_code)
+    return Failure(
+        cause,
+        unchanged=error.conclusion == "rejected",
+        conclusion=conclusion,
+        next_step=next_step,
+        exit_code=exit_code,
+    )
 
 
 def conclusion_of_lookup(usual: str = "") -> str:
@@ -143,7 +148,7 @@ def conclusion_of_lookup(usual: str = "") -> str:
     context = click.get_current_context(silent=True)
     if context and context.params.get("request_id"):
         return "this attempt was not sent, but an earlier one with its id may have been applied"
-    return usual or "nothing was changed"
+    return usual or NOTHING_CHANGED
 
 
 def ca_file_warning(settings: Settings, *, days: int) -> str:

@@ -30,12 +30,13 @@ def confirm(question: str, *, yes: bool, again: str) -> None:
         return
     if not sys.stdin.isatty():
         raise Failure(
-            f"this needs confirmation, but there is no terminal ({question}); nothing was changed",
+            f"this needs confirmation, but there is no terminal ({question})",
+            unchanged=True,
             next_step=again,
             exit_code=EXIT_REFUSED,
         )
     if not click.confirm(question, err=True):
-        raise Failure("not confirmed; nothing was changed", exit_code=EXIT_REFUSED)
+        raise Failure("not confirmed", unchanged=True, exit_code=EXIT_REFUSED)
 
 
 def confirm_by_name(
@@ -56,7 +57,8 @@ def confirm_by_name(
     """
     if not force:
         raise NeedsForce(
-            f"refused: {danger}; nothing was changed",
+            f"refused: {danger}",
+            unchanged=True,
             next_step=f"{safe}; or, to do it anyway: {again}" if safe else again,
             exit_code=EXIT_REFUSED,
         )
@@ -65,8 +67,8 @@ def confirm_by_name(
     if typed is None:
         if not sys.stdin.isatty():
             raise Failure(
-                f"{danger}; that needs the cluster's name, but there is no terminal; "
-                "nothing was changed",
+                f"{danger}; that needs the cluster's name, but there is no terminal",
+                unchanged=True,
                 next_step=f"{again} --cluster-name {cluster_name}",
                 exit_code=EXIT_REFUSED,
             )
@@ -74,7 +76,8 @@ def confirm_by_name(
         typed = click.prompt("Type the name of the cluster to continue", err=True, default="")
     if typed.strip() != cluster_name:
         raise Failure(
-            f"{typed.strip()!r} is not the name of this cluster; nothing was changed",
+            f"{typed.strip()!r} is not the name of this cluster",
+            unchanged=True,
             next_step="quorepo status shows the name",
             exit_code=EXIT_REFUSED,
         )

@@ -74,7 +74,8 @@ class Contexts:
         if not _NAME.fullmatch(context.name):
             raise Failure(
                 f"{context.name!r} is not a valid context name: 1 to 64 letters, digits and . _ -, "
-                "a letter or digit first; nothing was changed",
+                "a letter or digit first",
+                unchanged=True,
                 exit_code=EXIT_USAGE,
             )
         chosen = context.name if use or not self.contexts else self.current

@@ -12,11 +12,12 @@ import click
 
 from quorepo.rpc.cli.common.failures import Failure
 from quorepo.rpc.common.units import DAY_S
+from quorepo.storage.certainty import with_conclusion
 
 _Made = TypeVar("_Made")
 _Found = TypeVar("_Found")
 Comparison = Mapping[str, tuple[object, object]]  # by setting: the stored and the requested value
-UNCHANGED = "already exists; nothing was changed"
+UNCHANGED = with_conclusion("already exists")
 
 exist_ok_option = click.option(
     "--exist-ok",
@@ -72,7 +73,7 @@ def _find_same(what: str, find: Callable[[], Iterable[tuple[_Found, Comparison]]
                 return found
     if differences:
         cause = f"{what} already exists with other settings: {'; '.join(differences)}"
-        raise Failure(cause, conclusion="nothing was changed")
+        raise Failure(cause, unchanged=True)
     return None
 
 

@@ -6,13 +6,13 @@ Owns the exit codes of client commands (docs/cli.md). Must not know any command.
 from __future__ import annotations
 
 import contextlib
-import re
 from collections.abc import Iterator
 from typing import IO, Any
 
 import click
 
 from quorepo.rpc.cli.common.output import visible
+from quorepo.storage.certainty import NOTHING_CHANGED, without_conclusion
 
 EXIT_FAILED = 1
 EXIT_USAGE = 2
@@ -26,12 +26,12 @@ EXIT_INTERRUPTED = 130
 # What `quorepo --help` and docs/cli.md say; scripts depend on them, so they never change.
 EXIT_CODES = {
     0: "done; for a check: no problem found",
-    EXIT_FAILED: "failed; nothing was changed by this run",
+    EXIT_FAILED: f"failed; {NOTHING_CHANGED} by this run",
     EXIT_USAGE: "usage error; nothing was tried",
-    EXIT_UNAVAILABLE: "no node or no majority answers; nothing was changed, try again later",
+    EXIT_UNAVAILABLE: f"no node or no majority answers; {NOTHING_CHANGED}, try again later",
     EXIT_UNKNOWN: "the outcome is unknown; it is safe to retry with the same request id",
-    EXIT_REFUSED: "refused by a safety check or not confirmed; nothing was changed",
-    EXIT_FOUND: "a check found a problem; nothing was changed",
+    EXIT_REFUSED: f"refused by a safety check or not confirmed; {NOTHING_CHANGED}",
+    EXIT_FOUND: f"a check found a problem; {NOTHING_CHANGED}",
     EXIT_PARTLY: "may be only partly done (commands with several steps)",
     69: "serve: a listen address is not available",
     70: "serve: a process cannot start",
@@ -49,21 +49,32 @@ class Failure(click.ClickException):
         self,
         cause: str,
         *,
+        unchanged: bool = False,
         conclusion: str = "",
         next_step: str = "",
         exit_code: int = EXIT_FAILED,
     ) -> None:
-        """`conclusion` says whether anything was changed. It stands apart from `cause` where a
-        command that has done more than the failed step may quote the cause."""
-        super().__init__(f"{cause}; {conclusion}" if conclusion else cause)
+        """`unchanged` concludes that nothing was changed, unless `conclusion` has other words.
+
+        Both stand apart from `cause`, which a command that has done more than the failed step may
+        quote. With the exit code of an unknown outcome or of partial work, the message never says
+        that nothing was changed.
+        """
+        if unchanged and not conclusion:
+            conclusion = NOTHING_CHANGED
         self.cause = cause
+        self._ending = f"; {conclusion}" if conclusion else ""
+
+        message = cause + self._ending
+        may_have_changed = exit_code in (EXIT_UNKNOWN, EXIT_PARTLY)
+        super().__init__(without_conclusion(message) if may_have_changed else message)
         self.next_step = next_step
         self.exit_code = exit_code  # type: ignore[misc] # click has one per class
 
     @property
     def read_message(self) -> str:
         """The message for a failed read, which need not say that nothing was changed."""
-        return re.sub(r"; nothing was changed(?=; |\Z)", "", self.message)
+        return self.cause + without_conclusion(self._ending)  # a node may have added advice
 
     def show(self, file: IO[Any] | None = None) -> None:
         click.echo(visible(f"quorepo: {self.message}"), file=file, err=True)

@@ -76,9 +76,10 @@ def has_saved_token(path: Path, token_ids: Container[str]) -> bool:
     except FileNotFoundError:
         return False
     except OSError as error:
-        raise Failure(f"cannot read the token file: {error}; nothing was changed") from error
+        raise Failure(f"cannot read the token file: {error}", unchanged=True) from error
     raise Failure(
-        f"the user exists, but {str(path)!r} holds none of its valid tokens; nothing was changed",
+        f"the user exists, but {str(path)!r} holds none of its valid tokens",
+        unchanged=True,
         next_step="see quorepo user token create --help",
     )
 

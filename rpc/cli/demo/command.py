@@ -151,7 +151,8 @@ def _restore(source: ArchiveOptions, at: datetime | Revision | None, layout: Dem
 
     if any(node.log.exists() for node in layout.nodes):
         raise Failure(
-            f"the demo in {layout.root} has run before; nothing was changed",
+            f"the demo in {layout.root} has run before",
+            unchanged=True,
             next_step="leave out --restore-from to start it, or choose another --data-dir",
             exit_code=EXIT_REFUSED,
         )

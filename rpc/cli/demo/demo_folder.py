@@ -269,7 +269,8 @@ def _shape(root: Path, nodes: int | None, base_port: int | None, ephemeral: bool
     stored = _read_shape(path) if path.exists() else {}
     if not stored and root.is_dir() and any(root.iterdir()):
         raise ConfigError(
-            f"{str(root)!r} is not empty and holds no demo; nothing was changed",
+            f"{str(root)!r} is not empty and holds no demo",
+            unchanged=True,
             next_step="choose another --data-dir",
         )
 
@@ -289,8 +290,8 @@ def _shape(root: Path, nodes: int | None, base_port: int | None, ephemeral: bool
 
     if ephemeral and not stored["ephemeral"]:
         raise ConfigError(
-            f"{str(root)!r} holds a persistent demo, and --ephemeral would remove it; "
-            "nothing was changed",
+            f"{str(root)!r} holds a persistent demo, and --ephemeral would remove it",
+            unchanged=True,
             next_step="leave out --data-dir or choose another one",
         )
 
@@ -300,8 +301,8 @@ def _shape(root: Path, nodes: int | None, base_port: int | None, ephemeral: bool
     ):
         if asked is not None and asked != stored[what]:
             raise ConfigError(
-                f"{str(root)!r} holds a demo with {option} {stored[what]}, not {asked}; "
-                "nothing was changed",
+                f"{str(root)!r} holds a demo with {option} {stored[what]}, not {asked}",
+                unchanged=True,
                 next_step=f"leave out {option} or choose another --data-dir",
             )
     return stored
@@ -313,13 +314,14 @@ def _read_shape(path: Path) -> dict[str, int]:
         shape = {key: int(stored[key]) for key in ("version", "nodes", "base_port", "ephemeral")}
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise ConfigError(
-            f"cannot read {str(path)!r} ({error}); nothing was changed",
+            f"cannot read {str(path)!r} ({error})",
+            unchanged=True,
             next_step="choose another --data-dir",
         ) from error
     if shape["version"] != _VERSION:
         raise ConfigError(
-            f"{str(path)!r} has version {shape['version']}, this program knows {_VERSION}; "
-            "nothing was changed",
+            f"{str(path)!r} has version {shape['version']}, this program knows {_VERSION}",
+            unchanged=True,
             next_step="choose another --data-dir",
         )
     return shape
@@ -386,7 +388,8 @@ def _override_toml(overrides: Sequence[str]) -> str:
         if section not in _OVERRIDABLE or not key.isidentifier():
             raise ConfigError(
                 f"cannot set {name.strip()!r}: expected SECTION.KEY=VALUE with a section of "
-                f"{', '.join(_OVERRIDABLE)}; nothing was changed"
+                f"{', '.join(_OVERRIDABLE)}",
+                unchanged=True,
             )
         is_text = key == "url" or key.endswith("_file")
         has_unit = takes_unit(key) and value[-1:].isalpha()
@@ -395,9 +398,7 @@ def _override_toml(overrides: Sequence[str]) -> str:
         try:
             tomllib.loads(f"{key} = {value}")
         except tomllib.TOMLDecodeError as error:
-            raise ConfigError(
-                f"{value!r} is not a TOML value ({error}); nothing was changed"
-            ) from None
+            raise ConfigError(f"{value!r} is not a TOML value ({error})", unchanged=True) from None
         sections.setdefault(section, []).append(f"{key} = {value}\n")
     return "".join(f"\n[{name}]\n{''.join(lines)}" for name, lines in sections.items())
 

@@ -37,6 +37,7 @@ from quorepo.rpc.edge.health.member_problems import name_advice
 from quorepo.rpc.edge.health.url_probe import answered_marker, is_behind_proxy, probe_url
 from quorepo.rpc.edge.health.url_problems import url_problem
 from quorepo.rpc.node.healthcheck import own_endpoint
+from quorepo.storage.certainty import NOTHING_CHANGED
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError, QuorepoError
 from quorepo.v1 import cluster_pb2
@@ -299,7 +300,7 @@ def _query_failure(number: int, node: str, error: errors.ApiError, usual_step: s
     if error.code in ("UNAUTHENTICATED", "PERMISSION_DENIED"):
         return Finding(number, "error", what, "check that it accepts the token")
 
-    cause = str(error).removesuffix("; nothing was changed")
+    cause = str(error).removesuffix(f"; {NOTHING_CHANGED}")
     return Finding(number, "error", f"{what}: {cause}", error.next_step or usual_step)
 
 

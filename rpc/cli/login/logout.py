@@ -34,7 +34,7 @@ def command(name: str | None, output: str) -> None:
     path = contexts.get(name).login_file() if name else None
     if path is None:
         cause = f"context {name!r} was not made by quorepo login" if name else "not logged in"
-        raise Failure(cause, conclusion="nothing was changed", next_step="quorepo context list")
+        raise Failure(cause, unchanged=True, next_step="quorepo context list")
     remembered = path.with_name("previous-context")
     try:
         previous = remembered.read_text("utf-8") if remembered.exists() else ""

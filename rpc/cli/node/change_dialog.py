@@ -81,7 +81,8 @@ def refuse_impossible(plan: Any) -> None:
     if plan.impossible:
         no_majority = any(group.before.tolerates < 0 for group in plan.groups)
         raise Failure(
-            f"{'; '.join(plan.impossible)}; nothing was changed",
+            "; ".join(plan.impossible),
+            unchanged=True,
             next_step="quorepo cluster health" if no_majority else "",
             exit_code=EXIT_REFUSED,
         )

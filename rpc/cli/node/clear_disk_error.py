@@ -109,8 +109,10 @@ def _accept_states(data_dir: Path, config: str, *, yes: bool, loses_access: bool
             kept = accept(data_dir, drafts)
     except (DamagedState, FatalError, sqlite3.Error) as error:
         if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_FULL:
-            problem = "the disk has no space for a copy of the states; nothing was changed"
-            raise Failure(problem, next_step="enlarge the disk, and try again") from error
+            problem = "the disk has no space for a copy of the states"
+            raise Failure(
+                problem, unchanged=True, next_step="enlarge the disk, and try again"
+            ) from error
         cause = error.finding if isinstance(error, DamagedState) else str(error).partition(";")[0]
         raise Failure(
             f"the state is too damaged to be used: {cause}",

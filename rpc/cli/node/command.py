@@ -33,6 +33,7 @@ from quorepo.rpc.cli.node.hold import hold
 from quorepo.rpc.cli.node.shrink import shrink
 from quorepo.rpc.cli.node.token import token
 from quorepo.rpc.cli.node.wait import wait
+from quorepo.storage.certainty import NOTHING_CHANGED
 
 
 @click.group("node", cls=CommandGroup)
@@ -201,7 +202,7 @@ def _member(node: dict[str, Any]) -> str:
 def _run(settings: Settings, verb: str, request: Any, **how: Any) -> None:
     document = carry_out(settings, verb, request, **how)
     what = f"{verb} {request.node}"
-    sentence = f"dry run of {what}: nothing was changed" if how["dry_run"] else f"done: {what}"
+    sentence = f"dry run of {what}: {NOTHING_CHANGED}" if how["dry_run"] else f"done: {what}"
     emit_done(document, settings.output, sentence)
 
 
@@ -356,7 +357,7 @@ def _drain(
         if not dry_run:
             change(node, request_id=request_id)
     what = f"{plan.action} {node}"
-    did = f"dry run of {what}: nothing was changed" if dry_run else f"done: {what}"
+    did = f"dry run of {what}: {NOTHING_CHANGED}" if dry_run else f"done: {what}"
     emit_done(plan_document(plan), settings.output, did)
 
 

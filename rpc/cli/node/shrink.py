@@ -26,6 +26,7 @@ from quorepo.rpc.cli.common.older_nodes import asks_for_force
 from quorepo.rpc.cli.common.options import Settings, common_options
 from quorepo.rpc.cli.common.output import emit_done, note
 from quorepo.rpc.cli.node.change_dialog import carry_out, wait_for_end
+from quorepo.storage.certainty import NOTHING_CHANGED
 
 _VOTERS_MIN = 3
 _RETRY_INTERVAL_S = 1.0
@@ -65,9 +66,9 @@ def shrink(
     if replicas is None or replicas > to:
         names, _ = _surplus(settings, prefix, to)
     if not names:
-        sentence = "no member has to go: nothing was changed"
+        sentence = f"no member has to go: {NOTHING_CHANGED}"
     elif dry_run:
-        sentence = f"dry run of remove {', '.join(names)}: nothing was changed"
+        sentence = f"dry run of remove {', '.join(names)}: {NOTHING_CHANGED}"
     else:
         again = f"quorepo node shrink --to {to} --prefix {prefix} --yes"
         confirm(f"remove {', '.join(names)}?", yes=yes, again=again)
@@ -93,7 +94,7 @@ def _refuse_older_image(settings: Settings) -> None:
     if level > LEVEL:
         raise Failure(
             f"the cluster is at level {level}, and this image knows level {LEVEL}",
-            conclusion="nothing was changed",
+            unchanged=True,
             next_step="keep the newer image: a finished upgrade cannot be rolled back",
             exit_code=EXIT_REFUSED,
         )
@@ -108,7 +109,7 @@ def _replicas_of(statefulset: str) -> int:
     except Unavailable as error:
         raise Failure(
             str(error),
-            conclusion="nothing was changed",
+            unchanged=True,
             next_step="let the pod's service account get this StatefulSet",
         ) from error
     return 0 if found is None else int(found["spec"]["replicas"])
@@ -140,7 +141,7 @@ def _surplus(settings: Settings, prefix: str, to: int) -> tuple[list[str], Any]:
         if time.monotonic() >= deadline:
             raise Failure(
                 f"voters that would stay do not serve: {', '.join(absent)}",
-                conclusion="nothing was changed",
+                unchanged=True,
                 next_step=f"bring back or replace {', '.join(absent)}; {_HEALTH_SAYS_HOW}",
                 exit_code=EXIT_REFUSED,
             )
@@ -160,7 +161,7 @@ def _in_order(answer: Any, prefix: str, to: int) -> list[str]:
     if not numbers:
         raise Failure(
             f"no member is named {prefix!r} and a number",
-            conclusion="nothing was changed",
+            unchanged=True,
             next_step="quorepo node list",
         )
 
@@ -172,7 +173,7 @@ def _in_order(answer: Any, prefix: str, to: int) -> list[str]:
     if names and voters < _VOTERS_MIN:
         raise Failure(
             f"{voters} voters would stay, and a cluster needs {_VOTERS_MIN} to survive a failure",
-            conclusion="nothing was changed",
+            unchanged=True,
             next_step="keep more nodes; quorepo node list shows which nodes vote",
             exit_code=EXIT_REFUSED,
         )

@@ -53,6 +53,7 @@ from quorepo.rpc.cli.repo.import_export import (
 )
 from quorepo.rpc.cli.repo.maintenance import optimize, prune, usage
 from quorepo.rpc.common.units import size_text
+from quorepo.storage.certainty import NOTHING_CHANGED
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -354,7 +355,7 @@ def _explaining_folder(client: Client, path: str) -> Iterator[None]:
 
         raise Failure(
             f"{split_message(error)[0]}: that path is a folder",
-            conclusion="nothing was changed" if error.request_id else conclusion_of_lookup(),
+            conclusion=NOTHING_CHANGED if error.request_id else conclusion_of_lookup(),
             next_step="delete its repositories one by one; to list them: "
             f"quorepo repo list --prefix {shlex.quote(folder)}",
         ) from error

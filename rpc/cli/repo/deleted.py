@@ -115,7 +115,8 @@ def _id_of(client: Client, path: str) -> str:
     if len(found) > 1:
         ids = ", ".join(repository.repository_id for repository in found)
         raise Failure(
-            f"several repositories were deleted at {path!r} ({ids}); nothing was changed",
+            f"several repositories were deleted at {path!r} ({ids})",
+            unchanged=True,
             next_step="quorepo repo undelete REPOSITORY_ID",
         )
     return found[0].repository_id

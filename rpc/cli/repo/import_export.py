@@ -283,7 +283,7 @@ def _save(chunks: Iterator[bytes], file: str, path: str, settings: Settings) -> 
                 size += len(chunk)
         part.replace(target)
     except OSError as error:
-        raise Failure(f"cannot write {file!r}: {error.strerror}; nothing was changed") from error
+        raise Failure(f"cannot write {file!r}: {error.strerror}", unchanged=True) from error
     finally:
         with contextlib.suppress(OSError):
             part.unlink()

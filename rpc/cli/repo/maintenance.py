@@ -20,6 +20,7 @@ from quorepo.rpc.cli.common.options import (
 from quorepo.rpc.cli.common.output import emit_done, emit_one, note
 from quorepo.rpc.cli.common.unit_options import Retention
 from quorepo.rpc.cli.repo.deleted import print_forks
+from quorepo.storage.certainty import NOTHING_CHANGED
 
 if TYPE_CHECKING:
     from quorepo.types import Erasure, PackChange
@@ -153,7 +154,7 @@ def _erase(
             timeout_s=max(settings.timeout_s, _TIMEOUT_S_MIN),
             request_id=request_id,
         )
-        sentence = f"{path}: nothing was changed"
+        sentence = f"{path}: {NOTHING_CHANGED}"
         _print_losses(erasure := erase(dry_run=True), unnamed)
         if not dry_run:
             confirm(f"Permanently prune {path}?", yes=yes, again="repeat the command with --yes")

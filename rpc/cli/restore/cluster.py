@@ -38,6 +38,7 @@ from quorepo.rpc.config.node_config import NodeConfig, load_config
 from quorepo.rpc.edge.access.narrowed_records import narrowed_callback, narrowed_issuer
 from quorepo.rpc.node.enrol import tls_files
 from quorepo.rpc.node.requirements import check_machine
+from quorepo.storage.certainty import NOTHING_CHANGED
 from quorepo.storage.errors import FatalError, QuorepoError, Rejected
 from quorepo.types import Revision
 
@@ -62,7 +63,8 @@ def restore_cluster(
     if config is None:
         raise Failure(
             "a full restore fills the empty data directory of a stopped node, and needs that "
-            "node's configuration; nothing was changed",
+            "node's configuration",
+            unchanged=True,
             next_step="stop all nodes, and run this on the machine of one node with --config FILE "
             "(quorepo init writes such a file). To restore into a running cluster: add "
             "--repository PATH or --below PATH. To rehearse: quorepo demo --restore-from URL",
@@ -76,7 +78,7 @@ def restore_cluster(
                 report = whole_restore.dry_run(order, folder)
             emit_done(report, output, "\n".join([*_summary(report), *_forecast(report)]))
             whole_restore.refuse_hopeless(order, report)
-            note("dry run: nothing was changed")
+            note(f"dry run: {NOTHING_CHANGED}")
             return
 
         def consent(plan: Report) -> None:
@@ -100,7 +102,8 @@ def restore_demo(options: RestoreOptions, config: Path) -> None:
         if plan["supersedes"]:
             raise Rejected(
                 "the demo's backup.url names the archive to restore from, so the demo would "
-                f"supersede cluster {plan['supersedes']}; nothing was changed",
+                f"supersede cluster {plan['supersedes']}",
+                unchanged=True,
                 next_step="leave out --set backup.url and QUOREPO_BACKUP__URL",
             )
 
@@ -151,7 +154,8 @@ def _moment(at: datetime.datetime | Revision | None) -> Moment:
         return LATEST
     if isinstance(at, Revision):
         raise Failure(
-            "a revision belongs to one repository; nothing was changed",
+            "a revision belongs to one repository",
+            unchanged=True,
             next_step="add --repository PATH, or give a time from quorepo ref log PATH",
             exit_code=EXIT_USAGE,
         )
@@ -173,7 +177,8 @@ def _make_startable(node: NodeConfig) -> None:
     """
     if not node.auth.tokens_file.exists():
         raise Rejected(
-            f"the node could not start without {node.auth.tokens_file}; nothing was changed",
+            f"the node could not start without {node.auth.tokens_file}",
+            unchanged=True,
             next_step="bring that file back, or restore into a folder of quorepo init --bootstrap",
         )
     files = tls_files(node)
@@ -181,7 +186,8 @@ def _make_startable(node: NodeConfig) -> None:
         return
     if files.ca_key is None:
         raise Rejected(
-            f"the node could not start without {files.certificate}; nothing was changed",
+            f"the node could not start without {files.certificate}",
+            unchanged=True,
             next_step="bring back its TLS files, or set cluster.tls.ca_key_file to get a new CA",
         )
     enrol_founder(files, datetime.datetime.now(datetime.UTC))

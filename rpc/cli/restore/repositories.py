@@ -33,6 +33,7 @@ from quorepo.rpc.cli.restore.repository_plan import Plan, plan_restore
 from quorepo.rpc.cli.restore.restorer import Restorer
 from quorepo.rpc.cli.restore.restrictions import Restrictions
 from quorepo.rpc.cli.restore.selection import Selection
+from quorepo.storage.certainty import NOTHING_CHANGED
 from quorepo.storage.errors import QuorepoError, Rejected
 from quorepo.storage.limits import PUSH_OBJECTS_MAX
 from quorepo.storage.names import last_argument
@@ -202,7 +203,7 @@ def _report(
         "estimated_s": estimated_s,
         "repositories": [_document(item) for item in items],
     }
-    ending = "\nnothing was changed" if dry_run else ""
+    ending = f"\n{NOTHING_CHANGED}" if dry_run else ""
     emit(
         document, settings.output, lambda: say(_report_text(items, at, with_cost=dry_run) + ending)
     )

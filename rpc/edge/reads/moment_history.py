@@ -154,4 +154,4 @@ class MomentHistory:
 
     def _error(self, cause: str, advice: str, **metadata: str) -> MomentNotKept:
         message = f"{self._present.path!r} cannot be shown as of {self._moment}: {cause}"
-        return MomentNotKept(message, next_step=advice, **metadata)
+        return MomentNotKept(message, next_step=advice, unchanged=False, **metadata)

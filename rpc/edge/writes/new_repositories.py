@@ -516,6 +516,7 @@ def _naming_shallow_sources() -> Iterator[None]:
             f"the source is shallow: its history lacks commit {error.metadata['missing']}; "
             "nothing was made",
             next_step="run `git fetch --unshallow` in the source, or use a full clone",
+            unchanged=False,
             **error.metadata,
         ) from error
 

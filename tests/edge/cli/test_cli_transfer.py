@@ -121,12 +121,13 @@ def test_an_import_that_nobody_tells_of_any_more_is_not_called_undone() -> None:
     )
 
     def get(_name: str) -> None:
-        raise errors.Unavailable("no node is ready")
+        raise errors.Unavailable("no node is ready; nothing was changed")
 
     client: Any = SimpleNamespace(imports=SimpleNamespace(get=get))
     with pytest.raises(Failure) as told:
         repo_transfer._wait(client, operation)
     assert told.value.exit_code == EXIT_UNKNOWN
+    assert "nothing was changed" not in told.value.message
     assert "--request-id the-id" in told.value.next_step
 
 

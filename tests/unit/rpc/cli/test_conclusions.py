@@ -1,0 +1,74 @@
+"""When the message of an error or of a command's failure says that nothing was changed."""
+
+import pytest
+
+from quorepo.rpc.cli.backup.archive_options import archive_failures, under_way
+from quorepo.rpc.cli.common.failures import EXIT_PARTLY, EXIT_UNKNOWN, Failure, only_reading
+from quorepo.storage.errors import (
+    AppliedBefore,
+    FatalError,
+    LimitExceeded,
+    OutcomeUnknown,
+    Rejected,
+)
+
+REFUSAL = Rejected("no x", unchanged=True)
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        Rejected("no x", unchanged=True, next_step="look"),
+        LimitExceeded("no x", unchanged=True, limit="a.b", next_step="look"),
+        FatalError("no x", unchanged=True, next_step="look"),
+    ],
+)
+def test_the_conclusion_stands_between_the_cause_and_the_next_step(error):
+    assert str(error) == "no x; nothing was changed; look"
+
+
+@pytest.mark.parametrize("kind", [Rejected, FatalError, Failure])
+def test_there_is_no_conclusion_by_default(kind):
+    assert str(kind("no x")) == "no x"
+
+
+def test_the_conclusion_is_in_the_message_that_other_processes_get():
+    assert REFUSAL.message == "no x; nothing was changed"
+    assert REFUSAL.metadata == {}
+
+
+@pytest.mark.parametrize("kind", [OutcomeUnknown, AppliedBefore])
+def test_only_a_rejection_says_that_nothing_was_changed(kind):
+    assert str(kind("no x", unchanged=True)) == "no x"
+    assert str(kind(f"half done ({REFUSAL.message})")) == "half done (no x)"
+
+
+def test_a_failure_keeps_its_cause_apart_from_its_conclusion():
+    failure = Failure("no x", unchanged=True)
+    assert failure.message == "no x; nothing was changed"
+    assert failure.cause == "no x"
+    assert failure.read_message == "no x"
+
+
+def test_other_words_replace_the_conclusion_even_in_a_read():
+    failure = Failure("no x", unchanged=True, conclusion="y was added")
+    assert failure.message == "no x; y was added"
+    assert failure.read_message == failure.message
+
+
+@pytest.mark.parametrize("exit_code", [EXIT_UNKNOWN, EXIT_PARTLY])
+def test_a_failure_does_not_contradict_its_exit_code(exit_code):
+    assert Failure("no x", unchanged=True, exit_code=exit_code).message == "no x"
+    assert Failure(f"half done: {REFUSAL}", exit_code=exit_code).message == "half done: no x"
+
+
+def test_a_read_of_an_archive_has_no_conclusion():
+    with pytest.raises(Failure) as caught, only_reading(), archive_failures():
+        raise Rejected("no x", unchanged=True)
+    assert caught.value.message == "no x"
+
+
+def test_incomplete_work_does_not_quote_that_nothing_was_changed():
+    with pytest.raises(Failure) as caught, under_way("the expiry"):
+        raise Rejected("no x", unchanged=True)
+    assert caught.value.message == "the expiry is not complete: no x"
