@@ -160,7 +160,9 @@ def run(settings: CoreSettings) -> int:
         lock = DirectoryLock(settings.data_dir / "lock", _LOCK_WAIT_S)
     except Unavailable as error:
         raise FatalError(
-            f"{error}; nothing was changed; stop the node that runs on this data directory first",
+            str(error),
+            unchanged=True,
+            next_step="stop the node that runs on this data directory first",
             exit_code=FatalError.EXIT_CONFIG,
         ) from error
     keep_spare(settings.data_dir)

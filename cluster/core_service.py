@@ -45,6 +45,7 @@ from quorepo.cluster.tier.loading import Loader
 from quorepo.cluster.tier.storing import Storer
 from quorepo.cluster.tier.tier_state import TierState
 from quorepo.internal.v1 import archiver_pb2, core_pb2, core_pb2_grpc, log_pb2
+from quorepo.storage.certainty import with_conclusion
 from quorepo.storage.errors import (
     CorruptPack,
     DamagedState,
@@ -222,10 +223,10 @@ class CoreService(core_pb2_grpc.CoreServicer):
         try:
             await self._checks.check(group, command.prune)
         except CorruptPack as error:
-            return f"{error}; nothing was changed"
+            return with_conclusion(str(error))
         except QuorepoError as error:  # no verdict: the gate of each replica waits for one
             if await self._checks.may_be_skipped(group):
-                return f"the prune was not checked: {error}; nothing was changed"
+                return with_conclusion(f"the prune was not checked: {error}")
             log.info("a prune is proposed unchecked", extra=fields(error=str(error)))
         return ""
 
@@ -567,7 +568,7 @@ def _response(answer: Answer) -> core_pb2.ProposeResponse:
             reason=answer.reason,
         )
     if answer.needs_level:
-        message = f"{answer.reason}; nothing was changed"
+        message = with_conclusion(answer.reason)
         return _not_applied(message, FINISH_UPGRADE, core_pb2.OBSTACLE_MEMBERS_TOO_OLD)
     if answer.reason == "too-large":
         message = "the request is too large for one log entry"

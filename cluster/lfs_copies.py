@@ -192,7 +192,7 @@ class _Upload:
         self.copies.update()
         if not self.copies.is_majority(self.copies.with_copy()):
             causes = self.copies.causes()
-            raise Unavailable(f"no majority takes the LFS file ({causes}); nothing was changed")
+            raise Unavailable(f"no majority takes the LFS file ({causes})", unchanged=True)
 
     def _is_close(self, stream: Progress) -> bool:
         is_tail = self._header.pack_bytes - self._readable < _TAIL_BYTES

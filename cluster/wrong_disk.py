@@ -65,7 +65,9 @@ def read_wrong_disk(data_dir: Path) -> WrongDisk | None:
         return None
     except OSError as error:
         raise FatalError(
-            f"cannot read {data_dir / FILE_NAME}: {error}; nothing was changed; look at the disk",
+            f"cannot read {data_dir / FILE_NAME}: {error}",
+            unchanged=True,
+            next_step="look at the disk",
             exit_code=FatalError.EXIT_IO_ERROR,
         ) from error
     try:

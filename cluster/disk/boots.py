@@ -83,8 +83,9 @@ def _read(path: Path, replica_id: str) -> Boot | None:
         raise _refused(path, f"is damaged ({error})") from error
     if version > FORMAT_VERSION:
         raise FatalError(
-            f"{path} has format version {version}, this program knows up to {FORMAT_VERSION}; "
-            "nothing was changed; start the newer quorepo again",
+            f"{path} has format version {version}, this program knows up to {FORMAT_VERSION}",
+            unchanged=True,
+            next_step="start the newer quorepo again",
             exit_code=FatalError.EXIT_CONFIG,
         )
     if owner != replica_id:
@@ -94,7 +95,9 @@ def _read(path: Path, replica_id: str) -> Boot | None:
 
 def _refused(path: Path, what: str) -> FatalError:
     return FatalError(
-        f"{path} {what}; nothing was changed; the data directory is inconsistent: "
+        f"{path} {what}",
+        unchanged=True,
+        next_step="the data directory is inconsistent: "
         f"{advice_to_empty(is_damaged=True)}; start it, and let it come back as a new replica "
         "(quorepo node replace)",
         exit_code=FatalError.EXIT_CONFIG,

@@ -85,20 +85,26 @@ class NodeIdentity:
             )
         except (ValueError, KeyError, TypeError, DecodeError) as error:
             raise FatalError(
-                f"{path} is damaged ({error}); nothing was changed; restore the file from a "
-                f"backup; or, to rejoin as a new replica, {advice_to_empty(is_damaged=True)}",
+                f"{path} is damaged ({error})",
+                unchanged=True,
+                next_step="restore the file from a backup; or, to rejoin as a new replica, "
+                f"{advice_to_empty(is_damaged=True)}",
                 exit_code=FatalError.EXIT_CONFIG,
             ) from error
         if version > FORMAT_VERSION:
             raise FatalError(
                 f"{data_dir} has format version {version}, this program knows up to "
-                f"{FORMAT_VERSION}; nothing was changed; start the newer quorepo again",
+                f"{FORMAT_VERSION}",
+                unchanged=True,
+                next_step="start the newer quorepo again",
                 exit_code=FatalError.EXIT_CONFIG,
             )
         if identity.node != node:
             raise FatalError(
                 f"{data_dir} belongs to node {identity.node!r}, but the configuration says "
-                f"{node!r}; nothing was changed; correct node.name or node.data_dir",
+                f"{node!r}",
+                unchanged=True,
+                next_step="correct node.name or node.data_dir",
                 exit_code=FatalError.EXIT_CONFIG,
             )
         if not start:
@@ -154,7 +160,9 @@ def _refuse_state_without_identity(data_dir: Path) -> None:
         folder = data_dir / name
         if folder.is_dir() and any(folder.iterdir()):
             raise FatalError(
-                f"{folder} exists, but {data_dir}/node.json does not; nothing was changed; restore "
-                f"node.json; or, to rejoin as a new replica, {advice_to_empty(is_damaged=True)}",
+                f"{folder} exists, but {data_dir}/node.json does not",
+                unchanged=True,
+                next_step="restore node.json; or, to rejoin as a new replica, "
+                f"{advice_to_empty(is_damaged=True)}",
                 exit_code=FatalError.EXIT_CONFIG,
             )

@@ -212,7 +212,8 @@ class Admission:
         if self._files.ca_key is None:
             raise Rejected(
                 f"node {self._node!r} has no cluster.tls.ca_key_file, so it cannot sign for a node "
-                "that joins; nothing was changed",
+                "that joins",
+                unchanged=True,
                 next_step="ask a node that has it (--endpoint), or sign where the key is kept: "
                 "quorepo certificate issue --node NAME",
             )

@@ -76,7 +76,7 @@ class TlsFiles:
             lock = DirectoryLock(self.lock, _LOCK_WAIT_S)
         except Unavailable as error:
             raise ConfigError(
-                f"{error}; nothing was changed", next_step="stop the other process of this node"
+                str(error), unchanged=True, next_step="stop the other process of this node"
             ) from error
         try:
             yield
@@ -161,7 +161,8 @@ def shared_authority(files: TlsFiles, secret_file: Path, now: datetime.datetime)
         if x509.load_pem_x509_certificate(authority.certificate_pem).subject not in present:
             raise ConfigError(
                 f"cluster.tls.ca_file {str(files.ca)!r} belongs to another cluster than "
-                f"cluster.bootstrap_secret_file {str(secret_file)!r}; nothing was changed",
+                f"cluster.bootstrap_secret_file {str(secret_file)!r}",
+                unchanged=True,
                 next_step="copy the secret of the other founding nodes, or remove the CA file",
             )
     return authority
@@ -172,8 +173,8 @@ def _refuse_foreign_ca(files: TlsFiles) -> None:
     assert files.ca_key is not None
     if files.ca.exists() and not files.ca_key.exists():
         raise ConfigError(
-            f"cluster.tls.ca_file {str(files.ca)!r} exists, its key {str(files.ca_key)!r} does "
-            "not; nothing was changed",
+            f"cluster.tls.ca_file {str(files.ca)!r} exists, its key {str(files.ca_key)!r} does not",
+            unchanged=True,
             next_step="to begin a new cluster remove that file; to enter a cluster use "
             "[cluster] join",
         )
@@ -257,7 +258,8 @@ def _signing(
     advice for a node without the CA's key."""
     if files.ca_key is None:
         raise ConfigError(
-            "this node has no cluster.tls.ca_key_file; nothing was changed",
+            "this node has no cluster.tls.ca_key_file",
+            unchanged=True,
             next_step=f"run `quorepo certificate {command}` where the CA's key is, and "
             f"bring {result} here",
         )

@@ -203,8 +203,9 @@ class Formation:
                 continue  # this node itself, by another of its addresses
             if answer.node in by_name:
                 raise FatalError(
-                    f"the node at {peer.address} has the name {answer.node!r}, as another node "
-                    "has; nothing was changed; give each node a node.name of its own",
+                    f"the node at {peer.address} has the name {answer.node!r}, as another node has",
+                    unchanged=True,
+                    next_step="give each node a node.name of its own",
                     exit_code=FatalError.EXIT_CONFIG,
                 )
             by_name[answer.node] = answer
@@ -297,8 +298,9 @@ class Formation:
         if self._former and self._former != self.identity.cluster_id:
             raise FatalError(
                 f"{self._data_dir} belongs to cluster {self.identity.cluster_id}, but this node "
-                f"belongs to cluster {self._former} ({self._plan.marker} says so); "
-                "nothing was changed; put the right disk in; "
+                f"belongs to cluster {self._former} ({self._plan.marker} says so)",
+                unchanged=True,
+                next_step="put the right disk in; "
                 f"or, to come back as a new replica, {advice_to_empty()} "
                 f"(on another node: quorepo node replace {self.identity.node})",
                 exit_code=FatalError.EXIT_CONFIG,
@@ -317,8 +319,9 @@ class Formation:
             if answer.former_cluster_id:
                 raise FatalError(
                     f"the disk of node {answer.node!r} is empty, but it belonged to cluster "
-                    f"{answer.former_cluster_id}; refusing to found a new cluster; nothing was "
-                    "changed; restore the data directory, or join a member that has its disk "
+                    f"{answer.former_cluster_id}; refusing to found a new cluster",
+                    unchanged=True,
+                    next_step="restore the data directory, or join a member that has its disk "
                     "([cluster] join, rejoin_empty = true). To give up everything that was stored, "
                     f"remove the file {self._plan.marker} on every node",
                     exit_code=FatalError.EXIT_CONFIG,
@@ -352,7 +355,9 @@ class Formation:
             if peer.node and result.node != peer.node:
                 raise FatalError(
                     f"cluster.peers says {peer.address} is {peer.node!r}, but it is "
-                    f"{result.node!r}; nothing was changed; correct cluster.peers",
+                    f"{result.node!r}",
+                    unchanged=True,
+                    next_step="correct cluster.peers",
                     exit_code=FatalError.EXIT_CONFIG,
                 )
             answers[peer] = result

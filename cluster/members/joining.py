@@ -71,7 +71,7 @@ async def enrol_with_token(plan: JoinPlan) -> None:
             lock = DirectoryLock(plan.data_dir / "lock", _LOCK_WAIT_S)
         except Unavailable as error:
             raise ConfigError(
-                f"{error}; nothing was changed", next_step="stop the node that runs there"
+                str(error), unchanged=True, next_step="stop the node that runs there"
             ) from error
         try:
             await _enrol(plan, token)

@@ -101,14 +101,16 @@ def furthest(survivors: Sequence[Survivor]) -> Survivor:
         if other.cluster_id != best.cluster_id:
             raise Rejected(
                 f"{other.data_dir} is of cluster {other.cluster_id}, {best.data_dir} of "
-                f"{best.cluster_id}; nothing was changed",
+                f"{best.cluster_id}",
+                unchanged=True,
                 next_step="give the data directories of one cluster",
             )
         pairs = zip(other.reach, best.reach, strict=True)
         if any(theirs > ours for theirs, ours in pairs):
             raise Rejected(
                 f"neither of {best.data_dir} and {other.data_dir} has the longest log of every "
-                "group; nothing was changed",
+                "group",
+                unchanged=True,
                 next_step="look at both with --dry-run, and give only the one to continue with",
             )
     return best
@@ -160,14 +162,15 @@ def _identity(data_dir: Path) -> NodeIdentity:
         node = str(json.loads((data_dir / "node.json").read_bytes())["node"])
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise Rejected(
-            f"{data_dir} is not the data directory of a node ({error}); nothing was changed",
+            f"{data_dir} is not the data directory of a node ({error})",
+            unchanged=True,
             next_step="give the data directory of a survivor (node.data_dir)",
         ) from error
     identity = NodeIdentity.open(data_dir, node, start=False)
     wrong = read_wrong_disk(data_dir)
     if wrong is not None or not identity.formed:
         why = "belongs to no cluster yet" if wrong is None else f"was refused: {wrong.detail}"
-        raise Rejected(f"the disk in {data_dir} {why}; nothing was changed")
+        raise Rejected(f"the disk in {data_dir} {why}", unchanged=True)
     return identity
 
 
@@ -346,7 +349,7 @@ class Recovering:
         except FileNotFoundError:
             return None
         except (ValueError, KeyError, TypeError) as error:
-            raise Rejected(f"{path} is damaged ({error}); nothing was changed") from error
+            raise Rejected(f"{path} is damaged ({error})", unchanged=True) from error
 
     def save(self, data_dir: Path) -> None:
         text = json.dumps(dataclasses.asdict(self), default=str)

@@ -22,6 +22,7 @@ from quorepo.cluster.raft.interface import GroupStatus
 from quorepo.cluster.repair.watch import StateWatch
 from quorepo.cluster.state.levels import LEVEL_MIN
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
+from quorepo.storage.certainty import with_conclusion
 from quorepo.storage.errors import DamagedState, Unavailable
 from quorepo.storage.processes.logs import fields
 from quorepo.storage.processes.tasks import log_failure
@@ -314,9 +315,7 @@ class MemberCalls:
             return answer
         done = await asyncio.wrap_future(self._host.transfer_leadership(request.group, target))
         if not done:
-            answer.problem = (
-                "the other node may be behind, and did not take over; nothing was changed"
-            )
+            answer.problem = with_conclusion("the other node may be behind, and did not take over")
             return answer
         leader_id = await asyncio.wrap_future(
             self._host.wait_for_leader(request.group, _STATUS_TIMEOUT_S)

@@ -122,8 +122,8 @@ class Copies:
         raise Unavailable(
             f"the {self.what} is on {sum(held)} of {len(held)} replicas"
             + ("" if status.leader in self.holders else f" and {lead}")
-            + (f" ({self.causes()})" if self.causes() else "")
-            + "; nothing was changed"
+            + (f" ({self.causes()})" if self.causes() else ""),
+            unchanged=True,
         )
 
     def causes(self) -> str:

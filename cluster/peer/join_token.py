@@ -106,8 +106,8 @@ def read_join_token(path: Path, now: datetime.datetime) -> Credentials:
         ) from error
     if now >= certificate.not_valid_after_utc:
         raise ConfigError(
-            f"{what} expired at {certificate.not_valid_after_utc:%Y-%m-%d %H:%M} UTC; nothing was "
-            "changed",
+            f"{what} expired at {certificate.not_valid_after_utc:%Y-%m-%d %H:%M} UTC",
+            unchanged=True,
             next_step=_MAKE_ONE,
         )
     return Credentials(

@@ -298,8 +298,9 @@ def _read(path: Path) -> dict[str, _Disk]:
         version = int(stored["format_version"])
         if version > FORMAT_VERSION:
             raise FatalError(
-                f"{path} has format version {version}, this program knows up to {FORMAT_VERSION}; "
-                "nothing was changed; start the newer quorepo again",
+                f"{path} has format version {version}, this program knows up to {FORMAT_VERSION}",
+                unchanged=True,
+                next_step="start the newer quorepo again",
                 exit_code=FatalError.EXIT_CONFIG,
             )
         disks = {

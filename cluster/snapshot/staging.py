@@ -37,6 +37,7 @@ from quorepo.cluster.state.machine.apply import load_position
 from quorepo.cluster.state.machine.lookups.pack_table import PackLocation, is_deleted, live_packs
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import peer_pb2
+from quorepo.storage.certainty import NOTHING_CHANGED
 from quorepo.storage.disk.layout import (
     GroupLayout,
     fsync_dir,
@@ -171,7 +172,7 @@ class StagedSnapshot:
             yield connection
         except FatalError as error:
             raise InvalidArgument(
-                f"the snapshot cannot be used, and nothing was changed: {error}",
+                f"the snapshot cannot be used, and {NOTHING_CHANGED}: {error}",
                 next_step="bring all nodes to one version of quorepo",
             ) from error
         finally:

@@ -108,7 +108,8 @@ def refuse_older_program(stores: Mapping[int, StateStore], own: int) -> None:
         reached = store.read("reading the level of", cluster_level)
         if reached > own:
             raise FatalError(
-                f"this cluster is at level {reached}, and this program knows level {own}; nothing "
-                "was changed; start the newer quorepo again on this node",
+                f"this cluster is at level {reached}, and this program knows level {own}",
+                unchanged=True,
+                next_step="start the newer quorepo again on this node",
                 exit_code=FatalError.EXIT_CONFIG,
             )

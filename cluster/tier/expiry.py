@@ -158,8 +158,8 @@ class Expiry:
             if found.cluster_id == self._cluster_id:
                 whose = "another cluster with this id, or one that this cluster cannot reach,"
             raise Rejected(
-                f"a node of {whose} runs on {found.host[:100]!a} and uses this tier; nothing was "
-                "changed",
+                f"a node of {whose} runs on {found.host[:100]!a} and uses this tier",
+                unchanged=True,
                 next_step=f"{_IF_A_COPY}. Otherwise stop the other cluster, or fix the network",
             )
         self._silent.add(other)

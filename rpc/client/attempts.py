@@ -27,7 +27,7 @@ from quorepo.rpc.client.errors import (
     ReferenceMismatch,
     Unavailable,
 )
-from quorepo.storage.certainty import Certainty
+from quorepo.storage.certainty import Certainty, with_conclusion
 
 _REQUEST_BYTES_MAX = 4 * 1024 * 1024  # of one message; a node refuses more without reading it
 _NEXT_NODE_DELAY_S = 0.02
@@ -150,7 +150,7 @@ class Attempts:
         is_cut = last.code == "DEADLINE_EXCEEDED" and self._cause is not None
         before = f" (before that: {self._cause})" if is_cut else ""
         return Unavailable(
-            f"{last}{before}; nothing was changed",
+            with_conclusion(f"{last}{before}"),
             reason="UNAVAILABLE",
             code=last.code,
             request_id=self.request_id,

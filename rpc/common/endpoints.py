@@ -11,6 +11,8 @@ import re
 from typing import NamedTuple
 from urllib.parse import unquote
 
+from quorepo.storage.certainty import with_conclusion
+
 _DEFAULT_PORT = 7421
 DEFAULT_ENDPOINT = f"127.0.0.1:{_DEFAULT_PORT}"
 # gRPC's own forms, which it resolves by itself.
@@ -144,7 +146,7 @@ def wrong_port(endpoint: str, details: str) -> tuple[str, str] | None:
     step = _TO_THE_API.get(number % 10) if number >= _LAID_OUT_FROM else None
     api = f"{host}:{number + step if step else _DEFAULT_PORT}"
     return (
-        f"{endpoint} is git's port or another one without the API; nothing was changed",
+        with_conclusion(f"{endpoint} is git's port or another one without the API"),
         f"use the endpoint {api}: the API is there, or where listen.grpc of the node's "
         "configuration says",
     )

@@ -57,7 +57,8 @@ class DeletionPaused(Rejected):
     def __init__(self) -> None:
         super().__init__(
             "time-based deletion is paused, because the time has jumped forward or the node was "
-            "off; nothing was changed",
+            "off",
+            unchanged=True,
             next_step="quorepo cluster health says for how long",
         )
 

@@ -115,7 +115,8 @@ def issue_files(
     tls = config.cluster.tls
     if tls.ca_key_file is None:
         raise ConfigError(
-            "this configuration names no cluster.tls.ca_key_file; nothing was changed",
+            "this configuration names no cluster.tls.ca_key_file",
+            unchanged=True,
             next_step="run it with the configuration of a node that has the CA's key",
         )
     authority = load_authority(tls.ca_file, tls.ca_key_file)
@@ -127,7 +128,7 @@ def issue_files(
     for path in paths:
         if path.exists():
             raise ConfigError(
-                f"{str(path)!r} exists; nothing was changed", next_step="choose another --out"
+                f"{str(path)!r} exists", unchanged=True, next_step="choose another --out"
             )
     try:
         issued = (
@@ -136,7 +137,7 @@ def issue_files(
             else issue_listener_certificate(authority, hosts, now, lifetime or LISTENER_LIFETIME)
         )
     except ValueError as error:
-        raise ConfigError(f"{error}; nothing was changed") from error
+        raise ConfigError(str(error), unchanged=True) from error
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     write_durably(paths[0], issued.key_pem)
     write_durably(paths[1], issued.certificate_pem, 0o644)

@@ -78,13 +78,15 @@ def initialize(folder: Path, plan: InitPlan) -> Initialized:
     for path in (config, *files):
         if path.exists():
             raise ConfigError(
-                f"{str(path)!r} exists; nothing was changed",
+                f"{str(path)!r} exists",
+                unchanged=True,
                 next_step="choose another folder, or start the node that is configured there: "
                 + _serve_command(config),
             )
     if (folder / "data").exists():
         raise ConfigError(
-            f"{str(folder / 'data')!r} exists: a node ran here; nothing was changed",
+            f"{str(folder / 'data')!r} exists: a node ran here",
+            unchanged=True,
             next_step="choose another folder",
         )
 
@@ -117,7 +119,8 @@ def _check(plan: InitPlan) -> None:
     if ways != 1:
         raise ConfigError(
             "specify exactly one of --bootstrap, --bootstrap-expect N with --join for each of the "
-            "N, or --join alone; nothing was changed",
+            "N, or --join alone",
+            unchanged=True,
             next_step="quorepo init --help",
         )
 
@@ -166,9 +169,7 @@ def _public_host(url: str) -> str:
         if parts.scheme == "https" and parts.port != 0 and re.fullmatch(r"[a-z0-9_.:-]+", host):
             return host
     # The message leaves the value out, which may hold a password.
-    raise ConfigError(
-        "--public-url must look like https://git.example.com:7420; nothing was changed"
-    )
+    raise ConfigError("--public-url must look like https://git.example.com:7420", unchanged=True)
 
 
 def _advertise_toml(plan: InitPlan) -> str:

@@ -76,6 +76,4 @@ def next_step(config: Path | str = "FILE") -> str:
 def refuse_noted(data_dir: Path, config: Path | str = "FILE") -> None:
     """Refuses to build a cluster on a disk with a recorded error. Raises Rejected, OSError."""
     if (note := read_note(data_dir)) is not None:
-        raise Rejected(
-            f"{finding(data_dir, note)}; nothing was changed", next_step=next_step(config)
-        )
+        raise Rejected(finding(data_dir, note), unchanged=True, next_step=next_step(config))

@@ -67,7 +67,8 @@ def refuse_root(data_dir: Path) -> None:
         name = user_name(uid)
         raise ConfigError(
             f"{folder} belongs to the user {name}, who could not open the files that root writes "
-            "there; nothing was changed",
+            "there",
+            unchanged=True,
             next_step=f"run this command with sudo -u {name}; only if the node is to run as root "
             f"from now on, give it the directory {shlex.quote(str(data_dir))} and all files in it",
         )

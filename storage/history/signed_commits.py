@@ -59,7 +59,8 @@ class Signer(Struct):
         """
         if not self.private_key:
             raise Unavailable(
-                "a rule requires the server to sign, but this node has no key; nothing was changed",
+                "a rule requires the server to sign, but this node has no key",
+                unchanged=True,
                 next_step="ask an operator to set git.signing_key_file on every node",
                 signing_key="missing",
             )
@@ -71,7 +72,8 @@ class Signer(Struct):
             return with_signature(payload, sign(self.private_key, payload), hash_bytes)
         except ValueError as error:
             raise Unavailable(
-                f"the key in git.signing_key_file cannot sign ({error}); nothing was changed",
+                f"the key in git.signing_key_file cannot sign ({error})",
+                unchanged=True,
                 next_step="ask an operator whether it has expired",
                 signing_key="unusable",
             ) from None

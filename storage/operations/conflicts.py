@@ -88,7 +88,8 @@ class Resolved(Struct):
         ):
             if paths:
                 raise InvalidArgument(
-                    f"{problem} {named(paths)}; nothing was changed",
+                    f"{problem} {named(paths)}",
+                    unchanged=True,
                     next_step="give one resolution for each conflict; if there are more than "
                     "MergeCheck lists, merge in a clone and push",
                 )
@@ -109,7 +110,8 @@ def check_no_markers(resolution: Resolution, sides: Sequence[bytes], marker_size
     if left:
         raise InvalidArgument(
             f"the resolution for {shown(resolution.path)} still has the conflict marker "
-            f"{shown(next(iter(left)))}; nothing was changed",
+            f"{shown(next(iter(left)))}",
+            unchanged=True,
             next_step="remove the markers, or set allow_markers to keep them",
             needs_field="allow_markers",
         )

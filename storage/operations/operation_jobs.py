@@ -134,7 +134,8 @@ class Fetch(Struct, tag=True):
         if self.keeps and self.keeps not in merge_bases(history, self.keeps, [self.oid]):
             raise Rejected(
                 f"this is no fast-forward: the branch is at {self.keeps.hex()}, which the "
-                "revision does not contain; nothing was changed",
+                "revision does not contain",
+                unchanged=True,
                 next_step="merge the revision; force would drop commits of the branch",
             )
         return self.oid, {"oid": self.oid.hex()}

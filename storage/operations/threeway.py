@@ -183,8 +183,8 @@ class _Merge:
         tree, in_the_way = self._written()
         if in_the_way:
             raise Rejected(
-                f"file/folder conflict: {shown(in_the_way[0])} would be a file and a folder; "
-                "nothing was changed",
+                f"file/folder conflict: {shown(in_the_way[0])} would be a file and a folder",
+                unchanged=True,
                 next_step="resolve that path with delete, which keeps the folder; to keep the "
                 "file, rename one of the two on its branch and merge again",
             )
@@ -340,8 +340,8 @@ class _Merge:
         files = [s for s in present if _file(s)] or [s for s in present if _kind(s) == _LINK]
         if present and not files:
             raise InvalidArgument(
-                f"{shown(resolution.path)} is a submodule, which takes no content; "
-                "nothing was changed",
+                f"{shown(resolution.path)} is a submodule, which takes no content",
+                unchanged=True,
                 next_step="resolve it with ours, theirs or delete",
             )
         if not allow_markers:

@@ -56,7 +56,8 @@ class OwnArchive:
         elif others:
             raise Rejected(
                 f"backup.url ({own.bucket.url.location}) is not the archive to restore from, and "
-                f"belongs to cluster {owner}; nothing was changed",
+                f"belongs to cluster {owner}",
+                unchanged=True,
                 next_step="set backup.url to an empty place, or to the archive of --from",
             )
 

@@ -57,7 +57,8 @@ class OwnTier:
                 self._store.refuse_foreign(own_clusters[-1])
         except QuorepoError as error:
             raise Rejected(
-                f"tier.url cannot be used: {error.message}; nothing was changed",
+                f"tier.url cannot be used: {error.message}",
+                unchanged=True,
                 next_step=f"correct [tier], or wait for the store; if the tier is lost, "
                 f"{_OTHER_PLACE} (a folder must exist)",
             ) from error
@@ -75,13 +76,15 @@ class OwnTier:
             return True
         if self._order.is_rehearsal:
             raise Rejected(
-                f"a rehearsal must not use the tier in {self.location}; nothing was changed",
+                f"a rehearsal must not use the tier in {self.location}",
+                unchanged=True,
                 next_step=_OTHER_PLACE,
             )
         owners = (owner_of(self._source, number) for number in timeline_numbers(self._source))
         if self.tier_id != plan.tier_id and clusters.isdisjoint(owners):
             raise Rejected(
-                f"{self.location} is the tier of another cluster; nothing was changed",
+                f"{self.location} is the tier of another cluster",
+                unchanged=True,
                 next_step=f"correct tier.url; if the tier is lost, {_OTHER_PLACE}",
             )
         return True

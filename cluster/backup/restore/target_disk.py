@@ -84,7 +84,8 @@ class TargetDisk:
                     stack.enter_context(kept_stopped(self.data_dir))
             except (Unavailable, Rejected) as error:
                 raise Rejected(
-                    f"a node or another restore runs on {self.data_dir}; nothing was changed",
+                    f"a node or another restore runs on {self.data_dir}",
+                    unchanged=True,
                     next_step=f"to restore everything: stop all nodes; here, {EXPORT_THEN_EMPTY}; "
                     "run this again. To restore into the running cluster: add --repository PATH "
                     "or --below PATH",
@@ -107,7 +108,8 @@ class TargetDisk:
             return None
         except (ValueError, TypeError) as error:
             raise Rejected(
-                f"{self.data_dir / name} is damaged ({error}); nothing was changed",
+                f"{self.data_dir / name} is damaged ({error})",
+                unchanged=True,
                 next_step=f"{advice_to_empty(is_damaged=True)}, and run this again",
             ) from error
 
@@ -128,7 +130,8 @@ class TargetDisk:
             or (may_write and self._journal_has_data(groups))  # opening a journal writes
         ):
             raise Rejected(
-                f"{self.data_dir} holds repositories or users; nothing was changed",
+                f"{self.data_dir} holds repositories or users",
+                unchanged=True,
                 next_step=f"choose another node.data_dir, or {advice_to_empty()}; run this again",
             )
 

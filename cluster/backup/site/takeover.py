@@ -105,7 +105,8 @@ class Takeover:
             if owner != record.cluster_id:
                 raise Rejected(
                     f"this node's cluster was superseded by timeline {later} of the archive "
-                    f"(cluster {owner or 'unknown'}); nothing was changed",
+                    f"(cluster {owner or 'unknown'})",
+                    unchanged=True,
                     next_step=f"{advice_to_empty()}, and add the node to that cluster; if that "
                     "cluster is lost too: quorepo restore --from URL; to make this disk a separate "
                     "cluster, run this without backup.url",

@@ -34,6 +34,7 @@ from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.warning_header import pass_warning, unary_answer_sync
 from quorepo.rpc.common.endpoints import NO_ANSWER, ConnectFailure, connect_failure, wrong_port
 from quorepo.rpc.common.methods import WARNING_HEADER, Method
+from quorepo.storage.certainty import with_conclusion
 
 _HEALTH_TIMEOUT_S = 1.0
 _HEALTH_INTERVAL_S = 5.0  # a node that serves is asked again after this
@@ -516,7 +517,7 @@ def _nobody(endpoints: list[_Endpoint], unready_will_do: bool) -> Unavailable:
         for endpoint in endpoints
     )
     verb = "answers" if unready_will_do else "serves"
-    message = f"no node {verb} at {listed}; nothing was changed"
+    message = with_conclusion(f"no node {verb} at {listed}")
 
     next_step = next(filter(None, (endpoint.failure.next_step for endpoint in endpoints)), "")
     wrong = next((endpoint.wrong_port for endpoint in endpoints if endpoint.wrong_port), None)

@@ -114,7 +114,7 @@ class AccessChanges:
         command.level = _level_of(change)
         result = check_result(await self._core.propose(GROUP_DIRECTORY, command, timeout_s))
         if not result.HasField("access"):
-            raise Rejected("the request id belongs to another request; nothing was changed")
+            raise Rejected("the request id belongs to another request", unchanged=True)
         if origin.ctx is not None and origin.ctx.identity.is_replicated:
             with skipped_if_unavailable():  # Unavailable would say that nothing happened
                 if await self.actors_of(origin) - {None, origin.actor}:

@@ -241,8 +241,8 @@ class Guard:
         if highest((old, new)) != old and not self.may(identity, "admin"):
             self._metrics.access_refusals.labels("admin").inc()
             raise PermissionDenied(
-                f"only an admin of '/' may {what}, because it gives {ANYONE} the role {new!r}; "
-                "nothing was changed",
+                f"only an admin of '/' may {what}, because it gives {ANYONE} the role {new!r}",
+                unchanged=True,
                 next_step="ask an admin of '/'",
             )
 
@@ -264,7 +264,8 @@ class Guard:
         """
         for rule in bans_on(self._directory, resource, "close_past") if is_open else ():
             raise PermissionDenied(
-                f"rule {rule.ref_pattern!r} on {rule.path!r} closes the past; nothing was changed",
+                f"rule {rule.ref_pattern!r} on {rule.path!r} closes the past",
+                unchanged=True,
                 next_step="change that rule first",
             )
         to_anyone = is_open and is_public(self._directory, resource)
@@ -272,7 +273,8 @@ class Guard:
             self._metrics.access_refusals.labels("admin").inc()
             raise PermissionDenied(
                 f"only an admin of '/' may open the past of {resource.path!r}, because the "
-                "repository is public; nothing was changed",
+                "repository is public",
+                unchanged=True,
                 next_step="ask an admin of '/'",
             )
         return past_change(resource, is_open=is_open, to_anyone=to_anyone)

@@ -228,7 +228,8 @@ class Restrictions:
         if transfer.excludes_creator and not identity.becomes_admin:
             raise PermissionDenied(
                 f"{transfer.target.path!r} would keep the restrictions of {_source(transfer)}, "
-                f"so {identity.user!r} could not write to it; nothing was changed",
+                f"so {identity.user!r} could not write to it",
+                unchanged=True,
                 next_step="use a user's own token or key, which becomes its admin, or another path",
             )
 

@@ -150,7 +150,7 @@ class Retries:
         if isinstance(error, Unavailable):  # also if the check above has just failed with it
             with contextlib.suppress(Unavailable, TimeoutError):
                 if await asyncio.wait_for(self._applied(identity, request_id), _LOOKUP_TIMEOUT_S):
-                    return _no_result(error.message.removesuffix("; nothing was changed"))
+                    return _no_result(error.message)
         return error
 
     async def _applied_or(
@@ -279,5 +279,4 @@ def _no_result(why: str) -> OutcomeUnknown:
 
 
 def _applied_before(error: QuorepoError) -> AppliedBefore:
-    refusal = error.message.removesuffix("; nothing was changed")
-    return AppliedBefore(f"this request was applied before; now {refusal}")
+    return AppliedBefore(f"this request was applied before; now {error.message}")

@@ -56,8 +56,8 @@ class VisibleRefs:
             if is_hidden(name, hidden):
                 shown = name[:200].decode("utf-8", "backslashreplace")
                 raise PermissionDenied(
-                    f"deny updating a hidden ref: {shown!r} is one of git.hidden_refs; nothing "
-                    "was changed",
+                    f"deny updating a hidden ref: {shown!r} is one of git.hidden_refs",
+                    unchanged=True,
                     next_step="use another name, or have an admin of '/' make this change",
                 )
 

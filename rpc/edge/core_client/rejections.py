@@ -108,7 +108,8 @@ class RepositoryDeleted(NotFound):
 def foreign_request() -> Rejected:
     """The answer to a caller that uses the request id of another caller."""
     return Rejected(
-        "the request id is that of another caller's request; nothing was changed",
+        "the request id is that of another caller's request",
+        unchanged=True,
         next_step="use a new request id",
     )
 

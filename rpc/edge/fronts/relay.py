@@ -161,7 +161,8 @@ class _Upstream:
         except OSError as error:
             log.warning("cannot reach the edge", extra=fields(socket=self._path, error=str(error)))
             raise Unavailable(
-                "this node cannot reach its edge process; nothing was changed",
+                "this node cannot reach its edge process",
+                unchanged=True,
                 next_step="try again, or use another node",
             ) from error
 

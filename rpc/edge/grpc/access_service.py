@@ -138,7 +138,8 @@ class AccessCalls:
         in_file = name in self._users_file.users.roles
         if in_file and not self._directory.rows(access.user, name):
             raise NotFound(
-                f"user {name!r} is defined only in auth.tokens_file; nothing was changed",
+                f"user {name!r} is defined only in auth.tokens_file",
+                unchanged=True,
                 next_step=f"an admin of '/' must first run: quorepo user add {name}",
             )
 
@@ -268,7 +269,8 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         ):
             raise InvalidArgument(
                 f"{resource.path!r} is one repository, and {subject!r} also has grants below "
-                f"{folder!r}; nothing was changed",
+                f"{folder!r}",
+                unchanged=True,
                 next_step=f"write {folder} with its slash for those",
             )
         removal = entries.RevokeBelow(subject=subject, scope=resource.scopes[0])

@@ -55,8 +55,8 @@ def resolved_of(
     ):
         if seen.lower() != now.hex():
             raise StaleReference(
-                f"{side} side is commit {now.hex()}, but the resolutions are for {seen[:64]!r}; "
-                "nothing was changed",
+                f"{side} side is commit {now.hex()}, but the resolutions are for {seen[:64]!r}",
+                unchanged=True,
                 next_step="read the conflicts again with MergeCheck, and resolve those",
             )
     return Resolved([_resolution(one) for one in given.resolutions], given.allow_markers)

@@ -45,7 +45,8 @@ class ReferencesMismatch(StaleReference):
         more = f", and {len(mismatches) - 1} more" if len(mismatches) > 1 else ""
         super().__init__(
             f"ref {name!r} is {first.actual_oid or 'not there'}, "
-            f"expected {first.expected_oid or 'not there'}{more}; nothing was changed",
+            f"expected {first.expected_oid or 'not there'}{more}",
+            unchanged=True,
             next_step="read the refs and try again",
         )
         self.mismatches = mismatches
@@ -58,8 +59,8 @@ class NameConflict(Rejected):
 
     def __init__(self, name: bytes, conflicting_name: bytes) -> None:
         super().__init__(
-            f"ref {_text(name)!r} can't exist beside {_text(conflicting_name)!r}; "
-            "nothing was changed",
+            f"ref {_text(name)!r} can't exist beside {_text(conflicting_name)!r}",
+            unchanged=True,
             next_step=f"delete {_text(conflicting_name)!r} first or choose another name",
         )
         self.detail = errors_pb2.ReferenceNameConflict(name=name, conflicting_name=conflicting_name)
@@ -74,7 +75,8 @@ class MergeConflicted(Rejected):
         first = _text(detail.conflicts[0].path)
         more = f" and {detail.conflict_count - 1} more" if detail.conflict_count > 1 else ""
         super().__init__(
-            f"commit {detail.commit_oid} conflicts in {first!r}{more}; nothing was changed",
+            f"commit {detail.commit_oid} conflicts in {first!r}{more}",
+            unchanged=True,
             next_step="resolve it in a clone and push, or (not for a rebase) send resolutions",
         )
         self.detail = errors_pb2.MergeConflict(

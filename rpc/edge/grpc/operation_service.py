@@ -263,7 +263,8 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
             old = None if request.force or request.expected.oid else wanted
             if old not in (None, oid) and ref.startswith(_TAGS):
                 raise Rejected(
-                    f"the tag {_text(ref)!r} exists with another value; nothing was changed",
+                    f"the tag {_text(ref)!r} exists with another value",
+                    unchanged=True,
                     next_step="use another name; force would move a tag that clones may have",
                 )
             fetch = Fetch(oid, keeps=old if is_branch else None)

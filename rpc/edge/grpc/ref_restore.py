@@ -98,7 +98,8 @@ class RefRestores:
         changes = await self._plan(view, request, names)
         if request.expected_plan not in ("", _digest(view, changes)):
             raise Rejected(
-                "the refs changed since the plan was made; nothing was changed",
+                "the refs changed since the plan was made",
+                unchanged=True,
                 next_step="look at a new plan",
             )
         if request.dry_run or not changes:
@@ -139,7 +140,8 @@ class RefRestores:
             is_count = len(changes) > self._entry_limit.refs_max
             limit = self._entry_limit.refs_key if is_count else "raft.command_bytes_max"
             raise LimitExceeded(
-                f"{len(changes)} refs differ, more than {limit} allows; nothing was changed",
+                f"{len(changes)} refs differ, more than {limit} allows",
+                unchanged=True,
                 limit=limit,
                 next_step="restore them by name, in several requests",
             )
@@ -181,7 +183,7 @@ class RefRestores:
         if "restore" not in json.loads(result.answer or b"{}"):
             was_refused = any(ref.status != log_pb2.REF_STATUS_OK for ref in result.refs)
             why = REFUSED_BEFORE if was_refused else "the request id belongs to another request"
-            raise Rejected(f"{why}; nothing was changed", next_step="use a new request id")
+            raise Rejected(why, unchanged=True, next_step="use a new request id")
         reads, counter = self._reads, result.revision.counter
         try:
             if counter > view.row.counter:
@@ -264,8 +266,8 @@ def _check_objects(view: RepositoryView, changes: Sequence[RefChange]) -> None:
     if lost:
         more = f" and {len(lost) - _NAMED_MAX} more" if len(lost) > _NAMED_MAX else ""
         raise Rejected(
-            f"a prune removed the objects of {', '.join(lost[:_NAMED_MAX])}{more}; "
-            "nothing was changed",
+            f"a prune removed the objects of {', '.join(lost[:_NAMED_MAX])}{more}",
+            unchanged=True,
             next_step="push these from a clone, or restore the other refs by name",
         )
 

@@ -233,7 +233,8 @@ class RefUpdates:
         if len(messages) > limits.batch_requests_max:
             raise LimitExceeded(
                 f"{len(messages)} requests, limits.batch_requests_max is "
-                f"{limits.batch_requests_max}; nothing was changed",
+                f"{limits.batch_requests_max}",
+                unchanged=True,
                 limit="limits.batch_requests_max",
                 next_step="send them in several calls",
             )
@@ -242,7 +243,8 @@ class RefUpdates:
         given = [message.request_id.lower() for message in messages if message.request_id]
         if len(set(given)) != len(given):
             raise InvalidArgument(
-                "two requests have the same request_id; nothing was changed",
+                "two requests have the same request_id",
+                unchanged=True,
                 next_step="give every request an id of its own",
             )
 

@@ -87,14 +87,16 @@ class RepositoryPurges:
         if len(found) > 1:
             ids = ", ".join(row.repository_id for _, row in found[:_NAMED_MAX])
             raise Rejected(
-                f"{len(found)} repositories were deleted at {path!r} ({ids}); nothing was changed",
+                f"{len(found)} repositories were deleted at {path!r} ({ids})",
+                unchanged=True,
                 next_step="quorepo repo purge --id REPOSITORY_ID",
             )
         if found and found[0][1].deleted:
             return found[0]
         if found or (path and await reads.find(path, consistency="local")):
             raise NotDeleted(
-                f"repository {name!r} is not deleted; nothing was changed",
+                f"repository {name!r} is not deleted",
+                unchanged=True,
                 next_step="delete it first: quorepo repo delete PATH",
             )
         raise NotFound(f"there is no deleted repository {name!r}", next_step="quorepo repo deleted")

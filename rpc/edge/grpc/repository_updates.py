@@ -170,7 +170,7 @@ class UpdateCalls:
         # For a request id that was used before, apply returns that earlier request's result.
         await self._retries.check_answer(origin, result.path.repository_id)
         if result.path.path != new_path:
-            raise Rejected("the request id belongs to another rename; nothing was changed")
+            raise Rejected("the request id belongs to another rename", unchanged=True)
 
         answer = await self._renamed(result.path)
         if transfer and answer.repository_id == view.repository_id:

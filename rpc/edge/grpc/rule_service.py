@@ -159,12 +159,11 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
         One key signs for all tenants, so no tenant may decide what it signs.
         """
         if not self._guard.administers(caller(), Resource("/")):
-            raise PermissionDenied(
-                "only an admin of '/' may let the server sign; nothing was changed"
-            )
+            raise PermissionDenied("only an admin of '/' may let the server sign", unchanged=True)
         if not self._server_keys.private_key:
             raise Rejected(
-                "this node has no key to sign with; nothing was changed",
+                "this node has no key to sign with",
+                unchanged=True,
                 next_step="set git.signing_key_file on every node first",
             )
 
@@ -175,7 +174,8 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
             if row.name == pattern and not may_change(self._directory, caller(), rule):
                 raise PermissionDenied(
                     f"rule {pattern!r} on {resource.path!r} has a limit that only an admin of "
-                    f"{rule.set_from!r} may change; nothing was changed",
+                    f"{rule.set_from!r} may change",
+                    unchanged=True,
                     next_step="ask that admin, or give a rule of your own another pattern",
                 )
         return self._access_calls.in_place_of_stored(RULE, resource.scopes[0], pattern)
@@ -320,7 +320,8 @@ def _require_no_files(replaced: rule_pb2.Rule) -> None:
     if has_trait(replaced, Trait.FILES):
         raise Rejected(
             f"rule {replaced.ref_pattern!r} on {replaced.path!r} protects files, and this request "
-            "would end that; nothing was changed",
+            "would end that",
+            unchanged=True,
             next_step="repeat the protected files, with a client of 0.13.0 or later; "
             "or remove the rule first",
         )

@@ -304,7 +304,8 @@ class UserService(user_pb2_grpc.UserServiceServicer):
             )
             if len(key.certificate) > _MERGED_BYTES_MAX:
                 raise Rejected(
-                    f"the updated key would exceed {_MERGED_BYTES_MAX} bytes; nothing was changed",
+                    f"the updated key would exceed {_MERGED_BYTES_MAX} bytes",
+                    unchanged=True,
                     next_step="remove the key, and add its newest export",
                 )
             key.replaces = hashlib.sha256(stored).digest()
@@ -382,8 +383,8 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         nodes = await self._node_reports.nodes_with_file_user(user := request.user)
         if nodes and not await self._access_calls.is_applied(request):
             raise Rejected(
-                f"auth.tokens_file still lets {user!r} in on {', '.join(nodes)}; nothing was "
-                "changed",
+                f"auth.tokens_file still lets {user!r} in on {', '.join(nodes)}",
+                unchanged=True,
                 next_step="remove the user's line from the file there; no restart is needed",
             )
 

@@ -83,7 +83,8 @@ class ProcessActivity:
         request = self._message(ctx, operation)
         if request.cancellable:
             reason = CancelledByAdmin(
-                f"the admin {admin!r} cancelled this request; nothing was changed",
+                f"the admin {admin!r} cancelled this request",
+                unchanged=True,
                 next_step="ask that admin before you retry",
             )
             if operation is None:

@@ -70,7 +70,7 @@ class SeparateForks:
         made = await self.new_repositories.made_before(path, origin)
         made = made or await self._copy(source, transfer, patterns, origin, rest)
         if made.source is None or made.path != path:
-            raise Rejected("the request id belongs to another request; nothing was changed")
+            raise Rejected("the request id belongs to another request", unchanged=True)
         kept = await self.reads.results.of(origin.step(_END), made.repository_id)
         return log_pb2.RepositoryResult(
             repository_id=made.repository_id,

@@ -31,7 +31,8 @@ class HistoryWasCut(Rejected):
     def __init__(self, path: str, time_ms: int, next_step: str) -> None:
         time = datetime.fromtimestamp(time_ms / 1000, UTC).isoformat(timespec="milliseconds")
         super().__init__(
-            f"the history of {path!r} was cut up to {time}; nothing was changed",
+            f"the history of {path!r} was cut up to {time}",
+            unchanged=True,
             next_step=next_step,
         )
 

@@ -24,6 +24,7 @@ from quorepo.rpc.edge.core_client.rejections import NotDue
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE, States
 from quorepo.rpc.edge.request.origin import Clock, Origin
+from quorepo.storage.certainty import with_conclusion
 from quorepo.storage.disk.lfs_files import lfs_name
 from quorepo.storage.errors import OutcomeUnknown, Rejected, Unavailable
 from quorepo.storage.moments import Moment
@@ -57,7 +58,7 @@ class TimeRewind:
         answer, body = RewindTimeResponse(), await self._plan()
         if body is not None:
             self._check_clocks(request, body.to_ms)
-            refusal = "setting log time back needs level 14; nothing was changed"
+            refusal = with_conclusion("setting log time back needs level 14")
             await self.directory.require_level(SINCE["rewind_time"], refusal)
             # Without the pause, the sweep could remove a file right after it was seen.
             is_paused = await is_deletion_paused(self.core)
@@ -110,7 +111,8 @@ class TimeRewind:
         if differs or now_ms < _PLAUSIBLE_MS_MIN:
             why = "is not the caller's time (`now`)" if differs else "is before this release"
             raise Rejected(
-                f"this node's clock shows {Moment(now_ms)}, which {why}; nothing was changed",
+                f"this node's clock shows {Moment(now_ms)}, which {why}",
+                unchanged=True,
                 next_step=_CHECK_CLOCKS,
             )
 
@@ -152,7 +154,7 @@ class TimeRewind:
                     raise OutcomeUnknown(message, next_step="run it again") from error
                 if isinstance(error, Unavailable):
                     raise
-                message = "the clocks of a majority differ from this node's; nothing was changed"
-                raise Rejected(message, next_step=_CHECK_CLOCKS) from error
+                message = "the clocks of a majority differ from this node's"
+                raise Rejected(message, unchanged=True, next_step=_CHECK_CLOCKS) from error
         log.warning("log time set back", extra=fields(from_ms=body.from_ms, to_ms=body.to_ms))
         await self.directory.confirm()  # it checks tokens by the new time from here on

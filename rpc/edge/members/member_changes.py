@@ -46,6 +46,7 @@ from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.record import current_change
 from quorepo.rpc.edge.request.request_context import current_request
 from quorepo.rpc.request_ids import made_at_ms, new_request_uuid
+from quorepo.storage.certainty import with_conclusion
 from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import InvalidArgument, NotFound, Rejected, Unavailable
 from quorepo.v1 import cluster_pb2
@@ -135,13 +136,15 @@ class Members:
             return JoinTokenRow(_digest_start(token_id), "", 0, "", 0, "", 0)
         if len(found) != 1 or len(token_id) < _TOKEN_ID_CHARS_MIN:
             raise NotFound(
-                f"{token_id[:80]!r} is not the id of one join token; nothing was changed",
+                f"{token_id[:80]!r} is not the id of one join token",
+                unchanged=True,
                 next_step="quorepo node token list",
             )
         if found[0].used_by:
             node = found[0].used_by.partition("@")[0]
             raise Rejected(
-                f"the join token was used by {found[0].used_by!r}; nothing was changed",
+                f"the join token was used by {found[0].used_by!r}",
+                unchanged=True,
                 next_step=f"if that node must not be a member: quorepo node remove {node}",
             )
         revoke = log_pb2.RevokeJoinToken(token_digest=found[0].token_digest)
@@ -257,12 +260,14 @@ class Members:
         row = await self.change(change_id)
         if row.ended:
             raise Rejected(
-                f"the change of node {row.node!r} has already ended; nothing was changed",
+                f"the change of node {row.node!r} has already ended",
+                unchanged=True,
                 next_step=f"quorepo node remove {row.node}",
             )
         if row.kind == log_pb2.MEMBERSHIP_KIND_REMOVE:
             raise Rejected(
-                f"the removal of node {row.node!r} can't be taken back; nothing was changed",
+                f"the removal of node {row.node!r} can't be taken back",
+                unchanged=True,
                 next_step=removal_way_out(await self.status()),
             )
         end = log_pb2.MEMBERSHIP_END_CANCEL if row.comes else log_pb2.MEMBERSHIP_END_DONE
@@ -287,7 +292,8 @@ class Members:
             await self._propose(asked, set_node_draining=mark)
         except NotFound as error:  # the groups know it, the directory does not yet
             raise NotFound(
-                f"node {node!r} was added, but has never run as a member; nothing was changed",
+                f"node {node!r} was added, but has never run as a member",
+                unchanged=True,
                 next_step="start it, then try again; or: quorepo node cancel",
             ) from error
         return plan
@@ -307,7 +313,7 @@ class Members:
         # Storage first: a node that still copies a pack fails there, and must not lead the rest.
         for group in sorted(groups or GROUPS, reverse=True):
             if to_node and transfers and transfers[-1].problem:
-                answer = core_pb2.CoreTransferResponse(problem="not tried; nothing was changed")
+                answer = core_pb2.CoreTransferResponse(problem=with_conclusion("not tried"))
             else:
                 answer = await self._core.transfer_leader(group, to_node, _TRANSFER_TIMEOUT_S)
             transfers.append(
@@ -428,25 +434,27 @@ def _refuse_rise(
         why, step = f"node {wanted.running.node!r} is joining", "wait until it has joined"
     else:
         return
-    raise Rejected(f"level {level} needs every member; {why}; nothing was changed", next_step=step)
+    raise Rejected(f"level {level} needs every member; {why}", unchanged=True, next_step=step)
 
 
 def _refuse(plan: cluster_pb2.MembershipPlan, asked: MemberRequest, cluster_id: str) -> None:
     """Raises Rejected for a plan that must not be carried out."""
     arithmetic = "; ".join(f"group {g.group}: {g.arithmetic}" for g in plan.groups)
     if plan.impossible:
-        raise Rejected(f"{'; '.join(plan.impossible)}; nothing was changed", next_step="")
+        raise Rejected("; ".join(plan.impossible), unchanged=True, next_step="")
     if not plan.refusals:
         return
     if not asked.force:
         raise Rejected(
-            f"{'; '.join(plan.refusals)} ({arithmetic}); nothing was changed",
+            f"{'; '.join(plan.refusals)} ({arithmetic})",
+            unchanged=True,
             next_step="bring the other nodes back first; or, to do it anyway, use --force",
             override="force",
         )
     if asked.confirm_cluster != cluster_id or not cluster_id:
         raise Rejected(
-            f"--force needs the cluster's name, which is {cluster_id}; nothing was changed",
+            f"--force needs the cluster's name, which is {cluster_id}",
+            unchanged=True,
             next_step="run it again and type the cluster's name",
         )
 

@@ -419,7 +419,8 @@ class _Pull:
             if self._last_refusal:  # the refused refs may be the common history
                 raise SourceFailed(self._last_refusal)
             raise SourceFailed(
-                "the source shares no history with the repository; nothing was changed",
+                "the source shares no history with the repository",
+                unchanged=True,
                 next_step="restore the source; or drop the history here, and on push mirrors, "
                 "with `quorepo mirror resume PATH URL --overwrite`",
             )

@@ -101,7 +101,7 @@ class RequestSlots:
     The others wait, because git does not retry. The user with the fewest slots is next.
     """
 
-    _ONE, _MANY, _WAIT_KEY, _OUTCOME = "fetch", "fetches", "limits.worker_timeout_s", ""
+    _ONE, _MANY, _WAIT_KEY, _WRITES = "fetch", "fetches", "limits.worker_timeout_s", False
 
     def __init__(
         self,
@@ -182,8 +182,8 @@ class RequestSlots:
 
     def _busy(self, limit: str, why: str) -> Unavailable:
         self._metrics.busy_refusals.labels(limit).inc()
-        message = f"this node is busy: {why} ({limit}){self._OUTCOME}"
-        return Unavailable(message, next_step=_TRY_LATER)
+        message = f"this node is busy: {why} ({limit})"
+        return Unavailable(message, unchanged=self._WRITES, next_step=_TRY_LATER)
 
 
 class PushSlots(RequestSlots):
@@ -193,7 +193,7 @@ class PushSlots(RequestSlots):
     right while it waits gets the error of `RequestContext.require`.
     """
 
-    _ONE, _MANY, _WAIT_KEY, _OUTCOME = "push", "pushes", "push.wait_s", "; nothing was changed"
+    _ONE, _MANY, _WAIT_KEY, _WRITES = "push", "pushes", "push.wait_s", True
 
     _drained_at = math.inf  # by `time.perf_counter`
     problem = ""  # why this node can take none, for people; empty: it can
@@ -215,12 +215,14 @@ class PushSlots(RequestSlots):
         super().check_open()
         if self.drained and not self._outlasts_drain(current_request()):
             raise NotAcceptingWork(
-                "this node is drained and accepts no pushes; nothing was changed",
+                "this node is drained and accepts no pushes",
+                unchanged=True,
                 next_step="use another node",
             )
         if self.problem:
             raise Unavailable(
-                f"{self.problem}: it accepts no pushes; nothing was changed",
+                f"{self.problem}: it accepts no pushes",
+                unchanged=True,
                 next_step="use another node, and tell its operator: quorepo cluster health",
             )
 

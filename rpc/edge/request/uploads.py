@@ -102,7 +102,8 @@ class Incoming:
             key = "limits.request_bytes_per_s_min"
             raise LimitExceeded(
                 f"the upload is too slow: {pace:.0f} bytes/s in the last "
-                f"{self._waited_s:.0f} s, {key} is {self._bytes_per_s_min}; nothing was changed",
+                f"{self._waited_s:.0f} s, {key} is {self._bytes_per_s_min}",
+                unchanged=True,
                 limit=key,
                 next_step=f"try again on a faster connection, or ask the operator to lower {key}",
             )

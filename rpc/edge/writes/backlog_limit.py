@@ -37,6 +37,7 @@ class BacklogLimit:
         if self._is_exceeded:
             raise refusal(
                 f"more than {limit} new bytes wait for cold storage (tier.backlog_bytes_max), so "
-                "the cluster accepts no new data until they are stored; nothing was changed",
+                "the cluster accepts no new data until they are stored",
+                unchanged=True,
                 next_step="try again later; if it persists, tell the operator: quorepo tier status",
             )

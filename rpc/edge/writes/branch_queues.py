@@ -63,7 +63,8 @@ class BranchQueues:
         if line.holder is not None and not has_capacity(self._waiting_max, queued, user):
             raise Unavailable(
                 f"{line.length} other requests are already queued for this branch "
-                "(api.branch_writers_max); nothing was changed",
+                "(api.branch_writers_max)",
+                unchanged=True,
                 next_step="try again in a few seconds",
             )
 
@@ -92,8 +93,8 @@ class BranchQueues:
                 await writer.given
         except TimeoutError:
             raise Unavailable(
-                f"deadline exceeded while queued for the branch ({before} ahead in the queue); "
-                "nothing was changed",
+                f"deadline exceeded while queued for the branch ({before} ahead in the queue)",
+                unchanged=True,
                 next_step="retry with the same request id and a longer timeout",
             ) from None
 

@@ -60,7 +60,8 @@ class ForkSpace:
                     else ""
                 )
                 raise StorageFull(
-                    f"no disk space to fork {source.path!r}: {why}{lack}; nothing was changed",
+                    f"no disk space to fork {source.path!r}: {why}{lack}",
+                    unchanged=True,
                     next_step="enlarge the disks of the nodes, or free space on them",
                 )
             yield

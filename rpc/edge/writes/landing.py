@@ -582,7 +582,7 @@ def _still_waiting(line: list[_Waiting]) -> bool:
     """Takes the pushes out of the line that have their answer, or whose time is over."""
     for one in line:
         if time.monotonic() > one.deadline:
-            problem = "timed out: other writers kept changing the branch; nothing was changed"
-            one.settle(Unavailable(problem, next_step="push again"))
+            problem = "timed out: other writers kept changing the branch"
+            one.settle(Unavailable(problem, unchanged=True, next_step="push again"))
     line[:] = [one for one in line if not one.answer.done()]
     return bool(line)

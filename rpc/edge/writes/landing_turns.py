@@ -85,7 +85,8 @@ class Turns:
             await self.core.propose(self.reservation.group, command, PROPOSE_TIMEOUT_S)
         except OutcomeUnknown as error:  # no push was in the entry
             raise Unavailable(
-                "could not reach a majority to queue for the branch; nothing was changed",
+                "could not reach a majority to queue for the branch",
+                unchanged=True,
                 next_step="push again",
             ) from error
         await self.states.confirm()

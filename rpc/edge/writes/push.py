@@ -68,6 +68,7 @@ from quorepo.rpc.edge.writes.repository_paths import Repositories
 from quorepo.rpc.edge.writes.rule_checks import RefsRefused, RuleChecker
 from quorepo.rpc.edge.writes.transactions import Series, Transactions
 from quorepo.rpc.edge.writes.verification import FsckTerms, Target, Verification, Verified, Verifier
+from quorepo.storage.certainty import NOTHING_CHANGED
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import (
     AlreadyExists,
@@ -114,7 +115,7 @@ _DELETED = (
 )
 _CLOCK_OFF = (
     "the clock of this node is off by hours, or the cluster's time is, so its writes are "
-    "rejected; nothing was changed; use another node, and tell an admin: quorepo cluster health"
+    f"rejected; {NOTHING_CHANGED}; use another node, and tell an admin: quorepo cluster health"
 )
 _WARNINGS_MAX = 20
 _PACKING_MS_MAX = 600_000  # that a client may take between the advertisement and its push

@@ -93,7 +93,8 @@ def require_usable_name(name: bytes, refs: Container[bytes] = ()) -> None:
     """
     if (problem := check_new_name(name)) is not None and name not in refs:
         raise InvalidArgument(
-            f"ref {_text(name[:200])!r}: {problem}; nothing was changed",
+            f"ref {_text(name[:200])!r}: {problem}",
+            unchanged=True,
             next_step="use another name",
         )
 

@@ -72,8 +72,8 @@ class PushParts:
             many = len(self._changes) > entry_limit.refs_max
             raise LimitExceeded(
                 f"an atomic push of {len(self._changes)} refs does not fit one transaction, see "
-                f"{entry_limit.refs_key if many else 'raft.command_bytes_max'}; "
-                "nothing was changed",
+                f"{entry_limit.refs_key if many else 'raft.command_bytes_max'}",
+                unchanged=True,
                 limit=entry_limit.refs_key if many else "raft.command_bytes_max",
                 next_step="push without --atomic, or fewer refs at a time",
             )
@@ -231,7 +231,7 @@ class PushParts:
             Rejected: the result names other refs, so it belongs to another push.
         """
         if any(ref.name not in names for ref in result.refs):
-            raise Rejected("the request id belongs to another push; nothing was changed")
+            raise Rejected("the request id belongs to another push", unchanged=True)
         self.revision = result.revision
         for ref in result.refs:
             position = names[ref.name]

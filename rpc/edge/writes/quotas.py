@@ -64,7 +64,7 @@ class QuotaExceeded(PermissionDenied):
 
     def __init__(self, why: str, folder: str, hint: str = "", excess_bytes: int = 0) -> None:
         advice = f"free up space in {folder!r}, or ask an admin for more{hint}"
-        super().__init__(f"{why}; nothing was changed", next_step=advice)
+        super().__init__(why, unchanged=True, next_step=advice)
         self.why, self.folder, self.excess_bytes = why, folder, excess_bytes
 
 

@@ -53,7 +53,8 @@ class EntryLimit:
         """Raises LimitExceeded for too many changes. `what` names them, such as "updates"."""
         if count > self.refs_max:
             raise LimitExceeded(
-                f"{count} {what}, {self.refs_key} is {self.refs_max}; nothing was changed",
+                f"{count} {what}, {self.refs_key} is {self.refs_max}",
+                unchanged=True,
                 limit=self.refs_key,
                 next_step="send them in several requests",
             )

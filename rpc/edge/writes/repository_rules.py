@@ -300,7 +300,8 @@ class RepositoryRules:
         if not self._guard.administers(_request_context().identity, Resource(scope)):
             self._metrics.rule_refusals.labels("repository").inc()
             raise PermissionDenied(
-                f"because of {name}, only an admin of {scope!r} may {what}; nothing was changed",
+                f"because of {name}, only an admin of {scope!r} may {what}",
+                unchanged=True,
                 next_step=f"ask an admin of {scope!r}",
             )
 
@@ -353,9 +354,7 @@ class RepositoryRules:
             for each in callbacks
         )
         if reason := await first_refusal(verdicts):
-            raise PermissionDenied(
-                f"the rename of {source.path!r} was {reason}; nothing was changed"
-            )
+            raise PermissionDenied(f"the rename of {source.path!r} was {reason}", unchanged=True)
 
 
 def _only_id(repository_id: str, refusal: Exception) -> Callable[[log_pb2.ForkRepository], None]:

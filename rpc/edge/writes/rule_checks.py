@@ -55,7 +55,7 @@ class RefsRefused(PermissionDenied):
     def __init__(self, reasons: Mapping[bytes, str]) -> None:
         name, reason = next(iter(reasons.items()))
         more = f", and {len(reasons) - 1} more" if len(reasons) > 1 else ""
-        super().__init__(f"ref {_shown(name)}: {reason}{more}; nothing was changed")
+        super().__init__(f"ref {_shown(name)}: {reason}{more}", unchanged=True)
         self.reasons = reasons
 
 

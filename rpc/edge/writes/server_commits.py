@@ -264,8 +264,8 @@ class Operations:
             attempt += 1
             if left_s(math.inf) <= _TIME_LEFT_S_MIN:
                 raise Unavailable(
-                    f"timed out: other writers changed the ref before each of {attempt} "
-                    "attempts; nothing was changed",
+                    f"timed out: other writers changed the ref before each of {attempt} attempts",
+                    unchanged=True,
                     next_step="retry with the same request id and a longer timeout",
                 )
 

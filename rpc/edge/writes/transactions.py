@@ -166,7 +166,8 @@ class Transactions:
                     await self._core.replicate_pack(group, repository_id, pack, timeout_s)
         except TimeoutError:
             raise Unavailable(
-                "deadline exceeded before a majority had the pack; nothing was changed",
+                "deadline exceeded before a majority had the pack",
+                unchanged=True,
                 next_step="retry with a later deadline, or run quorepo cluster health",
             ) from None
 
@@ -321,7 +322,8 @@ class Transactions:
             if change.new and self.push_config.lands(change.name):
                 raise InvalidArgument(
                     f"no ref is stored below {self.push_config.land_prefix}, which is for pushes "
-                    "that land (push.land_prefix); nothing was changed",
+                    "that land (push.land_prefix)",
+                    unchanged=True,
                     next_step="use another name",
                 )
 
@@ -342,7 +344,8 @@ class Transactions:
                 break
             if (timeout_s := ends - time.monotonic()) <= 0:
                 raise Unavailable(
-                    "other writers changed the refs before each attempt; nothing was changed",
+                    "other writers changed the refs before each attempt",
+                    unchanged=True,
                     next_step="try again",
                 )
             proposal = dataclasses.replace(proposal, origin=origin.attempt(attempt))

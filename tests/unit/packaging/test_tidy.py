@@ -161,6 +161,23 @@ def test_nothing_is_left_for_later() -> None:
     assert wrong == []
 
 
+def has_literal(path: Path, words: str) -> bool:
+    """Whether a string other than a docstring has the words, even if it spans several lines."""
+    docstrings = {id(node.value) for node in nodes_of(path) if isinstance(node, ast.Expr)}
+    literals = (
+        n for n in nodes_of(path) if isinstance(n, ast.Constant) and id(n) not in docstrings
+    )
+    return any(words in str(literal.value).lower() for literal in literals)
+
+
+def test_one_module_has_the_words_for_nothing_was_changed() -> None:
+    """Pass `unchanged=True` to the error, or use the names in `storage/certainty.py`."""
+    found = {name_of(p) for p in python_files(*PRODUCT) if has_literal(p, "nothing was changed")}
+    stored_by_apply = "cluster/state/machine/access.py"
+    page_of_the_manual = "rpc/cli/reference.py"
+    assert found == {"storage/certainty.py", stored_by_apply, page_of_the_manual}
+
+
 def test_git_cannot_write_the_global_configuration_of_the_tests() -> None:
     assert not Path(ENVIRONMENT["GIT_CONFIG_GLOBAL"]).parent.exists()
 
