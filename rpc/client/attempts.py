@@ -27,7 +27,7 @@ from quorepo.rpc.client.errors import (
     ReferenceMismatch,
     Unavailable,
 )
-from quorepo.storage.certainty import Certainty, with_conclusion
+from quorepo.storage.certainty import Certainty, with_conclusion, without_conclusion
 
 _REQUEST_BYTES_MAX = 4 * 1024 * 1024  # of one message; a node refuses more without reading it
 _NEXT_NODE_DELAY_S = 0.02
@@ -211,7 +211,7 @@ def outcome_unknown(cause: ApiError, request_id: str, *, repeatable: bool) -> Ou
     elif request_id:
         advice = f"retry it with request_id {request_id!r}"
     return OutcomeUnknown(
-        f"{cause}; it may have been done or may be done yet: {advice}",
+        f"{without_conclusion(str(cause))}; it may have been done or may be done yet: {advice}",
         reason="OUTCOME_UNKNOWN",
         code=cause.code,
         conclusion="unknown",

@@ -306,6 +306,16 @@ def test_what_stays_unknown_is_raised_with_the_request_id() -> None:
         assert {request.request_id for request in nodes[0].requests} == {caught.value.request_id}
 
 
+def test_an_unknown_outcome_does_not_quote_that_nothing_was_changed() -> None:
+    """The refusal of the retry speaks only for the retry."""
+    with running(1) as nodes, connected(nodes) as client:
+        refusal = PermissionDenied("not allowed", unchanged=True, next_step="ask an admin")
+        nodes[0].answers = [grpc.StatusCode.INTERNAL, refusal]
+        with pytest.raises(errors.OutcomeUnknown) as caught:
+            client.repositories.update("a", description="b")
+        assert str(caught.value).startswith("not allowed; ask an admin; it may have been done")
+
+
 def test_a_doubt_is_not_settled_by_a_node_that_looks_at_nothing() -> None:
     with running(1) as nodes, connected(nodes, timeout_s=1.0) as client:
         nodes[0].answers = [grpc.StatusCode.INTERNAL, *[Unavailable("no leader")] * 50]
