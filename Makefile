@@ -22,7 +22,7 @@ COVERAGE := build/coverage
 TOOLS := build/tools
 TOOLS_LOCK := .ci/tools-lock.txt
 
-.PHONY: dist audit lock docs demo test test-release test-lowest test-newest test-evicting test-fronts clients promtool seaweedfs browser kubernetes guest actionlint check generate clean simulate fuzz coverage
+.PHONY: dist audit lock docs demo test test-release test-lowest test-newest test-evicting test-fronts clients promtool seaweedfs browser kubernetes guest actionlint check generate clean simulate fuzz mutate coverage
 
 # $(call install,ENVIRONMENT,LOCK,ARGUMENTS OF PIP)
 # Unless the user names a Python, the script chooses one.
@@ -181,6 +181,11 @@ simulate: $(VENV)/.dev
 fuzz: export PYTHONPATH := tests
 fuzz: $(FUZZ)/venv/.installed
 	$(<D)/bin/python -m fuzz.run $(FUZZ) $(FUZZ_ARGS)
+
+# Removes each safety check in turn, and lists those that no quick test misses (tests/mutation/README.md). MUTATE_ARGS=guard.py.
+mutate: export PYTHONPATH := tests
+mutate: $(VENV)/.dev
+	$(WHOLE) $(BIN)/python -m mutation.run $(MUTATE_ARGS)
 
 # Lint, order of imports, types, style of the protos. Each tool runs even if another fails.
 check: $(VENV)/.dev

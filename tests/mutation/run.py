@@ -1,0 +1,213 @@
+"""`make mutate`: surveys the tests, tries each mutant, and lists those that no test catches."""
+
+import argparse
+import collections
+import concurrent.futures
+import inspect
+import multiprocessing
+import sys
+
+import pytest
+
+from mutation import records
+from mutation.choice import choose, file_of
+from mutation.switch import ROOT, SCOPE, Switch
+from mutation.trial import run_tests
+
+_SURVEY_WALL_S = 1800
+# A mutant may make a test hang. These leave a sound test time on a busy machine.
+_SLOWDOWN = 4
+_SPARE_CPU_S = 10
+_SPARE_WALL_S = 40
+
+_run = None  # the forked processes inherit it, with its collected tests
+
+
+class Run:
+    """A plugin of pytest that takes the place of its loop over the tests."""
+
+    def __init__(self, switch, options):
+        self.switch = switch
+        self.options = options
+        self.items = {}
+        self.files = sorted(
+            {str(path.relative_to(ROOT)) for one in SCOPE["tests"] for path in _tests(one)}
+        )
+        self.reach = records.Reach(self.files)
+        self.excuses = records.excuses()
+
+        self.names = collections.defaultdict(set)
+        for mutant in switch.mutants:
+            self.names[mutant.file].add(mutant.name)
+        self.wanted = [
+            mutant
+            for mutant in switch.mutants
+            if not options.only
+            or any(one in f"{mutant.file} {mutant.name}" for one in options.only)
+        ]
+        self.stale = [
+            file
+            for file in self.files
+            if not records.is_current(records.load("reach", file), file, self.names)
+        ]
+
+    def files_to_collect(self):
+        reaching = (self.reach.by_mutant[mutant.file, mutant.name] for mutant in self._open())
+        return sorted({*self.stale, *(file_of(test) for tests in reaching for test in tests)})
+
+    def pytest_runtestloop(self, session):
+        if session.testsfailed:
+            return None  # pytest reports the errors of the collection
+        self.items = {item.nodeid: item for item in session.items}
+
+        self._in_parallel(_survey, self.stale)
+        self.reach = records.Reach(self.files)
+        sources = collections.Counter(mutant.file for mutant in self._open())
+        self._in_parallel(_try_all, [source for source, _ in sources.most_common()])
+        return True
+
+    def _in_parallel(self, work, files):
+        context = multiprocessing.get_context("fork")
+        with concurrent.futures.ProcessPoolExecutor(self.options.processes, context) as pool:
+            for done in concurrent.futures.as_completed(pool.submit(work, one) for one in files):
+                print(done.result(), flush=True)
+
+    def survey(self, file):
+        """Runs a file's tests without a mutant, and records what each could catch."""
+        items = [item for test, item in self.items.items() if file_of(test) == file]
+        tests, failed = {}, []
+        while left := items[len(tests) + len(failed) :]:
+            for outcome in run_tests(self.switch, left, wall_s=_SURVEY_WALL_S):
+                if outcome.has_failed:
+                    failed.append(outcome.test)
+                else:
+                    source = inspect.getsource(self.items[outcome.test].function)
+                    tests[outcome.test] = vars(outcome) | {"digest": records.digest(source)}
+
+        sources = {source for found in tests.values() for source, _ in found["reached"]}
+        known = {source: sorted(self.names[source]) for source in sources}
+        digest = records.file_digest(file)
+        records.save("reach", file, {"digest": digest, "known": known, "tests": tests})
+        return f"surveyed {file}" + "".join(f"\n  FAILS without a mutant: {one}" for one in failed)
+
+    def try_all(self, source):
+        results = records.load("results", source)
+        passes_alone = {}
+        mutants = [mutant for mutant in self._open() if mutant.file == source]
+        for mutant in mutants:
+            result = results.setdefault(mutant.name, {"tried": {}})
+            result["caught_by"] = self._try(mutant, results, passes_alone)
+            records.save("results", source, results)
+        return f"tried {len(mutants)} mutants of {source}"
+
+    def _try(self, mutant, results, passes_alone):
+        """Returns a test that fails with the mutant and passes without, or None."""
+        digests = {test: found["digest"] for test, found in self.reach.tests.items()}
+        tried = results[mutant.name]["tried"]
+        tests = choose(
+            mutant,
+            self.reach,
+            untried=self._untried(mutant, tried),
+            catchers={
+                result.get("caught_by")
+                for name, result in results.items()
+                if name.startswith(f"{mutant.function}: ")
+            },
+            budget_s=self.options.seconds,
+        )
+
+        outcomes = self._run(tests, mutant) if tests else []
+        tried |= {one.test: digests[one.test] for one in outcomes if not one.has_failed}
+        if not (outcomes and outcomes[-1].has_failed):
+            return None
+
+        test = outcomes[-1].test
+        if test not in passes_alone:
+            passes_alone[test] = not self._run([test], None)[0].has_failed
+        if not passes_alone[test]:
+            print(f"FAILS alone without a mutant: {test}", flush=True)
+            tried[test] = digests[test]
+        return test if passes_alone[test] else None
+
+    def _untried(self, mutant, tried):
+        """Returns the tests that could catch a mutant, and have not run with it since an edit."""
+        tests = self.reach.by_mutant[mutant.file, mutant.name]
+        return [test for test in tests if tried.get(test) != self.reach.tests[test]["digest"]]
+
+    def _run(self, tests, mutant):
+        surveys = [self.reach.tests[test] for test in tests]
+        return run_tests(
+            self.switch,
+            [self.items[test] for test in tests],
+            mutant=mutant,
+            cpu_s=_SPARE_CPU_S + _SLOWDOWN * sum(one["cpu_s"] for one in surveys),
+            wall_s=_SPARE_WALL_S + _SLOWDOWN * sum(one["wall_s"] for one in surveys),
+        )
+
+    def _open(self):
+        return [
+            mutant for mutant, verdict in self.verdicts() if verdict in ("SURVIVED", "UNREACHED")
+        ]
+
+    def verdicts(self):
+        results = {source: records.load("results", source) for source in self.names}
+        for mutant in self.wanted:
+            key = (mutant.file, mutant.name)
+            if results[mutant.file].get(mutant.name, {}).get("caught_by") in self.reach.tests:
+                yield mutant, "caught"
+            elif key in self.excuses:
+                yield mutant, "equivalent"
+            else:
+                yield mutant, "SURVIVED" if self.reach.by_mutant[key] else "UNREACHED"
+
+    def report(self):
+        """Prints the mutants that need work, and the counts. Returns the exit code."""
+        counts = collections.Counter()
+        for mutant, verdict in self.verdicts():
+            counts[verdict] += 1
+            if verdict.isupper():
+                tried = records.load("results", mutant.file).get(mutant.name, {}).get("tried", {})
+                left = len(self._untried(mutant, tried))
+                note = f"  ({left} tests untried)" if left else ""
+                print(f"{verdict} {mutant.file}:{mutant.line} {mutant.name}{note}")
+
+        print(
+            f"{counts.total()} mutants:", ", ".join(f"{n} {v.lower()}" for v, n in counts.items())
+        )
+        return int(any(verdict.isupper() for verdict in counts))
+
+
+def _tests(pattern):
+    return (ROOT / "tests").glob(pattern)
+
+
+def _survey(file):
+    return _run.survey(file)
+
+
+def _try_all(source):
+    return _run.try_all(source)
+
+
+def main():
+    global _run
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("only", nargs="*", help="parts of a mutant's file or name")
+    parser.add_argument("--seconds", type=float, default=4, help="of tests for each mutant")
+    parser.add_argument("--processes", type=int, default=3)
+    parser.add_argument("--list", action="store_true", help="only report the earlier runs")
+    options = parser.parse_args()
+
+    switch = Switch(SCOPE["code"])
+    switch.install()
+    _run = Run(switch, options)
+    if not options.list and (files := _run.files_to_collect()):
+        # The forks would share the files that capture pytest's output.
+        arguments = ["-qq", "--capture=no", "-p", "no:cacheprovider", *files]
+        if code := pytest.main(arguments, plugins=[_run]):
+            return code
+    return _run.report()
+
+
+if __name__ == "__main__":
+    sys.exit(main())
