@@ -1,6 +1,8 @@
 """Sends this node's packs and LFS files to other nodes: stages them there, and serves fetches.
 
-Only reads the disk. Must not know of Raft or of what is in a pack.
+To *stage* a pack is to copy it into a peer's quarantine before a log entry names it. The peer
+answers only when it has checked the digests and synced the files, so a copy that is reported as
+done is durable. This module only reads the disk. Must not know of Raft or of what is in a pack.
 """
 
 from __future__ import annotations

@@ -1,12 +1,13 @@
-"""The one thread that drives all Raft groups of a node, and the thread-safe way in and out of it.
+"""Runs all Raft groups of a node in one thread, and gives other threads safe access to them.
 
-Owns: the Raft thread, its inbox, the order of a step (messages, turns, send, one sync of the
-journal for all groups, what may leave only after it), the published status. Must not know what a
-command means, where packs lie, or how messages travel.
+The thread works in steps. A step takes the messages from its inbox, gives each group a turn, and
+sends what it can. Then it syncs the journal once for all groups. Replies that promise durability
+leave only after that sync.
 
-Nothing in a step blocks but the journal's sync. Whatever it raises ends the process through
-`on_fatal`: after a failed write, or in a state that the rules exclude, continuing could lose or
-invent data.
+Nothing in a step blocks but the sync. Any exception ends the process through `on_fatal`: after a
+failed write, or in a state that the rules exclude, continuing could lose or invent data.
+
+Must not know what a command means, where packs lie, or how messages travel.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Simultaneous requests for the same thing share one call.
+"""Lets simultaneous requests for the same thing share one call.
 
-Owns who waits for a running call and when it is cancelled. Must not know what is called.
+The call runs in its own task, so a client that leaves does not fail the others. It is cancelled
+when its last waiter has left. Must not know what is called.
 """
 
 from __future__ import annotations

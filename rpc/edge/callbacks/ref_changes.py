@@ -1,4 +1,4 @@
-"""Asks callbacks whether a change may be made, and words their refusal.
+"""Asks callbacks whether a change may be made, and reports their refusal.
 
 The caller must make apply compare the old values that were asked about.
 """

@@ -1,15 +1,14 @@
-"""One request of a `git fetch` or `git clone`: the read path of rpc/DESIGN.md.
+"""Serves one request of a `git fetch` or `git clone`: the read path of rpc/DESIGN.md.
 
     parse -> ls-refs: read index, answer from the view
           -> fetch:   local view -> negotiate -> finished answer -> send it
                                     (worker)     (worker, or one that was finished before)
 
-Owns that order and how failures are reported. Must not know HTTP: bytes come from an `Incoming` and
-go to a `Reply`.
+`ls-refs` is linearizable. The fetch after it names exact objects, so this node answers it from what
+it has. The two requests may reach different nodes, so the node waits for the read index before it
+refuses an object that it does not know.
 
-`ls-refs` is linearizable. A fetch after it names exact objects, so it is answered from what this
-node has; only what is not known here waits for the read index before it is refused (the requests of
-one fetch may reach different nodes).
+Must not know HTTP: bytes come from an `Incoming` and go to a `Reply`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""What the answer to a fetch depends on, as keys of the cache of finished answers.
+"""Computes the keys of the cache of fetches.
 
-Owns the completeness of the keys. A negotiation proves that a client may have its wants, so its key
-has all that the client may see. A pack's key has only what decides its objects, so it outlasts a
-push.
+Invariant: a key has everything that the cached result depends on, or a client could get another
+client's answer. A negotiation proves that a client may have its wants, so its key has all that the
+client may see. A pack's key has only what decides its objects, so it outlasts a push.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Sends a built pack to a client, in side-band frames.
 
-Owns the cutting into side-band frames at little CPU per byte: the headers of full frames stand in a
-template, and the file is read between them (`os.preadv`), so no byte is copied in Python. Writes
-are of 256 KiB, so that none delays others for long, and of a MiB to a client that takes them at
-once. Where the reply takes files, the kernel sends all but the end of a large answer.
+No byte is copied in Python: a buffer already has the headers of full frames, and `os.preadv` reads
+the file into the gaps between them. A write has 256 KiB, so that it does not delay other requests
+for long, or 1 MiB for a client that keeps up. If the connection can send files, the kernel sends
+all but the end of a large answer.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Brings the files of an answer into the page cache before the event loop sends them.
 
-Owns the threads that wait for the disk. Must not know how the bytes are sent.
+Threads wait for the disk, so that a cold pack does not hold up the loop's other requests. Must not
+know how the bytes are sent.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Bounds the pushes, the fetches and the calls in threads that a node serves at a time."""
+"""Bounds the pushes, the fetches and the calls in threads that a node serves at a time.
+
+A request takes a *slot* before it starts its work, and holds it until that work ends. The slots are
+divided by user, so that one user's load cannot shut out the others (docs/sizing.md, "Fair use").
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """Reads request bodies under limits, and writes an incoming pack to a quarantine file.
 
-Owns the bytes until a worker takes the file over. Must not know HTTP, git commands or what a pack
-is.
+Limits are checked as the bytes arrive, so a client cannot fill the memory or the disk first.
+Nothing here is verified yet: a worker takes the upload over for that. Must not know HTTP, git
+commands or what a pack is.
 """
 
 from __future__ import annotations

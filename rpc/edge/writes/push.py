@@ -1,14 +1,13 @@
-"""One `git push` from its first byte to its report: the write path of rpc/DESIGN.md.
+"""Serves one `git push`, from its first byte to its report: the write path of rpc/DESIGN.md.
 
     wait for a slot -> read index -> parse the commands -> refuse early what must fail -> stream the
     pack into quarantine -> verify it in a worker -> copy it to a majority -> propose it -> report
 
-Owns that order and what the client is told at each point. Must not know HTTP: bytes come from an
-`Incoming` and go to a `Reply`.
+Invariant: the report never claims more than is known. `ng` means that the ref was not changed, and
+a ref with an unknown outcome gets no line. Until its transaction is proposed, a push can be
+cancelled and leaves nothing behind. After that, it continues even without the client.
 
-What a client is told is certain or says that it is not: `ng` means that the ref was not changed; a
-ref without a line may have been. Until the transaction is proposed everything may be cancelled and
-leaves nothing behind; from then on the work continues without the client.
+Must not know HTTP: bytes come from an `Incoming` and go to a `Reply`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Checks ref updates before the pack is read, and words every refusal of a ref.
+"""Checks ref updates before the pack is read, and explains each refusal of a ref.
 
 Pure: commands and one view of the refs go in, reasons come out. Apply checks all of it again in
 log order; a reason given here is certain because the view was linearizable as the push began.

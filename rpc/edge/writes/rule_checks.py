@@ -1,6 +1,7 @@
-"""Checks ref changes against rules, and words the refusals.
+"""Checks ref changes against the rules of a path, and explains each refusal.
 
-Must not know when rules are asked (`rpc/edge/writes/transaction_gate.py`) or where they come from.
+A verdict holds only for the old value of the ref that it was reached for. The gate makes apply
+compare that value (rpc/edge/writes/transaction_gate.py). Must not know where the rules come from.
 """
 
 from __future__ import annotations

@@ -1,8 +1,10 @@
 """Commits verified ref changes as a transaction, for git pushes and for the API alike.
 
-Owns the command, the attempts at it and what each refusal of a ref is called. Must not know HTTP,
-gRPC, side-bands or how a pack was verified: that is a callback, because a prune can make it
-necessary again.
+It builds the command, passes it through the gate, proposes it, and gives a reason for each refused
+ref. All attempts carry one request id, so the transaction is applied at most once.
+
+A prune may remove objects that the verification relied on. Apply then refuses the transaction, and
+a callback verifies it again. Must not know HTTP, gRPC or how a pack is verified.
 """
 
 from __future__ import annotations

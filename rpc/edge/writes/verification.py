@@ -1,7 +1,7 @@
-"""Verifies the objects of a push in a worker process.
+"""Verifies the objects of a push in a worker process, so that a hostile pack cannot harm the edge.
 
-Owns what is asked of the worker and what its answer becomes in the log. Must not know the wire
-protocol; what is checked is decided in `quorepo.storage.verify.ingest`.
+It builds the worker's job, and turns the result into the pack's record for the log. The checks
+themselves are in storage/verify/ingest.py. Must not know the wire protocol.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """All refs of a repository at one revision, in the form in which they are sent.
 
-Owns sorted blocks of about `_BLOCK_ROWS` refs, each written once as the lines of `ls-refs`. The
-table of the next revision shares every block in which nothing changed, so what a push costs its
-next reader depends on what it changed and not on how many refs there are; and a table that is read
-from its file (`ref_table_file.py`) is parsed only when a row is needed.
+The refs lie in sorted blocks of about `_BLOCK_ROWS`, each encoded once as the lines of `ls-refs`.
+The table of the next revision shares every block in which nothing changed. So the first read after
+a push costs as much as the push changed, however many refs there are. A table that is read from its
+file (`ref_table_file.py`) is parsed only when a row is needed.
 
 Immutable; threads may share it. Must not know what a client may see, nor where the refs come from.
 """
