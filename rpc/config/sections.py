@@ -488,8 +488,9 @@ class StorageSection(Section):
         256 * 1024**2,
         ge=0,
         description="With fewer free bytes under node.data_dir, this node refuses pushes and "
-        "transfers leadership. Below half of the reserve, it also stores nothing from other nodes. "
-        "Reads continue, and everything resumes once space is freed. 0: no reserve.",
+        "transfers leadership. Below half of the reserve, it also stores nothing from other nodes, "
+        "so it falls behind and refuses clones. Everything resumes once space is freed. "
+        "0: no reserve.",
     )
     reserve_inodes: int = Field(
         1000,

@@ -1,8 +1,8 @@
 """Measures the time that a request spends in each phase.
 
 At any moment a request is in exactly one phase, the innermost that is open, so the phases add up to
-the whole time. docs/monitoring.md lists their names. Must not know any protocol, nor who reads the
-phases.
+the whole time. docs/troubleshooting.md lists their names. Must not know any protocol, nor who reads
+the phases.
 """
 
 from __future__ import annotations
