@@ -1,12 +1,32 @@
 """An edge over a core without Raft, one for each file of tests, and its clients."""
 
+import contextlib
+
 import pytest
 from support.access import unique
 from support.edge import TOKEN, edge_config, running_edge
 from support.fake_tier import EVICTS, NEED_A_WARM_DISK, FakeTier
 from support.grpc_api import push_history, serving_api
+from support.templates import Templates
 
 import quorepo
+from quorepo.rpc.edge.imports import fetching
+from quorepo.storage.workers import child_process
+
+
+@pytest.fixture(scope="session")
+def templates():
+    with contextlib.closing(Templates()) as templates:
+        yield templates
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _forks_children(templates):
+    """For one file at a time, because the tests of other folders may run in between."""
+    with pytest.MonkeyPatch.context() as patch:
+        for module in (child_process, fetching):
+            patch.setattr(module, "start_child", templates.start_child)
+        yield
 
 
 @pytest.fixture(scope="module")

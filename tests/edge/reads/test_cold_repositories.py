@@ -269,10 +269,11 @@ def test_no_worker_keeps_the_space_of_an_evicted_pack(server, work, path, tmp_pa
             return ""
 
     def mapped():
-        children = "".join(
+        templates = "".join(
             read(f"self/task/{one}/children") for one in os.listdir("/proc/self/task")
         )
-        maps = "".join(read(f"{pid}/maps") for pid in children.split())
+        workers = "".join(read(f"{pid}/task/{pid}/children") for pid in templates.split())
+        maps = "".join(read(f"{pid}/maps") for pid in (templates + workers).split())
         return inodes.intersection(int(line.split()[4]) for line in maps.splitlines())
 
     assert mapped()
