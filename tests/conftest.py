@@ -52,6 +52,14 @@ def work(tmp_path):
     return WorkTree(tmp_path / "work")
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _freezes_what_earlier_files_left():
+    """Otherwise each collection scans all that earlier tests have imported and cached, and one
+    takes half a second in a long run."""
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture
 def caplog(caplog):
     """Only this test's lines. asyncio logs a failed task when the collector finds it, which may be
