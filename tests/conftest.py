@@ -1,6 +1,7 @@
 """Options and fixtures of the whole test suite."""
 
 import contextlib
+import fcntl
 import functools
 import gc
 import itertools
@@ -225,8 +226,22 @@ def pytest_runtest_makereport(item, call):
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_make_collect_report():
-    return forbid_skip((yield))
+def pytest_make_collect_report(collector):
+    with one_worker_at_a_time(collector):
+        return forbid_skip((yield))
+
+
+@contextlib.contextmanager
+def one_worker_at_a_time(collector):
+    """All workers import the same files in the same order. In a fresh clone each would compile
+    them, unless it waits for the bytecode of the first."""
+    if not isinstance(collector, pytest.Module):
+        yield
+        return
+    with open(collector.path, "rb") as file:
+        with contextlib.suppress(OSError):  # NFS locks only files that are open for writing
+            fcntl.flock(file, fcntl.LOCK_EX)
+        yield
 
 
 def forbid_skip(report):
