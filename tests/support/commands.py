@@ -3,7 +3,7 @@
 The imports are most of a command's CPU time, and tests run thousands of commands. Each command
 still is a process with its own environment, output and exit code. Run as a script, this file is
 the parent of those processes: it reads one request a line, answers with the exit code, and imports
-what the command imported.
+what the command imported. The same serves a script that tests start many times.
 """
 
 import atexit
@@ -24,15 +24,17 @@ _FIRST_ENVIRONMENT = dict(os.environ)  # no test has changed it yet
 
 
 class Commands:
-    """Any thread may `run` one. `wrapper` is a command that runs its last arguments elsewhere."""
+    """Any thread may `run` one. `wrapper` is a command that runs its last arguments elsewhere.
+    `program` is "quorepo", or the path of a script."""
 
-    def __init__(self, wrapper=lambda argv: argv):
+    def __init__(self, wrapper=lambda argv: argv, program="quorepo"):
         self._wrapper = wrapper
+        self._program = str(program)
         self._idle = []
 
     def run(self, *arguments, environment=None, cwd=".", check=True, timeout_s=120):
         """As `subprocess.run`, with nothing on stdin. `environment` adds to that of the test."""
-        argv = ["quorepo", *map(str, arguments)]
+        argv = [self._program, *map(str, arguments)]
         environment = {**os.environ, "NO_COLOR": "1", **(environment or {})}
         with tempfile.TemporaryDirectory() as folder:
             code = self._ask([folder, argv, environment, str(Path(cwd).absolute()), timeout_s])
@@ -70,6 +72,13 @@ atexit.register(_here.close)
 run_quorepo = _here.run
 
 
+def script(path):
+    """Returns the `Commands` that run a script. Its imports must not read the environment."""
+    commands = Commands(program=path)
+    atexit.register(commands.close)
+    return commands
+
+
 def _become_command(folder, argv, environment, cwd, timeout_s):
     """Ends the process, as the command does."""
     for number, path in enumerate([os.devnull, *(Path(folder, name) for name in _OUTPUTS)]):
@@ -86,7 +95,8 @@ def _become_command(folder, argv, environment, cwd, timeout_s):
         importlib.reload(importlib.import_module("quorepo.storage.failpoints"))
     known = set(sys.modules)
     try:
-        runpy.run_module("quorepo", run_name="__main__")
+        run = runpy.run_module if argv[0] == "quorepo" else runpy.run_path
+        run(argv[0], run_name="__main__")
     finally:
         Path(folder, "imported").write_text("\n".join(m for m in [*sys.modules] if m not in known))
     sys.exit()

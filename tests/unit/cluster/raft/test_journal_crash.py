@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import os
 import re
 import signal
-import subprocess
-import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from support.commands import script
 
 import quorepo.cluster.raft.journal
 from quorepo.cluster.raft.durable import REPLACE_EDGES
@@ -21,7 +19,7 @@ from quorepo.cluster.raft.votes import REPLACE, VoteFile
 from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import ENVIRONMENT_VARIABLE
 
-CHILD = Path(__file__).with_name("journal_child.py")
+CHILD = script(Path(__file__).with_name("journal_child.py"))
 STEPS = 24
 # A memory file system where there is one: a kill takes nothing from either that was written.
 FAST_DIRECTORY = "/dev/shm" if Path("/dev/shm").is_dir() else None
@@ -47,14 +45,7 @@ def directory() -> Iterator[Path]:
 
 def run(directory: Path, failpoints: str = "") -> tuple[int, int, int, str]:
     """Runs the child; returns exit status, last acknowledged index, last term, and stderr."""
-    done = subprocess.run(
-        [sys.executable, str(CHILD), str(directory), str(STEPS)],
-        env={**os.environ, ENVIRONMENT_VARIABLE: failpoints},
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
+    done = CHILD.run(directory, STEPS, environment={ENVIRONMENT_VARIABLE: failpoints}, check=False)
     said = [line.split() for line in done.stdout.splitlines()]
     acked = max((int(number) for word, number in said if word == "acked"), default=0)
     voted = max((int(number) for word, number in said if word == "voted"), default=0)

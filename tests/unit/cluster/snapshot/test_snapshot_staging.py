@@ -8,12 +8,11 @@ import os
 import re
 import signal
 import sqlite3
-import subprocess
-import sys
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from support.commands import script
 from support.state.state_log import REPOSITORY, Log, RecordingFiles, transaction, update
 from support.state.state_log import pack as pretended_pack
 
@@ -307,20 +306,12 @@ STEPS = [
     )
 ]
 REPAIRS = [n for n in written_out(quorepo.cluster.snapshot.staging) if ".recover." in n]
+CHILD = script(Path(__file__).with_name("snapshot_child.py"))
 
 
 def run_child(tmp_path: Path, what: str, failpoints: str) -> int:
     """Runs `install` or `start_again` in a process of its own."""
-    root = Path(__file__).parents[4]
-    done = subprocess.run(
-        [sys.executable, str(Path(__file__).with_name("snapshot_child.py")), what, str(tmp_path)],
-        env={
-            **os.environ,
-            ENVIRONMENT_VARIABLE: failpoints,
-            "PYTHONPATH": os.pathsep.join((str(root / "tests"), str(root))),
-        },
-        capture_output=True, text=True, timeout=60, check=False,
-    )  # fmt: skip
+    done = CHILD.run(what, tmp_path, environment={ENVIRONMENT_VARIABLE: failpoints}, check=False)
     assert done.returncode in (0, -signal.SIGKILL), done.stderr
     return done.returncode
 
