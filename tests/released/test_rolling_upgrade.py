@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import random
+import time
 from pathlib import Path
 
 import pytest
@@ -63,11 +64,17 @@ class Users:
 
 
 class Pusher(RepeatingPusher):
-    """One that leaves the machine to the nodes now and then."""
+    """One that leaves the machine to the nodes now and then. On a busy machine each step of a test
+    takes longer, so the pauses grow too, and a step sees about as many pushes as on an idle one."""
+
+    _pause_s = 0.3
 
     def _push(self, ref: str, oid: str) -> bool:
-        self._stop_requested.wait(0.3)
-        return super()._push(ref, oid)
+        self._stop_requested.wait(self._pause_s)
+        began = time.monotonic()
+        is_acknowledged = super()._push(ref, oid)
+        self._pause_s = min(max(0.3, 3 * (time.monotonic() - began)), 1.5)
+        return is_acknowledged
 
 
 def kill_the_leader(demo: MixedDemo, name: str, pusher: Pusher) -> None:

@@ -249,7 +249,7 @@ def test_prune_gives_way_to_pushes_only_so_often(work: WorkTree, tmp_path: Path)
 def test_leader_prunes_by_itself_what_is_dead_for_long_enough(
     work: WorkTree, tmp_path: Path, storage: dict[str, Any], is_pruned: bool
 ) -> None:
-    settings = {"prune_interval_s": 0.05, "prune_grace_s": 0.0, **storage}
+    settings = {"prune_interval_s": 0.05, "prune_grace_s": 0.0, "packs_max": 10, **storage}
     with looked_after(tmp_path, **settings) as server:
         gone = force_away(server, work, "r", size=500)
 
@@ -267,10 +267,10 @@ def test_leader_prunes_by_itself_what_is_dead_for_long_enough(
             done = 'quorepo_upkeep_runs_total{kind="prune",result="nothing"}'
             eventually(lambda: done in metrics(server), timeout_s=60, what="looked at")
         else:  # by the time that another one is consolidated this one was passed by
-            for number in range(60):
+            for number in range(12):
                 work.commit(f"{number}")
                 work.git("push", "--quiet", server.url("s"), "HEAD:refs/heads/main")
-            eventually(lambda: len(packs_of(server, "s")) <= 50, timeout_s=60, what="the other")
+            eventually(lambda: len(packs_of(server, "s")) <= 10, timeout_s=60, what="the other")
             assert 'kind="prune"' not in metrics(server)
         assert not is_gone()
 

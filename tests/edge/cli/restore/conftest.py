@@ -99,8 +99,9 @@ class ArchivedEdge:
             self.folder.with_name("lost").rename(self.folder / name)
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def site(tmp_path_factory):
+    """Each test has its own, because a restore replays the log of all tests before it."""
     folder = tmp_path_factory.mktemp("restoring")
     with (
         serving_api(

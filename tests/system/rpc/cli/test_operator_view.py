@@ -14,7 +14,7 @@ from support.demo import Demo
 from support.git import WorkTree, git, refs_of
 from support.waiting import PATIENCE_S, eventually
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.any_cluster]
 
 
 @pytest.mark.parametrize("node", ["n1", "n2", "n3"])
@@ -57,6 +57,7 @@ def test_status_shows_how_the_node_that_was_asked_serves(
     url = cluster.url("n2", "operator/served")
     work.git("push", "--quiet", url, "main")
     git("clone", "--quiet", url, str(tmp_path / "clone"))
+    eventually(lambda: "\nquorepo_packs_to_derive 0" in cluster.metrics("n2"))  # of earlier tests
     nodes = {node["name"]: node["serving"] for node in cluster.status("n2")["nodes"]}
     assert nodes["n1"] is None
     assert nodes["n2"]["answers_kept"] >= 1
