@@ -1,6 +1,6 @@
 """A test runs against the oldest and the newest release, and with --slow against the others too.
 
-So a new release adds only one node to CI, which shows that its stored data opens.
+So a new release adds at most one node to CI, which shows that its stored data opens.
 """
 
 from __future__ import annotations

@@ -5,6 +5,7 @@ before anything is installed.
 """
 
 import functools
+import re
 import tomllib
 from pathlib import Path
 
@@ -35,7 +36,11 @@ def rows_for(file):
 
 def suites_of(file, test):
     """Returns all names that select a test, each with its pattern."""
-    return {name: pattern for name, pattern, start in rows_for(file) if test.startswith(start)}
+    return {name: pattern for name, pattern, start in rows_for(file) if _begins(test, start)}
+
+
+def _begins(test, start):
+    return re.match(re.escape(start).replace(r"\*", ".*"), test) is not None
 
 
 def suites_in(file):

@@ -22,6 +22,12 @@ def test_a_new_test_of_unit_or_edge_needs_no_listing():
         assert list(suites.suites_of(f"{folder}/new/test_it.py", "test_it")) == [folder]
 
 
+def test_a_star_in_a_pattern_stands_for_any_text():
+    file = "released/test_stored_data.py"
+    assert "sample" in suites.suites_of(file, "test_it[newest-our client]")
+    assert "sample" not in suites.suites_of(file, "test_it[oldest-our client]")
+
+
 def test_the_sample_has_tests_of_every_suite_that_has_quick_ones():
     found = map(suites.suites_in, TESTS)
     sampled = {name for names in found if "sample" in names for name in names}
