@@ -15,15 +15,15 @@ from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import enabled
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(n for n in range(2, 12))])
+@pytest.mark.parametrize("seed", range(4))
 def test_no_pack_that_is_needed_is_ever_lost(seed: int) -> None:
     run(seed)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first", range(12, 600, 98))  # all at once come near the timeout
+@pytest.mark.parametrize("first", range(4, 600, 100))  # all at once come near the timeout
 def test_no_needed_pack_is_lost_in_hundreds_of_random_histories(first: int) -> None:
-    for seed in range(first, first + 98):
+    for seed in range(first, min(first + 100, 600)):
         run(seed)
 
 
