@@ -70,7 +70,7 @@ jobs:
           import json, os, runpy
           table = runpy.run_path("tests/support/suites.py")
           is_main = os.environ["GITHUB_EVENT_NAME"] == "push"
-          names = [*table["SUITES"], *table["RERUNS"]] if is_main else ["newest", "unit", "edge", "sample"]
+          names = [*table["SUITES"], *table["RERUNS"]] if is_main else ["unit", "edge", "sample"]
           print("arguments=" + json.dumps([f"--after-first --suite {name}" for name in ["check", "first", *names]]))
           END
 

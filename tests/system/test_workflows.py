@@ -35,7 +35,7 @@ def test_they_call_the_three_commands():
 
 @pytest.mark.parametrize(
     ("event", "suites"),
-    [("push", SUITES | RERUNS), ("pull_request", ("newest", "unit", "edge", "sample"))],
+    [("push", SUITES | RERUNS), ("pull_request", ("unit", "edge", "sample"))],
 )
 def test_each_suite_has_its_own_job(tmp_path, event, suites):
     jobs = yaml.safe_load((ROOT / ".github/workflows/checks.yml").read_text())["jobs"]
