@@ -46,6 +46,18 @@ def test_each_suite_has_its_own_job(tmp_path, event, suites):
     assert arguments == [f"--after-first --suite {name}" for name in ("check", "first", *suites)]
 
 
+@pytest.mark.parametrize("compiler", ["cc", "gcc", "g++", "clang", "$CC", "$CXX"])
+def test_the_first_stage_finds_only_compilers_that_fail(compiler):
+    script = (ROOT / ".ci/run").read_text()
+    assert ".ci/without-compiler make .venv/.dev\n" in script
+    assert "stage first .ci/without-compiler make test;" in script
+
+    command = [ROOT / ".ci/without-compiler", "sh", "-c", f"{compiler} --version"]
+    done = subprocess.run(command, capture_output=True, text=True)
+    assert done.returncode == 1
+    assert "must not need a compiler" in done.stderr
+
+
 def collected(suites, options=""):
     make = ["make", f"VENV={sys.prefix}", f"--old-file={sys.prefix}/.dev", "test"]
     done = subprocess.run(

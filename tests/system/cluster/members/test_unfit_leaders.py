@@ -21,9 +21,11 @@ CALM = ("election_timeout_s_min=3", "election_timeout_s_max=4", "leader_fallback
 
 
 @pytest.fixture(scope="module")
-def disks(tmp_path_factory):
-    """None without a C compiler, which `make test` must not need."""
-    return SlowDisks(tmp_path_factory.mktemp("unfit") / "disks") if shutil.which("cc") else None
+def disks(tmp_path_factory, pytestconfig):
+    """Only the slow tests have them, because `make test` must not need a C compiler."""
+    if pytestconfig.getoption("--slow") and shutil.which("cc"):
+        return SlowDisks(tmp_path_factory.mktemp("unfit") / "disks")
+    return None
 
 
 @pytest.fixture(scope="module")
