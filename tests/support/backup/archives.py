@@ -97,3 +97,13 @@ def failing_after_claim(request_name):
         return answer
 
     return mock.patch.object(Bucket, request_name, failing)
+
+
+def unlisted(bucket, folder):
+    """The listings of the bucket are out of date, and lack all objects in this folder."""
+    listing = bucket.listing
+
+    def outdated(*arguments, **options):
+        return (one for one in listing(*arguments, **options) if not one.name.startswith(folder))
+
+    return mock.patch.object(bucket, "listing", outdated)

@@ -4,28 +4,14 @@ import itertools
 import os
 
 import pytest
-from support.backup.archived_cluster import DAY_MS, now_ms
 from support.backup.archives import flip_byte
+from support.backup.expiries import plan, run, run_twice
 
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveUnavailable
-from quorepo.cluster.backup.archive.maintenance.archive_expiry import expire, plan_expiry
+from quorepo.cluster.backup.archive.maintenance.archive_expiry import expire
 from quorepo.cluster.backup.archive.maintenance.archive_purge import known_repositories
 from quorepo.cluster.backup.archive.replay import EMPTY, starts
 from quorepo.storage.errors import NotFound
-
-
-def plan(site, keep_days=50, in_days=0):
-    later_ms = now_ms() + in_days * DAY_MS
-    return plan_expiry(site.archive, site.folder, now_ms=later_ms, keep_ms=keep_days * DAY_MS)
-
-
-def run(site, keep_days=50, in_days=0):
-    expire(site.archive, plan(site, keep_days, in_days))
-
-
-def run_twice(site, keep_days=50):
-    run(site, keep_days)
-    run(site, keep_days, in_days=2)
 
 
 def test_it_marks_and_deletes_a_day_later(site, root):

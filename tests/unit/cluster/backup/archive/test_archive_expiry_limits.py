@@ -1,0 +1,235 @@
+"""What exactly an expiry keeps, marks and deletes, each case on the shortest history that shows it.
+
+Every history begins 100 days ago, and an expiry keeps 50 days.
+"""
+
+import pytest
+from support.backup.archived_cluster import DAY_MS, id_of, now_ms
+from support.backup.archives import flip_byte, unlisted
+from support.backup.expiries import plan, run, run_twice
+
+from quorepo.cluster.backup.archive.faults import ArchiveUnusable
+from quorepo.cluster.backup.archive.maintenance.archive_purge import purge
+from quorepo.cluster.backup.archive.replay import EMPTY, starts
+from quorepo.cluster.backup.archive.rivals import record_rival
+from quorepo.cluster.backup.archive.timelines import claim
+from quorepo.cluster.backup.archive.vault import TIER_ID
+from quorepo.internal.v1 import archive_pb2
+
+
+def push_and_delete(site):
+    """Makes a pack that only the log names. Returns the moment at which it is needed."""
+    moment = site.push("gone", b"old", inline=False)
+    site.delete("gone")
+    return moment
+
+
+@pytest.fixture
+def expiring(site):
+    """A moment before the only base. The base needs the first segment and one large pack."""
+    site.push("app", b"small")
+    moment = push_and_delete(site)
+    site.push("app", b"large", inline=False)
+    site.base()
+    site.pass_days(0)
+    return moment
+
+
+def copy_name(site, piece):
+    return str(piece.relative_to(site.root).with_suffix(""))
+
+
+@pytest.mark.parametrize(
+    ("spoil", "cause"),
+    [(record_rival, "two clusters"), (lambda archive: archive.create(TIER_ID), "cluster's tier")],
+)
+def test_nothing_expires_in_a_store_that_others_use(site, spoil, cause):
+    site.push("app", b"small")
+    spoil(site.archive)
+    with pytest.raises(ArchiveUnusable, match=cause):
+        plan(site)
+
+
+def test_only_what_no_kept_moment_needs_is_marked_and_then_deleted(site, expiring):
+    log = site.storage.archived
+    first, *_, last = log.segment_indexes()
+    run(site)
+    assert site.restored("gone", expiring) == {b"old"}
+
+    run(site, in_days=2)
+    assert log.segment_indexes() == [first, last]
+    assert starts(log) == log.bases()
+    assert not site.holds(b"old")
+    assert site.restored("app") == {b"small", b"large"}
+    assert not site.archive.marks()
+
+
+@pytest.mark.usefixtures("expiring")
+def test_a_second_run_on_the_same_day_reports_the_marked_objects_as_waiting(site):
+    marked = plan(site).to_mark
+    run(site)
+
+    again = plan(site)
+    assert (sorted(again.waiting), again.to_mark, again.to_delete) == (sorted(marked), [], [])
+
+
+def test_a_moment_that_was_kept_again_stays_whole_for_another_day(site, expiring):
+    run(site)
+    run(site, keep_days=1000)
+    run(site, in_days=2)  # the marks of its pack and segment are old enough
+    assert site.restored("gone", expiring) == {b"old"}
+
+
+def test_a_base_after_the_horizon_does_not_replace_the_log_before_it(site):
+    moment = push_and_delete(site)
+    site.pass_days(60)
+    site.push("app", b"young")
+    site.base()
+
+    run_twice(site)
+    assert site.restored("gone", moment) == {b"old"}
+
+
+@pytest.mark.usefixtures("expiring")
+def test_the_log_from_its_beginning_stands_in_for_the_only_base(site):
+    flip_byte(base := site.files("1/bases/*")[0])
+    run_twice(site)
+    assert not base.exists()
+    assert starts(site.storage.archived) == [EMPTY]
+    assert site.restored("app") == {b"small", b"large"}
+
+
+def test_a_gap_among_the_kept_moments_is_not_turned_into_damage(site):
+    site.push("app", b"small")
+    site.storage.apply_entry(site.storage.log.noop())
+    site.storage.chain.skip_to(len(site.storage.log.entries))
+    site.pass_days(60)
+    site.push("app", b"young")
+    site.base()
+    segments = site.files("1/segments/*/*")
+
+    run_twice(site)
+    assert site.files("1/segments/*/*") == segments
+
+
+@pytest.mark.usefixtures("expiring")
+def test_damage_among_the_expired_moments_stops_no_expiry(site):
+    flip_byte(segment := site.files("1/segments/*/*")[2])
+    site.pass_days(0)
+    run_twice(site)
+    assert not segment.exists()
+
+
+@pytest.mark.usefixtures("expiring")
+def test_the_record_of_the_oldest_kept_base_outlasts_later_runs(site):
+    run_twice(site)
+    run(site, in_days=2)
+    assert site.storage.archived.floors() == site.storage.archived.bases()
+
+
+def test_only_old_records_go_and_their_marks_with_them(site, root):
+    site.push("app", b"old")
+    (receipt,) = site.files("receipts/*")
+    old = [str(receipt.relative_to(root)), "verifications/1-passed", "incoming/old"]
+    for name in old:
+        site.archive.create(name)
+    site.archive.mark(old[0], "damaged")
+    site.pass_days(60)
+
+    site.push("app", b"young")
+    site.push("app", b"last")
+    site.archive.create("incoming/young")
+    for age_ms in (DAY_MS, 0):
+        site.archive.create(f"verifications/{now_ms() - age_ms}-passed")
+    assert sorted(plan(site).records) == sorted([*old, f"marks/{old[0]}"])
+
+
+def test_a_mark_alone_deletes_no_record_and_a_foreign_file_stays(site):
+    site.push("app", b"small")
+    site.archive.note_purge(id_of("leak"))
+    site.archive.mark(record := f"purges/{id_of('leak')}", "damaged")
+    (foreign := site.files("1/segments/*/*")[0].with_name("notes")).touch()
+    site.pass_days(0)
+
+    run_twice(site)
+    assert site.archive.purged() == {id_of("leak")}
+    assert list(site.archive.marks()) == [record]
+    assert foreign.exists()
+
+
+def test_the_marks_that_a_killed_run_left_without_their_objects_go(site):
+    site.push("app", b"small")
+    for name in (f"packs/00/{'0' * 64}.0", site.storage.archived.segment_name(99)):
+        site.archive.mark(name, "expired")
+
+    run(site, in_days=2)
+    assert not site.archive.marks()
+
+
+@pytest.mark.usefixtures("expiring")
+def test_a_needed_pack_counts_as_present_if_it_is_unlisted_or_was_marked_as_expired(site):
+    with unlisted(site.archive.bucket, "packs/"):
+        assert plan(site).to_mark
+
+    for piece in site.files("packs/*/*"):
+        site.archive.mark(copy_name(site, piece), "expired")
+    assert plan(site).to_mark
+
+
+@pytest.mark.usefixtures("expiring")
+def test_the_packs_of_a_purged_repository_are_not_missed(site):
+    purge(site.archive, id_of("app"), site.folder)
+    assert plan(site).to_mark
+
+
+def test_a_plan_makes_no_request_for_each_pack(site, monkeypatch):
+    site.push("app", b"large", inline=False)
+    site.base()
+    asked = []
+    for request in ("exists", "get"):
+        real = getattr(site.archive.bucket, request)
+        monkeypatch.setattr(
+            site.archive.bucket, request, lambda name, real=real: asked.append(name) or real(name)
+        )
+
+    plan(site)
+    assert asked
+    assert not [name for name in asked if "packs/" in name or name.endswith("/" + "0" * 20)]
+
+
+def test_a_quiet_timeline_stays_while_it_was_in_force_at_the_horizon(site):
+    site.push("app", b"small")
+    first = site.storage.archived
+    site.pass_days(60)
+    begun_ms = site.storage.log.now_ms
+    claim(site.archive, archive_pb2.Timeline(number=2, cluster_id="tested", begun_ms=begun_ms))
+    site.next_timeline()
+    site.base()
+
+    run_twice(site)
+    assert starts(first) == [EMPTY]
+
+
+def test_a_superseded_timeline_stays_while_its_own_writes_are_young(site):
+    """The second timeline's record dates its beginning long before these writes."""
+    site.pass_days(60)
+    site.push("app", b"after the takeover")
+    first = site.storage.archived
+    site.next_timeline()
+    site.base()
+
+    run_twice(site)
+    assert starts(first) == [EMPTY]
+
+
+def test_a_timeline_keeps_the_packs_of_a_log_only_until_that_has_a_base(site):
+    site.push("app", b"small")
+    site.next_timeline()
+    push_and_delete(site)
+    site.pass_days(0)
+    run_twice(site)
+    assert site.holds(b"old")
+
+    site.storage.write_base()
+    run_twice(site)
+    assert not site.holds(b"old")
