@@ -1,6 +1,7 @@
 """`tier expire` against the real state machine and a folder, with a rival at each of its steps."""
 
 import contextlib
+import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
@@ -12,7 +13,11 @@ from support.state.state_log import REPOSITORY, update
 from support.waiting import PATIENCE_S
 
 from quorepo.cluster.backup.archive.blob_copies import Blob, is_sound
-from quorepo.cluster.backup.archive.faults import ArchiveUnavailable, ArchiveUnusable
+from quorepo.cluster.backup.archive.faults import (
+    ArchiveRefused,
+    ArchiveUnavailable,
+    ArchiveUnusable,
+)
 from quorepo.cluster.backup.archive.needed_files import needed_files
 from quorepo.cluster.backup.archive.tier_store import Position, TierStore
 from quorepo.cluster.backup.archive.vault import Archive
@@ -28,6 +33,7 @@ from quorepo.cluster.state.machine.lookups.tier import (
 from quorepo.cluster.tier import roll_call
 from quorepo.cluster.tier.expiry import Expiry, OwnCluster, refuse_outdated
 from quorepo.internal.v1 import log_pb2
+from quorepo.storage import failpoints
 from quorepo.storage.errors import NotFound, Rejected
 
 OTHER = "f" * 32
@@ -260,6 +266,39 @@ def test_an_older_state_of_the_cluster_deletes_nothing_until_it_is_forced_to_go_
     assert left > ahead  # so the forgotten cluster is the older one from now on
 
 
+def test_a_twin_that_was_reported_stops_the_expiry_until_it_is_forgotten(cluster):
+    cluster.delete()
+    cluster.store.register("own-copy")
+    with pytest.raises(Rejected, match="two clusters with this id") as refusal:
+        cluster.expire()
+    assert refusal.value.next_step.endswith("quorepo tier forget own-copy")
+
+    cluster.expiry.forget("own-copy", cluster.release)  # the newer twin needs no force
+    assert len(cluster.expire()) == 2
+
+
+def test_a_newer_twin_can_be_forgotten_before_it_is_reported(cluster):
+    cluster.delete()
+    cluster.store.note_position("own", Position(2, 0))
+    with pytest.raises(NotFound):
+        cluster.expiry.forget("unknown", cluster.release, is_forced=True)
+
+    cluster.expiry.forget("own-copy", cluster.release, is_forced=True)
+    assert len(cluster.expire()) == 2
+
+
+@pytest.mark.parametrize("has_twin", [False, True])
+@pytest.mark.parametrize("was_outdated", [False, True])
+def test_a_twin_that_has_overtaken_the_other_is_still_the_older(cluster, has_twin, was_outdated):
+    cluster.store.note_position("own", cluster.position())
+    if has_twin:
+        cluster.store.register("own-copy")
+    own = OwnCluster("own", cluster.position, set, lambda: was_outdated)
+
+    with pytest.raises(Rejected) if has_twin and was_outdated else contextlib.nullcontext():
+        refuse_outdated(cluster.store, own)
+
+
 @contextlib.contextmanager
 def answering(store, **clusters):
     """A node for each of these clusters, which looks for calls all the time."""
@@ -311,6 +350,24 @@ def test_only_a_silent_cluster_is_forgotten(cluster):
 
 
 @pytest.mark.usefixtures("quick_calls")
+def test_a_running_twin_is_not_forgotten(cluster):
+    cluster.store.register("own-copy")
+    with answering(cluster.store, twin="own"), pytest.raises(Rejected, match="with this id"):
+        cluster.expiry_of("own", PATIENCE_S, ["mine"]).forget("own-copy", cluster.release)
+    assert cluster.store.clusters() == {"own", "own-copy"}
+
+
+def test_no_roll_is_called_for_an_empty_plan_or_a_second_time(cluster):
+    expiry = cluster.expiry_of("own", wait_s=1e-9)
+    with failpoints.enabled("archive.create.before", "error"):
+        assert expiry.run(cluster.plan(), cluster.release) == []
+
+    expiry.refuse_running()
+    with failpoints.enabled("archive.create.before", "error"):
+        expiry.refuse_running()
+
+
+@pytest.mark.usefixtures("quick_calls")
 def test_silence_proves_nothing_if_the_own_nodes_are_silent_too(cluster, monkeypatch):
     monkeypatch.setattr(roll_call, "WAIT_S", 0.02)
     cluster.delete()
@@ -343,6 +400,33 @@ def test_a_buckets_retention_keeps_only_its_young_objects(cluster, monkeypatch, 
     (young,) = cluster.expiry.retained
     cluster.expiry = cluster.expiry_of("own")
     assert (cluster.expire(), cluster.pieces()) == ([young], [])
+
+
+def test_a_denied_deletion_is_not_taken_for_a_retention(cluster, monkeypatch):
+    def delete(_store, _name):
+        raise OSError("403 Forbidden: <Error><Code>AccessDenied</Code></Error>")
+
+    cluster.delete()
+    monkeypatch.setattr(obstore, "delete", delete)
+    with pytest.raises(ArchiveRefused, match="denies access"):
+        cluster.expire()
+
+
+@pytest.mark.parametrize("folder", ["incoming", roll_call.CALLS, roll_call.ANSWERS])
+def test_old_leftovers_go_and_young_ones_stay(cluster, folder):
+    for name in ("old", "young"):
+        cluster.store.create(f"{folder}/{name}")
+    os.utime(cluster.root / folder / "old", (0, 0))
+
+    cluster.expire()
+    assert [path.name for path in (cluster.root / folder).iterdir()] == ["young"]
+
+
+@pytest.mark.parametrize("name", ["notes.0.0", f"{'0' * 64}.0.bak"])
+def test_a_foreign_object_among_the_packs_stays(cluster, name):
+    cluster.store.create(foreign := f"packs/00/{name}")
+    assert (cluster.expire(), cluster.store.marks()) == ([], {})
+    assert cluster.store.bucket.exists(foreign)
 
 
 def test_the_object_that_a_console_makes_for_a_folder_is_no_content(tmp_path, monkeypatch):
