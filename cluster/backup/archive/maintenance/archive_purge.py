@@ -77,7 +77,8 @@ def known_repositories(archive: Archive, scratch: Path) -> Known:
     refuse_rivals(archive)
     newest = timeline_at(archive)
     paths: dict[str, str] = {}
-    living: dict[int, set[str]] = {}
+    present: dict[int, set[str]] = {}  # by group, in the last timeline that has its state
+    deleted: dict[int, set[str]] = {}
     newest_ms = 0
     for log in filter(starts, all_logs(archive)):
         try:
@@ -87,13 +88,20 @@ def known_repositories(archive: Archive, scratch: Path) -> Known:
                 raise
             continue  # the plan reports it
         with contextlib.closing(rebuilt):
-            paths.update(rebuilt.state.execute("SELECT repository_id, path FROM paths"))
+            named = dict(rebuilt.state.execute("SELECT repository_id, path FROM paths"))
             query = "SELECT repository_id, deleted_path, deleted_ms FROM repositories"
             rows = rebuilt.state.execute(query).fetchall()
             newest_ms = max(newest_ms, load_position(rebuilt.state).log_time_ms)
+        paths.update(named)
         paths.update({one: path or paths.get(one, one) for one, path, _ in rows})
-        living[log.group] = {one for one, _, deleted_ms in rows if deleted_ms is None}
-    return Known(paths, set().union(*living.values()), archive.purged(), newest_ms)
+
+        # A path counts too. If the storage group cannot be replayed, or ends before a repository's
+        # creation, the missing row would otherwise pass for a deletion.
+        present[log.group] = {*named, *(one for one, _, _ in rows)}
+        deleted[log.group] = {one for one, _, deleted_ms in rows if deleted_ms is not None}
+
+    living = set().union(*present.values()).difference(*deleted.values())
+    return Known(paths, living, archive.purged(), newest_ms)
 
 
 def plan_purge(archive: Archive, repository_id: str, scratch: Path) -> Purge:

@@ -2,14 +2,19 @@
 
 import pytest
 from support.backup.archived_cluster import DAY_MS, id_of
-from support.backup.archives import flip_byte
+from support.backup.archives import flip_byte, unlisted
+from support.backup.expiries import run_twice
+from support.state.state_log import update
 
-from quorepo.cluster.backup.archive.faults import ArchiveUnavailable
+from quorepo.cluster.backup.archive.faults import ArchiveUnavailable, ArchiveUnusable
 from quorepo.cluster.backup.archive.maintenance.archive_purge import (
     Known,
     known_repositories,
     purge,
 )
+from quorepo.cluster.backup.archive.rivals import record_rival
+from quorepo.cluster.backup.archive.vault import TIER_ID
+from quorepo.internal.v1 import log_pb2
 from quorepo.storage import failpoints
 from quorepo.storage.errors import InvalidArgument, NotFound, Rejected
 
@@ -105,6 +110,115 @@ def test_a_segment_that_cannot_be_rewritten_is_named(site):
     flip_byte(segment := site.files("1/segments/*/*")[0])
     (fault,) = purged(site, "leak").unreadable
     assert segment.name in fault
+
+
+def test_another_repository_keeps_its_pack_in_a_rewritten_segment(site):
+    pack = site.pack(b"stays", inline=True)
+    site.storage.push(update("refs/tags/1", 1), repository_id=id_of("app"), packs=[pack])
+    site.push("leak", b"secret")
+    site.delete("leak")
+
+    assert len(purged(site, "leak").segments) == 1
+    assert not site.holds(b"secret")
+    assert site.restored("app") == {b"stays"}
+
+
+def test_a_large_pack_goes_although_the_listing_lacks_it(site):
+    site.push("leak", b"secret", inline=False)
+    site.delete("leak")
+
+    with unlisted(site.archive.bucket, "packs/"):
+        assert not purged(site, "leak").segments
+    assert not site.holds(b"secret")
+
+
+def test_the_pieces_behind_a_lost_piece_go_too(site):
+    site.push("leak", b"secret", inline=False)
+    site.delete("leak")
+    (first,) = site.files("packs/*/*")
+    (third := first.with_suffix(".2")).write_bytes(b"secret")
+
+    purged(site, "leak")
+    assert not third.exists()
+
+
+def test_a_segment_that_expires_during_the_purge_is_not_written_again(site, root, monkeypatch):
+    site.push("leak", b"secret")
+    site.delete("leak")
+    segment = site.files("1/segments/*/*")[0]
+    create = site.archive.bucket.create
+
+    def expire_when_marked(name, data):
+        if name == f"marks/{segment.relative_to(root)}":
+            segment.unlink()
+        return create(name, data)
+
+    monkeypatch.setattr(site.archive.bucket, "create", expire_when_marked)
+    assert purged(site, "leak").segments
+    assert not segment.exists()
+
+
+def test_the_expired_beginning_of_a_log_is_no_damage(site):
+    site.push("leak", b"secret", inline=False)
+    site.delete("leak", retention_ms=1000 * DAY_MS)
+    site.base()
+    site.pass_days(0)
+    run_twice(site)
+    assert site.storage.archived.segment(1) is None
+
+    assert not purged(site, "leak").unreadable
+    assert not site.holds(b"secret")
+
+
+def test_a_damaged_older_timeline_is_named_and_stops_no_purge(site):
+    site.push("leak", b"secret", inline=False)
+    site.delete("leak", retention_ms=DAY_MS)
+    site.base()
+    site.archive.create(site.storage.archived.cut_name)
+    (base,) = site.files("1/bases/*")
+    site.next_timeline()
+    site.base()
+    flip_byte(base)
+
+    (fault,) = purged(site, "leak").unreadable
+    assert base.name in fault
+    assert not site.files("packs/*/*.0.0")
+
+
+@pytest.mark.parametrize(
+    ("spoil", "cause"),
+    [(record_rival, "two clusters"), (lambda archive: archive.create(TIER_ID), "cluster's tier")],
+)
+def test_nothing_is_purged_in_a_store_that_others_use(site, spoil, cause):
+    site.push("leak", b"secret")
+    site.delete("leak")
+    spoil(site.archive)
+
+    with pytest.raises(ArchiveUnusable, match=cause):
+        purged(site, "leak")
+
+
+@pytest.mark.parametrize("has_start", [True, False])
+def test_a_live_repository_is_not_purged_even_if_only_the_directory_knows_it(site, has_start):
+    site.push("app", b"stays")
+    if not has_start:  # the bases of the storage group are lost, or the first is under way
+        site.archive.create(site.storage.archived.cut_name)
+
+    with pytest.raises(Rejected, match="not deleted"):
+        purged(site, "app")
+
+
+def test_a_deleted_repository_is_purged_although_its_path_is_not_released_yet(site):
+    site.push("leak", b"secret")
+    site.storage.apply(log_pb2.DeleteRepository(repository_id=id_of("leak"), path="leak"))
+    site.flush()
+
+    purged(site, "leak")
+    assert not site.holds(b"secret")
+
+
+def test_a_purge_can_be_repeated_by_id_after_the_repository_has_left_all_states():
+    assert Known({}, set(), {"1"}).deleted("1") == "1"
 
 
 def test_a_name_must_mean_one_deleted_repository():
