@@ -357,9 +357,10 @@ def test_a_running_twin_is_not_forgotten(cluster):
     assert cluster.store.clusters() == {"own", "own-copy"}
 
 
-def test_no_roll_is_called_for_an_empty_plan_or_a_second_time(cluster):
+def test_no_roll_is_called_without_a_wait_for_an_empty_plan_or_a_second_time(cluster):
     expiry = cluster.expiry_of("own", wait_s=1e-9)
     with failpoints.enabled("archive.create.before", "error"):
+        cluster.expiry_of("own", wait_s=0).refuse_running()
         assert expiry.run(cluster.plan(), cluster.release) == []
 
     expiry.refuse_running()

@@ -123,6 +123,16 @@ def test_another_repository_keeps_its_pack_in_a_rewritten_segment(site):
     assert site.restored("app") == {b"stays"}
 
 
+def test_a_refused_push_of_the_same_pack_to_another_repository_does_not_keep_it(site):
+    site.push("app", b"stays")
+    site.push("app", b"secret", prune_epoch=9)
+    site.push("leak", b"secret")
+    site.delete("leak")
+
+    assert not purged(site, "leak").sharing
+    assert not site.holds(b"secret")
+
+
 def test_a_large_pack_goes_although_the_listing_lacks_it(site):
     site.push("leak", b"secret", inline=False)
     site.delete("leak")
