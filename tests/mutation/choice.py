@@ -6,7 +6,7 @@ _FILES_MAX = 4  # each pays for its own fixtures
 _LEAST_COST_S = 0.05
 
 
-def choose(mutant, reach, *, untried, catchers, budget_s):
+def choose(mutant, reach, untried, *, catchers, budget_s):
     """Returns the tests to run next, those of one file together.
 
     `catchers` have caught other mutants of the same function.

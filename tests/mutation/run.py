@@ -15,6 +15,7 @@ from mutation.switch import ROOT, SCOPE, Switch
 from mutation.trial import run_tests
 
 _SURVEY_WALL_S = 1800
+_FIRST_ROUND_S = 1.0
 # A mutant may make a test hang. These leave a sound test time on a busy machine.
 _SLOWDOWN = 4
 _SPARE_CPU_S = 10
@@ -101,33 +102,34 @@ class Run:
         return f"tried {len(mutants)} mutants of {source}"
 
     def _try(self, mutant, results, passes_alone):
-        """Returns a test that fails with the mutant and passes without, or None."""
-        digests = {test: found["digest"] for test, found in self.reach.tests.items()}
+        """Returns a test that fails with the mutant and passes without, or None.
+
+        Most mutants fail the first few tests, so the rounds begin short and then double.
+        """
         tried = results[mutant.name]["tried"]
-        tests = choose(
-            mutant,
-            self.reach,
-            untried=self._untried(mutant, tried),
-            catchers={
-                result.get("caught_by")
-                for name, result in results.items()
-                if name.startswith(f"{mutant.function}: ")
-            },
-            budget_s=self.options.seconds,
-        )
+        catchers = {
+            result.get("caught_by")
+            for name, result in results.items()
+            if name.startswith(f"{mutant.function}: ")
+        }
 
-        outcomes = self._run(tests, mutant) if tests else []
-        tried |= {one.test: digests[one.test] for one in outcomes if not one.has_failed}
-        if not (outcomes and outcomes[-1].has_failed):
-            return None
+        spent_s = 0.0
+        while spent_s < self.options.seconds and (untried := self._untried(mutant, tried)):
+            budget_s = min(max(_FIRST_ROUND_S, spent_s), self.options.seconds - spent_s)
+            tests = choose(mutant, self.reach, untried, catchers=catchers, budget_s=budget_s)
+            for outcome in self._run(tests, mutant):
+                if outcome.has_failed and self._passes_alone(outcome.test, passes_alone):
+                    return outcome.test
+                tried[outcome.test] = self.reach.tests[outcome.test]["digest"]
+                spent_s += self.reach.tests[outcome.test]["cpu_s"]
+        return None
 
-        test = outcomes[-1].test
-        if test not in passes_alone:
-            passes_alone[test] = not self._run([test], None)[0].has_failed
-        if not passes_alone[test]:
-            print(f"FAILS alone without a mutant: {test}", flush=True)
-            tried[test] = digests[test]
-        return test if passes_alone[test] else None
+    def _passes_alone(self, test, known):
+        if test not in known:
+            known[test] = not self._run([test], None)[0].has_failed
+            if not known[test]:
+                print(f"FAILS alone without a mutant: {test}", flush=True)
+        return known[test]
 
     def _untried(self, mutant, tried):
         """Returns the tests that could catch a mutant, and have not run with it since an edit."""
@@ -174,7 +176,10 @@ class Run:
         print(
             f"{counts.total()} mutants:", ", ".join(f"{n} {v.lower()}" for v, n in counts.items())
         )
-        return int(any(verdict.isupper() for verdict in counts))
+        gone = [(file, name) for file, name in self.excuses if name not in self.names.get(file, ())]
+        for file, name in gone:
+            print(f"GONE {file} {name}")
+        return int(bool(gone) or any(verdict.isupper() for verdict in counts))
 
 
 def _tests(pattern):
@@ -193,8 +198,8 @@ def main():
     global _run
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("only", nargs="*", help="parts of a mutant's file or name")
-    parser.add_argument("--seconds", type=float, default=4, help="of tests for each mutant")
-    parser.add_argument("--processes", type=int, default=3)
+    parser.add_argument("--seconds", type=float, default=120, help="of tests for each mutant")
+    parser.add_argument("--processes", type=int, default=8, help="most trials only wait")
     parser.add_argument("--list", action="store_true", help="only report the earlier runs")
     options = parser.parse_args()
 
