@@ -108,27 +108,32 @@ class SweptReplica:
     async def _settled_index(self, group: int) -> int:
         return 0 if self.is_pinned else self.store.sync()
 
+    def new_sweeper(self, *, on=True, **replaced) -> Sweeper:
+        """`replaced` has other arguments for the sweeper. Use it in one event loop only."""
+        arguments: dict[str, Any] = {
+            "host": self,
+            "layouts": {GROUP: self.layout},
+            "stores": self.stores,
+            "locks": {GROUP: asyncio.Lock()},
+            "held": self.held,
+            "wanted": lambda group: self.wanted,
+            "retention": Retention(sweep=on, retired_s=RETIRED_S, quarantine_s=QUARANTINE_S),
+            "metrics": ClusterMetrics(CollectorRegistry()),
+            "cut_log": self._cut_log,
+            "settled_index": self._settled_index,
+            "member_pin": lambda extent: self.member_needs,
+            "clock": lambda: time.time() + self.later_s,
+        }
+        sweeper = Sweeper(**arguments | replaced)
+        sweeper.pause, sweeper.writes_base = self.pause, self.writes_base
+        return sweeper
+
     def sweep(self, *, on=True, merged=None, replaced_s_max=None) -> int:
         """How many files and folders were removed. `merged` has the arguments of `sweep_merged`."""
 
         async def run() -> int:
-            sweeper = Sweeper(
-                host=cast(Any, self),
-                layouts={GROUP: self.layout},
-                stores=self.stores,
-                locks={GROUP: asyncio.Lock()},
-                held=self.held,
-                wanted=lambda group: self.wanted,
-                retention=Retention(sweep=on, retired_s=RETIRED_S, quarantine_s=QUARANTINE_S),
-                metrics=ClusterMetrics(CollectorRegistry()),
-                cut_log=self._cut_log,
-                settled_index=self._settled_index,
-                member_pin=lambda extent: self.member_needs,
-                clock=lambda: time.time() + self.later_s,
-            )
-            sweeper.pause, sweeper._tombstones = self.pause, {GROUP: self.tombstones}
-            sweeper.writes_base, self.sweeper = self.writes_base, sweeper
-            sweeper._waits = self.waits
+            sweeper = self.sweeper = self.new_sweeper(on=on)
+            sweeper._tombstones, sweeper._waits = {GROUP: self.tombstones}, self.waits
             if merged:
                 return (await sweeper.sweep_merged(GROUP, *merged))[0]
             removed = await sweeper.sweep(GROUP, replaced_s_max)

@@ -1,4 +1,5 @@
-"""Every replica keeps the entries that another member lacks, until a limit or an erasure."""
+"""Every replica keeps the entries that another member lacks, until a limit or an erasure. It also
+keeps those that the backup or a snapshot needs."""
 
 from __future__ import annotations
 
@@ -50,6 +51,8 @@ class Site(Cluster):
         self.registry = CollectorRegistry()
         self.metrics = ClusterMetrics(self.registry)
         self.away, *self.others = self.alive()
+        self.snapshot_pin = None
+        self.state_syncs = 0
         self.write(3)
 
     def write(self, count, text="x" * 400):
@@ -66,15 +69,19 @@ class Site(Cluster):
             self.step(node)
             return future
 
+        def sync(group):
+            self.state_syncs += 1
+            return len(node.disk.state[group])
+
         return compaction.Compactor(
             host=SimpleNamespace(
                 extents=lambda: stepped(node.host.extents()),
                 run_on=lambda *given: stepped(node.host.run_on(*given)),
             ),
             layouts={},
-            stores={g: SimpleNamespace(sync=node.disk.state[g].__len__) for g in GROUPS},
+            stores={g: SimpleNamespace(sync=functools.partial(sync, g)) for g in GROUPS},
             locks={group: asyncio.Lock() for group in GROUPS},
-            pinned_index=lambda group: None,
+            pinned_index=lambda group: self.snapshot_pin,
             space=SimpleNamespace(
                 low=lambda: is_low, free_bytes=lambda: free_bytes, reserve_bytes=50_000
             ),
@@ -172,7 +179,7 @@ def test_all_replicas_keep_what_follows_the_snapshot_of_a_joiner_until_it_is_rem
     assert max(site.compact()) <= 2
 
 
-def test_an_absent_member_does_not_delay_an_erasure(site, tmp_path):
+def test_an_absent_member_does_not_delay_an_erasure(site, tmp_path, caplog):
     def has_secret():
         return any(b"secret" in path.read_bytes() for path in tmp_path.rglob("*.segment"))
 
@@ -182,11 +189,13 @@ def test_an_absent_member_does_not_delay_an_erasure(site, tmp_path):
     site.write(10)
     site.compact()
     assert has_secret()
+    caplog.set_level(logging.INFO, compaction.log.name)
     for node in site.others:
         asyncio.run(site.compactor(node).cut_before(1, index))
         asyncio.run(site.compactor(node).wipe_before(1, index))
     site.compact()
     assert not has_secret()
+    assert "removal of files" in [record.fields.get("reason") for record in caplog.records]
 
 
 def test_a_backlog_is_not_sent_again_for_each_missing_pack():
@@ -204,11 +213,69 @@ def test_a_backlog_is_not_sent_again_for_each_missing_pack():
     assert cluster.bytes_sent - before < 4 * 100 * 5000
 
 
-def test_a_sweep_of_older_entries_spares_what_a_member_lacks(site):
+def test_a_sweep_of_older_entries_spares_what_a_member_lacks(site, caplog):
+    caplog.set_level(logging.INFO, compaction.log.name)
     site.miss(20)
     for node in site.others:
         asyncio.run(site.compactor(node).cut_before(1, 3))
         assert 3 <= node.group(1).log.first_index <= site.away.group(1).log.last_index
+    assert "past a member" not in caplog.text
+
+
+def test_the_log_keeps_what_the_backup_needs_and_a_pinned_log_syncs_no_state(site):
+    site.write(20)
+    site.compact(archive_pin=lambda group, extent: 5)
+    assert {node.group(group).log.first_index for node in site.others for group in GROUPS} == {5}
+
+    site.state_syncs = 0
+    site.compact(archive_pin=lambda group, extent: 5)
+    assert site.state_syncs == 0
+
+
+def test_a_cut_for_files_passes_only_entries_that_the_backup_has(site):
+    def first_index_with(pin):
+        asyncio.run(site.compactor(node, archive_pin=lambda *_: pin).cut_before(1, 10))
+        return node.group(1).log.first_index
+
+    site.write(20)
+    node = site.others[0]
+    assert first_index_with(pin=8) == 8
+    assert first_index_with(pin=9) == 10, "the pin is one entry before the last archived one"
+
+
+def test_a_cut_that_is_already_done_drops_no_more_entries(site):
+    site.write(20)
+    node = site.others[0]
+    asyncio.run(site.compactor(node).cut_before(1, 1))
+    assert (node.group(1).log.first_index, site.state_syncs) == (1, 0)
+
+
+def test_only_a_cut_that_drops_entries_is_counted(site):
+    site.write(20)
+    for site.snapshot_pin, cuts in (1, None), (None, 2):
+        site.compact()
+        name = "quorepo_raft_compactions_total"
+        assert site.registry.get_sample_value(name, {"group": "1"}) == cuts
+
+
+def test_an_index_is_settled_once_no_restart_snapshot_or_backup_needs_the_state_before_it(site):
+    def settled(**how):
+        return asyncio.run(site.compactor(node, **how).settled_index(1))
+
+    node = site.others[0]
+    durable = len(node.disk.state[1])
+    assert settled() == settled(archive_pin=lambda *_: None) == durable
+    assert settled(archive_pin=lambda *_: 2) == 3 < durable
+    site.snapshot_pin = 2
+    assert settled(archive_pin=lambda *_: 2) == 2
+
+
+def test_no_log_is_cut_while_its_state_is_switched_to_a_snapshot(site):
+    site.write(20)
+    raft = next(node for node in site.others if node is not site.leader(1)).group(1)
+    applied = raft.engine.applied_index
+    assert raft.snapshots.begin_install(applied + 100, raft.engine.current_term)
+    assert raft.snapshots.compact(applied, None, unwanted=applied) == 1
 
 
 @pytest.mark.parametrize(

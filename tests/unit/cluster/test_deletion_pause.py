@@ -62,6 +62,27 @@ def test_the_pause_lasts_while_log_time_is_ahead_of_the_clock(host):
         host.wait(86_400)
 
 
+def test_the_pause_lasts_while_the_state_is_in_doubt_and_no_longer(host):
+    pause = host.start()
+    pause.is_state_in_doubt = lambda: True
+    host.wait(86_400)
+    assert pause.left_s() == 3600
+
+    pause.is_state_in_doubt = lambda: False
+    assert pause.left_s() == 0
+
+
+@pytest.mark.parametrize(("length_s", "warnings"), [(3600, 1), (0, 0)])
+def test_a_pause_is_logged_once_when_it_begins(host, monkeypatch, caplog, length_s, warnings):
+    monkeypatch.setenv(PAUSE_VARIABLE, str(length_s))
+    pause = host.start()
+    host.log_ms = (host.wall_s + YEAR_S) * 1000
+    for _ in range(3):
+        assert pause.left_s() == length_s
+        host.wait(60)
+    assert len(caplog.records) == warnings
+
+
 def test_the_first_start_after_an_upgrade_notices_a_jump(host):
     (probe := host.folder / "disk-probe").touch()
     os.utime(probe, (host.wall_s, host.wall_s))

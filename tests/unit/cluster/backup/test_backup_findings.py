@@ -114,9 +114,11 @@ def test_a_figure_that_no_node_can_know_is_not_known(group, line, kinds, capsys)
 
 
 def test_a_follower_keeps_its_journal_within_the_limits():
-    def pinned(*heard, journal_bytes=1000, free_bytes=2 << 30):
+    def pinned(*heard, journal_bytes=1000, free_bytes=2 << 30, is_low=False):
         host = SimpleNamespace(status=lambda _: SimpleNamespace(term=2))
-        space = SimpleNamespace(free_bytes=lambda: free_bytes, reserve_bytes=1 << 30, low=bool)
+        space = SimpleNamespace(
+            free_bytes=lambda: free_bytes, reserve_bytes=1 << 30, low=lambda: is_low
+        )
         feed = ArchiveFeed(FeedSettings(URL, 1000), host, [0], space, "")
         for url, term, index in heard:
             told = {"url": url, **led(leading_term=term, progress={"index": index})}
@@ -128,6 +130,7 @@ def test_a_follower_keeps_its_journal_within_the_limits():
     assert pinned((URL, 2, 5)) is None
     assert pinned(journal_bytes=1001) is None
     assert pinned(free_bytes=(1 << 30) + 1000) is None
+    assert pinned(is_low=True) is None, "the disk lacks inodes"
 
 
 def test_evictions_leave_no_gap_unless_the_archiver_is_far_behind(monkeypatch):

@@ -1,9 +1,10 @@
-"""Up to which merge a short disk frees packs."""
+"""When a short disk frees merged packs, up to which merge, and how long a writer waits for that."""
 
 import asyncio
 from types import SimpleNamespace
 
 import pytest
+from support.virtual_time import run_in_virtual_time
 
 from quorepo.cluster.backup.archive.core_feed import ArchiveFeed, FeedSettings
 from quorepo.cluster.packs import merged_packs
@@ -17,6 +18,7 @@ from quorepo.storage.disk.disk_space import DiskReserve
         ((9, 9, True), {"index": 9}, 8),  # the edge
         ((5, 5, True), {"index": 9}, 5),
         ((5, 5, False), {"index": 9}, 8),
+        ((5, 5, True, False, True), {"index": 9}, 8),  # it gets a snapshot
         ((9, 9, True), {"index": 6}, 6),
         ((9, 9, True), {"index": 1}, 2),  # the archive has a gap already
         ((9, 9, True), {"index": 9, "writes_base": True}, 0),
@@ -73,3 +75,83 @@ async def test_a_writer_gets_space_although_the_core_has_measured_another_moment
     await edge.await_space(size)
     running.cancel()
     assert edge.free_bytes() == 9000
+
+
+def now_s():
+    return asyncio.get_running_loop().time()
+
+
+class Node:
+    """A follower in virtual time. Its disk has 10,000 bytes, and a reserve of 1,000."""
+
+    def __init__(self, folder):
+        self.disk = SimpleNamespace(
+            f_bavail=9000, f_blocks=10_000, f_frsize=1, f_files=100, f_favail=100
+        )
+        self.rounds = 0
+        self.round_s = 0.0
+        self.answers = iter(())  # of the sweeps; after them there are no merged packs
+        self.freed_bytes = 0  # by each sweep
+
+        space = DiskReserve(folder, 1000, 10, statvfs=lambda _: self.disk, monotonic=now_s)
+        host = SimpleNamespace(status=lambda group: SimpleNamespace(role="follower"))
+        self.merged = merged_packs.MergedPacks(1, host, self, space, None)
+
+    async def sweep_merged(self, *_):
+        self.rounds += 1
+        await asyncio.sleep(self.round_s)
+        self.disk.f_bavail += self.freed_bytes
+        return next(self.answers, (0, False))
+
+    def run_beside(self, work):
+        """Returns the seconds that the work took."""
+
+        async def run():
+            running = asyncio.create_task(self.merged.run())
+            await asyncio.wait_for(work, 100)
+            running.cancel()
+            return now_s()
+
+        return run_in_virtual_time(run())
+
+
+@pytest.fixture
+def node(tmp_path, monkeypatch):
+    monkeypatch.setattr(merged_packs, "time", SimpleNamespace(monotonic=now_s))
+    return Node(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("free_bytes", "free_inodes", "are_freed"),
+    [(3000, 100, False), (2999, 100, True), (9000, 9, True)],
+)
+def test_merged_packs_lose_their_retention_only_when_space_is_low(
+    node, free_bytes, free_inodes, are_freed
+):
+    node.disk.f_bavail, node.disk.f_favail = free_bytes, free_inodes
+    node.run_beside(asyncio.sleep(5))
+    assert bool(node.rounds) == are_freed
+
+
+def test_rounds_that_no_write_waits_for_take_a_fiftieth_of_the_time(node):
+    node.disk.f_bavail = 0
+    node.round_s = 1.0
+    node.run_beside(asyncio.sleep(90))
+    assert node.rounds == 2
+
+
+@pytest.mark.parametrize(
+    ("answers", "freed_bytes", "waited_s"),
+    [
+        pytest.param([], 0, 0.5, id="no merged packs: one round"),
+        pytest.param([(2, True)], 9000, 0.5, id="until the space is there"),
+        pytest.param([(0, True)] * 999, 0, 6, id="for readers to pass the merge"),
+        pytest.param([(2, True)], 0, 12.5, id="for processes to close the removed files"),
+        pytest.param([(2, True)] * 999, 0, 18, id="never longer than the limit"),
+    ],
+)
+def test_a_writer_waits_only_while_space_may_come(node, answers, freed_bytes, waited_s):
+    node.answers = iter(answers)
+    node.freed_bytes = freed_bytes
+    assert node.run_beside(node.merged.reclaim_space(9000)) == pytest.approx(waited_s, abs=0.4)
+    assert node.rounds

@@ -6,17 +6,23 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import errno
 import hashlib
+import os
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 from prometheus_client import CollectorRegistry
 from support.edge import edge_config
+from support.every_failpoint import at_every_failpoint
 from support.links import limit_links
+from support.state.lfs_files import adding, oid_of
 from support.state.state_log import REPOSITORY, Log, RecordingFiles, transaction, update
+from support.state.swept_replica import stage_pack
 
 from quorepo.cluster import core
 from quorepo.cluster.apply import DiskActions
@@ -33,8 +39,9 @@ from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.rpc.config import node_config
 from quorepo.rpc.node import core_main
 from quorepo.storage.disk.layout import GroupLayout, ensure_repository, retire_repository
+from quorepo.storage.disk.lfs_files import lfs_name, lfs_oid, store_lfs_files
 from quorepo.storage.disk.schedules import Schedule
-from quorepo.storage.disk.unreadable_packs import note_unreadable, take_unreadable
+from quorepo.storage.disk.unreadable_packs import note_unreadable, take_unreadable, unmapped_marker
 from quorepo.storage.errors import DamagedPack, Unavailable
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import PackCache
@@ -55,14 +62,17 @@ class Others:
 
     def __init__(self, layout: GroupLayout, held: DurablePacks) -> None:
         self._layout, self._held = layout, held
-        self.copies: dict[bytes, tuple[bytes, bytes]] = {}
+        self.copies: dict[bytes, tuple[bytes, ...]] = {}
         self.fetched: list[bytes] = []
 
     async def fetch(self, sources: Sequence[object], header: peer_pb2.PackHeader, *,
                     pace: Callable[[int], Coroutine[Any, Any, None]]) -> None:  # fmt: skip
         if header.digest not in self.copies:
             raise Unavailable("no node has it")
-        files = self._layout.quarantine_paths(header.digest)
+        oid = lfs_oid(header.digest)
+        files = (
+            [self._layout.lfs_path(oid)] if oid else self._layout.quarantine_paths(header.digest)
+        )
         for path, content in zip(files, self.copies[header.digest], strict=True):
             await pace(len(content))
             path.write_bytes(content)
@@ -92,12 +102,9 @@ class Node:
         self.held = DurablePacks()
         self.others = Others(self.layout, self.held)
         self.digests = [self._store(content) for content in CONTENTS]
-        log = Log()
+        self._log = Log()
         added = [self._addition(content) for content in CONTENTS]
-        log.command(transaction(update("refs/heads/main", 1), packs=added), request=1)
-        store = StateStore.open(self.layout)
-        store.apply_batch(log.entries, RecordingFiles())
-        store.close()
+        self.commit(transaction(update("refs/heads/main", 1), packs=added), request=1)
         metrics = ClusterMetrics(self.registry)
         self.repair = PackRepair(
             layouts={GROUP: self.layout}, held=self.held, packs=self.others, files=self.others,
@@ -115,6 +122,32 @@ class Node:
             sources=lambda group, replica: [], bytes_per_s=bytes_per_s, metrics=metrics,
             schedule=Schedule(self.layout.data_dir, "scrub", interval_s),
         )  # fmt: skip
+
+    def commit(self, body: Any, request: int | None = None) -> None:
+        """Changes the state, and no file."""
+        store = StateStore.open(self.layout)
+        store.apply_batch([self._log.command(body, request=request)], RecordingFiles())
+        store.close()
+
+    def add_twin(self, repository_id: str, content: bytes = CONTENTS[0]) -> Path:
+        """Gives another repository its own files of the first pack, and returns the pack's path."""
+        ensure_repository(self.layout, repository_id, ObjectFormat.SHA1)
+        pack, index = self.layout.pack_paths(repository_id, self.digests[0])
+        pack.write_bytes(content)
+        index.write_bytes(index_of(CONTENTS[0]))
+
+        change, added = update("refs/heads/main", 1), [self._addition(CONTENTS[0])]
+        self.commit(transaction(change, packs=added, repository_id=repository_id))
+        return pack
+
+    def store_in_tier(self, digest: bytes) -> None:
+        self.commit(log_pb2.EnableTier(tier_id=b"t" * 16))
+        self.commit(log_pb2.Stored(tier_id=b"t" * 16, epoch=1, names=[digest]))
+
+    def damage_what_others_have(self) -> bytes:
+        """Damages the first pack, and returns its new bytes."""
+        self.others.copies[self.digests[0]] = (CONTENTS[0], index_of(CONTENTS[0]))
+        return flip(self.paths(self.digests[0])[0])
 
     def _addition(self, content: bytes) -> log_pb2.PackAddition:
         index = index_of(content)
@@ -493,23 +526,11 @@ async def test_a_pass_resumes_after_a_restart_but_a_requested_one_checks_all(
 
 
 @pytest.mark.parametrize("twin", ["good", "damaged too"])
-async def test_a_damaged_pack_is_healed_from_another_repository_on_this_disk(tmp_path, twin):
-    node = Node(tmp_path)
+async def test_a_damaged_pack_is_healed_from_another_repository_on_this_disk(node, twin):
     digest, content = node.digests[0], CONTENTS[0]
-    ensure_repository(node.layout, "restored", ObjectFormat.SHA1)
-    restored = node.layout.pack_paths("restored", digest)
-    for path, own in zip(restored, node.paths(digest), strict=True):
-        path.write_bytes(own.read_bytes())
-    log, added = Log(), [node._addition(content)]
-    log.noop()
-    log.command(transaction(update("refs/heads/main", 1), packs=added, repository_id="restored"))
-    store = StateStore.open(node.layout)
-    store.apply_batch(log.entries, RecordingFiles())
-    store.close()
+    node.add_twin("restored", content if twin == "good" else content[1:])
     node.held.discard(GROUP, digest)  # as after a failed search among the other nodes
     node.paths(digest)[0].write_bytes(content[::-1])
-    if twin != "good":
-        restored[0].write_bytes(content[1:])
 
     report = await one_pass(node.scrubber)
 
@@ -517,3 +538,141 @@ async def test_a_damaged_pack_is_healed_from_another_repository_on_this_disk(tmp
     assert {fault.healed for fault in report.faults} == {is_healed}
     assert (node.paths(digest)[0].read_bytes() == content) == is_healed
     assert node.held.has(GROUP, digest) == is_healed
+
+
+async def test_one_search_finds_the_good_copy_for_all_damaged_ones(node: Node, monkeypatch):
+    damaged = [node.add_twin(name, b"rotten") for name in ("a", "b")]
+    monkeypatch.setattr(scrub, "stored_page", pages := mock.Mock(wraps=scrub.stored_page))
+    await one_pass(node.scrubber)
+    assert [path.read_bytes() for path in damaged] == [CONTENTS[0]] * 2
+    assert [call.kwargs["digest"] for call in pages.call_args_list].count(node.digests[0]) == 1
+
+
+async def test_a_copy_that_goes_bad_after_the_search_heals_no_other(node: Node) -> None:
+    first, second = (node.add_twin(name, b"rotten") for name in ("a", "b"))
+    good = node.paths(node.digests[0])[0]
+
+    def spoil(failpoint):
+        if failpoint == "scrub.heal.before_dir_fsync":
+            good.unlink()
+            good.write_bytes(b"worse")
+
+    with at_every_failpoint(spoil):
+        report = await one_pass(node.scrubber)
+    assert (first.read_bytes(), second.read_bytes()) == (CONTENTS[0], b"rotten")
+    assert [f.healed for f in report.faults if f.repository_id == "b"] == [False]
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+async def test_an_lfs_file_is_fetched_again_only_if_it_is_damaged(node: Node, is_damaged) -> None:
+    content = b"a large file"
+    oid = oid_of(content)
+    store_lfs_files(node.layout, {oid: content})
+    node.commit(adding(content))
+    node.others.copies[lfs_name(oid)] = (content,)
+    if is_damaged:
+        flip(node.layout.lfs_path(oid))
+
+    report = await one_pass(node.scrubber)
+    assert [(f.kind, f.healed) for f in report.faults] == [("damaged", True)] * is_damaged
+    assert node.others.fetched == [lfs_name(oid)] * is_damaged
+    assert node.layout.lfs_path(oid).read_bytes() == content
+
+
+@pytest.mark.parametrize("cause", ["deleted", "evicted"])
+async def test_a_pack_that_goes_during_its_check_is_no_fault(node: Node, monkeypatch, cause):
+    digest, read_ahead = node.digests[0], node.scrubber._read_ahead
+
+    def after_the_removal(*arguments):
+        if cause == "evicted":
+            node.store_in_tier(digest)
+        else:
+            node.commit(log_pb2.DeleteRepository(repository_id=REPOSITORY))
+        for path in node.paths(digest):
+            path.unlink()
+        return read_ahead(*arguments)
+
+    monkeypatch.setattr(node.scrubber, "_read_ahead", after_the_removal)
+    report = await one_pass(node.scrubber)
+    assert (report.packs_checked, list(report.faults)) == (2, [])
+    assert node.metric("quorepo_scrub_faults_total", group="1", kind="missing") == 0
+
+
+@pytest.mark.parametrize("is_stored", [True, False])
+async def test_a_damaged_pack_that_no_node_has_comes_from_the_store(node: Node, is_stored) -> None:
+    digest = node.digests[0]
+    damaged = flip(node.paths(digest)[0])
+    if is_stored:
+        node.store_in_tier(digest)
+
+    async def from_store(name):
+        if is_stored:
+            stage_pack(node.layout, name, CONTENTS[0], index_of(CONTENTS[0]))
+        return is_stored
+
+    node.scrubber.from_store = from_store
+    report = await one_pass(node.scrubber)
+    assert [fault.healed for fault in report.faults] == [is_stored]
+    assert node.paths(digest)[0].read_bytes() == (CONTENTS[0] if is_stored else damaged)
+
+
+async def test_a_report_has_a_bounded_number_of_faults(node: Node, monkeypatch) -> None:
+    monkeypatch.setattr(scrub, "_FAULTS_MAX", 1)
+    for digest in node.digests:
+        flip(node.paths(digest)[0])
+    assert len((await one_pass(node.scrubber)).faults) == 1
+    assert node.metric("quorepo_scrub_faults_total", group="1", kind="damaged") == 2
+
+
+@pytest.mark.parametrize("fate", ["healed", "missing", "still damaged"])
+async def test_a_pack_that_killed_a_reader_is_mapped_again_unless_it_is_damaged(node: Node, fate):
+    digest = node.digests[0]
+    node.damage_what_others_have()
+    if fate == "missing":
+        node.paths(digest)[0].unlink()
+    elif fate == "still damaged":
+        node.others.copies.clear()
+    note_unreadable(node.layout, digest)
+    (marker := unmapped_marker(node.layout, digest)).touch()
+
+    await one_pass(node.scrubber)
+    assert marker.exists() == (fate == "still damaged")
+
+
+async def test_a_missing_pack_is_left_to_the_repair(node: Node) -> None:
+    node.paths(node.digests[0])[0].unlink()
+    report = await one_pass(node.scrubber)
+    assert [(f.kind, f.healed, f.problem) for f in report.faults] == [("missing", False, "")]
+    assert not list(node.layout.damaged.iterdir())
+
+
+async def test_a_healed_pack_is_synced_into_its_folder(node: Node, monkeypatch) -> None:
+    node.damage_what_others_have()
+    monkeypatch.setattr(scrub, "fsync_dir", synced := mock.Mock())
+    await one_pass(node.scrubber)
+    synced.assert_any_call(node.paths(node.digests[0])[0].parent)
+
+
+async def test_a_repository_may_be_deleted_while_its_pack_is_healed(node: Node) -> None:
+    def delete(failpoint):
+        if failpoint == "scrub.heal.before_dir_fsync":
+            retire_repository(node.layout, REPOSITORY)
+
+    node.damage_what_others_have()
+    with at_every_failpoint(delete):
+        report = await one_pass(node.scrubber)
+    assert [(f.healed, f.problem) for f in report.faults] == [(True, "")]
+
+
+async def test_a_damaged_pack_stays_in_place_if_a_full_disk_cannot_keep_it(node, monkeypatch):
+    damaged, link = node.damage_what_others_have(), os.link
+
+    def link_without_space(source, target):
+        if Path(target).parent == node.layout.damaged:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        link(source, target)
+
+    monkeypatch.setattr(os, "link", link_without_space)
+    report = await one_pass(node.scrubber)
+    assert [fault.healed for fault in report.faults] == [False]
+    assert node.paths(node.digests[0])[0].read_bytes() == damaged

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import copy
+import itertools
 import os
 import time
 from collections.abc import Iterator, Sequence
@@ -14,6 +17,7 @@ from unittest import mock
 import pytest
 from support.state.state_log import (
     REPOSITORY,
+    RecordingFiles,
     pack,
     pruning,
     replacement,
@@ -32,6 +36,7 @@ from quorepo.cluster.packs import sweep
 from quorepo.cluster.packs.sweep import Sweeper, sweep_uploads
 from quorepo.cluster.raft.entries import COMMAND, NO_OP
 from quorepo.cluster.raft.interface import Entry
+from quorepo.cluster.state import tombstone_watch
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import retire_repository
 from quorepo.storage.errors import DamagedState
@@ -155,6 +160,20 @@ def test_a_pause_keeps_all_but_what_was_purged(replica: Replica, tmp_path: Path)
     assert replica.staged(staged)
 
 
+def test_a_pause_that_is_over_keeps_nothing(replica: Replica, tmp_path: Path) -> None:
+    replica.stage(1)
+    replica.wait(2 * QUARANTINE_S)
+    replica.pause = DeletionPause(tmp_path, log_time_ms=lambda: 0)
+    assert replica.sweep() == 2
+
+
+def test_a_sweep_does_not_make_a_waiting_file_younger(replica: Replica) -> None:
+    path, _ = replica.layout.quarantine_paths(replica.stage(1))
+    os.utime(path, (1, 1))
+    assert replica.sweep() == 0
+    assert path.stat().st_mtime == 1
+
+
 def test_a_file_from_the_future_starts_to_age(replica: Replica) -> None:
     for path in replica.layout.quarantine_paths(replica.stage(1)):
         os.utime(path, (2**32, 2**32))
@@ -168,6 +187,31 @@ def test_half_a_pack_goes_too(replica: Replica) -> None:
     replica.layout.quarantine_paths(digest)[1].unlink()
     replica.wait(2 * QUARANTINE_S)
     assert replica.sweep() == 1
+
+
+def test_files_that_quorepo_did_not_name_stay(replica: Replica) -> None:
+    layout = replica.layout
+    layout.damaged.mkdir(exist_ok=True)
+    names = "notes.pack", "abcd.pack", f"{pack(1).digest.hex()}.txt"
+    paths = [layout.quarantine / name for name in names]
+    paths.append(layout.damaged / f"{REPOSITORY}-pack-notes")
+    for path in paths:
+        path.touch()
+
+    replica.wait(2 * QUARANTINE_S)
+    assert replica.sweep() == 0
+    assert all(path.exists() for path in paths)
+
+
+def test_removals_are_synced_also_on_a_disk_without_a_folder_for_replaced_packs(
+    replica: Replica, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    replica.stage(1)
+    replica.wait(2 * QUARANTINE_S)
+    replica.layout.retired_pack_folder.rmdir()
+    monkeypatch.setattr(sweep, "fsync_dir", synced := mock.Mock(wraps=sweep.fsync_dir))
+    assert replica.sweep() == 2
+    synced.assert_any_call(replica.layout.quarantine)
 
 
 def test_nothing_goes_while_it_is_switched_off(replica: Replica) -> None:
@@ -218,6 +262,13 @@ def test_an_entry_that_comes_before_the_last_look_saves_its_pack(replica: Replic
     assert replica.sweep() == 0
     assert replica.staged(digest)
     assert replica.held.has(GROUP, digest)
+
+
+def test_other_entries_at_the_last_look_do_not_stop_the_sweep(replica: Replica) -> None:
+    replica.stage(1)
+    replica.wait(2 * QUARANTINE_S)
+    replica.before_last_look = lambda: replica.append(transaction(update("refs/heads/main", 1)))
+    assert replica.sweep() == 2
 
 
 def test_a_pack_that_an_entry_brings_along_at_the_last_look_is_still_held(replica: Replica) -> None:
@@ -275,6 +326,24 @@ def test_a_second_copy_in_quarantine_goes_and_the_stored_one_stays(replica: Repl
     assert replica.sweep() == 2
     assert replica.stored(digest)
     assert replica.held.has(GROUP, digest)
+
+
+@pytest.mark.parametrize("place", ["quarantine", "retired"])
+def test_the_last_copy_of_a_pack_that_a_repository_has_lost_stays(replica: Replica, place) -> None:
+    digest = push(replica, 1)
+    if place == "quarantine":
+        replica.stage(1)
+    else:
+        replica.commit(log_pb2.ForkRepository(repository_id="fork", source_id=REPOSITORY))
+        replica.stage(2)
+        replica.commit(replacement([1], [2], repository_id="fork"))
+    for path in replica.layout.pack_paths(REPOSITORY, digest):
+        path.unlink()
+
+    replica.wait(2 * RETIRED_S)
+    replica.cut()
+    assert replica.sweep() == 0
+    assert replica.staged(digest) or replica.kept_aside(digest)
 
 
 def test_a_replaced_pack_goes_after_retention_and_once_its_entry_is_cut(replica: Replica) -> None:
@@ -350,6 +419,55 @@ def test_a_deleted_repository_goes_after_retention_and_once_its_entry_is_cut(
     assert replica.sweep() == 1
     assert not folder.exists()
     assert not replica.held.has(GROUP, digest)
+
+
+def test_a_deleted_repository_stays_for_a_snapshot_although_a_fork_has_its_pack(replica) -> None:
+    digest = push(replica, 1)
+    replica.commit(log_pb2.ForkRepository(repository_id="fork", source_id=REPOSITORY))
+    replica.commit(log_pb2.DeleteRepository(repository_id=REPOSITORY))
+    replica.wait(2 * RETIRED_S)
+    replica.cut()
+
+    replica.wanted = frozenset({digest})
+    assert replica.sweep() == 0
+    replica.wanted = frozenset()
+    assert replica.sweep() == 1
+
+
+@pytest.fixture
+def among_many_tombstones(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
+    """After this first sweep, the next ones check only the repositories that become due."""
+    monkeypatch.setattr(tombstone_watch, "_FEW", 0)
+    push(replica, 1)
+    replica.commit(log_pb2.ForkRepository(repository_id="fork", source_id=REPOSITORY))
+    replica.commit(log_pb2.DeleteRepository(repository_id="fork"))
+    replica.cut()
+    assert replica.sweep() == 0
+
+
+@pytest.mark.usefixtures("among_many_tombstones")
+def test_a_tombstone_is_checked_neither_before_it_is_due_nor_after_its_removal(replica) -> None:
+    def candidates_after_a_sweep():
+        with mock.patch.object(replica.tombstones, "end", wraps=replica.tombstones.end) as end:
+            replica.sweep()
+        return end.call_args.args[0]
+
+    assert candidates_after_a_sweep() == set()
+    replica.wait(2 * RETIRED_S)
+    replica.cut()
+    assert replica.sweep() == 1
+    assert candidates_after_a_sweep() == set()
+
+
+@pytest.mark.usefixtures("among_many_tombstones")
+def test_a_purged_folder_that_apply_moves_after_a_sweep_goes_with_the_next(replica) -> None:
+    replica.append(log_pb2.DeleteRepository(repository_id=REPOSITORY))
+    replica.append(log_pb2.PurgeRepository(repository_id=REPOSITORY))
+    replica.store.apply_batch(replica.log.entries[-2:], RecordingFiles())
+    assert replica.sweep() == 0
+
+    retire_repository(replica.layout, REPOSITORY)
+    assert replica.sweep() == 1
 
 
 def test_a_repository_that_is_deleted_during_a_sweep_does_not_end_the_node(
@@ -432,6 +550,25 @@ def test_a_purge_takes_all_files_once_the_log_may_be_cut(replica: Replica) -> No
     replica.sweep()
     assert not list(replica.folder.rglob("*pack-*"))
     assert not replica.held.has(GROUP, replaced)
+
+
+def test_a_purged_folder_stays_while_a_replay_could_begin_before_the_purge(replica) -> None:
+    push(replica, 1)
+    replica.cut()
+    delete_and_purge(replica)
+    replica.is_pinned = True
+    assert replica.sweep() == 0
+
+
+async def test_the_journal_is_wiped_only_after_a_purge_and_up_to_it(replica: Replica) -> None:
+    sweeper = replica.new_sweeper(wipe_log=(wipe := mock.AsyncMock()))
+    push(replica, 1)
+    await sweeper.sweep(GROUP)
+    wipe.assert_not_awaited()
+
+    delete_and_purge(replica)
+    await sweeper.sweep(GROUP)
+    wipe.assert_awaited_once_with(GROUP, replica.store.applied_index)
 
 
 def test_a_deleted_fork_outlives_the_purge_of_its_source(replica: Replica) -> None:
@@ -530,6 +667,14 @@ def test_a_merged_pack_stays_while_anybody_is_behind_the_merge(replica: Replica)
     assert replica.sweep(merged=(index, {REPOSITORY: 2, "other": 1})) == 2
 
 
+async def test_a_writer_learns_whether_merged_packs_are_worth_waiting_for(replica: Replica) -> None:
+    sweeper = replica.new_sweeper()
+    push(replica, 1)
+    assert await sweeper.sweep_merged(GROUP, 0, {}) == (0, False)
+    merge(replica, [1], 2)
+    assert await sweeper.sweep_merged(GROUP, 0, {}) == (0, True)
+
+
 def test_a_short_disk_keeps_a_merged_pack_that_a_fork_has(replica: Replica) -> None:
     push(replica, 1)
     replica.commit(log_pb2.ForkRepository(repository_id="fork", source_id=REPOSITORY))
@@ -584,6 +729,54 @@ def test_an_eviction_has_no_retention_and_keeps_the_later_log(replica: Replica) 
     replica.member_needs = later.index
     assert (replica.sweep(), file.exists()) == (1, False)
     assert replica.replica_log.first_index == later.index
+
+
+@pytest.mark.parametrize("settled_index", [mock.AsyncMock(return_value=2), None])
+async def test_an_evicted_folder_stays_until_the_eviction_is_settled(replica, settled_index):
+    """A restart, a snapshot or the backup may still use a state that has the repository."""
+    push(replica, 1)
+    replica.cut()
+    replica.commit(log_pb2.DeleteRepository(repository_id=REPOSITORY, evict=True))
+    assert await replica.new_sweeper(settled_index=settled_index).sweep(GROUP) == 0
+    assert await replica.new_sweeper().sweep(GROUP) == 1
+
+
+def test_an_evicted_folder_waits_for_no_member_if_a_fork_has_its_packs(replica: Replica) -> None:
+    digest = push(replica, 1)
+    replica.commit(log_pb2.ForkRepository(repository_id="fork", source_id=REPOSITORY))
+    replica.commit(log_pb2.DeleteRepository(repository_id=REPOSITORY, evict=True))
+    replica.member_needs = 1
+    assert (replica.sweep(), replica.replica_log.first_index) == (1, 1)
+    assert replica.stored(digest, "fork")
+    assert replica.held.has(GROUP, digest)
+
+
+def test_a_wrong_index_of_evictions_ends_no_retention(replica: Replica, monkeypatch) -> None:
+    push(replica, 1)
+    replica.commit(log_pb2.DeleteRepository(repository_id=REPOSITORY, retention_ms=10**9))
+    row = REPOSITORY, replica.log.now_ms, replica.store.applied_index
+    monkeypatch.setattr(sweep, "evicted", lambda connection: [row])
+    assert replica.sweep() == 0
+
+
+async def test_a_finished_eviction_costs_later_sweeps_no_sync_of_the_state(replica: Replica):
+    make_due(replica, "evicted")
+    settle = mock.AsyncMock(wraps=replica._settled_index)
+    sweeper = replica.new_sweeper(settled_index=settle)
+    assert [await sweeper.sweep(GROUP) for _ in range(2)] == [1, 0]
+
+    settle.reset_mock()
+    await sweeper.sweep(GROUP)
+    settle.assert_not_awaited()
+
+
+async def test_a_member_is_blamed_only_if_it_keeps_an_entry_with_the_pack(replica: Replica):
+    digest = push(replica, 1)
+    index = replica.store.applied_index
+    replica.commit(transaction(update("refs/heads/other", 1)))
+    sweeper = replica.new_sweeper()
+    assert await sweeper.cut_behind(GROUP, {digest}, pin=index)
+    assert not await sweeper.cut_behind(GROUP, {digest}, pin=index + 1)
 
 
 def test_a_snapshot_may_replace_the_store_during_the_sweep_of_an_eviction(replica: Replica) -> None:
@@ -670,6 +863,47 @@ def test_a_long_wait_is_logged_until_it_ends(replica: Replica, monkeypatch, capl
     assert (replica.sweep(), replica.sweeper.held_by_base_s()) == (1, 0)
 
 
+@pytest.fixture
+def ticking_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = SimpleNamespace(monotonic=itertools.count().__next__, time=time.time)
+    monkeypatch.setattr(sweep, "time", clock)
+
+
+@pytest.mark.usefixtures("ticking_clock")
+@pytest.mark.parametrize(
+    ("kind", "is_blamed"), [("deleted", True), ("staged", False), ("evicted", False)]
+)
+def test_a_base_is_blamed_only_for_files_that_would_go_without_it(replica, kind, is_blamed):
+    make_due(replica, kind)
+    replica.is_pinned = True  # so no eviction is settled
+    replica.wanted = frozenset({pack(2).digest})  # so the staged pack is found twice
+    replica.writes_base = lambda group: True
+    for _ in range(2):
+        replica.sweep()
+    assert bool(replica.sweeper.held_by_base_s()) == is_blamed
+
+
+@pytest.mark.usefixtures("ticking_clock")
+async def test_the_sweep_of_another_group_does_not_end_a_wait(replica: Replica, tmp_path: Path):
+    make_due(replica, "deleted")
+    replica.writes_base = lambda group: True
+    with contextlib.closing(Replica(tmp_path / "other")) as other:
+        groups = {GROUP: replica, 0: other}
+        extents = {group: one.extents().result()[GROUP] for group, one in groups.items()}
+        sweeper = replica.new_sweeper(
+            host=SimpleNamespace(
+                extents=lambda: replica.run_on(GROUP, lambda _: extents),
+                run_on=lambda group, action: groups[group].run_on(group, action),
+            ),
+            layouts={group: one.layout for group, one in groups.items()},
+            stores={group: one.store for group, one in groups.items()},
+            locks={group: asyncio.Lock() for group in groups},
+        )
+        for group in GROUP, 0, GROUP, 0:
+            await sweeper.sweep(group)
+    assert sweeper.held_by_base_s() > 0
+
+
 @pytest.mark.parametrize("is_shared", [False, True])
 def test_an_eviction_frees_merged_packs_unless_a_fork_had_them(replica, is_shared):
     digest = push(replica, 1)
@@ -696,6 +930,16 @@ def test_nothing_goes_if_the_last_look_cannot_read_all_new_entries(replica, monk
     monkeypatch.setattr(Sweeper, "_let_go", after_new_entries)
     assert replica.sweep() == 0
     assert replica.staged(digest)
+
+
+def test_a_file_that_was_staged_again_earlier_is_not_missing_for_a_moment(tmp_path, monkeypatch):
+    (path := tmp_path / "pack").write_text("old")
+    found = sweep.with_inodes(path)
+    (new := tmp_path / "new").write_text("new")
+    new.replace(path)
+
+    monkeypatch.setattr(os, "rename", lambda *_: pytest.fail("apply would miss the file"))
+    assert sweep.remove_files(found) == 0
 
 
 def test_a_file_that_is_staged_again_just_before_its_removal_is_put_back(tmp_path, monkeypatch):

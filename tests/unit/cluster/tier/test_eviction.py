@@ -1,6 +1,7 @@
 """The evictor's rules and its order, on real folders."""
 
 import asyncio
+import contextlib
 import errno
 import itertools
 import threading
@@ -15,6 +16,7 @@ from support.waiting import PATIENCE_S
 
 from quorepo.cluster.tier import cached_disk, eviction
 from quorepo.internal.v1 import core_pb2, log_pb2
+from quorepo.storage.disk.lfs_files import lfs_name
 from quorepo.storage.errors import Unavailable
 
 
@@ -48,6 +50,49 @@ async def test_only_stored_packs_go_and_an_emptied_folder_goes_too(replica):
     assert replica.has("a", replica.push("a", "after the folder"))
 
 
+async def test_an_unstored_pack_stays_although_a_start_has_not_listed_it(replica):
+    stored, young = await replica.stored("a"), replica.push("a", "young")
+    await replica.restart()
+    await replica.evictor.evict_now("a")
+    assert [replica.has("a", one) for one in (stored, young)] == [False, True]
+
+
+async def test_the_store_is_not_asked_if_no_file_is_stored(replica):
+    replica.push("a", "young")
+    with replica.unmounted(replica.tier):
+        assert (await replica.evictor.evict_now("a")).why_kept == "a file is not stored yet"
+
+
+async def test_nothing_goes_if_the_state_has_lost_its_tier_meanwhile(replica, monkeypatch):
+    digest = await replica.stored("a")
+    monkeypatch.setattr(eviction, "tier_of", lambda connection: None)
+    with pytest.raises(Unavailable):
+        await replica.evictor.evict_now("a")
+    assert replica.has("a", digest)
+
+
+async def test_tags_are_peeled_before_the_packs_go_and_apply_waits_for_the_unlinks(
+    replica, monkeypatch
+):
+    replica.push("a", "pack")
+    replica.add_lfs_file("a", "large")
+    await replica.store_all("a")
+    steps, between_batches = [], replica.disk.between_batches
+
+    @contextlib.contextmanager
+    def pausing_apply(unit):
+        with between_batches(unit):
+            steps.append(f"pause {unit}")
+            yield
+            steps.append("resume")
+
+    replica.disk.between_batches = pausing_apply
+    monkeypatch.setattr(eviction, "prepare_listings", lambda *given: steps.append(given[-1]))
+    monkeypatch.setattr(eviction, "evict_packs", lambda *_: steps.append("unlink"))
+    assert not (await replica.evictor.evict_now("a")).why_kept
+    assert steps == ["a", "pause a", "unlink", "resume"]
+
+
 async def test_the_row_is_durable_before_the_first_unlink(replica):
     await replica.stored("a")
     steps = []
@@ -74,6 +119,36 @@ async def test_a_push_of_the_pack_at_the_last_moment_keeps_it(replica):
     replica.before_last_look = lambda: replica.push("b", "a")
     assert not (await replica.evictor.evict_now("a")).evicted_bytes
     assert replica.has("a", digest)
+
+
+async def test_a_pack_that_arrives_again_after_the_last_look_stays(replica, monkeypatch):
+    digest, let_go = await replica.stored("a"), replica.evictor._sweeper.let_go
+
+    async def before_it_arrives(*arguments):
+        gone = await let_go(*arguments)
+        replica.pack("a")
+        return gone
+
+    monkeypatch.setattr(replica.evictor._sweeper, "let_go", before_it_arrives)
+    assert not (await replica.evictor.evict_now("a")).evicted_bytes
+    assert replica.has("a", digest)
+
+
+async def test_an_lfs_file_stays_for_a_snapshot(replica):
+    replica.push("a", "pack")
+    oid = replica.add_lfs_file("a", "large")
+    await replica.store_all("a")
+    replica.sent = frozenset({lfs_name(oid)})
+    assert (await replica.evictor.evict_now("a")).kept_bytes == FILE_BYTES
+    assert replica.layout.lfs_path(oid).exists()
+
+
+async def test_an_lfs_file_that_is_swept_during_its_eviction_stops_nothing(replica):
+    digest, oid = replica.push("a", "pack"), replica.add_lfs_file("a", "large")
+    await replica.store_all("a")
+    replica.store.synced = lambda: replica.layout.lfs_path(oid).unlink(missing_ok=True)
+    assert not (await replica.evictor.evict_now("a")).why_kept
+    assert not replica.has("a", digest)
 
 
 async def test_a_repository_in_use_stays_while_its_fork_goes(replica):
@@ -170,6 +245,24 @@ async def test_a_damaged_pack_stays_if_the_tier_has_lost_its_copy(replica):
     assert (
         await replica.evictor.evict_now("a")
     ).why_kept == "the store has no sound copy of a file"
+
+
+async def test_a_damaged_pack_goes_if_the_tier_has_a_sound_copy(replica, monkeypatch):
+    digest = await replica.stored("a")
+    replica.layout.pack_paths("a", digest)[1].write_bytes(b"rotten")
+    monkeypatch.setattr(replica.stores, "heal", lambda *_: pytest.fail("a needless upload"))
+    assert not (await replica.evictor.evict_now("a")).kept_bytes
+
+
+async def test_a_lost_copy_is_written_again_from_a_deleted_repository(replica):
+    digest = await replica.stored("a")
+    replica.copies()[0].unlink()
+    replica.delete("a")
+    assert (await replica.evictor.evict_now("a")).evicted_bytes == FILE_BYTES
+
+    replica.undelete("a")
+    await replica.load("a")
+    assert (replica.has("a", digest), replica.loaded_from("tier")) == (True, 1)
 
 
 async def test_a_wrong_place_frees_nothing(replica):

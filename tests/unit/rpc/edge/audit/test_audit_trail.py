@@ -1,5 +1,9 @@
 """A node's audit files stay bounded and readable through floods, crashes and a full disk."""
 
+import errno
+import io
+from pathlib import Path
+
 import pytest
 
 from quorepo.rpc.edge.audit import trail_files
@@ -79,6 +83,39 @@ def test_the_newest_entries_are_kept_and_found_without_reading_the_others(tmp_pa
     monkeypatch.setattr(trail_files, "_decode", lambda line: lines.append(line) or decode(line))
     assert kept(file_set, 9998) == at(9998, 9999)
     assert len(lines) < 200
+
+
+def test_a_clock_that_keeps_going_back_makes_a_bounded_number_of_files(tmp_path):
+    file_set = FileSet(tmp_path, "a", 10**9)
+    file_set.append(at(*range(100, 0, -1)))
+    assert len(list(tmp_path.iterdir())) == 64
+    assert kept(file_set) == at(*range(1, 65))
+
+
+def test_only_the_first_append_reads_a_file(tmp_path, monkeypatch):
+    file_set = FileSet(tmp_path, "a", 10_000)
+    file_set.append(at(1))
+    with monkeypatch.context() as patch:
+        patch.setattr(trail_files, "_decode", lambda line: pytest.fail("a line was read"))
+        file_set.append(at(2))
+    assert kept(file_set) == at(1, 2)
+
+
+def test_nothing_is_appended_to_a_file_that_ends_in_a_bad_block(tmp_path, monkeypatch):
+    class Unreadable(io.FileIO):
+        def readline(self):
+            raise OSError(errno.EIO, "Input/output error")
+
+    FileSet(tmp_path, "a", 10_000).append(at(1))
+    (file,) = tmp_path.iterdir()
+    before = file.read_bytes()
+
+    restarted = FileSet(tmp_path, "a", 10_000)
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "open", lambda path, mode: Unreadable(path))
+        restarted.append(at(2))
+    assert file.read_bytes() == before
+    assert kept(restarted) == at(1, 2)
 
 
 async def test_floods_leave_the_refusals_of_other_users(tmp_path):
