@@ -19,7 +19,7 @@ from support.raft.raft_disk import MemoryJournal
 
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.disk import compaction
-from quorepo.cluster.raft.interface import Outcome, RaftConfig
+from quorepo.cluster.raft.interface import LogExtent, Outcome, RaftConfig
 from quorepo.cluster.raft.journal import Journal
 
 GROUPS = (0, 1)
@@ -248,6 +248,19 @@ def test_a_cut_that_is_already_done_drops_no_more_entries(site):
     node = site.others[0]
     asyncio.run(site.compactor(node).cut_before(1, 1))
     assert (node.group(1).log.first_index, site.state_syncs) == (1, 0)
+
+
+def test_a_log_that_no_member_needs_is_not_pinned(site):
+    extent = LogExtent(10, 99, 99, 1000, 1000, journal_segments=1, needed_index=0)
+    assert site.compactor(site.away).member_pin(extent) is None
+
+
+def test_a_short_log_is_not_cut_although_the_journal_has_several_segments(site):
+    site.write(20)
+    patient = CONFIG.model_copy(
+        update={"compaction_entries_min": 1000, "compaction_bytes_min": 10**6}
+    )
+    assert min(site.compact(config=patient)) >= 20
 
 
 def test_only_a_cut_that_drops_entries_is_counted(site):
