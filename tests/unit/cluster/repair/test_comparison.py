@@ -1,17 +1,22 @@
-"""The regular comparison copies only the totals that it needs, and still sees a difference."""
+"""The comparison with the peers confirms, disputes or condemns a state, and costs little."""
 
+import asyncio
 import contextlib
 from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 from support.state.state_log import Log, RecordingFiles, transaction, update
+from support.state.watched_nodes import APPLIED, CLOCK, in_virtual_time
 
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.repair import comparison
 from quorepo.cluster.repair.record import DamageRecord
+from quorepo.cluster.repair.scrub import StateScrub
 from quorepo.cluster.repair.verdicts import Peer
+from quorepo.cluster.state.generations import Origin
 from quorepo.cluster.state.store import StateStore
+from quorepo.cluster.state.sums.head import Trust
 from quorepo.cluster.state.sums.tables import SUMS_VERSION
 from quorepo.internal.v1.core_pb2 import CoreStatus
 from quorepo.storage.disk.layout import GroupLayout
@@ -48,3 +53,140 @@ async def test_it_reaches_back_just_to_the_slowest_peer(store, behind, agrees, c
         await comparisons.follow([Peer(PeerAddress("b", ""), status)])
     assert comparisons.decide.called != agrees
     assert len(compare.call_args.args[1]["a"].totals) == copied
+
+
+@pytest.fixture
+def scrub(node):
+    return StateScrub(node.replica, 0)
+
+
+@pytest.fixture
+def comparisons(node, scrub):
+    return comparison.Comparisons("a", node.replica, node.peers, scrub)
+
+
+@pytest.fixture
+def hear(node, network):
+    """Returns the statuses of the named peers, each with the given total or the node's own."""
+
+    async def hear(**totals):
+        network.statuses.clear()
+        for name, total in totals.items():
+            own = dict(node.store.totals())[APPLIED]
+            network.report(name, totals={APPLIED: own if total == "same" else total.encode()})
+        peers = await node.peers.ask()
+        network.asked.clear()
+        return peers
+
+    return hear
+
+
+@in_virtual_time
+async def test_a_state_that_a_majority_contradicts_is_damaged_and_serves_nothing(
+    node, comparisons, hear
+):
+    await comparisons.follow(await hear(b="other", c="other"))
+
+    assert node.replica.damage.outvoted_by == ["b", "c"]
+    assert not node.replica.serves
+
+
+@in_virtual_time
+async def test_regular_statuses_alone_condemn_no_state(node, comparisons, hear):
+    outdated = await hear(b="other", c="other")
+    await hear(b="same", c="same")
+
+    await comparisons.follow(outdated)
+
+    assert (node.replica.damage, node.replica.differs_from) == (None, [])
+
+
+@in_virtual_time
+async def test_a_dispute_starts_one_check_of_the_own_rows(node, comparisons, scrub, hear):
+    checks = []
+    for total in ("same", "other", "other"):
+        scrub.is_busy = False
+        await comparisons.decide(await hear(b=total))
+        checks.append(scrub.is_busy)
+
+    assert checks == [False, True, False]
+    assert (node.replica.damage, node.replica.differs_from) == (None, ["b"])
+
+
+@in_virtual_time
+async def test_a_dispute_ends_when_the_opponent_agrees(node, comparisons, hear):
+    await comparisons.decide(await hear(b="other"))
+
+    await comparisons.follow(await hear(b="same"))
+
+    assert node.replica.differs_from == []
+
+
+@in_virtual_time
+async def test_a_lasting_dispute_asks_for_all_totals_only_every_few_seconds(
+    network, comparisons, hear
+):
+    heard = await hear(b="other")
+    for _ in range(6):
+        await comparisons.follow(heard)
+        await asyncio.sleep(1)
+
+    assert network.asked.count("b") == 2
+
+
+@pytest.mark.parametrize(
+    ("trust", "origin", "agreeing", "is_confirmed"),
+    [
+        (Trust.UNCONFIRMED, None, "b", True),
+        (Trust.UNCONFIRMED, None, "", False),
+        (Trust.CONFIRMED, Origin.COPIED, "bc", True),
+        (Trust.CONFIRMED, Origin.COPIED, "b", False),
+        (Trust.SUSPENDED, Origin.COPIED, "bc", False),  # its rows do not match that total
+    ],
+)
+@in_virtual_time
+async def test_new_sums_and_copies_are_confirmed_by_a_majority_of_witnesses(
+    node, network, comparisons, hear, trust, origin, agreeing, is_confirmed
+):
+    node.store.set_trust(trust)
+    node.replace_state(origin)
+    heard = await hear(**dict.fromkeys(agreeing, "same"))
+
+    await comparisons.follow(heard)
+    assert bool(network.asked) == is_confirmed
+
+    await comparisons.decide(heard)
+    expected = (Trust.CONFIRMED, None) if is_confirmed else (trust, origin)
+    assert (node.store.trust, node.store.origin) == expected
+
+
+@in_virtual_time
+async def test_a_snapshot_does_not_inherit_the_confirmation_of_the_state_that_it_replaces(
+    node, comparisons, hear
+):
+    node.store.set_trust(Trust.UNCONFIRMED)
+    heard = await hear(b="same")
+
+    await asyncio.gather(
+        node.replica.use_store(lambda _: node.replace_state(Origin.COPIED)),
+        comparisons.decide(heard),
+    )
+
+    assert (node.store.trust, node.store.origin) == (Trust.UNCONFIRMED, Origin.COPIED)
+
+
+@pytest.mark.parametrize("why", ["damaged", "recounting", "without sums"])
+@in_virtual_time
+async def test_a_state_whose_totals_mean_nothing_is_in_no_dispute(node, comparisons, hear, why):
+    heard = await hear(b="other")
+    await comparisons.decide(heard)
+    if why == "damaged":
+        await node.mark_damaged()
+    elif why == "recounting":
+        node.replica.recounts_until = CLOCK.monotonic() + 30
+    else:
+        node.store.drop_sums()
+
+    await comparisons.decide(heard)
+
+    assert node.replica.differs_from == []

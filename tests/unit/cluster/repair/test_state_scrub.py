@@ -3,20 +3,40 @@
 import asyncio
 import contextlib
 import dataclasses
+import itertools
+import sqlite3
 from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 from support.state.state_log import Log, RecordingFiles, oid, transaction, update
+from support.state.watched_nodes import CLOCK, in_virtual_time, running
 from support.state.wrong_rows import change_rows, losing_writes_of_refs
 
+from quorepo.cluster.packs import rate_limit
 from quorepo.cluster.repair import scrub
 from quorepo.cluster.repair.record import read_record
 from quorepo.cluster.repair.replica import Replica
+from quorepo.cluster.state.generations import Origin
 from quorepo.cluster.state.store import StateStore
+from quorepo.cluster.state.sums.connection import SUSPECT_FILE, report_suspect
 from quorepo.cluster.state.sums.head import Trust
 from quorepo.storage.disk.layout import GroupLayout
-from quorepo.storage.errors import DamagedState
+from quorepo.storage.disk.schedules import Schedule
+from quorepo.storage.errors import DamagedState, FatalError
+
+DAY_S = 86400
+AFTER_START_S = 60  # the first regular pass has ended by then
+
+
+def spoil_index(store):
+    """Gives the state a local index that lacks a row. No sum covers that."""
+    store._connection.executescript(
+        "CREATE INDEX local_lost ON position (applied_index) WHERE group_id = 9;"
+        "PRAGMA writable_schema=ON;"
+        f"UPDATE sqlite_schema SET sql = replace(sql, '9', '{store.group}')"
+        " WHERE name = 'local_lost'"
+    )
 
 
 async def test_each_pass_over_the_directory_checks_its_local_indexes(tmp_path, monkeypatch):
@@ -26,11 +46,7 @@ async def test_each_pass_over_the_directory_checks_its_local_indexes(tmp_path, m
     monkeypatch.setattr(scrub, "Schedule", lambda *_: not_due)
 
     with contextlib.closing(StateStore.open(layout)) as store:
-        store._connection.executescript(
-            "CREATE INDEX local_lost ON position (applied_index) WHERE group_id = 9;"
-            "PRAGMA writable_schema=ON;"
-            "UPDATE sqlite_schema SET sql = replace(sql, '9', '0') WHERE name = 'local_lost'"
-        )
+        spoil_index(store)
         disk = SimpleNamespace(layouts={0: layout}, stores={0: store})
         replica = Replica(0, disk, asyncio.Lock(), mock.Mock(), mock.Mock())
 
@@ -84,11 +100,11 @@ async def start(replica):
     """Runs what the scrub does after a start."""
     passes = scrub.StateScrub(replica, 0)
     async with asyncio.timeout(30), asyncio.TaskGroup() as tasks:
-        running = tasks.create_task(passes.run())
+        task = tasks.create_task(passes.run())
         await asyncio.sleep(0)
         while passes.is_busy:
             await asyncio.sleep(0.01)
-        running.cancel()
+        task.cancel()
 
 
 async def test_a_state_that_passes_again_is_unconfirmed_and_keeps_its_warning(marked):
@@ -118,3 +134,160 @@ async def test_other_states_stay_damaged(marked, why):
     await start(marked)
 
     assert marked.damage is not None
+
+
+async def run_pass(node, *, is_urgent=True):
+    """Runs one pass over the rows."""
+    await scrub.StateScrub(node.replica, 0)._pass(with_structure=False, is_urgent=is_urgent)
+
+
+@in_virtual_time
+async def test_sound_rows_do_not_end_damage_of_the_structure(node):
+    spoil_index(node.store)
+    await node.mark_damaged()
+
+    await run_pass(node)
+
+    assert node.replica.damage is not None
+
+
+@in_virtual_time
+async def test_a_pass_does_not_end_damage_that_was_found_after_it_began(node):
+    await asyncio.gather(run_pass(node), node.mark_damaged())
+    assert node.replica.damage is not None
+
+
+@in_virtual_time
+async def test_a_pass_notices_a_changed_schema(node):
+    node.store._connection.execute("CREATE VIEW extra AS SELECT 1")
+    await run_pass(node)
+    assert "schema" in node.replica.damage.finding
+
+
+@in_virtual_time
+async def test_a_state_without_sums_passes(node):
+    node.store.drop_sums()
+    await run_pass(node)
+    assert node.replica.damage is None
+
+
+@pytest.mark.parametrize("is_urgent", [False, True])
+@in_virtual_time
+async def test_a_long_pass_reaches_the_damage_and_rests_on_the_way_unless_it_is_urgent(
+    node, monkeypatch, is_urgent
+):
+    cpu_s = itertools.count(step=0.2)
+    monkeypatch.setattr(rate_limit, "time", SimpleNamespace(thread_time=lambda: next(cpu_s)))
+    monkeypatch.setattr(scrub, "_STEP_S", -1)  # each transaction's time is over at once
+    node.spoil_refs()
+    began = CLOCK.monotonic()
+
+    await run_pass(node, is_urgent=is_urgent)
+
+    assert "table refs" in node.replica.damage.finding
+    assert (CLOCK.monotonic() == began) == is_urgent
+
+
+@pytest.mark.parametrize(("interval_s", "is_found"), [(DAY_S, True), (0, False)])
+@in_virtual_time
+async def test_the_rows_are_checked_soon_after_a_start_unless_the_scrub_is_off(
+    node, interval_s, is_found
+):
+    node.spoil_refs()
+
+    async with running(scrub.StateScrub(node.replica, interval_s).run()):
+        await asyncio.sleep(AFTER_START_S)
+
+    assert (node.replica.damage is not None) == is_found
+
+
+@pytest.mark.parametrize("is_due", [False, True])
+@in_virtual_time
+async def test_the_structure_of_a_data_group_is_checked_once_in_its_interval(node, is_due):
+    def schedule():
+        return Schedule(node.layout.data_dir, "state-1", DAY_S, first_s=0 if is_due else DAY_S)
+
+    before = schedule().record
+    spoil_index(node.store)
+
+    async with running(scrub.StateScrub(node.replica, DAY_S).run()):
+        await asyncio.sleep(AFTER_START_S)
+
+    assert (node.replica.damage is not None) == is_due
+    assert (schedule().record == before) != is_due
+
+
+def fail_first_connection(monkeypatch, error, meanwhile=lambda: None):
+    connect = scrub.connect_reader
+
+    def fail(*_):
+        monkeypatch.setattr(scrub, "connect_reader", connect)
+        meanwhile()
+        raise error
+
+    monkeypatch.setattr(scrub, "connect_reader", fail)
+
+
+def sqlite_error(code):
+    error = sqlite3.OperationalError("failed")
+    error.sqlite_errorcode = code
+    return error
+
+
+@pytest.mark.parametrize(
+    ("error", "is_replaced"),
+    [
+        (sqlite_error(sqlite3.SQLITE_BUSY), False),
+        (sqlite_error(sqlite3.SQLITE_CANTOPEN), True),
+        (DamagedState("of the former state"), True),
+    ],
+)
+@in_virtual_time
+async def test_a_pass_starts_again_if_the_state_was_busy_or_was_replaced(
+    node, monkeypatch, error, is_replaced
+):
+    def meanwhile():
+        if is_replaced:
+            node.replace_state(Origin.COPIED)
+        node.spoil_refs()
+
+    fail_first_connection(monkeypatch, error, meanwhile)
+
+    await run_pass(node)
+
+    assert "table refs" in node.replica.damage.finding
+
+
+@in_virtual_time
+async def test_a_state_that_a_regular_pass_cannot_open_is_fatal(node, monkeypatch):
+    fail_first_connection(monkeypatch, sqlite_error(sqlite3.SQLITE_CANTOPEN))
+    with pytest.raises(FatalError):
+        await scrub.StateScrub(node.replica, DAY_S).run()
+
+
+@pytest.mark.parametrize(
+    ("is_suspect", "is_damaged", "is_checked"),
+    [(True, False, True), (False, False, False), (True, True, False)],
+)
+@in_virtual_time
+async def test_a_suspicion_starts_a_check_unless_the_damage_is_known(
+    node, is_suspect, is_damaged, is_checked
+):
+    passes = scrub.StateScrub(node.replica, 0)
+    if is_damaged:
+        await node.mark_damaged()
+    if is_suspect:
+        report_suspect(node.layout.state_dir)
+
+    async with running(passes.watch_suspects()):
+        await asyncio.sleep(2)
+
+    assert passes.is_busy == is_checked
+    assert not (node.layout.state_dir / SUSPECT_FILE).exists()
+
+
+@in_virtual_time
+async def test_the_loss_of_the_file_that_names_the_state_is_fatal(node):
+    node.layout.state_name.unlink()
+    with pytest.raises(FatalError, match="CURRENT is missing"):
+        await scrub.StateScrub(node.replica, 0).watch_suspects()

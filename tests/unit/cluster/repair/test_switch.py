@@ -28,7 +28,7 @@ from quorepo.cluster.repair.record import (
 )
 from quorepo.cluster.repair.switch import finish_repair
 from quorepo.cluster.snapshot.staging import StagedSnapshot
-from quorepo.cluster.state.generations import Origin, current_generation, state_path
+from quorepo.cluster.state.generations import Origin, current_generation, install, state_path
 from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.state.sums.head import Trust
 from quorepo.internal.v1 import log_pb2, peer_pb2
@@ -130,6 +130,29 @@ async def test_an_unusable_snapshot_replaces_nothing(tmp_path, fault):
 
     assert await start(layout) == (5, (3, 8), (1, "n2@disk"))
     assert read_record(layout) == DamageRecord(Damage(1, "rows"))
+
+
+def test_a_snapshot_that_the_record_does_not_name_replaces_nothing(tmp_path):
+    """It may be left from catching up, and so come from an unconfirmed state."""
+    layout = damaged(tmp_path, 7)
+    save_record(layout, DamageRecord(Damage(1, "rows")))
+
+    finish_repair(layout)
+
+    assert current_generation(layout) == 1
+    assert read_record(layout) == DamageRecord(Damage(1, "rows"))
+
+
+def test_damage_ends_without_a_repair_if_the_state_was_replaced_in_another_way(tmp_path):
+    layout, store = replica(tmp_path, history(10)[:1])
+    with contextlib.closing(store):
+        store.copy_to(tmp_path / "restored")
+    save_record(layout, DamageRecord(Damage(1, "rows")))
+    install(layout, 1, tmp_path / "restored")
+
+    finish_repair(layout)
+
+    assert read_record(layout) == DamageRecord()
 
 
 def test_a_repair_does_not_hide_a_lost_journal(tmp_path):

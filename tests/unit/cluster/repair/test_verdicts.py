@@ -31,6 +31,7 @@ def peer(name, voters=THREE, version="1", phase="serving", **state):
         ({"b": {5: b"old", 6: b"x"}, "c": {6: b"x", 7: b"y"}}, THREE, False, "bc"),
         ({"b": {6: b"x"}}, THREE, False, ""),  # the third is down
         ({"b": {6: b"x"}, "c": {5: b"old"}}, THREE, False, ""),  # or it agrees with both
+        ({"b": {5: b"old", 6: b"x"}, "c": {5: b"old"}}, THREE, False, ""),
         ({"b": {6: b"x", 7: b"y"}, "c": {6: b"mine"}}, THREE, True, ""),
         ({"b": {6: b"x"}, "c": {6: b"y"}}, THREE, False, ""),
         ({"b": {6: b"x"}, "c": {7: b"x"}}, THREE, False, ""),  # not at one index
@@ -78,6 +79,7 @@ def state(words):
         (("x accepted", "y damage"), "open"),
         (("x accepted", "y damage", "y damage"), "confirmed"),
         (("x accepted", "x copied", "y damage"), "confirmed"),
+        (("x accepted", "y damage", "y"), "disputed"),
         (("x accepted", "y damage", "y confirmed"), "disputed"),
         (("x accepted", "y damage", "y damage", "y confirmed"), "open"),  # the last is a learner
     ],
@@ -91,6 +93,21 @@ def test_a_copy_is_no_witness_and_only_the_operator_overrules_damaged_voters(rep
         "disputed": found.opponents,
     }
     assert ([name for name, holds in verdicts.items() if holds] or ["open"]) == [expected]
+
+
+def test_totals_of_another_version_of_the_sums_are_not_compared():
+    other = CoreState(sums_version=SUMS_VERSION + 1, totals={6: b"y"})
+    found = compare("a", {"a": state("x"), "b": other, "c": other}, set(THREE))
+    assert (found.outvoted_by, found.opponents) == ([], [])
+
+
+def test_a_state_without_totals_waits_for_no_common_index():
+    found = compare("a", {"a": CoreState(), "b": state("y")}, set(THREE))
+    assert found.uncompared == []
+
+
+def test_a_peers_report_on_one_group_says_nothing_about_another():
+    assert sound_peers([peer("b")], 0, []) == []
 
 
 @pytest.mark.parametrize(
@@ -136,6 +153,13 @@ def test_only_a_confirmed_and_undisputed_peer_is_a_source():
 )
 def test_recurring_damage_stops_a_node_only_if_all_others_are_healthy(peers, may_stop):
     assert can_do_without("a", "1", peers) == may_stop
+
+
+def test_an_absent_learner_does_not_keep_a_node_with_recurring_damage_running():
+    peers = [peer("b"), peer("c")]
+    for one in peers:
+        one.status.groups[0].replicas.add(node="learner")
+    assert can_do_without("a", "1", peers)
 
 
 def test_a_repair_waits_until_the_previous_node_is_back():

@@ -1,0 +1,33 @@
+"""The record of damage tolerates a bad block and a full disk, and hides no other error."""
+
+import errno
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from quorepo.cluster.repair import record
+from quorepo.storage.disk.layout import GroupLayout
+
+
+@pytest.fixture
+def layout(tmp_path):
+    return GroupLayout(tmp_path, 1)
+
+
+def test_a_record_on_a_bad_block_counts_as_empty(layout):
+    with mock.patch.object(Path, "read_bytes", side_effect=OSError(errno.EIO, "")):
+        assert record.read_record(layout) == record.DamageRecord()
+
+
+def test_a_record_that_may_not_be_read_does_not_count_as_empty(layout):
+    """An outvoted state would serve again."""
+    denied = mock.patch.object(Path, "read_bytes", side_effect=OSError(errno.EACCES, ""))
+    with denied, pytest.raises(PermissionError):
+        record.read_record(layout)
+
+
+def test_a_failed_write_is_not_taken_for_a_full_disk(layout):
+    failing = mock.patch.object(record, "write_durably", side_effect=OSError(errno.EIO, "bad"))
+    with failing, pytest.raises(OSError, match="bad"):
+        record.save_record(layout, record.DamageRecord())

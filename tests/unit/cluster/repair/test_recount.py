@@ -1,0 +1,161 @@
+"""A recount among real states: whose sums are rebuilt, suspended, dropped or left alone."""
+
+import asyncio
+
+import pytest
+from support.state.watched_nodes import APPLIED, CLOCK, in_virtual_time
+from support.state.wrong_rows import change_rows
+
+from quorepo.cluster.state.database import check_file
+from quorepo.cluster.state.sums.head import Trust
+from quorepo.internal.v1.core_pb2 import Recount
+from quorepo.storage.errors import DamagedState, Unavailable
+
+
+@pytest.fixture
+def voters(make_node, network):
+    for name in "abc":
+        network.report(name)
+    return [make_node(name) for name in "abc"]
+
+
+async def raise_alarm(*nodes):
+    """Gives the nodes the same rows that fail their sums, at which apply has stopped."""
+    for node in nodes:
+        node.spoil_refs()
+        node.apply.error = DamagedState("rows")
+        await node.mark_damaged()
+
+
+async def recount(leader):
+    await leader.recounts.lead(await leader.peers.ask())
+    await asyncio.sleep(1)
+
+
+def conditions(nodes):
+    """Returns each node's trust, whether it is damaged, and whether it serves."""
+    return [(one.store.trust, one.replica.damage is not None, one.replica.serves) for one in nodes]
+
+
+REBUILT = (Trust.UNCONFIRMED, False, True)
+SUSPENDED = (Trust.SUSPENDED, True, True)
+STILL_DAMAGED = (Trust.CONFIRMED, True, False)
+SOUND = (Trust.CONFIRMED, False, True)
+UNCHECKED = (None, False, True)
+
+
+@in_virtual_time
+async def test_a_false_alarm_on_all_voters_ends_with_new_sums(voters):
+    await raise_alarm(*voters)
+
+    await recount(voters[0])
+
+    assert conditions(voters) == [REBUILT] * 3
+    for node in voters:
+        check_file(node.store.path)
+        assert (node.apply.halts, node.replica.is_recounting) == (set(), False)
+
+
+@in_virtual_time
+async def test_a_voter_that_is_behind_is_compared_at_the_same_index_and_stays_behind(voters):
+    a, b, _ = voters
+    b.apply_up_to(APPLIED + 2)
+    await a.mark_damaged()
+
+    await recount(a)
+
+    assert conditions(voters) == [REBUILT] * 3
+    assert a.store.applied_index == APPLIED
+
+
+@in_virtual_time
+async def test_real_damage_is_not_covered_by_new_sums(voters):
+    await raise_alarm(voters[0])
+
+    await recount(voters[0])
+
+    assert conditions(voters) == [STILL_DAMAGED, SOUND, SOUND]
+
+
+@pytest.mark.parametrize("third", ["older release", "repairing", "other rows"])
+@in_virtual_time
+async def test_a_mere_majority_serves_its_rows_but_stays_damaged(voters, network, third):
+    a, _, c = voters
+    await raise_alarm(*voters)
+    if third == "older release":
+        del network.recounts["c"]
+    elif third == "repairing":
+        c.replica.is_repairing = True
+    else:
+        change_rows(c.store.path, "DELETE FROM refs")
+
+    await recount(a)
+
+    assert conditions(voters) == [SUSPENDED, SUSPENDED, STILL_DAMAGED]
+
+
+@in_virtual_time
+async def test_a_release_without_recounts_gives_no_answer(node, network):
+    network.report("b")
+    [older] = await node.peers.ask()
+    assert await node.peers.recount(older, Recount(step=Recount.STEP_HALT), 1) is None
+
+
+@in_virtual_time
+async def test_a_second_false_alarm_turns_the_checks_off_where_it_occurred(voters):
+    a, b, _ = voters
+    for alarmed in (a, a, b):
+        await alarmed.mark_damaged()
+        await recount(a)
+
+    assert conditions(voters) == [UNCHECKED, UNCHECKED, REBUILT]
+
+
+async def conclude(node, verdict):
+    hashed = await node.recounts.take_step(Recount(step=Recount.STEP_HASH, index=APPLIED))
+    await node.recounts.take_step(Recount(step=verdict, index=APPLIED, total=hashed.total))
+
+
+@pytest.mark.parametrize("trust", [None, Trust.SUSPENDED])
+@in_virtual_time
+async def test_a_suspension_does_not_retry_an_apply_that_failed_without_checks(node, trust):
+    """Its failure was not due to the sums."""
+    if trust is None:
+        node.store.drop_sums()
+    else:
+        node.store.set_trust(trust)
+    await raise_alarm(node)
+
+    await conclude(node, Recount.STEP_SUSPEND)
+
+    assert conditions([node]) == [(trust, True, False)]
+
+
+@in_virtual_time
+async def test_apply_continues_if_the_leader_of_the_recount_dies(node):
+    halted = await node.recounts.take_step(Recount(step=Recount.STEP_HALT))
+    assert (halted.index, node.apply.halts) == (APPLIED, {"recount"})
+
+    await asyncio.sleep(11)
+    assert not node.apply.halts
+
+
+@in_virtual_time
+async def test_the_timeout_of_an_earlier_recount_does_not_end_the_halt_of_the_next(node):
+    for _ in range(2):
+        await node.recounts.take_step(Recount(step=Recount.STEP_HALT))
+        await asyncio.sleep(8)
+    assert node.apply.halts
+
+
+@in_virtual_time
+async def test_a_voter_waits_briefly_for_the_entries_and_never_hashes_uncommitted_ones(node):
+    request = Recount(step=Recount.STEP_HASH, index=APPLIED + 1)
+    node.raft.commit_index = APPLIED
+    began = CLOCK.monotonic()
+    with pytest.raises(Unavailable):
+        await node.recounts.take_step(request)
+    assert CLOCK.monotonic() < began + 4
+
+    asyncio.get_running_loop().call_later(1, setattr, node.raft, "commit_index", APPLIED + 1)
+    assert (await node.recounts.take_step(request)).total

@@ -1,0 +1,156 @@
+"""What a replica reports about its state, and when it counts as damaged."""
+
+import asyncio
+
+import pytest
+from support.state.state_log import RecordingFiles
+from support.state.watched_nodes import APPLIED, CLOCK, configuration, in_virtual_time
+
+from quorepo.cluster.repair.record import read_record
+from quorepo.cluster.state.generations import Origin
+from quorepo.cluster.state.sums.head import Trust
+from quorepo.cluster.state.sums.tables import SUMS_VERSION
+from quorepo.storage.errors import DamagedState
+
+
+@pytest.mark.parametrize("origin", [None, *Origin])
+def test_the_report_says_where_the_rows_came_from(node, origin):
+    node.replace_state(origin)
+
+    report = node.replica.describe(all_totals=False)
+
+    assert (report.copied, report.accepted) == (origin is Origin.COPIED, origin is Origin.ACCEPTED)
+
+
+def test_a_state_without_sums_is_not_reported_as_confirmed(node):
+    before = node.replica.describe(all_totals=False)
+    node.store.drop_sums()
+    after = node.replica.describe(all_totals=False)
+
+    assert (before.sums_version, before.confirmed) == (SUMS_VERSION, True)
+    assert (after.sums_version, after.confirmed) == (0, False)
+
+
+def test_a_regular_report_has_the_newest_totals_and_one_that_all_replicas_have(node):
+    while len(node.log.entries) < 256:
+        node.log.noop()
+    node.store.apply_batch(node.log.entries[APPLIED:], RecordingFiles())
+    for _ in range(10):
+        node.store.apply_batch([node.log.noop()], RecordingFiles())
+
+    assert sorted(node.replica.describe(all_totals=False).totals) == [256, *range(259, 267)]
+    assert node.replica.describe(all_totals=True).totals == dict(node.store.totals())
+
+
+def test_no_totals_are_reported_during_a_recount(node):
+    node.replica.recounts_until = CLOCK.monotonic() + 30
+    assert not node.replica.describe(all_totals=True).totals
+
+
+def test_a_learner_is_no_voter(node):
+    node.raft.configuration = configuration("ab", learners="c")
+    assert node.replica.voters() == {"a", "b"}
+
+
+@in_virtual_time
+async def test_a_replica_is_reluctant_to_lead_while_it_is_damaged(node):
+    await node.mark_damaged()
+    assert node.raft.elections.is_reluctant
+
+    await node.replica.mark_sound()
+    assert not node.raft.elections.is_reluctant
+
+
+@in_virtual_time
+async def test_a_replica_that_fails_its_own_check_continues_to_serve(node):
+    await node.mark_damaged()
+    assert (node.replica.serves, node.apply.halts) == (True, set())
+
+
+@in_virtual_time
+async def test_an_outvoted_replica_neither_applies_nor_reads_until_it_is_sound(node):
+    await node.mark_damaged(["b", "c"])
+    assert node.apply.halts
+    with pytest.raises(DamagedState):
+        node.store.export()
+
+    await node.replica.mark_sound()
+    assert not node.apply.halts
+    assert node.store.export()
+
+
+@in_virtual_time
+async def test_a_later_finding_does_not_replace_the_verdict_of_a_majority(node):
+    await node.mark_damaged(["b", "c"])
+    await node.mark_damaged()
+    assert read_record(node.layout).damage.outvoted_by == ["b", "c"]
+
+
+HINDRANCES = {
+    "staged": lambda replica: setattr(replica.damage, "is_staged", True),
+    "repair": lambda replica: setattr(replica, "is_repairing", True),
+    "recount": lambda replica: setattr(replica, "recounts_until", CLOCK.monotonic() + 30),
+    "out of service": lambda replica: setattr(replica, "is_in_service", False),
+}
+
+
+@pytest.mark.parametrize("hindrance", HINDRANCES)
+@in_virtual_time
+async def test_a_check_that_passes_changes_nothing_during_a_repair_or_a_recount(node, hindrance):
+    await node.mark_damaged()
+    HINDRANCES[hindrance](node.replica)
+
+    await node.replica.mark_passed_again(node.replica.epoch)
+
+    assert node.replica.damage is not None
+    assert node.store.trust == Trust.CONFIRMED
+
+
+@in_virtual_time
+async def test_a_check_from_before_the_present_damage_does_not_end_it(node):
+    epoch = node.replica.epoch
+    await node.replica.mark_sound()
+    await node.mark_damaged()
+
+    await node.replica.mark_passed_again(epoch)
+
+    assert node.replica.damage is not None
+
+
+@in_virtual_time
+async def test_a_sound_state_stays_confirmed_when_it_passes(node):
+    await node.replica.mark_passed_again(node.replica.epoch)
+    assert (node.store.trust, node.replica.record.repair) == (Trust.CONFIRMED, None)
+
+
+@pytest.mark.parametrize("hindrance", ["repair", "recount"])
+@in_virtual_time
+async def test_damage_stays_if_a_repair_or_a_recount_begins_just_as_a_check_passes(node, hindrance):
+    async def begin():
+        HINDRANCES[hindrance](node.replica)
+
+    await node.mark_damaged()
+    await asyncio.gather(node.replica.mark_passed_again(node.replica.epoch), begin())
+
+    assert node.replica.damage is not None
+
+
+@in_virtual_time
+async def test_an_alarm_that_is_withdrawn_just_as_a_check_passes_counts_as_no_repair(node):
+    replica = node.replica
+    await node.mark_damaged()
+
+    await asyncio.gather(replica.mark_passed_again(replica.epoch), replica.mark_sound())
+
+    assert (replica.damage, replica.record.repair) == (None, None)
+
+
+@in_virtual_time
+async def test_damage_stays_if_a_full_disk_keeps_the_state_confirmed(node, monkeypatch):
+    """Otherwise it would repair others before the voters have compared it again."""
+    monkeypatch.setattr(node.store, "set_trust", lambda trust: None)
+    await node.mark_damaged()
+
+    await node.replica.mark_passed_again(node.replica.epoch)
+
+    assert node.replica.damage is not None
