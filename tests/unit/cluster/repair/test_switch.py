@@ -186,6 +186,7 @@ async def test_an_interrupted_switch_is_finished_by_the_next_start(tmp_path, poi
 
     assert await start(layout) == (11, (11, 11), (2, None))
     assert (kept_folder(layout) / "state.sqlite3").exists()
+    assert read_record(layout).repair.damage.finding == "rows"
 
 
 async def test_an_outvoted_replica_starts_no_raft(tmp_path):
