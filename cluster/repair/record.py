@@ -88,10 +88,17 @@ def save_record(layout: GroupLayout, record: DamageRecord) -> bool:
 
 def set_in_service(layout: GroupLayout, is_in_service: bool) -> None:
     """Allows or forbids all reads of the state. A start sets this again from the record."""
+    marker = Path(out_of_service_file(layout))
     if is_in_service:
-        Path(out_of_service_file(layout)).unlink(missing_ok=True)
-    else:
-        Path(out_of_service_file(layout)).touch()
+        marker.unlink(missing_ok=True)
+        return
+
+    try:
+        marker.touch()
+    except OSError as error:
+        if error.errno not in NO_SPACE:
+            raise
+        os.link(layout.state_name, marker)  # only its name counts, and a link needs no free inode
 
 
 def kept_folder(layout: GroupLayout) -> Path:

@@ -7,7 +7,9 @@ from unittest import mock
 import pytest
 
 from quorepo.cluster.repair import record
+from quorepo.cluster.state.generations import current_generation, refuse_out_of_service
 from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.errors import DamagedState
 
 
 @pytest.fixture
@@ -31,3 +33,23 @@ def test_a_failed_write_is_not_taken_for_a_full_disk(layout):
     failing = mock.patch.object(record, "write_durably", side_effect=OSError(errno.EIO, "bad"))
     with failing, pytest.raises(OSError, match="bad"):
         record.save_record(layout, record.DamageRecord())
+
+
+def test_a_state_goes_out_of_service_on_a_disk_without_free_inodes(layout):
+    layout.state_dir.mkdir(parents=True)
+    layout.state_name.write_text("state.1.sqlite3\n")
+
+    with mock.patch.object(Path, "touch", side_effect=OSError(errno.ENOSPC, "")):
+        record.set_in_service(layout, False)
+    with pytest.raises(DamagedState):
+        refuse_out_of_service(layout)
+
+    record.set_in_service(layout, True)
+    refuse_out_of_service(layout)
+    assert current_generation(layout) == 1
+
+
+def test_a_failed_disk_is_not_taken_for_one_without_inodes(layout):
+    failing = mock.patch.object(Path, "touch", side_effect=OSError(errno.EIO, "bad"))
+    with failing, pytest.raises(OSError, match="bad"):
+        record.set_in_service(layout, False)
