@@ -1,0 +1,518 @@
+"""The guard alone, without the checks that a protocol, a read or the gate makes after it."""
+
+import asyncio
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+from support.bare_edge import DIRECTORY, bare_edge
+
+from quorepo.rpc.edge.access.mirror_records import FolderOptions
+from quorepo.rpc.edge.callbacks.previews import PreviewReader
+from quorepo.rpc.edge.request.record import Change
+from quorepo.rpc.edge.request.request_context import RequestContext
+from quorepo.rpc.edge.request.rights import ANONYMOUS, ANYONE, Identity, Limit, Resource
+from quorepo.storage.errors import (
+    InvalidArgument,
+    NotFound,
+    PermissionDenied,
+    QuorepoError,
+    RepositoryNotFound,
+    Unauthenticated,
+    Unavailable,
+)
+from quorepo.storage.objectformat import ObjectFormat
+
+APP, FREE = "team/app", "team/free"
+THEN = ".git/at/1.1"
+FILE_ADMIN = Identity("admin")
+FILE_WRITER = Identity("ci", "write")
+FILE_READER = Identity("monitor", "read")
+
+
+@pytest.fixture
+async def new_node(tmp_path):
+    """A node of a cluster that has no access settings."""
+    async with bare_edge(tmp_path) as node:
+        yield node
+
+
+@pytest.fixture
+def node(new_node):
+    new_node.raise_level()
+    new_node.user()
+    return new_node
+
+
+@pytest.fixture
+def guard(node):
+    return node.edge.guard
+
+
+@pytest.fixture
+def app(node):
+    return node.create(APP)
+
+
+def limit(action, path="team/", **fields):
+    return Limit(frozenset({action}), frozenset({path}), **fields)
+
+
+def token(action, path="team/", **fields):
+    """Returns the identity of an admin's token that is limited to one action."""
+    return Identity("job", limits=(limit(action, path, **fields),), is_replicated=True)
+
+
+async def refusal(node, identity, action, path):
+    """Returns the error that a new request gets from the guard; None if it is allowed."""
+    try:
+        with node.request(identity):
+            await node.edge.guard.authorize(action, path)
+    except QuorepoError as error:
+        return error
+    return None
+
+
+async def verdict(node, identity, action, path):
+    error = await refusal(node, identity, action, path)
+    return error and type(error)
+
+
+def mirror_folder(node, *patterns, is_sealed=False):
+    options = FolderOptions("team/", patterns, 0, 0, False, 0, forge_decides=is_sealed)
+    node.mirror("team/", folder=options, is_sealed=is_sealed)
+
+
+def set_past(node, identity, resource, *, is_open):
+    change = node.edge.guard.past_change(identity, resource, is_open=is_open)
+    node.apply(DIRECTORY, change_access=change)
+
+
+# ---- who gets in
+
+
+async def test_a_token_has_only_its_limits_of_its_makers_role(node, app):
+    assert await verdict(node, token("read"), "read", APP) is None
+    assert await verdict(node, token("read"), "write", APP) is PermissionDenied
+    assert await verdict(node, token("read", "other/"), "read", APP) is RepositoryNotFound
+
+
+async def test_a_cluster_without_access_settings_answers_without_a_majority(new_node):
+    new_node.create(APP)
+
+    assert await verdict(new_node, FILE_READER, "write", APP) is PermissionDenied
+    assert await verdict(new_node, token("read"), "read", APP) is None
+    assert await verdict(new_node, token("read", "other/"), "read", None) is PermissionDenied
+    assert new_node.core.read_indexes == 1  # for the last, whose grant may be on its way
+
+
+async def test_a_fresh_node_allows_without_a_read_index(node, app):
+    user = node.user("write", "/")
+
+    for identity, action, path in [
+        (user, "read", APP),
+        (user, "read", None),
+        (user, "create", FREE),
+        (token("read"), "read", FREE),
+    ]:
+        assert await verdict(node, identity, action, path) is None
+    assert node.core.read_indexes == 0
+
+
+async def test_an_anonymous_caller_is_asked_for_a_credential_without_a_read_index(node, app):
+    assert await verdict(node, ANONYMOUS, "read", APP) is Unauthenticated
+    assert node.core.read_indexes == 0
+
+
+@pytest.mark.parametrize(("action", "path"), [("read", APP), ("write", FREE)])
+async def test_a_grant_from_another_node_counts_at_once(node, app, action, path):
+    user = node.user()
+    with node.elsewhere():
+        node.grant(user.user, "write", "team/")
+
+    assert await verdict(node, user, action, path) is None
+
+
+async def test_a_public_repository_from_another_node_is_readable_at_once(node):
+    node.grant(ANYONE, "read", "team/")
+    with node.elsewhere():
+        node.create(APP)
+
+    assert await verdict(node, ANONYMOUS, "read", APP) is None
+
+
+async def test_a_hidden_repository_gets_the_answer_of_a_free_path(node, app):
+    writer, stranger = node.user("write", "team/"), node.user()
+    node.grant(ANYONE, "read", "team/")
+    for subject in (writer.user, ANYONE):
+        node.grant(subject, "none", app)
+
+    for identity, action, after_path, expected in [
+        (writer, "read", "", RepositoryNotFound),
+        (writer, "admin", "", PermissionDenied),
+        (stranger, "read", THEN, RepositoryNotFound),
+        (token("read", "other/"), "read", "", RepositoryNotFound),
+        (FILE_READER, "create", "", PermissionDenied),
+        (token("read", "other/"), "create", "", PermissionDenied),
+        (ANONYMOUS, "read", "", Unauthenticated),
+    ]:
+        for path in (APP, FREE):
+            assert await verdict(node, identity, action, path + after_path) is expected
+    assert await verdict(node, writer, "write", APP) is RepositoryNotFound
+
+
+async def test_only_a_refused_creation_is_denied_in_a_folder_that_is_unreadable(node, app):
+    stranger = node.user()
+
+    for path in (APP, FREE):
+        assert await verdict(node, stranger, "create", path) is PermissionDenied
+        assert await verdict(node, stranger, "write", path) is RepositoryNotFound
+
+
+async def test_grants_left_on_a_reserved_id_do_not_block_a_push_that_creates(node):
+    reserved = node.reserve(APP)
+    user = node.user("admin", "team/")
+    node.grant(user.user, "none", reserved)
+    only_writes = Identity(user.user, "none", user.user, (limit("write"),), is_replicated=True)
+
+    assert await verdict(node, user, "write", APP) is None
+    assert await verdict(node, user, "delete", APP) is RepositoryNotFound
+    assert await verdict(node, only_writes, "write", APP) is RepositoryNotFound
+
+    node.finish_creation(reserved)
+    assert await verdict(node, user, "write", APP) is RepositoryNotFound
+
+
+async def test_a_previews_token_opens_neither_the_real_repository_nor_another(node, guard, app):
+    other = node.create("team/other")
+    preview = node.edge.previews.new(APP, None, ObjectFormat.SHA1, {})
+    callback = PreviewReader(preview, "callback").now()
+
+    assert await verdict(node, callback, "write", APP) is PermissionDenied
+    assert await verdict(node, callback, "read", other.path) is RepositoryNotFound
+    with node.request(callback):
+        await guard.authorize("read", APP)
+        with pytest.raises(RepositoryNotFound):
+            await node.edge.reads.find(APP)
+
+
+# ---- what a request remembers
+
+
+async def test_a_request_that_waited_proposes_only_with_its_right_to_change(node, guard, app):
+    user = node.user("write", "team/")
+    with node.request(user) as ctx:
+        await guard.authorize("write", APP)
+        node.grant(user.user, "read", "team/")
+        ctx.has_waited = True
+
+        with pytest.raises(PermissionDenied):
+            node.edge.origins.new(user.user).command()
+
+
+async def test_a_request_that_waited_needs_no_right_on_its_sources_old_path(node, guard, app):
+    user = node.user("read", "team/")
+    node.grant(user.user, "read", "moved/")
+    with node.request(user) as ctx:
+        await guard.authorize("read", APP)
+        node.rename(app, "moved/app")
+        node.grant(user.user, "", "team/")
+        ctx.has_waited = True
+
+        assert node.edge.origins.new(user.user).command().actor == user.user
+
+
+async def test_a_finished_creation_no_longer_needs_the_right_to_create(node, guard):
+    user = node.user("write", "team/")
+    with node.request(user):
+        await guard.authorize("create", APP)
+        node.grant(user.user, "admin", node.create(APP))
+        node.grant(user.user, "", "team/")
+
+        assert await node.edge.reads.find(APP)
+
+
+async def test_a_refusal_leaves_its_path_and_its_true_reason_for_the_audit(node, guard, app):
+    with node.request(node.user()) as ctx, pytest.raises(RepositoryNotFound):
+        await guard.authorize("write", APP)
+
+    assert (ctx.repository, ctx.lacked) == (APP, {APP: "write"})
+
+
+# ---- the past
+
+
+async def test_not_even_an_admin_changes_the_past(node, app):
+    assert await verdict(node, FILE_ADMIN, "read", APP + THEN) is None
+    assert await verdict(node, FILE_ADMIN, "create", APP + THEN) is InvalidArgument
+    with Change("fork", "grpc", ""):
+        assert await verdict(node, FILE_ADMIN, "read", APP + THEN) is InvalidArgument
+
+
+async def test_the_past_is_for_writers_until_it_is_opened(node, app):
+    readers = [node.user("read", app), FILE_READER, token("read")]
+    for identity in readers:
+        assert await verdict(node, identity, "read", APP + THEN) is PermissionDenied
+    assert await verdict(node, node.user("write", app), "read", APP + THEN) is None
+
+    set_past(node, FILE_ADMIN, app, is_open=True)
+    for identity in readers:
+        assert await verdict(node, identity, "read", APP + THEN) is None
+
+
+async def test_a_free_path_has_no_past_to_be_denied(node):
+    assert await verdict(node, FILE_READER, "read", FREE + THEN) is None
+
+
+async def test_writers_read_the_past_without_a_read_index(node, app):
+    assert await verdict(node, node.user("write", app), "read", APP + THEN) is None
+    with node.overdue():
+        assert await verdict(node, FILE_WRITER, "read", APP + THEN) is None
+    assert node.core.read_indexes == 0
+
+
+async def test_a_lagging_node_follows_the_opening_and_closing_of_a_past(node, app):
+    with node.elsewhere():
+        set_past(node, FILE_ADMIN, app, is_open=True)
+    assert await verdict(node, FILE_READER, "read", APP + THEN) is None
+
+    with node.elsewhere():
+        set_past(node, FILE_ADMIN, app, is_open=False)
+    with node.overdue():
+        assert await verdict(node, FILE_READER, "read", APP + THEN) is PermissionDenied
+
+
+async def test_a_closed_past_advises_only_what_can_help(node, app):
+    node.grant(ANYONE, "read", app)
+    assert await verdict(node, ANONYMOUS, "read", APP + THEN) is Unauthenticated
+    assert "open the past" in (await refusal(node, FILE_READER, "read", APP + THEN)).next_step
+
+    node.rule("team/", "*", close_past=True)
+    assert "open the past" not in (await refusal(node, FILE_READER, "read", APP + THEN)).next_step
+
+
+async def test_only_an_admin_of_everything_opens_a_public_past(node, guard, app):
+    owner = node.user("admin", app)
+    set_past(node, owner, app, is_open=True)
+    assert guard.is_past_open(app)
+
+    node.grant(ANYONE, "read", app)
+    assert not guard.is_past_open(app)
+    with pytest.raises(PermissionDenied):
+        set_past(node, owner, app, is_open=True)
+
+    set_past(node, FILE_ADMIN, app, is_open=True)
+    assert guard.is_past_open(app)
+    set_past(node, owner, app, is_open=False)
+    assert not guard.is_past_open(app)
+
+
+async def test_under_a_ban_a_past_can_be_closed_but_not_opened(node, app):
+    node.rule("team/", "*", close_past=True)
+
+    set_past(node, FILE_ADMIN, app, is_open=False)
+    with pytest.raises(PermissionDenied):
+        set_past(node, FILE_ADMIN, app, is_open=True)
+
+
+# ---- paths that an admin names
+
+
+async def test_a_path_names_a_repository_that_another_node_just_created(node, guard):
+    with node.elsewhere():
+        app = node.create(APP)
+
+    assert await guard.named(APP) == app
+
+
+async def test_a_path_is_resolved_with_one_read_index(node, guard, app):
+    for number, resource in enumerate([app, Resource(FREE), Resource("team/")], 1):
+        assert await guard.named(resource.path) == resource
+        assert node.core.read_indexes == number
+
+
+@pytest.mark.parametrize("with_storage", [False, True])
+async def test_a_folder_waits_for_the_copy_of_a_pack_only_if_asked(node, guard, with_storage):
+    with node.elsewhere():
+        node.create(APP)
+
+    await guard.named("team/", with_storage=with_storage)
+    assert (node.edge.reads.lookup(APP) is not None) == with_storage
+
+
+async def test_an_admin_administers_folders_and_existing_repositories(node, guard, app):
+    admin = node.user("admin", "team/")
+
+    assert await guard.administered(admin, APP) == app
+    assert await guard.administered(admin, "team/new/") == Resource("team/new/")
+    with pytest.raises(NotFound):
+        await guard.administered(admin, FREE)
+    with pytest.raises(PermissionDenied):
+        await guard.administered(admin, "other/")
+
+
+# ---- what a refusal says
+
+
+async def test_only_its_readers_learn_where_a_repository_went(node, app):
+    reader, stranger = node.user("read", app), node.user()
+    node.rename(app, "moved/app")
+
+    assert (await refusal(node, reader, "read", APP)).metadata["renamed_to"] == "moved/app"
+    assert "renamed_to" not in (await refusal(node, stranger, "read", APP)).metadata
+    assert await verdict(node, ANONYMOUS, "read", APP) is Unauthenticated
+
+
+async def test_a_public_repositorys_old_path_asks_for_a_credential_once_it_is_taken(node, app):
+    node.grant(ANYONE, "read", app)
+    node.rename(app, "moved/app")
+    assert (await refusal(node, ANONYMOUS, "read", APP)).metadata["renamed_to"] == "moved/app"
+
+    node.create(APP)
+    assert await verdict(node, ANONYMOUS, "read", APP) is Unauthenticated
+
+
+async def test_a_mistyped_moment_is_pointed_out_even_without_access_settings(new_node):
+    for path, advice in [(f"{APP}/at/1.1", "for a past moment"), (APP, "")]:
+        error = RepositoryNotFound(path)
+        new_node.edge.guard.add_new_path(FILE_ADMIN, error)
+        assert error.next_step.partition(",")[0] == advice
+
+
+async def test_only_its_readers_learn_that_a_mirrored_folder_skips_a_path(node, guard):
+    mirror_folder(node, "app")
+    reader, stranger = node.user("read", "team/"), node.user()
+
+    for identity, path, is_told in [
+        (reader, FREE, True),
+        (reader, APP, False),
+        (stranger, FREE, False),
+        (FILE_ADMIN, "other/app", False),
+    ]:
+        error = RepositoryNotFound(path)
+        guard.add_new_path(identity, error)
+        assert ("mirrored folder" in error.next_step) == is_told
+
+
+async def test_a_sealed_folder_sends_its_callers_to_the_forge(node):
+    mirror_folder(node, is_sealed=True)
+    user = node.user("read", "/")
+
+    assert "the forge decides" in (await refusal(node, user, "read", APP)).next_step
+    assert not (await refusal(node, user, "read", "other/app")).next_step
+
+
+async def test_a_cut_off_node_does_not_claim_that_a_repository_is_missing(node):
+    user = node.user("read", "/")
+    node.core.has_leader = False
+
+    assert await verdict(node, user, "read", FREE) is Unavailable
+
+
+async def test_a_denial_names_the_role_that_is_needed_and_how_far_it_reaches(node, app):
+    user = node.user("read", "/")
+
+    error = await refusal(node, user, "write", APP)
+    assert error.message.endswith(f"has the role 'read' and may not write {APP!r}")
+    assert error.next_step == f"ask an admin for the role 'write' on {APP!r}"
+
+    error = await refusal(node, user, "admin", FREE)
+    assert error.message.endswith(f"may not administer {FREE!r}")
+    assert "'admin' on 'team/', which applies to all repositories in that folder" in error.next_step
+
+    error = await refusal(node, FILE_READER, "admin", None)
+    assert error.message.startswith("this operation requires the role 'admin' on '/'")
+    assert "a token with the role 'admin' on '/', which applies to all repositories," in (
+        error.next_step
+    )
+
+
+async def test_a_job_is_told_of_the_binding_that_would_have_allowed_it(node, app):
+    missed = (("its claim 'env' differs", limit("admin")), ("it is a fork", limit("write")))
+
+    error = await refusal(node, token("read", missed=missed), "write", APP)
+    assert error.message == f"this token of 'job' may not write {APP!r}: it is a fork"
+
+
+# ---- running requests
+
+
+async def running(node, identity, action, path):
+    """Returns an authorized request that the guard reviews, and whose end interrupts nothing."""
+    with node.request(identity) as ctx:
+        await node.edge.guard.authorize(action, path)
+    node.edge.guard.contexts.add(ctx)
+    return ctx
+
+
+async def review(node):
+    await node.edge.guard.job().step()
+
+
+async def test_a_read_ends_with_its_grant_but_a_write_runs_on_to_the_gate(node, app):
+    user = node.user("write", "team/")
+    read, write = [await running(node, user, action, APP) for action in ("read", "write")]
+    await review(node)
+    assert read.ended_by is None
+
+    node.grant(user.user, "", "team/")
+    await review(node)
+    assert isinstance(read.ended_by, RepositoryNotFound)
+    assert write.ended_by is None
+
+
+async def test_a_read_ends_if_its_repository_moves_out_of_reach(node, app):
+    read = await running(node, node.user("read", "team/"), "read", APP)
+    node.rename(app, "secret/app")
+    await review(node)
+
+    assert read.ended_by.path == APP
+
+
+async def test_a_read_of_the_past_ends_when_the_past_is_closed(node, app):
+    set_past(node, FILE_ADMIN, app, is_open=True)
+    read = await running(node, node.user("read", app), "read", APP + THEN)
+    await review(node)
+    assert read.ended_by is None
+
+    set_past(node, FILE_ADMIN, app, is_open=False)
+    await review(node)
+    assert isinstance(read.ended_by, PermissionDenied)
+
+
+async def test_a_request_that_has_proposed_is_neither_ended_nor_counted(node, app):
+    user = node.user("write", app)
+    early, late = [await running(node, user, "write", APP) for _ in range(2)]
+    late.has_proposed = True
+    node.change_access(disable_user={"user": user.user, "disabled": True})
+
+    for _ in range(2):
+        await review(node)
+    assert isinstance(early.ended_by, Unauthenticated)
+    assert late.ended_by is None
+    assert node.edge.metrics.requests_ended._value.get() == 1
+
+
+async def test_a_long_review_lets_others_run_and_skips_what_has_finished_meanwhile(node, guard):
+    user, close = node.user(), mock.Mock()
+    guard.contexts.update(RequestContext(guard, user, close) for _ in range(300))
+    node.change_access(disable_user={"user": user.user, "disabled": True})
+
+    asyncio.get_running_loop().call_soon(guard.contexts.clear)
+    await review(node)
+    assert 0 < close.call_count < 300
+
+
+async def test_an_idle_guest_is_reviewed_each_time_and_a_user_only_after_a_change(node, guard):
+    user = node.user("read", "/")
+    guest = Identity("team/:guest", revalidator=SimpleNamespace(now=lambda: guest))
+
+    for identity, expected in [(guest, 3), (user, 0)]:
+        with node.request(identity), guard.idle(on_review := mock.Mock()):
+            for _ in range(2):  # the first to be held may be due once more
+                await review(node)
+            on_review.reset_mock()
+
+            for _ in range(3):
+                await review(node)
+            assert on_review.call_count == expected
