@@ -480,11 +480,14 @@ def _is_mostly_bases(view: RepositoryView | None) -> bool:
 
 def _is_first(proposal: Proposal, view: RepositoryView | None) -> bool:
     """Whether the request brings the repository's first refs. `view` is the present state."""
-    before = proposal.verified.target.view
-    if before is None or view is None or is_temporary(proposal.reservation.path):
+    if view is None or is_temporary(proposal.reservation.path):
         return True
-    # `UpdateRefs` reads no refs, so the request's own view may only look empty.
-    return not before.refs and (proposal.is_begun or not view.refs)
+
+    # The request's own view is not enough. `UpdateRefs` reads no refs, and another push may have
+    # created or filled the repository since.
+    before = proposal.verified.target.view
+    looked_empty = before is None or not before.refs
+    return looked_empty and (proposal.is_begun or not view.refs)
 
 
 def _is_copy(ctx: RequestContext, proposal: Proposal, view: RepositoryView | None) -> bool:

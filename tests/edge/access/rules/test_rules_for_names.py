@@ -155,6 +155,15 @@ def test_a_replacement_counts_as_a_force(admin, writer, team, app, work, user, c
     assert create(name) == [name]
 
 
+def test_a_push_that_loses_the_race_to_create_is_no_first_push(
+    api, admin, team, work, push, after_job
+):
+    admin.rules.set(team, "main", no_force=True)
+    url, oid = api.under_test.url(f"{team}new"), work.head()
+    after_job("ingest", lambda: work.git("push", url, "main"))
+    assert "replacing objects" in push(f"other:refs/replace/{oid}", url=url).get(oid, "")
+
+
 def test_other_rules_leave_replacements_free(admin, team, create):
     admin.rules.set(team, "*", no_delete=True, max_file_bytes=1000)
     admin.rules.set(team, "refs/notes/*", no_force=True, pushers="admin")

@@ -466,6 +466,7 @@ async def test_a_copy_keeps_the_names_of_its_source(node, app, writer, expected)
         ("missing", "missing", False, True),
         ("missing", "empty", False, True),
         ("missing", "filled", True, True),
+        ("missing", "filled", False, False),
         ("empty", "empty", False, True),
         ("empty", "filled", True, True),
         ("empty", "filled", False, False),
