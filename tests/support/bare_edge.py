@@ -17,7 +17,7 @@ from quorepo.rpc.edge.access.users_file import FileUsers
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.request_context import RequestContext
-from quorepo.rpc.edge.request.rights import Proof, Resource
+from quorepo.rpc.edge.request.rights import Identity, Proof, Resource
 from quorepo.rpc.edge.wiring.edge import Edge
 from quorepo.storage.disk.layout import new_repository_id
 from quorepo.storage.workers.jobs import JobContext
@@ -134,7 +134,7 @@ class BareEdge:
         digest = token_digest(TOKEN_PREFIX + name)
         self.change_access(add_user={"token": {"user": name, "kind": "token", "digest": digest}})
 
-        identity = self.edge.logins._replicated(Proof("token", digest))
+        identity = self.edge.logins.again(Identity(name, proof=Proof("token", digest)))
         if role:
             self.grant(identity.user, role, place)
         return identity

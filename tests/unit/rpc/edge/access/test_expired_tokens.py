@@ -27,8 +27,9 @@ async def test_only_an_expired_token_is_removed(tmp_path, kind, expires_ms, paus
         user = node.user().user  # its first token never expires
         credential = {"user": user, "kind": kind, "digest": os.urandom(32)}
         node.change_access(add_credential=credential | {"expires_ms": expires_ms})
+
+        node.core.ahead_ms = NOW_MS - edge.clock.now_ms()
         edge.clock.now_ms = lambda: NOW_MS
-        node.core.ahead_ms = NOW_MS - type(edge.clock)().now_ms()
         node.core.condition = CoreCondition(deletion_pause_s=pause_s)
 
         held = await edge.directory.many_rows(credentials_of, user)
