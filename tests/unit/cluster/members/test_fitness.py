@@ -10,7 +10,7 @@ import pytest
 
 from quorepo.cluster.backup.archiver.store_probe import StoreProbe
 from quorepo.cluster.disk.disk_probe import DiskProbe
-from quorepo.cluster.members.fitness import Fitness
+from quorepo.cluster.members.fitness import Fitness, own_signs
 from quorepo.cluster.members.stall_watch import StallWatch
 from quorepo.cluster.peer import resolver
 from quorepo.internal.v1 import archiver_pb2, core_pb2
@@ -48,6 +48,7 @@ def views(*reports, nodes=NODES):
 OLD, FAST = {}, disk(0)
 SILENT, STUCK = condition(edge_silent_ms=10_000), condition(apply_wait_ms=10_000, lag_ms=12_000)
 PACKS, WORKERS = condition(pack_write_ms=10_000), {"access": {"workers_stalled": True}}
+DNS, STOPPING = {"access": {"dns_stalled": True}}, {"access": {"stopping": True}}
 NO_STORE, STORE = backup(probe={"failed": True}), backup(probe={"passed": True})
 
 
@@ -58,7 +59,7 @@ NO_STORE, STORE = backup(probe={"failed": True}), backup(probe={"passed": True})
         (PACKS, FAST, "packs_stalled"),
         (STUCK, FAST, "apply_stalled"),
         (WORKERS, FAST, "workers_stalled"),
-        ({"access": {"dns_stalled": True}}, FAST, "dns_stalled"),
+        (DNS, FAST, "dns_stalled"),
         (SILENT, OLD, "edge_silent"),
         (SILENT | NO_STORE, NO_STORE, "edge_silent"),
         (FAST, narrow("n1"), "link_narrow"),
@@ -94,6 +95,7 @@ CALM = {
     "a follower's narrow link": (narrow("n3"), FAST, narrow("n1")),
     "narrow links everywhere": (FAST, narrow("n1", "n3"), narrow("n1", "n2")),
     "a webhook with a dead domain": ({"access": {"stalled_on": ["DNS"]}}, FAST, FAST),
+    "archivers that only the leader has": (backup(silent_ms=10_000), FAST, FAST),
     "an outage of the store": (NO_STORE, NO_STORE, NO_STORE),
     "followers that did not try the store": (NO_STORE, backup(), backup()),
     "an archiver that starts": (backup(has_report=False, silent_ms=15_000), STORE, STORE),
@@ -107,6 +109,90 @@ def test_the_leader_stays(name):
 
 def test_learners_are_no_part_of_the_majority():
     assert not Fitness(views(SILENT, FAST, FAST), ["n1", "n2"]).better_voters("n1")
+
+
+def test_a_narrow_link_to_a_learner_does_not_excuse_the_leader():
+    fitness = Fitness(views(FAST, narrow("n1", "n4"), narrow("n1", "n4")), NODES, ["n4"])
+    assert fitness.signs("n1") == {"link_narrow"}
+
+
+def test_a_node_is_no_witness_against_itself():
+    assert not Fitness(views(narrow("n1"), narrow("n1"), FAST), NODES).signs("n1")
+
+
+@pytest.mark.parametrize(
+    ("report", "signs"),
+    [
+        (SILENT | STOPPING, {"stopping"}),
+        (backup(silent_ms=10_000) | STOPPING, {"stopping"}),
+        (PACKS | {"phase": "draining"}, {"packs_stalled"}),
+        (PACKS | {"phase": "installing a snapshot"}, set()),
+        (STUCK | {"phase": "installing a snapshot"}, {"behind"}),
+    ],
+)
+def test_a_planned_pause_is_no_stall(report, signs):
+    assert own_signs(views(report, FAST, FAST)["n1"]) == signs
+
+
+@pytest.mark.parametrize(
+    ("leader", "second", "is_fit"),
+    [
+        (SILENT, {"phase": "draining"}, False),
+        (SILENT, condition(lag_ms=9000), False),
+        (SILENT, DNS, True),
+        (DNS, NO_STORE, False),
+        (DNS | NO_STORE, NO_STORE, True),
+    ],
+)
+def test_a_successor_serves_and_brings_no_fault_as_bad_as_the_leaders(leader, second, is_fit):
+    assert ("n2" in Fitness(views(leader, second, FAST), NODES).better_voters("n1")) == is_fit
+
+
+@pytest.mark.parametrize(("leader", "is_worth_it"), [(SILENT, True), (DNS, False)])
+def test_background_jobs_are_not_worth_a_leader_that_misses_a_member(leader, is_worth_it):
+    reports = views(leader, condition(silent_peers=["n4"]), condition(links=[{"peer": "n4"}]))
+    assert ("n2" in Fitness(reports, NODES, ["n4"]).better_voters("n1")) == is_worth_it
+
+
+@pytest.mark.parametrize(
+    ("report", "may_lead"),
+    [
+        (condition(reports_unheard=True), True),
+        (condition(reports_unheard=True, lag_ms=9000) | DNS, True),
+        (OLD, False),
+        (condition(reports_unheard=True) | {"phase": "draining"}, False),
+        (condition(reports_unheard=True) | WORKERS, False),
+        (condition(reports_unheard=True, silent_peers=["n2", "n3"]), False),
+    ],
+)
+def test_only_a_fit_voter_that_can_win_gets_to_lead_for_its_links(report, may_lead):
+    assert Fitness(views(report, FAST, FAST), NODES).may_lead_for_links("n1") == may_lead
+
+
+def test_a_node_that_does_not_answer_has_no_signs_and_may_not_lead():
+    fitness = Fitness({}, NODES)
+    assert fitness.signs("n1") == fitness.urgent_signs("n1", 1) == set()
+    assert not fitness.had_slow_sync("n1", 10)
+    assert not fitness.may_lead_for_links("n1")
+
+
+def test_damage_is_urgent_only_for_the_leader_of_its_group():
+    damaged = condition(states=[{"group": 0}, {"group": 1, "damage": "rows"}])
+    fitness = Fitness(views(damaged, FAST, FAST), NODES)
+    assert [fitness.urgent_signs("n1", group) for group in (0, 1)] == [set(), {"state_damaged"}]
+
+
+@pytest.mark.parametrize(
+    ("report", "was_slow"),
+    [
+        (condition(quick_syncs={"first_age_ms": 9999}), True),
+        (condition(quick_syncs={"first_age_ms": 10_000}), False),
+        (condition(write_stalled_ms=3000), True),
+        (OLD, False),
+    ],
+)
+def test_a_slow_sync_counts_for_a_time_and_on_an_older_node_while_it_lasts(report, was_slow):
+    assert Fitness(views(report, FAST, FAST), NODES).had_slow_sync("n1", 10) == was_slow
 
 
 @pytest.mark.parametrize(
