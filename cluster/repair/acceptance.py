@@ -148,9 +148,10 @@ def _draft(layout: GroupLayout, path: Path, journal: Journal) -> Draft | None:
         check_version(damaged, source)
         salvage.copy(layout.group)
 
-        if _has_lost_position(state, salvage.losses(), salvage.head):
-            _restore_position(state, layout.group, salvage.head, journal)
         losses = salvage.losses()
+        if _has_lost_position(state, losses, salvage.head):
+            _restore_position(state, layout.group, salvage.head, journal)
+            losses = salvage.losses()
         if fixes := recreate_refs(state, losses):
             losses = salvage.losses()  # the sums show which ranges are whole again
         fixes += make_consistent(state, {loss.table for loss in losses})
