@@ -113,11 +113,12 @@ def _was_removed(state: sqlite3.Connection, repository_id: str, digest: bytes) -
 
 
 def _prune_horizons(entries: Iterable[Entry]) -> dict[str, int]:
-    """Returns, by repository, the time before which the packs of its prune must have arrived."""
+    """Returns, by repository, the time before which the packs of its prunes must have arrived."""
     horizons: dict[str, int] = {}
     for entry in entries:
         if entry.kind == "command" and (prune := decode_command(entry.data).prune).removed:
-            horizons.setdefault(prune.repository_id, prune.unreachable_before_ms)
+            key, before_ms = prune.repository_id, prune.unreachable_before_ms
+            horizons[key] = min(before_ms, horizons.get(key, before_ms))
     return horizons
 
 

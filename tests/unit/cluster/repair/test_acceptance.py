@@ -19,7 +19,8 @@ from support.state.damage import (
     page_of,
     zero_page,
 )
-from support.state.state_log import Log, RecordingFiles, transaction, update
+from support.state.state_log import Log, transaction, update
+from support.state.stopped_node import DIRECTORY, KINDS, STORAGE, Files
 from support.state.wrong_rows import change_rows
 
 from quorepo.cluster.raft import entries as raft_entries
@@ -37,18 +38,6 @@ from quorepo.rpc.cli.node.clear_disk_error import clear_disk_error
 from quorepo.rpc.config import node_config
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import DamagedState
-
-DIRECTORY, STORAGE = 0, 1
-KINDS = {
-    "command": raft_entries.COMMAND,
-    "noop": raft_entries.NO_OP,
-    "configuration": raft_entries.CONFIGURATION,
-}
-
-
-class Files(RecordingFiles):
-    def evicted(self, stored):
-        return set()
 
 
 def apply(layout, entries):

@@ -1,8 +1,8 @@
 """`--accept-state` brings back what only lost its row, and names what it cannot."""
 
 import contextlib
+import errno
 import hashlib
-import io
 import re
 import sqlite3
 from types import SimpleNamespace
@@ -11,108 +11,28 @@ import pytest
 from click.testing import CliRunner
 from support.state.damage import zero_page
 from support.state.lfs_files import adding
-from support.state.state_log import Log, RecordingFiles, pruning, replacement, transaction, update
+from support.state.state_log import Machine, pruning, replacement, transaction, update
+from support.state.stopped_node import DIRECTORY, STORAGE, StoppedNode
 from support.state.wrong_rows import change_rows
 
-from quorepo.cluster.raft import entries as raft_entries
-from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.repair import acceptance
+from quorepo.cluster.repair.lost_packs import recreate_pack_rows
+from quorepo.cluster.repair.lost_paths import add_spare_paths
+from quorepo.cluster.repair.lost_refs import recreate_refs
 from quorepo.cluster.repair.salvage import Loss
-from quorepo.cluster.state.generations import current_generation, state_path
 from quorepo.cluster.state.lookups.forks import pushed_packs
-from quorepo.cluster.state.store import StateStore
-from quorepo.cluster.state.sums.checks import check_everything
 from quorepo.internal.v1 import log_pb2 as pb
 from quorepo.internal.v1.access_pb2 import ChangeAccess
 from quorepo.rpc.cli.node.clear_disk_error import clear_disk_error
 from quorepo.rpc.config import node_config
-from quorepo.storage.disk.layout import GroupLayout
-from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.packs.packindex import write_index
 
-DIRECTORY, STORAGE = 0, 1
 DESCRIBED = "repository_id, digest, index_digest, pack_bytes, index_bytes, object_count"
-
-
-class Files(RecordingFiles):
-    def evicted(self, stored):
-        return set()
-
-
-class Node:
-    """A stopped node's data directory."""
-
-    def __init__(self, folder):
-        self.folder = folder
-        self.logs = {group: Log(group) for group in (DIRECTORY, STORAGE)}
-        self.layouts = {group: GroupLayout(folder, group) for group in self.logs}
-        self.directory, self.storage = self.logs[DIRECTORY].command, self.logs[STORAGE].command
-        for layout in self.layouts.values():
-            layout.create()
-
-    def pack(self, key, number, *, is_deleted=False):
-        """Writes a pack into a repository's folder, and returns its addition."""
-        data = b"PACK %d" % number
-        trailer = ObjectFormat.SHA1.new_hash()
-        trailer.update(data)
-        data += trailer.digest()
-        index = io.BytesIO()
-        size, index_digest = write_index(
-            index, {bytes([number]) * 20: 0}, [12], [0], trailer.digest(), ObjectFormat.SHA1
-        )
-
-        digest, layout = hashlib.sha256(data).digest(), self.layouts[STORAGE]
-        paths = (layout.deleted_pack_paths if is_deleted else layout.pack_paths)(key, digest)
-        paths[0].parent.mkdir(parents=True, exist_ok=True)
-        for path, content in zip(paths, (data, index.getvalue()), strict=True):
-            path.write_bytes(content)
-        return pb.PackAddition(
-            digest=digest,
-            index_digest=index_digest,
-            pack_bytes=len(data),
-            index_bytes=size,
-            object_count=1,
-            encoding=pb.PACK_ENCODING_FILE,
-        )
-
-    def push(self, key, number, *, prune_epoch=0, **where):
-        pack, ref = self.pack(key, number, **where), update(f"refs/heads/b{number}", number)
-        self.storage(transaction(ref, packs=[pack], repository_id=key, prune_epoch=prune_epoch))
-        return pack
-
-    def apply(self):
-        for group, log in self.logs.items():
-            with contextlib.closing(StateStore.open(self.layouts[group])) as store:
-                store.apply_batch(log.entries, Files())
-                store.read("checking", check_everything)
-
-    def path(self, group):
-        return state_path(self.layouts[group], current_generation(self.layouts[group]))
-
-    def rows(self, group, query):
-        with contextlib.closing(sqlite3.connect(self.path(group))) as state:
-            return {*state.execute(query)}
-
-    def write_journal(self):
-        with Journal.open(self.folder / "journal") as journal:
-            for one in (entry for log in self.logs.values() for entry in log.entries):
-                data = raft_entries.encode_entry(raft_entries.COMMAND, one.time_ms, one.data)
-                journal.append(one.group, one.index, one.term, data)
-            journal.sync()
-
-    def accept(self):
-        """Accepts the states, applies the rest of the journal, and returns the fixes' lines."""
-        self.write_journal()
-        with acceptance.drafted(self.folder) as drafts:
-            acceptance.accept(self.folder, drafts)
-        self.apply()
-        return "\n".join(str(fix) for draft in drafts for fix in draft.fixes)
 
 
 @pytest.fixture
 def node(tmp_path, monkeypatch):
     monkeypatch.setattr(acceptance, "sync_file_system", lambda _: None)  # it waits for other tests
-    return Node(tmp_path / "node")
+    return StoppedNode(tmp_path / "node")
 
 
 def test_packs_that_lost_their_rows_come_back_from_their_folders(node):
@@ -135,6 +55,7 @@ def test_packs_that_lost_their_rows_come_back_from_their_folders(node):
     assert [node.rows(STORAGE, query) for query in queries] == before
     with contextlib.closing(sqlite3.connect(node.path(STORAGE))) as state:
         assert not pushed_packs(state, "fork")  # or its readers could see the source's objects
+    assert node.rows(STORAGE, "SELECT added_counter FROM packs WHERE repository_id = 'a'") == {(2,)}
 
 
 @pytest.mark.parametrize("fault", ["pack", "index", "other index", "removed"])
@@ -197,6 +118,65 @@ def test_the_journal_still_prunes_a_recreated_pack_and_applies_later_pushes(node
     assert len(node.rows(STORAGE, "SELECT name FROM refs")) == 3
 
 
+def recreate_packs(node, losses, unapplied=()):
+    """Deletes all rows of `packs`. Returns the fixes, and the time of each pack that is back."""
+    with contextlib.closing(sqlite3.connect(node.path(STORAGE))) as state:
+        state.execute("DELETE FROM packs")
+        fixes = recreate_pack_rows(state, node.layouts[STORAGE], losses, unapplied)
+        arrivals = dict(state.execute("SELECT digest, arrived_ms FROM packs"))
+    return [fix.row_count for fix in fixes], arrivals
+
+
+def test_only_the_packs_in_a_lost_range_come_back(node):
+    _, middle, high = sorted(node.push("a", number).digest for number in (1, 2, 3))
+    node.push("b", 4)
+    node.apply()
+    losses = [Loss("packs", ("a", middle), ("a", high)), Loss("refs")]
+
+    counts, arrivals = recreate_packs(node, losses)
+
+    assert (counts, arrivals.keys()) == ([2], {middle, high})
+
+
+def test_a_recreated_pack_looks_only_as_old_as_the_logged_prunes_of_packs_need(node):
+    log, pruned, other = node.logs[STORAGE], node.push("a", 1), node.push("b", 2)
+    node.apply()
+    now_ms = log.entries[-1].time_ms
+    of_lfs = pruning([], [], computed_from=1, before_ms=now_ms - 900, repository_id="b")
+    of_lfs.lfs_files.append(bytes(32))
+    refused = pruning([1], [], computed_from=0, before_ms=now_ms - 100, repository_id="a")
+    of_packs = pruning([1], [], computed_from=1, before_ms=now_ms - 500, repository_id="a")
+    unapplied = [log.noop(), *map(log.command, (of_lfs, refused, of_packs))]
+
+    _, arrivals = recreate_packs(node, [Loss("packs")], unapplied)
+
+    assert arrivals == {pruned.digest: now_ms - 501, other.digest: now_ms}
+
+
+def fail_to_read_packs(monkeypatch, number):
+    def fail(*_):
+        raise OSError(number, "cannot read")
+
+    monkeypatch.setattr(hashlib, "file_digest", fail)
+
+
+def test_a_pack_on_a_bad_block_gets_no_row(node, monkeypatch):
+    node.push("a", 1)
+    node.apply()
+    fail_to_read_packs(monkeypatch, errno.EIO)
+
+    assert recreate_packs(node, [Loss("packs")]) == ([1], {})
+
+
+def test_a_pack_is_not_given_up_for_an_error_that_is_no_damage(node, monkeypatch):
+    node.push("a", 1)
+    node.apply()
+    fail_to_read_packs(monkeypatch, errno.ENOMEM)
+
+    with pytest.raises(OSError, match="cannot read"):
+        recreate_packs(node, [Loss("packs")])
+
+
 @pytest.fixture
 def with_history(node):
     """Returns the refs of a node on which one has moved, one is deleted, and HEAD has changed."""
@@ -225,6 +205,30 @@ def test_a_damaged_history_gives_no_ref_an_older_value(node, with_history):
     change_rows(node.path(STORAGE), "DELETE FROM ref_changes WHERE old_oid IS NOT NULL")
     node.accept()
     assert not node.rows(STORAGE, "SELECT * FROM refs")
+
+
+@pytest.mark.parametrize(
+    ("losses", "expected"),
+    [
+        ([Loss("refs")], {"a": {"x", "y"}, "b": {"x", "y"}}),
+        ([Loss("packs")], {}),
+        ([Loss("refs", ("a", b"refs/heads/y"), ("b", b"refs/heads/x"))], {"a": {"y"}, "b": {"x"}}),
+        ([Loss("refs"), Loss("ref_changes", ("b", 1, 0))], {"a": {"x", "y"}}),
+        ([Loss("refs"), Loss("ref_changes")], {}),
+    ],
+)
+def test_only_refs_in_a_lost_range_and_with_an_intact_history_come_back(losses, expected):
+    with Machine() as machine:
+        for key in "ab":
+            machine.push(update("refs/heads/x", 1), update("refs/heads/y", 2), repository_id=key)
+        detach = pb.SetHead(repository_id="a", detached_oid=bytes([1]) * 20, any_old=True)
+        assert not machine.rejection(detach)
+        machine.connection.execute("DELETE FROM refs")
+
+        fixes = recreate_refs(machine.connection, losses)
+
+        assert {key: {*refs} for key in "ab" if (refs := machine.refs(key))} == expected
+        assert bool(fixes) == bool(expected)
 
 
 def create(node, *paths):
@@ -265,6 +269,30 @@ def test_a_repository_gets_no_path_if_none_is_lost(node):
     change_rows(node.path(DIRECTORY), "DELETE FROM requests")
 
     assert not node.accept()
+
+
+def test_a_repository_whose_path_the_journal_frees_gets_no_other(node):
+    create(node, "team/kept", "team/lost")
+    node.apply()
+    node.directory(pb.ReleasePath(path="team/kept", repository_id="kept"))
+    node.storage(pb.DeleteRepository(repository_id="lost"))
+    change_rows(node.path(DIRECTORY), "DELETE FROM paths WHERE path = 'team/lost'")
+
+    assert not node.accept()
+
+    assert not node.rows(DIRECTORY, "SELECT path FROM paths")
+
+
+def test_a_lost_repository_takes_no_path_that_another_one_has():
+    with Machine(DIRECTORY) as machine, Machine(DIRECTORY) as damaged:
+        machine.apply(pb.ReservePath(path="lost-and-found/app", repository_id="b", group=STORAGE))
+        state = machine.connection
+
+        [fix] = add_spare_paths(state, damaged.connection, {"app": STORAGE, "b": STORAGE}, ["b"])
+
+        paths = dict(state.execute("SELECT repository_id, path FROM paths"))
+    assert paths == {"app": "lost-and-found/app-", "b": "lost-and-found/app"}
+    assert fix.names == ["lost-and-found/app-"]
 
 
 def run_command(node, monkeypatch):
