@@ -167,8 +167,8 @@ def _draft(layout: GroupLayout, path: Path, journal: Journal) -> Draft | None:
 
     # The sums agree with rows that were outvoted, and with any from which they were rebuilt.
     has_new_sums = salvage.head is not None and salvage.head.trust == Trust.UNCONFIRMED
-    if damage is not None and not losses and (damage.outvoted_by or has_new_sums):
-        losses = [Loss(ANY_TABLE)]
+    if damage is not None and (damage.outvoted_by or (has_new_sums and not losses)):
+        losses = [*losses, Loss(ANY_TABLE)]
     return Draft(layout, source, path, losses, fixes, outcome)
 
 

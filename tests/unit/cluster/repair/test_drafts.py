@@ -132,13 +132,13 @@ def test_sums_that_were_rebuilt_do_not_vouch_for_damaged_rows(node, trust, is_da
     assert [loss.table for loss in draft.losses] == tables
 
 
-def test_an_outvoted_state_still_lists_its_failing_ranges(node):
+def test_an_outvoted_state_may_be_wrong_beyond_its_failing_ranges(node):
     run(node, LOSE_REQUESTS)
     note_damage(node, ["n2", "n3"])
 
     [draft] = drafts_of(node)
 
-    assert "requests" in [loss.table for loss in draft.losses]
+    assert [loss.table for loss in draft.losses] == ["requests", ANY_TABLE]
 
 
 def test_a_storage_group_loses_neither_paths_nor_access_data(node):
