@@ -468,6 +468,10 @@ class Pruning:
             row = await asyncio.to_thread(self._storage.repository, view.repository_id)
             if row is None or row.deleted:
                 raise NotFound(f"repository {view.path!r} does not exist", missing="repository")
+            if row.prune_epoch != built.roots.prune_epoch:
+                # Apply would keep its refusal, and give it to the rebuilt prune of the same packs.
+                raise PacksChanged("another prune came first")
+
             command = self._command(view, built, origin, row.counter)
             try:
                 applied = check_result(
@@ -483,9 +487,7 @@ class Pruning:
                 )
             except PacksChanged:
                 rows = await asyncio.to_thread(self._storage.packs, view.repository_id)
-                if row.prune_epoch != built.roots.prune_epoch or not removed <= {
-                    one.digest for one in rows
-                }:
+                if not removed <= {one.digest for one in rows}:
                     raise
                 # Apply gives the same refusal for a cut history, which no retry can fix.
                 await self._require_history_since(view, built.before_ms)

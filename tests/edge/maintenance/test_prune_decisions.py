@@ -1,0 +1,230 @@
+"""When a prune walks a repository, and when it relies on what an earlier one has found."""
+
+import random
+import time
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+from support.grpc_api import serving_api
+from support.levels import raise_level
+from support.load.operators import ADA
+from support.maintenance import run_maintenance
+from support.state.lfs_files import adding
+
+from quorepo.cluster.state.rows import PackUse
+from quorepo.internal.v1 import log_pb2
+from quorepo.storage.errors import Unavailable
+from quorepo.types import FileAction
+
+HOUR_S, DAY_S = 3600, 86_400
+
+
+@pytest.fixture(scope="module")
+def api(tmp_path_factory):
+    storage = {"prune_grace_s": HOUR_S, "prune_attempts_max": 3}
+    with serving_api(tmp_path_factory.mktemp("node") / "data", storage=storage) as api:
+        raise_level(api.under_test)
+        yield api
+
+
+@pytest.fixture(scope="module")
+def clock():
+    """Moves the time of the log, the edge and the client together."""
+    clock, real_ns = SimpleNamespace(days=0), time.time_ns
+    with mock.patch.object(time, "time_ns", lambda: real_ns() + clock.days * DAY_S * 10**9):
+        yield clock
+
+
+class Repository:
+    def __init__(self, node, client, clock, path):
+        self.node, self.client, self.clock, self.path = node, client, clock, path
+        self.pruning = node.edge.pruning
+
+    @property
+    def view(self):
+        return self.node.do(self.node.edge.reads.open(self.path))
+
+    def commit(self, branch, size=1000):
+        """Adds one pack, and returns the commit's raw id."""
+        actions = [FileAction("write", branch, random.randbytes(size))]
+        operations = self.client.operations
+        operations.commit_files(self.path, branch, actions, message=self.path, author=ADA)
+        return self.view.refs[f"refs/heads/{branch}".encode()]
+
+    def delete(self, branch):
+        self.client.operations.delete_branch(self.path, branch)
+
+    def apply(self, **body):
+        command = self.node.edge.origins.new("other").command()
+        command.MergeFrom(log_pb2.Command(**body))
+        return self.node.core.apply(1, command)
+
+    def upload(self):
+        """Adds an LFS file that no commit names, and returns its id."""
+        files = adding(b"file", repository_id=self.view.repository_id)
+        self.propose(add_lfs_files=files)
+        return files.files[0].oid
+
+    def propose(self, **body):
+        async def apply():
+            return self.apply(**body)
+
+        return self.node.do(apply())
+
+    def pass_days(self):
+        self.clock.days += 2
+        self.propose(update_repository={"repository_id": "0"})  # only advances log time
+
+    def prune_automatically(self):
+        origin = self.node.edge.origins.new("node:n1")
+        self.node.do(self.pruning.prune_if_worthwhile(self.view.repository_id, self.path, origin))
+
+    def is_due(self):
+        row = self.view.row
+        return self.pruning.is_due(PackUse(row.repository_id, 1, 1, 0, row.counter, 0, 0), 0)
+
+    def fork(self):
+        self.client.repositories.fork(self.path, f"{self.path}-fork")
+        return Repository(self.node, self.client, self.clock, f"{self.path}-fork")
+
+
+@pytest.fixture
+def repository(api, client, clock, path):
+    client.repositories.create(path, default_branch="main")
+    repository = Repository(api.under_test, client, clock, path)
+    repository.commit("main")
+    return repository
+
+
+@pytest.fixture
+def dead(repository):
+    """A commit that has been unreachable for days, in a pack of its own."""
+    commit = repository.commit("topic")
+    repository.delete("topic")
+    repository.pass_days()
+    return commit
+
+
+@pytest.fixture
+def walks(api, monkeypatch):
+    switch = api.under_test.edge.pack_switch
+    monkeypatch.setattr(switch, "build", mock.AsyncMock(wraps=switch.build))
+    return switch.build
+
+
+def test_a_clean_repository_is_not_due_until_it_changes(repository):
+    repository.pass_days()
+    repository.prune_automatically()
+    repository.pass_days()
+    assert not repository.is_due()
+
+    repository.commit("main")
+    assert repository.is_due()
+
+
+@pytest.mark.parametrize("young", ["pack", "file", "former value"])
+def test_what_the_grace_time_protected_is_checked_again_later(repository, young):
+    repository.commit("topic")
+    repository.pass_days()
+    if young == "pack":
+        repository.commit("new")
+    elif young == "file":
+        repository.upload()
+    else:
+        repository.delete("topic")
+
+    repository.prune_automatically()
+    assert not repository.is_due()
+    repository.pass_days()
+    assert repository.is_due()
+
+
+def test_only_the_checks_of_unknown_repositories_are_forgotten(repository):
+    repository.pass_days()
+    repository.prune_automatically()
+    repository.pruning.forget({repository.view.repository_id})
+    assert not repository.is_due()
+
+    repository.pruning.forget(set())
+    assert repository.is_due()
+
+
+def test_a_repository_with_only_young_packs_is_not_walked(repository, walks):
+    repository.prune_automatically()
+    assert walks.call_count == 0
+
+
+def test_a_manual_prune_relies_on_no_earlier_walk(api, repository, walks):
+    repository.pass_days()
+    for _ in range(2):
+        run_maintenance(api, repository.path, "prune", grace_s=None)
+    assert walks.call_count == 2
+
+
+def test_a_failed_prune_stays_due_and_the_next_one_does_its_work(repository, dead, monkeypatch):
+    with monkeypatch.context() as patch:
+        no_majority = mock.AsyncMock(side_effect=Unavailable("no majority"))
+        patch.setattr(repository.node.core, "before_prune", no_majority)
+        with pytest.raises(Unavailable):
+            repository.prune_automatically()
+    assert repository.is_due()
+
+    repository.prune_automatically()
+    assert dead not in repository.view.packs
+
+
+def test_replicas_check_a_prune_without_a_new_pack_in_advance(repository, dead):
+    core = repository.node.core
+    core.replicated.clear()
+    repository.prune_automatically()
+    assert len(core.replicated) == 1
+    assert not core.commands[-1].prune.added
+    assert not core.commands[-1].level, "without LFS files, any release can apply it"
+
+
+def test_a_prune_that_another_prune_overtakes_starts_over(repository, dead, monkeypatch):
+    file = repository.upload()
+    repository.pass_days()
+    view, core = repository.view, repository.node.core
+    other = log_pb2.Prune(
+        repository_id=view.repository_id,
+        object_format=log_pb2.OBJECT_FORMAT_SHA1,
+        computed_from=view.row.counter,
+        unreachable_before_ms=repository.node.edge.clock.now_ms() - DAY_S * 1000,
+        lfs_files=[file],
+    )
+
+    async def overtake():
+        core.before_prune = None
+        assert repository.apply(prune=other).repository.lfs_files_dropped == 1
+
+    monkeypatch.setattr(core, "before_prune", overtake)
+    repository.prune_automatically()
+    assert dead not in repository.view.packs
+
+
+@pytest.mark.parametrize(
+    ("pruned", "is_dropped"),
+    [("fork", False), ("fork, by hand", True), ("fork without source", True), ("source", True)],
+)
+def test_only_a_forks_automatic_prune_spares_a_shared_pack(
+    api, client, repository, pruned, is_dropped
+):
+    commit = repository.commit("topic")
+    client.repositories.optimize(repository.path)
+    fork = repository.fork()
+    one = repository if pruned == "source" else fork
+    one.delete("topic")
+    if pruned == "fork without source":
+        client.repositories.delete(repository.path)
+    one.pass_days()
+
+    if pruned == "fork, by hand":
+        run_maintenance(api, one.path, "prune", grace_s=None)
+    else:
+        one.prune_automatically()
+    assert (commit not in one.view.packs) == is_dropped
+
+    one.pass_days()
+    assert one.is_due(), "a spared pack may stop being shared"
