@@ -8,6 +8,7 @@ import pytest
 from support.state.state_log import (
     START_MS,
     Machine,
+    command,
     pack,
     result_of,
     statuses,
@@ -136,6 +137,33 @@ def test_each_entry_deletes_at_most_eight_expired_results(machine: Machine) -> N
         machine.apply_entry(machine.log.noop())
         counts.append(kept(machine))
     assert counts == [50, 42, 34, 26, 18, 10, 2, 0]
+
+
+def test_a_shared_entry_deletes_eight_expired_results_for_each_member(machine: Machine) -> None:
+    def tags(numbers):
+        return (transaction(update(f"refs/tags/{number}", 1)) for number in numbers)
+
+    machine.apply_entry(machine.log.shared(*tags(range(30))))
+    machine.log.now_ms += REQUEST_WINDOW_MS + 1
+    machine.apply_entry(machine.log.shared(*tags(range(30, 33))))
+    assert kept(machine) == 30 - 3 * 8 + 3
+
+
+@pytest.mark.parametrize("digest", [b"", b"first"], ids=["older release", "with a digest"])
+def test_only_an_answer_to_a_command_with_a_digest_names_its_asker(
+    machine: Machine, digest
+) -> None:
+    """A replica of an older release must store the same answer as this one."""
+
+    def ask(actor: str, request_digest: bytes) -> log_pb2.Result:
+        request = command(transaction(update(MAIN, 1)), 7, first_seen_ms=START_MS)
+        request.actor, request.request_digest = actor, request_digest
+        return result_of(machine.apply_entry(machine.log.raw(request.SerializeToString())))
+
+    assert ask("alice", digest).HasField("asker") == bool(digest)
+    machine.log.now_ms += HOUR_MS
+    foreign = log_pb2.REJECTION_REASON_FOREIGN_REQUEST
+    assert ask("bob", b"second").rejection.reason == (foreign if digest else 0)
 
 
 def test_retry_of_a_directory_command_gets_the_first_result() -> None:

@@ -4,6 +4,7 @@ import contextlib
 import json
 
 import pytest
+from support.state.lfs_files import adding, oid_of
 from support.state.state_log import (
     REPOSITORY,
     Machine,
@@ -19,13 +20,14 @@ from support.state.state_log import (
 
 from quorepo.cluster.state.generations import install
 from quorepo.cluster.state.lookups import callers
-from quorepo.cluster.state.machine import erasure
+from quorepo.cluster.state.machine import erasure, packs
 from quorepo.cluster.state.machine.apply import (
     FIRST_SEEN_AHEAD_MS_MAX,
     REQUEST_WINDOW_MS,
     apply_entries,
 )
 from quorepo.cluster.state.machine.schema.recovery import uses_access
+from quorepo.cluster.state.machine.schema.special_values import IS_ERASED
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
 from quorepo.internal.v1.access_pb2 import ChangeAccess
@@ -177,3 +179,49 @@ def test_history_truncation_deletes_the_actor_labels_of_its_entries(machine):
     cut(machine)
     kept = machine.connection.execute("SELECT record FROM policies").fetchall()
     assert kept == [(b"present name",)]
+
+
+@pytest.mark.parametrize("keeps_former", [False, True], ids=["format 4", "format 7"])
+def test_a_cut_removes_a_change_of_head_with_its_former_value(machine, keeps_former):
+    head = log_pb2.SetHead(repository_id=REPOSITORY, branch=b"refs/heads/other", any_old=True)
+    head.keeps_former = keeps_former
+    machine.apply(head)
+    assert counts(machine, "transactions", "former_heads") == [3, keeps_former]
+    machine.log.now_ms += 2 * DAY_MS
+    cut(machine)
+    assert counts(machine, "transactions", "former_heads") == [0, 0]
+
+
+def test_only_a_deleted_repository_is_purged_and_it_keeps_no_former_head(machine):
+    head = {"branch": b"refs/heads/secret", "any_old": True, "keeps_former": True}
+    machine.apply(log_pb2.SetHead(repository_id=REPOSITORY, **head))
+    purge = log_pb2.PurgeRepository(repository_id=REPOSITORY)
+    assert machine.rejection(purge) == log_pb2.REJECTION_REASON_NOT_DELETED
+    assert counts(machine, "refs", "packs", "former_heads") == [4, 1, 1]
+
+    machine.apply(log_pb2.DeleteRepository(repository_id=REPOSITORY))
+    machine.apply(purge)
+    assert counts(machine, "refs", "packs", "former_heads") == [0, 0, 0]
+
+
+@pytest.mark.parametrize("only_time", [False, True])
+def test_an_erasure_ends_the_retention_of_packs_and_lfs_files(machine, only_time):
+    machine.apply(adding(b"file"))
+    prune = pruning([], [], computed_from=2, before_ms=machine.log.now_ms)
+    prune.lfs_files.append(oid_of(b"file"))
+    machine.apply(prune)
+    machine.apply(log_pb2.EndRetention(repository_id=REPOSITORY, only_time=only_time))
+    for table in ("removed_packs", "removed_lfs_files"):
+        erased = machine.connection.execute(f"SELECT {IS_ERASED} FROM {table}")
+        assert erased.fetchall() == [(not only_time,)]
+
+
+def test_a_cut_leaves_a_living_repository_out_of_the_search_for_tombstones(machine):
+    cut(machine)
+    assert machine.connection.execute("SELECT to_empty FROM cut_repositories").fetchall() == [(0,)]
+
+
+def test_the_check_of_a_pruned_packs_age_also_refuses_an_unknown_pack(machine, monkeypatch):
+    monkeypatch.setattr(packs, "_refuse", lambda *_: None)
+    prune = pruning([9], [], computed_from=2, before_ms=machine.log.now_ms)
+    assert machine.rejection(prune) == log_pb2.REJECTION_REASON_INVALID

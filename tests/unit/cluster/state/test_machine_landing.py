@@ -20,11 +20,14 @@ def machine() -> Iterator[Machine]:
         yield machine
 
 
-def land(machine: Machine, new: int, old: int, node: str = "n1") -> None:
+def land(
+    machine: Machine, new: int, old: int, node: str = "n1", turn_ms: int = 1000, overtaken: str = ""
+) -> None:
     """The pusher's id is 100 more than the new one."""
     command = transaction(update(MAIN, new, old), create=False)
     command.landing.commits.add(pushed_oid=oid(100 + new), landed_oid=oid(new))
-    command.landing.node, command.landing.turn_ms = node, 1000
+    command.landing.node, command.landing.turn_ms = node, turn_ms
+    command.landing.overtaken = overtaken
     machine.apply(command)
 
 
@@ -47,6 +50,22 @@ def test_nodes_with_a_stale_landing_stay_queued_in_order_until_they_land(machine
     assert [turn.node for turn in turns_of(machine.connection, REPOSITORY, MAIN)] == ["n3", "n2"]
     land(machine, 2, 1, "n3")
     assert [turn.node for turn in turns_of(machine.connection, REPOSITORY, MAIN)] == ["n2"]
+
+
+@pytest.mark.parametrize(
+    ("landing", "queue"),
+    [
+        ({"node": "n1", "turn_ms": 0}, ["n2"]),
+        ({"node": "n3", "overtaken": "n1"}, ["n2", "n3"]),
+        ({"node": ""}, ["n1", "n2"]),
+    ],
+    ids=["gives up", "is overtaken", "has no name"],
+)
+def test_only_a_node_that_still_waits_is_in_the_queue(machine: Machine, landing, queue) -> None:
+    for node in ("n1", "n2"):
+        land(machine, 2, 9, node)
+    land(machine, 2, 9, **landing)
+    assert [turn.node for turn in turns_of(machine.connection, REPOSITORY, MAIN)] == queue
 
 
 def test_landing_rows_are_exported_until_the_repository_is_purged(machine: Machine) -> None:

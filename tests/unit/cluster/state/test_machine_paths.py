@@ -76,3 +76,11 @@ def test_history_truncation_deletes_old_renames_but_keeps_former_paths(directory
     assert [row[-2:] for row in rows(directory, "path_changes")] == [["b", "c"]]
     assert rows(directory, "renames_cut") == [[1, index]]
     assert paths.renamed_from(directory.connection, "a") == ("c", "r1")
+
+
+def test_the_cut_of_a_deletion_does_not_count_as_that_of_a_rename(directory):
+    directory.apply(log_pb2.ReleasePath(path="a", repository_id="r1"))
+    assert rows(directory, "path_changes")
+    directory.log.now_ms += 10 * DAY_MS
+    directory.apply(log_pb2.CutHistory(before_ms=2**62))
+    assert rows(directory, "path_changes") == rows(directory, "renames_cut") == []

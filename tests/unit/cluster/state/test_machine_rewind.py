@@ -86,6 +86,13 @@ def test_a_refused_request_is_not_applied_by_its_retry(machine, lead_ms):
     assert machine.rejection(stale, request=1, first_seen_ms=seen_ms) == EXPIRED
 
 
+def test_a_short_rewind_refuses_no_request_whose_answer_would_still_be_known(machine):
+    step(machine, HOUR)
+    step(machine, -HOUR)
+    rewind(machine)
+    assert not machine.rejection(PUSH, first_seen_ms=machine.log.now_ms - HOUR // 2)
+
+
 @pytest.mark.parametrize("story", ["intact", "not proven", "cut", "purged"])
 def test_an_ended_retention_resumes_only_if_all_data_remains(machine, story):
     machine.apply(log_pb2.DeleteRepository(repository_id=REPOSITORY, retention_ms=HOUR))

@@ -114,6 +114,15 @@ def test_a_release_spares_repositories_tombstones_and_files_in_their_retention(m
     assert (release(machine, FILE), rows(machine)[1]) == (1, set())
 
 
+def test_a_release_for_another_tier_removes_no_row(machine):
+    machine.apply(stored(ONE))
+    machine.apply(replacement([1], [2]))
+    machine.log.now_ms += 2 * DAY_MS
+    other = log_pb2.Release(tier_id=b"other", names=[ONE])
+    assert machine.rejection(other) == log_pb2.REJECTION_REASON_OTHER_TIER
+    assert rows(machine)[1] == {ONE}
+
+
 def test_a_released_pack_that_is_pushed_again_must_be_stored_again(machine):
     machine.apply(stored(ONE))
     machine.apply(replacement([1], [2]))

@@ -89,3 +89,20 @@ def test_the_event_of_an_import_keeps_its_refs(machine):
     refs, _ = filled_with(rename, machine.connection)
     assert empty(machine, 4).rows > len(refs) == 4
     assert filled_with(rename, machine.connection)[0] == refs
+
+
+def test_a_new_timeline_counts_as_the_start_of_a_retention(machine):
+    machine.log.now_ms = restored_ms = machine.log.now_ms + DAY_MS
+    machine.apply(log_pb2.BeginTimeline(number=2, cause="restore"))
+    assert tombstones.last_change_ms(machine.connection) == restored_ms
+
+
+def test_a_full_entry_leaves_the_following_tombstones_as_they_are(machine, monkeypatch):
+    monkeypatch.setattr(tombstones, "_ROWS_MAX", 3)
+    machine.apply(log_pb2.DeleteRepository(repository_id=FORK, retention_ms=DAY_MS))
+    machine.log.now_ms += 4 * DAY_MS
+    before = machine.repository(FORK)
+    assert result_of(
+        machine.apply(log_pb2.EmptyTombstones(repository_ids=[REPOSITORY, FORK]))
+    ).cut.more
+    assert machine.repository(FORK) == before

@@ -12,6 +12,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 from support.jobs import run_job
+from support.lfs_pointers import oid as lfs_oid
+from support.lfs_pointers import pointer
 from support.repositories.merging import (
     ids,
     merge,
@@ -40,7 +42,7 @@ from quorepo.storage.maintenance.maintenance_jobs import (
     Retain,
 )
 from quorepo.storage.maintenance.replacement import NewPack
-from quorepo.storage.maintenance.retention import retained_objects
+from quorepo.storage.maintenance.retention import pointers_to, retained_objects
 from quorepo.storage.packs.pack_set import PackCache, PackSet
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TAG, TREE
 
@@ -56,6 +58,18 @@ def pruned(store: PackStore, job: Prune) -> tuple[Pruned, PackSet]:
     if answer.pack is not None:
         left.append(answer.pack.digest)
     return answer, PackCache().open(store.layout, store.repository_id, left, store.object_format)
+
+
+def noted_reads(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, bytes]]:
+    """Returns a list that gets the type and content of each object that is read from now on."""
+    read, get_at = [], PackSet.get_at
+
+    def noting(*arguments):
+        read.append(get_at(*arguments))
+        return read[-1]
+
+    monkeypatch.setattr(PackSet, "get_at", noting)
+    return read
 
 
 def check_question(job: Prune, answer: Pruned) -> CheckReplacement:
@@ -277,6 +291,57 @@ def test_a_prune_names_every_file_that_it_has_under_way(
     monkeypatch.setattr(os, "fsync", look)
     run_job(job, store.description())
     assert seen == set(job.abandoned_files())
+
+
+def test_a_prune_refuses_a_repository_that_lacks_a_refs_commit(tmp_path: Path) -> None:
+    store = PackStore(tmp_path)
+    first, _, _ = three_commits(store)
+    del store.digests[0]
+    with pytest.raises(DamagedPack):
+        retained_objects(store.packs, [first], [], store.packs)
+
+
+def test_the_walk_enters_folders_and_reads_each_commit_once(tmp_path: Path, monkeypatch) -> None:
+    """Every commit has the two before it as parents, so the paths to the first one are many."""
+    store, writer, commits = PackStore(tmp_path), PackWriter(), []
+    folder = tree(("100644", b"file", object_id(BLOB, b"deep")))
+    root = tree(("40000", b"folder", object_id(TREE, folder)))
+    for kind, content in (BLOB, b"deep"), (TREE, folder), (TREE, root):
+        writer.whole(kind, content)
+    for _ in range(8):
+        writer.whole(COMMIT, content := commit(object_id(TREE, root), commits[-2:]))
+        commits.append(object_id(COMMIT, content))
+    store.add(writer.finish())
+    packs, read = store.packs, noted_reads(monkeypatch)
+
+    assert retained_objects(packs, commits[-1:], [], PackSet([], packs.object_format)) == ids(packs)
+    assert len(read) == len(set(read))
+
+
+def test_a_submodule_neither_needs_nor_keeps_its_commit(tmp_path: Path) -> None:
+    store, writer = PackStore(tmp_path), PackWriter()
+    first, _, _ = three_commits(store)
+    root = tree(("160000", b"elsewhere", b"1" * 20), ("160000", b"here", first))
+    writer.whole(TREE, root)
+    store.add(writer.finish())
+
+    _, left = pruned(store, prune_job(store, [object_id(TREE, root)], []))
+    assert ids(left) == {object_id(TREE, root)}
+
+
+def test_only_small_blobs_are_read_to_find_the_pointers_to_a_file(tmp_path, monkeypatch) -> None:
+    store, writer = PackStore(tmp_path), PackWriter()
+    small = pointer(b"wanted"), pointer(b"another"), b"no pointer\n" * 20
+    for blob in (*small, b"large" * 1000):
+        writer.whole(BLOB, blob)
+    writer.whole(TREE, tree(("100644", b"long name" * 20, object_id(BLOB, small[0]))))
+    store.add(writer.finish())
+    packs, read = store.packs, noted_reads(monkeypatch)
+    assert (list(pointers_to(set(), packs)), read) == ([], [])
+
+    found = list(pointers_to({lfs_oid(b"wanted")}, packs))
+    assert found == [(store.digests[0], object_id(BLOB, small[0]), lfs_oid(b"wanted"))]
+    assert read == [(BLOB, blob) for blob in small]
 
 
 def test_a_prune_refuses_a_repository_that_lacks_a_needed_file(tmp_path: Path) -> None:
