@@ -1,5 +1,6 @@
 """A repository with an end is deleted then, like any other, and at no other time."""
 
+import asyncio
 import json
 import math
 from datetime import UTC, datetime, timedelta
@@ -16,6 +17,7 @@ import quorepo
 from quorepo import errors
 from quorepo.cluster.state.levels import level_of
 from quorepo.cluster.state.machine.lookups.expiries import expiries_until
+from quorepo.rpc.edge.background import IDLE
 from quorepo.rpc.edge.core_client.rejections import NotDue
 from quorepo.v1 import repository_pb2
 
@@ -191,6 +193,57 @@ def test_a_later_rule_holds_back_the_ends_of_those_whom_it_binds(
     client.rules.remove(f"{team}/", "main")
     cluster.round()
     assert (paths(repositories, team), cluster.overdue_s) == ([], 0)
+
+
+def test_only_a_protecting_rule_holds_an_end_back_and_it_is_checked_once_a_minute(
+    api, client, cluster, endpoint, repositories, team, monkeypatch
+):
+    with quorepo.Client(endpoint, token=add_user(api, "write", f"{team}/").token) as user:
+        user.repositories.create(f"{team}/app", expires_in_s=20)
+    client.rules.set(f"{team}/", "*", max_file_bytes=1000)
+    client.rules.set(f"{team}/", "main", no_force=True)
+    clock = mock.Mock(monotonic=lambda: 1)
+    monkeypatch.setattr("quorepo.rpc.edge.maintenance.expiry.time", clock)
+    cluster.round(after_s=20)
+
+    client.rules.remove(f"{team}/", "main")
+    for now_s, left in (60, ["app"]), (62, []):
+        clock.monotonic = mock.Mock(return_value=now_s)
+        cluster.under_test.do(cluster.edge.expiry.delete_due())
+        assert paths(repositories, team) == left
+
+
+@pytest.mark.parametrize(("change", "left"), [("rule", ["app"]), ("deletion", [])])
+def test_a_round_follows_a_change_that_the_leader_had_not_applied_yet(
+    api, client, cluster, endpoint, repositories, team, monkeypatch, change, left
+):
+    with quorepo.Client(endpoint, token=add_user(api, "write", f"{team}/").token) as user:
+        path = user.repositories.create(f"{team}/app", expires_in_s=20).path
+    confirm = cluster.edge.states.confirm
+
+    async def catch_up():
+        monkeypatch.undo()
+        if change == "rule":
+            await asyncio.to_thread(client.rules.set, f"{team}/", "main", no_force=True)
+        else:
+            await asyncio.to_thread(repositories.delete, path)
+        await confirm()
+
+    monkeypatch.setattr(cluster.edge.states, "confirm", catch_up)
+    cluster.round(after_s=20)
+    assert paths(repositories, team) == left
+    if left:
+        repositories.expire(path, None)
+
+
+def test_the_job_sleeps_only_while_no_repository_has_an_end(cluster, repositories, team):
+    repositories.create(f"{team}/app", expires_in_s=9999)
+    step = cluster.edge.expiry.job().step
+    assert cluster.under_test.do(step()) is not IDLE
+
+    for path in [one.path for one in repositories.list() if one.expire_time]:
+        repositories.expire(path, None)
+    assert cluster.under_test.do(step()) is IDLE
 
 
 def test_a_round_reads_the_index_by_time(cluster, repositories, team):

@@ -1,5 +1,6 @@
-"""When a prune walks a repository, and when it relies on what an earlier one has found."""
+"""When a prune is due, what it spares, and when it starts over. The tests start each prune."""
 
+import asyncio
 import random
 import time
 from types import SimpleNamespace
@@ -9,12 +10,13 @@ import pytest
 from support.grpc_api import serving_api
 from support.levels import raise_level
 from support.load.operators import ADA
-from support.maintenance import run_maintenance
+from support.maintenance import optimize_elsewhere, run_maintenance
 from support.state.lfs_files import adding
 
 from quorepo.cluster.state.rows import PackUse
 from quorepo.internal.v1 import log_pb2
-from quorepo.storage.errors import Unavailable
+from quorepo.internal.v1.core_pb2 import CoreCondition
+from quorepo.storage.errors import NotFound, Unavailable
 from quorepo.types import FileAction
 
 HOUR_S, DAY_S = 3600, 86_400
@@ -32,7 +34,8 @@ def api(tmp_path_factory):
 def clock():
     """Moves the time of the log, the edge and the client together."""
     clock, real_ns = SimpleNamespace(days=0), time.time_ns
-    with mock.patch.object(time, "time_ns", lambda: real_ns() + clock.days * DAY_S * 10**9):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(time, "time_ns", lambda: real_ns() + clock.days * DAY_S * 10**9)
         yield clock
 
 
@@ -45,9 +48,9 @@ class Repository:
     def view(self):
         return self.node.do(self.node.edge.reads.open(self.path))
 
-    def commit(self, branch, size=1000):
+    def commit(self, branch):
         """Adds one pack, and returns the commit's raw id."""
-        actions = [FileAction("write", branch, random.randbytes(size))]
+        actions = [FileAction("write", branch, random.randbytes(1000))]
         operations = self.client.operations
         operations.commit_files(self.path, branch, actions, message=self.path, author=ADA)
         return self.view.refs[f"refs/heads/{branch}".encode()]
@@ -55,10 +58,10 @@ class Repository:
     def delete(self, branch):
         self.client.operations.delete_branch(self.path, branch)
 
-    def apply(self, **body):
+    def command(self, **body):
         command = self.node.edge.origins.new("other").command()
         command.MergeFrom(log_pb2.Command(**body))
-        return self.node.core.apply(1, command)
+        return command
 
     def upload(self):
         """Adds an LFS file that no commit names, and returns its id."""
@@ -67,14 +70,11 @@ class Repository:
         return files.files[0].oid
 
     def propose(self, **body):
-        async def apply():
-            return self.apply(**body)
-
-        return self.node.do(apply())
+        self.node.do(self.node.core.propose(1, self.command(**body), 10))
 
     def pass_days(self):
         self.clock.days += 2
-        self.propose(update_repository={"repository_id": "0"})  # only advances log time
+        self.propose(end_retention={"repository_id": self.view.repository_id, "only_time": True})
 
     def prune_automatically(self):
         origin = self.node.edge.origins.new("node:n1")
@@ -174,13 +174,73 @@ def test_a_failed_prune_stays_due_and_the_next_one_does_its_work(repository, dea
     assert dead not in repository.view.packs
 
 
-def test_replicas_check_a_prune_without_a_new_pack_in_advance(repository, dead):
+def test_an_automatic_prune_rewrites_no_pack_above_its_limit(repository, dead, monkeypatch):
+    settings = repository.node.edge.config.storage
+    limited = settings.model_copy(update={"consolidation_bytes_max": 100})
+    monkeypatch.setattr(repository.pruning, "_storage_config", limited)
+    repository.prune_automatically()
+    assert dead in repository.view.packs
+
+
+def test_a_prune_with_a_grace_time_of_its_own_ignores_the_pause(api, repository, dead, monkeypatch):
+    monkeypatch.setattr(repository.node.core, "condition", CoreCondition(deletion_pause_s=60))
+    run_maintenance(api, repository.path, "prune", grace_s=HOUR_S)
+    assert dead not in repository.view.packs
+
+
+@pytest.mark.parametrize("has_new_pack", [False, True])
+def test_replicas_check_a_prune_in_advance(client, repository, has_new_pack):
+    repository.commit("topic")
+    if has_new_pack:
+        client.repositories.optimize(repository.path)
+    repository.delete("topic")
+    repository.pass_days()
     core = repository.node.core
     core.replicated.clear()
     repository.prune_automatically()
-    assert len(core.replicated) == 1
-    assert not core.commands[-1].prune.added
-    assert not core.commands[-1].level, "without LFS files, any release can apply it"
+
+    command = core.commands[-1]
+    checked = (
+        [pack.digest for pack in command.prune.added] if has_new_pack else command.prune.removed
+    )
+    assert [pack.digest for pack in core.replicated] == checked
+    assert not command.level, "without LFS files, any release can apply it"
+
+
+def test_no_prune_is_proposed_after_a_deletion(client, repository, dead, monkeypatch):
+    async def delete():
+        await asyncio.to_thread(client.repositories.delete, repository.path)
+
+    core = repository.node.core
+    monkeypatch.setattr(core, "before_replacement", delete)
+    core.commands.clear()
+    with pytest.raises(NotFound):
+        repository.prune_automatically()
+    assert not any(command.HasField("prune") for command in core.commands)
+
+
+@pytest.mark.parametrize("lookup", ["prune_roots", "repository"])
+def test_a_repository_that_leaves_the_state_is_not_found(repository, dead, monkeypatch, lookup):
+    storage = mock.Mock(wraps=repository.pruning._storage, **{f"{lookup}.return_value": None})
+    monkeypatch.setattr(repository.pruning, "_storage", storage)
+    with pytest.raises(NotFound):
+        repository.prune_automatically()
+
+
+def test_a_prune_whose_packs_are_merged_at_the_last_moment_starts_over(
+    api, repository, dead, monkeypatch
+):
+    core = repository.node.core
+
+    async def overtake():
+        core.before_prune = None
+        await optimize_elsewhere(api, repository.path)
+
+    monkeypatch.setattr(core, "before_prune", overtake)
+    core.commands.clear()
+    repository.prune_automatically()
+    assert dead not in repository.view.packs
+    assert sum(command.HasField("prune") for command in core.commands) == 2
 
 
 def test_a_prune_that_another_prune_overtakes_starts_over(repository, dead, monkeypatch):
@@ -197,7 +257,7 @@ def test_a_prune_that_another_prune_overtakes_starts_over(repository, dead, monk
 
     async def overtake():
         core.before_prune = None
-        assert repository.apply(prune=other).repository.lfs_files_dropped == 1
+        assert core.apply(1, repository.command(prune=other)).repository.lfs_files_dropped == 1
 
     monkeypatch.setattr(core, "before_prune", overtake)
     repository.prune_automatically()
@@ -227,4 +287,4 @@ def test_only_a_forks_automatic_prune_spares_a_shared_pack(
     assert (commit not in one.view.packs) == is_dropped
 
     one.pass_days()
-    assert one.is_due(), "a spared pack may stop being shared"
+    assert one.is_due(), "its revision has changed, or a spared pack may stop being shared"

@@ -2,11 +2,13 @@
 
 import dataclasses
 import time
+from unittest import mock
 
 import pytest
 from support.grpc_api import serving_api
 from support.levels import raise_level
 from support.maintenance import push_many
+from support.state.state_log import transaction, update
 
 from quorepo.cluster.state import tombstone_watch
 from quorepo.internal.v1 import core_pb2, log_pb2
@@ -67,6 +69,28 @@ def test_an_idle_cluster_empties_tombstones_and_then_writes_nothing(api, work, m
     assert entries_on(99) == []
     read = server.edge.states.reader(1).read
     assert read(lambda s: s.execute("SELECT repository_id FROM refs").fetchall()) == [(source,)]
+
+
+def test_all_tombstones_are_searched_again_only_after_a_resumed_run(api, monkeypatch):
+    monkeypatch.setattr(tombstone_watch, "_FEW", 0)
+    server, job = api.under_test, api.under_test.edge.retentions.job()
+    raise_level(server)
+    for key in "ab":
+        propose(server, transaction=transaction(update("refs/heads/main", 1), repository_id=key))
+        propose(server, delete_repository={"repository_id": key})
+    server.core.ahead_ms = 15 * 86_400_000
+    search = mock.Mock(wraps=retentions.tombstones_after)
+    monkeypatch.setattr(retentions, "tombstones_after", search)
+
+    def emptied():
+        server.core.commands.clear()
+        server.do(job.step())
+        job.schedule.finish()
+        return [key for one in server.core.commands for key in one.empty_tombstones.repository_ids]
+
+    job.schedule.advance("a")
+    assert [emptied() for _ in range(3)] == [["b"], ["a"], []]
+    assert search.call_count == 2
 
 
 def test_prunes_survive_restarts_a_pause_and_a_clock_that_was_ahead(api, work):

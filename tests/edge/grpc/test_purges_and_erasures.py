@@ -1,0 +1,80 @@
+"""What a purge or an erasure refuses, and what its dry run announces."""
+
+import pytest
+from support.access import add_user
+from support.edge import TOKEN
+from support.levels import raise_level
+from support.load.operators import ADA
+
+from quorepo.internal.v1.core_pb2 import GroupLag
+from quorepo.rpc.request_ids import new_request_uuid
+from quorepo.types import FileAction
+from quorepo.v1.repository_pb2 import PruneRepositoryRequest, PurgeRepositoryRequest
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _level(api):
+    raise_level(api.under_test)
+
+
+def refusal(api, token=TOKEN, **fields):
+    request = PurgeRepositoryRequest(dry_run=True, **fields)
+    return api.refused(api.repositories.PurgeRepository, request, token).info.reason
+
+
+def test_a_purge_takes_only_one_name_of_a_deleted_repository(api, client, path):
+    key = client.repositories.create(path).repository_id
+    assert refusal(api, repository_id=key) == refusal(api, path=path) == "REPOSITORY_NOT_DELETED"
+    assert refusal(api, repository_id="none") == refusal(api, path=f"{path}-not") == "NOT_FOUND"
+
+    client.repositories.delete(path)
+    assert refusal(api) == refusal(api, repository_id=key, path=path) == "INVALID_ARGUMENT"
+
+
+def test_only_an_admin_of_everything_learns_of_the_forks(api, client, team):
+    path = client.repositories.create(f"{team}/app").path
+    forks = {f"{team}-other/living": False, f"{team}-other/deleted": True}
+    for fork in forks:
+        client.repositories.fork(path, fork)
+    for deleted in path, f"{team}-other/deleted":
+        client.repositories.delete(deleted)
+
+    plan = client.repositories.purge(path=path, dry_run=True)
+    assert {fork.path: fork.deleted for fork in plan.forks} == forks
+    assert refusal(api, add_user(api, "admin", f"{team}/").token, path=path) == "PERMISSION_DENIED"
+
+
+def test_a_node_that_is_behind_does_not_choose_what_to_purge(api, client, path, monkeypatch):
+    client.repositories.create(path)
+    client.repositories.delete(path)
+    monkeypatch.setattr(api.under_test.core, "lag", GroupLag(repository_ids=["*"]))
+    assert refusal(api, path=path) == "UNAVAILABLE"
+
+
+def test_an_erasure_announces_no_loss_of_a_detached_heads_commit(api, client, path):
+    client.repositories.create(path, default_branch="main")
+    for branch in "main", "detached", "lost":
+        actions = [FileAction("write", branch, branch.encode())]
+        client.operations.commit_files(path, branch, actions, message=branch, author=ADA)
+    client.refs.set_head(path, oid=client.commits.get(path, "detached").oid)
+    for branch in "detached", "lost":
+        client.operations.delete_branch(path, branch)
+
+    plan = client.repositories.erase(path, dry_run=True)
+    assert (plan.unreachable_objects, plan.refs) == (3, ("refs/heads/lost",))
+
+    next_page = PruneRepositoryRequest(path=path, erase=True, dry_run=True, forks_after="0")
+    assert not client.call(next_page).erasure.unreachable_objects, "only the first page walks"
+
+
+def test_a_finished_erasure_is_not_run_again_nor_passes_for_another_admins(api, client, path):
+    client.repositories.create(path)
+    other, commands = add_user(api, "admin", "/").token, api.under_test.core.commands
+    request = PruneRepositoryRequest(path=path, erase=True, request_id=str(new_request_uuid()))
+    client.call(request)
+    commands.clear()
+    client.call(request)
+    assert commands == []
+
+    request.unnamed_lfs_files = True
+    assert api.refused(api.repositories.PruneRepository, request, other).info.reason == "REJECTED"
