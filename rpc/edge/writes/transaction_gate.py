@@ -71,6 +71,7 @@ class Proposal:
     # Of a landing: the packs of the landings before it in its entry. It is checked as if its ref
     # had the expected value already, which apply compares.
     ahead: Sequence[log_pb2.PackAddition] | None = None
+    began_empty: bool = False  # the repository had no refs just before the request's first part
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -482,12 +483,14 @@ def _is_first(proposal: Proposal, view: RepositoryView | None) -> bool:
     """Whether the request brings the repository's first refs. `view` is the present state."""
     if view is None or is_temporary(proposal.reservation.path):
         return True
+    if proposal.is_begun:
+        return proposal.began_empty
 
     # The request's own view is not enough. `UpdateRefs` reads no refs, and another push may have
     # created or filled the repository since.
     before = proposal.verified.target.view
     looked_empty = before is None or not before.refs
-    return looked_empty and (proposal.is_begun or not view.refs)
+    return looked_empty and not view.refs
 
 
 def _is_copy(ctx: RequestContext, proposal: Proposal, view: RepositoryView | None) -> bool:

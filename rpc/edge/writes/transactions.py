@@ -69,6 +69,7 @@ class Series:
     # A transaction of the series set a ref. The repository exists and has the packs, and later
     # transactions may go only to it.
     is_begun: bool = False
+    began_empty: bool = False  # the repository had no refs just before that transaction
     final_path: str = ""  # of an import: the path whose rights and rules count
 
 
@@ -226,6 +227,8 @@ class Transactions:
             reservation = series.reservation
             final_path = series.final_path
             begun_id = series.reservation.repository_id if series.is_begun else ""
+            if not series.is_begun:
+                series.began_empty = await self._is_still_empty(verified.target)
 
         extras = log_pb2.Transaction(answer=answer, must_create=must_create, head=head)
         deletions = 0
@@ -245,6 +248,7 @@ class Transactions:
                 is_begun=bool(begun_id),
                 final_path=final_path,
                 walks=walks,
+                began_empty=series is not None and series.began_empty,
             )
 
             try:
@@ -266,6 +270,14 @@ class Transactions:
             reservation = None
 
         raise Unavailable("objects are pruned faster than they are checked", next_step="try again")
+
+    async def _is_still_empty(self, target: Target) -> bool:
+        """Returns whether the repository had no refs when it was verified, and has none now."""
+        if target.view is not None and target.view.refs:
+            return False
+
+        view = await self._reads.find(target.path, consistency="local")
+        return view is None or not view.refs
 
     async def _reopen(self, target: Target, begun_id: str) -> Target:
         """Returns the target with a current view, to verify against after a prune.

@@ -164,6 +164,21 @@ def test_a_push_that_loses_the_race_to_create_is_no_first_push(
     assert "replacing objects" in push(f"other:refs/replace/{oid}", url=url).get(oid, "")
 
 
+@pytest.mark.parametrize("has_lost", [False, True])
+def test_later_parts_belong_to_a_first_push_only_if_it_won_the_race(
+    api, admin, team, work, push, after_job, has_lost
+):
+    admin.rules.set(team, "main", no_force=True)
+    url, oid = api.under_test.url(f"{team}new"), work.head()
+    if has_lost:
+        after_job("ingest", lambda: work.git("push", url, "main"))
+
+    first_part = [f"other:refs/heads/b{number}" for number in range(20)]
+    refused = push(*first_part, f"other:refs/replace/{oid}", url=url)
+
+    assert list(refused) == ([oid] if has_lost else [])
+
+
 def test_other_rules_leave_replacements_free(admin, team, create):
     admin.rules.set(team, "*", no_delete=True, max_file_bytes=1000)
     admin.rules.set(team, "refs/notes/*", no_force=True, pushers="admin")

@@ -461,20 +461,20 @@ async def test_a_copy_keeps_the_names_of_its_source(node, app, writer, expected)
 
 
 @pytest.mark.parametrize(
-    ("when_verified", "at_the_gate", "is_begun", "is_first"),
+    ("when_verified", "at_the_gate", "part", "is_first"),
     [
-        ("missing", "missing", False, True),
-        ("missing", "empty", False, True),
-        ("missing", "filled", True, True),
-        ("missing", "filled", False, False),
-        ("empty", "empty", False, True),
-        ("empty", "filled", True, True),
-        ("empty", "filled", False, False),
-        ("filled", "filled", True, False),
+        ("missing", "missing", {}, True),
+        ("missing", "empty", {}, True),
+        ("missing", "filled", {}, False),
+        ("missing", "filled", {"is_begun": True, "began_empty": True}, True),
+        ("missing", "filled", {"is_begun": True, "began_empty": False}, False),
+        ("empty", "empty", {}, True),
+        ("empty", "filled", {}, False),
+        ("filled", "filled", {}, False),
     ],
 )
 async def test_only_the_push_that_brings_the_first_refs_may_replace_objects(
-    node, when_verified, at_the_gate, is_begun, is_first
+    node, when_verified, at_the_gate, part, is_first
 ):
     node.rule("team/", "main", no_force=True)
     app = node.reserve(APP)
@@ -486,7 +486,7 @@ async def test_only_the_push_that_brings_the_first_refs_may_replace_objects(
         if state == "filled":
             store(node, await proposed(node, app, creation(MAIN), brings=FIRST))
         if state == when_verified:
-            proposal = await proposed(node, app, REPLACEMENT, is_begun=is_begun)
+            proposal = await proposed(node, app, REPLACEMENT, **part)
 
     assert bool((await node.edge.gate.check(proposal)).refused) != is_first
 
