@@ -182,7 +182,7 @@ fuzz: export PYTHONPATH := tests
 fuzz: $(FUZZ)/venv/.installed
 	$(<D)/bin/python -m fuzz.run $(FUZZ) $(FUZZ_ARGS)
 
-# Removes each safety check in turn, and lists those that no quick test misses (tests/mutation/README.md). MUTATE_ARGS=guard.py.
+# Removes each safety check in turn, and lists the removals that no quick test catches (tests/mutation/README.md). MUTATE_ARGS=guard.py.
 mutate: export PYTHONPATH := tests
 mutate: $(VENV)/.dev
 	$(WHOLE) $(BIN)/python -m mutation.run $(MUTATE_ARGS)

@@ -64,3 +64,8 @@ class Reach:
         for test, found in self.tests.items():
             for source, name in found["reached"]:
                 self.by_mutant[source, name].append(test)
+
+    def still_catches(self, result):
+        """Whether a mutant was caught by a test that has not been edited since."""
+        test = self.tests.get(result.get("caught_by"))
+        return test is not None and test["digest"] == result.get("digest")

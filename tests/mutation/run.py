@@ -52,9 +52,17 @@ class Run:
             if not records.is_current(records.load("reach", file), file, self.names)
         ]
 
+    def unmatched(self):
+        """Returns the arguments that select no mutant."""
+        names = [f"{mutant.file} {mutant.name}" for mutant in self.wanted]
+        return [one for one in self.options.only if not any(one in name for name in names)]
+
     def files_to_collect(self):
+        if self.stale:  # an edited test may open any mutant again
+            return self.files
+
         reaching = (self.reach.by_mutant[mutant.file, mutant.name] for mutant in self._open())
-        return sorted({*self.stale, *(file_of(test) for tests in reaching for test in tests)})
+        return sorted({file_of(test) for tests in reaching for test in tests})
 
     def pytest_runtestloop(self, session):
         if session.testsfailed:
@@ -97,7 +105,8 @@ class Run:
         mutants = [mutant for mutant in self._open() if mutant.file == source]
         for mutant in mutants:
             result = results.setdefault(mutant.name, {"tried": {}})
-            result["caught_by"] = self._try(mutant, results, passes_alone)
+            test = result["caught_by"] = self._try(mutant, results, passes_alone)
+            result["digest"] = test and self.reach.tests[test]["digest"]
             records.save("results", source, results)
         return f"tried {len(mutants)} mutants of {source}"
 
@@ -155,7 +164,7 @@ class Run:
         results = {source: records.load("results", source) for source in self.names}
         for mutant in self.wanted:
             key = (mutant.file, mutant.name)
-            if results[mutant.file].get(mutant.name, {}).get("caught_by") in self.reach.tests:
+            if self.reach.still_catches(results[mutant.file].get(mutant.name, {})):
                 yield mutant, "caught"
             elif key in self.excuses:
                 yield mutant, "equivalent"
@@ -206,6 +215,9 @@ def main():
     switch = Switch(SCOPE["code"])
     switch.install()
     _run = Run(switch, options)
+    if unmatched := _run.unmatched():
+        parser.error(f"no mutant matches {', '.join(unmatched)}; see tests/mutation/scope.toml")
+
     if not options.list and (files := _run.files_to_collect()):
         # The forks would share the files that capture pytest's output.
         arguments = ["-qq", "--capture=no", "-p", "no:cacheprovider", *files]

@@ -4,6 +4,7 @@ import ast
 
 import pytest
 from mutation.mutants import HOOK, rewrite
+from mutation.records import Reach
 from mutation.switch import ROOT, SCOPE
 
 SOURCE = """
@@ -41,6 +42,16 @@ def test_each_mutant_removes_one_check():
         "age > 7 -> True": ([True, True, False], True),
         "not holds -> True": ([True, False, True], True),
     }
+
+
+def test_a_catch_counts_only_while_its_test_is_unchanged():
+    reach = Reach([])
+    reach.tests["test_a"] = {"digest": "new"}
+
+    assert reach.still_catches({"caught_by": "test_a", "digest": "new"})
+    assert not reach.still_catches({"caught_by": "test_a", "digest": "old"})
+    assert not reach.still_catches({"caught_by": "test_deleted", "digest": "new"})
+    assert not reach.still_catches({"caught_by": None, "digest": None})
 
 
 @pytest.mark.parametrize("pattern", SCOPE["code"])
