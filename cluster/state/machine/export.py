@@ -2,7 +2,7 @@
 
 One JSON array per line: the table's name, then its columns as named here, rows sorted by primary
 key. Bytes are {"x": hex}. Table `local` is left out; everything else is replicated. A new column
-goes to the end of its query, with a new FORMAT_VERSION. Pure, and bounded in memory.
+goes to the end of its query, in the formats that have it. Pure, and bounded in memory.
 """
 
 from __future__ import annotations
