@@ -180,7 +180,8 @@ class StateStore:
         self._generation = generation
         self._connection = connection
         self._lock = threading.Lock()
-        self._refusal = ""  # why nothing may be applied any more
+        self._is_closed = False
+        self._ended_by: BaseException | None = None  # the failure that ended all writes
         # Makes durable what `FileActions.store` wrote: before the state is, since the journal may
         # be cut up to where that is durable.
         self.sync_files: Callable[[], None] = lambda: None
@@ -441,22 +442,24 @@ class StateStore:
         what = (
             f"{doing} the state of group {self._group} after index {self._position.applied_index}"
         )
-        if self._refusal:
-            raise FatalError(f"{what}: {self._refusal}")
-        self._refusal = "refused, it failed before"
+        if self._is_closed:
+            raise FatalError(f"{what}: the store is closed")
+        if (first := self._ended_by) is not None:
+            # This thread may end the process before the one that failed. A disk error must then
+            # still be recorded, and prevent a restart.
+            raise FatalError(
+                f"{what}: refused, it failed before: {first}",
+                exit_code=FatalError.exit_code_of(first),
+            ) from first
+
         try:
-            with finding_damage(self._layout.state_dir):
+            with _as_fatal(what), finding_damage(self._layout.state_dir):
                 yield
         except DamagedState:
-            self._refusal = ""
             raise
-        except sqlite3.Error as error:
-            raise fatal_from_sqlite(error, what) from error
-        except OSError as error:
-            raise fatal_from_os(error, what) from error
-        except Exception as error:
-            raise FatalError(f"{what}: {type(error).__name__}: {error}") from error
-        self._refusal = ""
+        except BaseException as error:
+            self._ended_by = error
+            raise
 
     # ---- the sums
 
@@ -640,5 +643,20 @@ class StateStore:
     def close(self) -> None:
         """Closes the writing connection, waiting for the batch in hand. Readers may continue."""
         with self._lock:
-            self._refusal = "the store is closed"
+            self._is_closed = True
             self._connection.close()
+
+
+@contextlib.contextmanager
+def _as_fatal(what: str) -> Iterator[None]:
+    """Converts every exception but DamagedState into a FatalError that begins with `what`."""
+    try:
+        yield
+    except DamagedState:
+        raise
+    except sqlite3.Error as error:
+        raise fatal_from_sqlite(error, what) from error
+    except OSError as error:
+        raise fatal_from_os(error, what) from error
+    except Exception as error:
+        raise FatalError(f"{what}: {type(error).__name__}: {error}") from error

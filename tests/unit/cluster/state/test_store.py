@@ -29,6 +29,7 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.storage import failpoints
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError, Unavailable
+from quorepo.storage.processes.process import cause_of
 
 MAIN = "refs/heads/main"
 DELETE = log_pb2.DeleteRepository(repository_id=REPOSITORY)
@@ -129,8 +130,12 @@ def test_failed_promotion_leaves_exactly_the_state_before(
     assert caught.value.exit_code == exit_code
     assert store.export() == before
     # The process has to end: nothing goes on in it, reading aside.
-    with pytest.raises(FatalError, match="failed before"):
+    with pytest.raises(FatalError, match="failed before") as refused:
         store.apply_batch(entries[2:], RecordingFiles())
+    # Either error may be the one that ends it, and decides about a restart.
+    assert refused.value.exit_code == exit_code
+    assert cause_of(refused.value) == cause_of(caught.value)
+    assert str(caught.value) in str(refused.value)
     store.close()
     reopened = StateStore.open(layout)
     assert reopened.export() == before
