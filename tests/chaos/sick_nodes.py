@@ -99,10 +99,9 @@ class Faults:
             _signal([pid for pid in pids if pid in own], signal.SIGCONT)
 
     def _processes(self, kind: str, name: str) -> list[int]:
-        if kind != "workers":
-            return self._demo.child_pids(name, kind)
-        parents = self._demo.child_pids(name, "core") + self._demo.child_pids(name, "edge")
-        return [pid for parent in parents for pid in descendants(parent)]
+        if kind == "workers":
+            return sorted(self._demo.worker_pids(name))
+        return self._demo.child_pids(name, kind)
 
 
 def _signal(pids: list[int], number: signal.Signals) -> None:
