@@ -29,8 +29,8 @@ describes the alerts and dashboards.
   the series began. It takes the place of a counter's `_total`.
 """
 _PROCESSES = """\
-The label `process` is `supervisor`, `core`, `edge`, `archiver` (only with a `backup.url`),
-`front-1` and so on (only with `workers.fronts`), or
+The label `process` is `supervisor`, `core`, `edge`, `template` (which starts the workers),
+`archiver` (only with a `backup.url`), `front-1` and so on (only with `workers.fronts`), or
 `workers`. `workers` is the sum of all other processes: those that check and build packs, imports
 and trial restores. Its CPU time includes the workers that have ended."""
 _BACKUP = """\

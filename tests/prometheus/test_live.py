@@ -270,7 +270,7 @@ def test_core_and_edge_show_nothing_twice_behind_one_address(cluster, users):
     assert len(set(series)) == len(series)
     assert len(set(declared)) == len(declared)
     processes = re.findall(r'^process_open_fds\{process="(\w+)"\} [1-9]', text, re.MULTILINE)
-    assert sorted(processes) == ["core", "edge", "supervisor", "workers"]
+    assert sorted(processes) == ["core", "edge", "supervisor", "template", "workers"]
 
 
 def test_the_dashboard_says_what_became_of_the_cluster(cluster, users, prometheus):
