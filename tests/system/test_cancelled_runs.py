@@ -216,7 +216,8 @@ def test_ci_runs_its_sample_one_suite_or_everything(start, tmp_path):
         return set(re.findall(r"(?m)^made (.*)", run.log.read_text()))
 
     setup, first = {".venv/.dev", "clients"}, {"check", "docs", "test"}
-    samples = {"simulate", "test-newest", "test-fronts", "test unit edge sample --after-first"}
+    samples = {"simulate", "test-newest newest", "test-fronts"}
+    samples.add("test unit edge sample --after-first")
     assert made() == setup | first | samples
     assert made("--suite", "tier") == setup | {"test tier"}
     assert made("--after-first", "--suite", "tier") == setup | {"test tier --after-first"}

@@ -30,6 +30,7 @@ from support.nodes.manual_pages import page, run_page, run_steps, section, steps
 from support.waiting import eventually
 
 from quorepo import __version__
+from quorepo.cluster.state.levels import LEVEL
 
 pytestmark = pytest.mark.skipif(
     not can_make_empty_machines(),
@@ -301,6 +302,16 @@ def test_a_failing_disk_is_exported_and_replaced(site):
     site.push("https://git3.example.com:7420")
 
 
+def claim_current_level(tree, release):
+    """Lets an older release start in this cluster, which was founded at the newest level.
+
+    Only the page's commands are tested here. tests/released rolls back with a level that was held.
+    """
+    file = tree / "cluster/state/levels.py"
+    before, after = file.read_text().split(f"\nLEVEL = {release.level} ")
+    file.write_text(f"{before}\nLEVEL = {LEVEL} {after}")
+
+
 def test_a_node_rolls_back_from_a_checkout_and_upgrades_from_release_files(site, dist, cache):
     machines, previous = site.machines, RELEASES[-1]
     *hold, from_checkout, from_files, install, wait = steps(section("upgrade"))
@@ -318,7 +329,9 @@ def test_a_node_rolls_back_from_a_checkout_and_upgrades_from_release_files(site,
         (previous.version, provide(previous, cache.mkdir("released")).tree, from_checkout),
         (__version__, dist, from_files),
     ):
-        shutil.copytree(source, machines.folder(node) / version, symlinks=True)
+        copy = shutil.copytree(source, machines.folder(node) / version, symlinks=True)
+        if collect is from_checkout:
+            claim_current_level(copy, previous)
         run_steps(machines, [collect, install, wait], GROUPS, f"/var/{version}")
         running = {one["name"]: one["version"] for one in site.status()["nodes"]}
         assert running == dict.fromkeys(NODES, __version__) | {node: version}

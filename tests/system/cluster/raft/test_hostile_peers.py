@@ -16,7 +16,6 @@ import json
 import random
 import socket
 from collections.abc import AsyncIterator, Iterator
-from pathlib import Path
 from typing import Any
 
 import grpc
@@ -78,12 +77,11 @@ class Attacked:
         return frame
 
     def processes(self) -> set[int]:
-        """Supervisors, cores, edges: whoever is not in there any more was started again."""
-        found, waiting = set(), [self.demo.nodes[name].pid for name in self.running]
-        while waiting:
-            process = Path("/proc") / str(waiting.pop())
-            found.add(int(process.name))
-            waiting += map(int, (process / "task" / process.name / "children").read_text().split())
+        """The nodes' processes, without the workers, which come and go. A restart changes them."""
+        found = {self.demo.nodes[name].pid for name in self.running}
+        for name in self.running:
+            for kind in ("core", "edge", "template"):
+                found.update(self.demo.child_pids(name, kind))
         return found
 
     def push(self, work: WorkTree, node: str) -> str:

@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 from support.demo import free_base_port
-from support.leave_nothing import descendants
 from support.waiting import eventually
 
 pytestmark = pytest.mark.system
@@ -98,11 +97,13 @@ def test_a_hangup_stops_a_node_on_a_terminal(config):
 def test_no_process_would_dump_its_keys(config):
     """A pipe in `core_pattern` ignores the limit, so the filter must leave out all memory too."""
     allowing = 'ulimit -Sc "$(ulimit -Hc)" && echo 0x33 > /proc/$$/coredump_filter && exec "$@"'
-    with unit(config, "sh", "-c", allowing, "sh") as (node, manager, _):
+    with unit(config, "sh", "-c", allowing, "sh") as (node, manager, journal):
         assert next_state(manager).startswith(b"READY=1\n")
-        eventually(lambda: len([*descendants(node.pid)]) >= 4, what="a template and a worker")
+        # An idle node has no workers. They inherit both settings from the template.
+        children = re.findall(r'process started" child=(\w+) pid=(\d+)', journal.read_text())
+        assert {name for name, _ in children} >= {"core", "edge", "template"}
 
-        for pid in (node.pid, *descendants(node.pid)):
+        for pid in (node.pid, *(int(pid) for _, pid in children)):
             assert resource.prlimit(pid, resource.RLIMIT_CORE)[0] == 0
             assert int(Path(f"/proc/{pid}/coredump_filter").read_text(), 16) == 0
 
