@@ -269,8 +269,11 @@ def test_core_and_edge_show_nothing_twice_behind_one_address(cluster, users):
     assert len(series) > 300
     assert len(set(series)) == len(series)
     assert len(set(declared)) == len(declared)
-    processes = re.findall(r'^process_open_fds\{process="(\w+)"\} [1-9]', text, re.MULTILINE)
-    assert sorted(processes) == ["core", "edge", "supervisor", "template", "workers"]
+    processes = re.findall(r'^process_open_fds\{process="(\w+)"\} (\d)', text, re.MULTILINE)
+    has_files = {name: digit != "0" for name, digit in processes}
+    assert has_files.keys() == {"core", "edge", "supervisor", "template", "workers"}
+    del has_files["workers"]  # an idle node has none
+    assert all(has_files.values())
 
 
 def test_the_dashboard_says_what_became_of_the_cluster(cluster, users, prometheus):
