@@ -11,12 +11,19 @@ from support.waiting import PATIENCE_S, eventually
 pytestmark = pytest.mark.skipif(not can_make_machines(), reason="needs root and namespaces")
 
 
+def wait_for_push(site, name):
+    """After a jump of the clock, fronts get the renewed certificate a second after the edge."""
+    eventually(lambda: site.push(name) or True, what=f"a push to {name}")
+
+
 def test_certificates_and_the_ca_are_renewed_while_the_cluster_runs(tmp_path):
     with ageing_site(tmp_path, QUOREPO_LISTEN__SSH="0.0.0.0:7425") as site:
         machines = site.machines
         host_keys = site.host_keys()
         site.clock.set(days=3600)
         site.wait_healthy("ca_expires")
+        for name in NAMES:
+            wait_for_push(site, name)
         terms = site.terms()
         for name in NAMES:
             reloads = machines.log(name).count("listener=peer")
@@ -35,7 +42,7 @@ def test_certificates_and_the_ca_are_renewed_while_the_cluster_runs(tmp_path):
         machines.kill("n3")
         site.start("n3")
         site.wait_healthy()
-        site.push("n3")
+        wait_for_push(site, "n3")
         assert "ssh-ed25519" in host_keys
         assert site.host_keys() == host_keys
 
