@@ -453,10 +453,13 @@ class StateStore:
             ) from first
 
         try:
-            with _as_fatal(what), finding_damage(self._layout.state_dir):
+            with finding_damage(self._layout.state_dir):
                 yield
         except DamagedState:
             raise
+        except Exception as error:
+            self._ended_by = _as_fatal(error, what)
+            raise self._ended_by from error
         except BaseException as error:
             self._ended_by = error
             raise
@@ -647,16 +650,10 @@ class StateStore:
             self._connection.close()
 
 
-@contextlib.contextmanager
-def _as_fatal(what: str) -> Iterator[None]:
-    """Converts every exception but DamagedState into a FatalError that begins with `what`."""
-    try:
-        yield
-    except DamagedState:
-        raise
-    except sqlite3.Error as error:
-        raise fatal_from_sqlite(error, what) from error
-    except OSError as error:
-        raise fatal_from_os(error, what) from error
-    except Exception as error:
-        raise FatalError(f"{what}: {type(error).__name__}: {error}") from error
+def _as_fatal(error: Exception, what: str) -> FatalError:
+    """Converts an exception into a FatalError whose message begins with `what`."""
+    if isinstance(error, sqlite3.Error):
+        return fatal_from_sqlite(error, what)
+    if isinstance(error, OSError):
+        return fatal_from_os(error, what)
+    return FatalError(f"{what}: {type(error).__name__}: {error}")
