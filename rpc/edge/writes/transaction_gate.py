@@ -488,9 +488,12 @@ def _is_first(proposal: Proposal, view: RepositoryView | None) -> bool:
 
     # The request's own view is not enough. `UpdateRefs` reads no refs, and another push may have
     # created or filled the repository since.
-    before = proposal.verified.target.view
-    looked_empty = before is None or not before.refs
-    return looked_empty and not view.refs
+    return is_empty(proposal.verified.target.view) and is_empty(view)
+
+
+def is_empty(view: RepositoryView | None) -> bool:
+    """Whether a repository has no refs, or does not exist."""
+    return view is None or not view.refs
 
 
 def _is_copy(ctx: RequestContext, proposal: Proposal, view: RepositoryView | None) -> bool:

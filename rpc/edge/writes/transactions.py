@@ -41,7 +41,13 @@ from quorepo.rpc.edge.writes.push_checks import (
 from quorepo.rpc.edge.writes.ref_parts import EntryLimit
 from quorepo.rpc.edge.writes.repository_paths import object_format_message
 from quorepo.rpc.edge.writes.reservations import Reservation, Reservations
-from quorepo.rpc.edge.writes.transaction_gate import REFUSED_BEFORE, Gate, Proposal, Verdict
+from quorepo.rpc.edge.writes.transaction_gate import (
+    REFUSED_BEFORE,
+    Gate,
+    Proposal,
+    Verdict,
+    is_empty,
+)
 from quorepo.rpc.edge.writes.verification import Target, Verified
 from quorepo.storage.errors import (
     AppliedBefore,
@@ -273,11 +279,9 @@ class Transactions:
 
     async def _is_still_empty(self, target: Target) -> bool:
         """Returns whether the repository had no refs when it was verified, and has none now."""
-        if target.view is not None and target.view.refs:
+        if not is_empty(target.view):
             return False
-
-        view = await self._reads.find(target.path, consistency="local")
-        return view is None or not view.refs
+        return is_empty(await self._reads.find(target.path, consistency="local"))
 
     async def _reopen(self, target: Target, begun_id: str) -> Target:
         """Returns the target with a current view, to verify against after a prune.

@@ -164,19 +164,21 @@ def test_a_push_that_loses_the_race_to_create_is_no_first_push(
     assert "replacing objects" in push(f"other:refs/replace/{oid}", url=url).get(oid, "")
 
 
-@pytest.mark.parametrize("has_lost", [False, True])
-def test_later_parts_belong_to_a_first_push_only_if_it_won_the_race(
-    api, admin, team, work, push, after_job, has_lost
+@pytest.mark.parametrize("other_push", ["none", "earlier", "meanwhile"])
+def test_later_parts_belong_to_a_first_push_only_if_no_other_push_came_first(
+    api, admin, team, work, push, after_job, other_push
 ):
     admin.rules.set(team, "main", no_force=True)
     url, oid = api.under_test.url(f"{team}new"), work.head()
-    if has_lost:
+    if other_push == "earlier":
+        work.git("push", url, "main")
+    if other_push == "meanwhile":
         after_job("ingest", lambda: work.git("push", url, "main"))
 
     first_part = [f"other:refs/heads/b{number}" for number in range(20)]
     refused = push(*first_part, f"other:refs/replace/{oid}", url=url)
 
-    assert list(refused) == ([oid] if has_lost else [])
+    assert list(refused) == ([] if other_push == "none" else [oid])
 
 
 def test_other_rules_leave_replacements_free(admin, team, create):
