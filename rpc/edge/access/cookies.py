@@ -109,13 +109,15 @@ class Cookies:
         """Returns the key for a caller's cookie. The first sign-in creates the cluster's key."""
         if identity.proof is None:
             raise PermissionDenied("this token cannot sign in: it is valid for only one repository")
-        secret = await self._secret()
-        if secret is None:
+
+        # Also below the level that a key needs. A new cluster reaches it within seconds, which
+        # would end a sign-in with the users file's key; the proposal waits for it.
+        if await self._cluster_key() is None and not self._directory.is_cut_off:
             with contextlib.suppress(Rejected, TimeoutError):  # `_secret` tells what came of it
                 async with asyncio.timeout(_NEW_KEY_S):
                     await self._access_changes.signing_key()
-            secret = await self._secret()
-        if secret is None:
+
+        if (secret := await self._secret()) is None:
             raise Unavailable("could not create a signing key", next_step="try again")
         return secret
 
@@ -125,13 +127,18 @@ class Cookies:
         While the cluster cannot make a key, a key from the users file stands in, because its users
         need the cluster page most when the majority is gone.
         """
+        if (key := await self._cluster_key()) is not None:
+            return key
+        if self._directory.is_cut_off or self._directory.level < SINCE["change_access"]:
+            return self._users_file.users.derived_key(_PURPOSE)
+        return None
+
+    async def _cluster_key(self) -> bytes | None:
         directory = self._directory
         if directory.is_due:
             await directory.confirm()
         if directory.is_in_use and (keys := directory.rows(access.signing_key)):
             return directory.session_key(keys[0])
-        if directory.is_cut_off or directory.level < SINCE["change_access"]:
-            return self._users_file.users.derived_key(_PURPOSE)
         return None
 
 

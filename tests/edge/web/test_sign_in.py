@@ -12,8 +12,10 @@ from support.levels import raise_level
 from support.pages import Browser
 from support.waiting import eventually
 
+from quorepo.cluster.state.levels import LEVEL
 from quorepo.rpc.edge.access.cookies import LIFE_S
 from quorepo.rpc.edge.access.demo_link import DemoLink
+from quorepo.rpc.edge.core_client.rejections import MembersTooOld
 from quorepo.storage.errors import Unauthenticated
 from quorepo.v1 import access_pb2
 
@@ -163,6 +165,31 @@ def test_the_users_of_the_file_sign_in_without_a_majority_and_without_a_key(tmp_
         server.core.has_leader = False
         eventually(lambda: "out of date" in browser.get("/").text, what="the loss is noticed")
         assert is_signed_in(browser)
+
+
+def test_a_sign_in_in_the_first_moments_of_a_cluster_outlasts_the_rise_of_its_level(tmp_path):
+    with running_edge(edge_config(tmp_path / "data")) as server:
+        propose = server.core.propose
+
+        async def wait_for_the_level(group, command, timeout_s):
+            rise = server.edge.origins.new("node").command()
+            rise.raise_level.level = LEVEL
+            await propose(group, rise, timeout_s)
+            return await propose(group, command, timeout_s)
+
+        server.core.propose = wait_for_the_level  # as the core does if the level is about to rise
+        browser = Browser(server.address).sign_in(TOKEN)
+        raise_level(server)
+        assert is_signed_in(browser)
+
+
+def test_the_users_of_the_file_sign_in_while_a_member_is_too_old_for_a_key(tmp_path):
+    async def refuse(group, command, timeout_s):
+        raise MembersTooOld("n3 runs an older quorepo")
+
+    with running_edge(edge_config(tmp_path / "data")) as server:
+        server.core.propose = refuse
+        assert is_signed_in(Browser(server.address).sign_in(TOKEN))
 
 
 def test_only_a_demo_takes_the_link_of_a_demo(api, browser):
