@@ -78,6 +78,8 @@ def test_workers_come_from_a_template_without_secrets_that_is_replaced(
     assert not demo.worker_pids("n3")  # a node that has had no job keeps none
     assert b"hunter2" not in Path(f"/proc/{template()}/environ").read_bytes()
     eventually(push_from_a_forked_worker)  # on a busy machine, the template may answer too late
+    filters = [Path(f"/proc/{pid}/coredump_filter").read_text() for pid in demo.worker_pids("n3")]
+    assert {int(mask, 16) for mask in filters} == {0}  # a core dump would hold no user's data
 
     os.kill(killed := template(), signal.SIGKILL)
     eventually(lambda: template() not in (0, killed), what="another template")
