@@ -481,7 +481,7 @@ def _is_mostly_bases(view: RepositoryView | None) -> bool:
 
 def _is_first(proposal: Proposal, view: RepositoryView | None) -> bool:
     """Whether the request brings the repository's first refs. `view` is the present state."""
-    if view is None or is_temporary(proposal.reservation.path):
+    if is_temporary(proposal.reservation.path):
         return True
     if proposal.is_begun:
         return proposal.began_empty

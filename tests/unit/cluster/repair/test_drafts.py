@@ -132,6 +132,16 @@ def test_sums_that_were_rebuilt_do_not_vouch_for_damaged_rows(node, trust, is_da
     assert [loss.table for loss in draft.losses] == tables
 
 
+def test_damage_that_the_rebuilt_sums_locate_is_blamed_only_on_its_ranges(node):
+    run(node, LOSE_REQUESTS)
+    run(node, f"UPDATE local_sums_head SET trust = {Trust.UNCONFIRMED}")
+    note_damage(node)
+
+    [draft] = drafts_of(node)
+
+    assert [loss.table for loss in draft.losses] == ["requests"]
+
+
 def test_an_outvoted_state_may_be_wrong_beyond_its_failing_ranges(node):
     run(node, LOSE_REQUESTS)
     note_damage(node, ["n2", "n3"])

@@ -491,6 +491,14 @@ async def test_only_the_push_that_brings_the_first_refs_may_replace_objects(
     assert bool((await node.edge.gate.check(proposal)).refused) != is_first
 
 
+async def test_a_push_that_saw_refs_is_no_first_push_even_if_they_are_gone_now(node, app):
+    node.rule("team/", "stable", no_force=True)
+    proposal = await proposed(node, app, REPLACEMENT)
+    store(node, await proposed(node, app, DELETION))
+
+    assert list((await node.edge.gate.check(proposal)).refused) == [REPLACEMENT.name]
+
+
 async def test_a_first_push_only_warns_of_a_name_that_is_a_commits_id(node, app):
     node.rule("team/", "main", no_force=True)
     store(node, await proposed(node, app, DELETION))
