@@ -146,7 +146,7 @@ coverage: $(COVERAGE)/venv/.installed
 
 # The clients that the tests drive beside the machine's git, where `go`, `mvn` and `micromamba` can get them.
 clients:
-	tests/clients/install.sh
+	tests/clients/install.sh $(CLIENTS_ARGS)
 
 # Prometheus' own check of the alerts, for tests/prometheus. What is there already is used.
 promtool:

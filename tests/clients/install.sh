@@ -3,12 +3,14 @@
 # Porcupine through the Go module proxy, the TypeScript package's dependencies and oidc-provider from npm, JGit from Maven
 # Central, an old and a new git from conda-forge, git-lfs from there and from Debian, and nginx, HAProxy and libfaketime from Debian.
 # `make clients` calls it. A registry has bad moments and is asked three times. What can't be had is named, and its tests
-# are skipped for that reason; what is here and can't be built is an error.
+# are skipped for that reason; what is here and can't be built is an error. With --sample, it gets only what a plain `.ci/run` needs.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 target=$(cd "$here/../.." && pwd)/build/clients
 mkdir -p "$target"
 rm -f "$target"/*.missing
+lists=$target/apt # all packages from Debian share these lists
+trap 'rm -rf "$lists" "$lists.bin"' EXIT
 export GOTOOLCHAIN=local GOFLAGS=-mod=readonly
 
 ready() { echo "clients: $1 is ready"; }
@@ -94,11 +96,11 @@ from_conda_forge() { # NAME
 # because Debian removes a package when it publishes a fix. The lists of packages are this script's own: a new machine
 # has none, and `make promtool` may hold the lock of the machine's lists.
 unpack_from_debian() ( # PACKAGE VERSION FOLDER LIBRARY…
-    mkdir -p "$3/lists/partial" && cd "$3" &&
-        own=(--quiet=2 -o "Dir::State::Lists=$PWD/lists" -o Dir::Cache::pkgcache= -o Dir::Cache::srcpkgcache=) &&
+    mkdir -p "$3" "$lists/partial" && cd "$3" &&
+        own=(--quiet=2 -o "Dir::State::Lists=$lists" -o "Dir::Cache::pkgcache=$lists.bin" -o Dir::Cache::srcpkgcache=) &&
         apt-get "${own[@]}" update && apt-get "${own[@]}" download "$1=$2-*" "${@:4}" &&
         for file in *.deb; do dpkg-deb --extract "$file" . || exit; done &&
-        rm -r ./*.deb lists && ln -sfn usr/bin bin
+        rm ./*.deb && ln -sfn usr/bin bin
 )
 
 from_debian() { # PACKAGE VERSION LIBRARY…
@@ -113,17 +115,19 @@ from_debian() { # PACKAGE VERSION LIBRARY…
 
 from_debian git-lfs 3.3.0
 from_debian nginx 1.22.1
-from_debian haproxy 2.6.12 liblua5.3-0 libopentracing-c-wrapper0 libopentracing1
 from_debian libfaketime 0.9.10
 from_conda_forge git-lfs-3.7.1
+from_conda_forge git-2.12.2
+from_conda_forge git-2.56.0
 program_in_go gogit .
-program_in_go hookreceiver .
 program_in_go porcupine .
+from_npm oidc-provider "$here/../support/sso"
+if [ "${1:-}" = --sample ]; then exit; fi
+
+from_debian haproxy 2.6.12 liblua5.3-0 libopentracing-c-wrapper0 libopentracing1
+program_in_go hookreceiver .
 program_in_go grpcurl github.com/fullstorydev/grpcurl/cmd/grpcurl
 connectgo
 from_npm typescript "$here/../../protos/typescript"
-from_npm oidc-provider "$here/../support/sso"
 from_maven jgit
 from_maven jgit-library
-from_conda_forge git-2.12.2
-from_conda_forge git-2.56.0
