@@ -12,8 +12,9 @@ from released.stored import GONE, asked_again, check_access, check_lfs, store_al
 
 pytestmark = pytest.mark.system
 
-# The level decides what apply stores, so a new level counts as a new format.
-LAST_OF_A_FORMAT = list({(one.state_format, one.level): one for one in RELEASES[:-1]}.values())
+# The level decides what apply stores, so a new level counts as a new format. test_stored_data.py
+# opens the newest release's.
+LAST_OF_A_FORMAT = list({(one.state_format, one.level): one for one in RELEASES}.values())[:-1]
 OTHERS = [one for one in RELEASES[:-1] if one not in LAST_OF_A_FORMAT]
 
 
