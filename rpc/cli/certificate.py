@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -65,7 +66,7 @@ def show(context: click.Context, /, config: str, output: str) -> None:
     if ends:
         click.echo(f"ends within 30 days: {', '.join(one.use for one in ends)}", err=True)
     if not _warn_of_ca(found, config) and any(one.use == "node" for one in ends):
-        click.echo(f"next: quorepo certificate renew --config {config}", err=True)
+        click.echo(f"next: quorepo certificate renew --config {shlex.quote(config)}", err=True)
     context.exit(EXIT_FOUND if ends else 0)
 
 
@@ -87,7 +88,7 @@ def _warn_of_ca(found: list[DescribedCertificate], config: str) -> bool:
     if end is None or end - _now() >= AUTHORITY_WARNING:
         return False
     click.echo(f"the CA is valid until {end:%Y-%m-%d}, and no certificate outlasts it", err=True)
-    click.echo(f"next: quorepo certificate extend-ca --config {config}", err=True)
+    click.echo(f"next: quorepo certificate extend-ca --config {shlex.quote(config)}", err=True)
     return True
 
 

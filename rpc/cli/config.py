@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 from typing import Any
 
 import click
@@ -122,7 +123,7 @@ def schema(output: str) -> None:
 
 
 def _how(config: str) -> str:
-    return f"correct it, then quorepo config validate --config {config}"
+    return f"correct it, then quorepo config validate --config {shlex.quote(config)}"
 
 
 def _problems_and_warnings(config: str, files: bool) -> tuple[list[str], list[str]]:

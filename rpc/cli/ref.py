@@ -29,6 +29,8 @@ from quorepo.storage.certainty import NOTHING_CHANGED
 if TYPE_CHECKING:
     from quorepo.types import RefChange, RefLogEntry, RefRestore, Revision
 
+_ASKED_NAMES_MAX = 10  # a question lists no more
+
 _PAGE_SIZE = 1000
 
 
@@ -185,15 +187,16 @@ def delete(
       quorepo ref delete team/app refs/heads/old refs/heads/older
     """
     listed = " ".join(names)
+    shown, again = listed, shlex.join(["quorepo", "ref", "delete", repository, *names, "--yes"])
+    if (more := len(names) - _ASKED_NAMES_MAX) > 0:
+        shown = f"{' '.join(names[:_ASKED_NAMES_MAX])} and {more} more"
+        again = "repeat the command with --yes"
+
     with api_client(settings) as client:
         if not yes and request_id is None:  # a retry may find the refs gone
             for name in names:
                 client.refs.get(repository, name)
-        confirm(
-            f"Delete {listed} of {repository!r}?",
-            yes=yes,
-            again=f"quorepo ref delete {repository} {listed} --yes",
-        )
+        confirm(f"Delete {shown} of {repository!r}?", yes=yes, again=again)
         revision = client.refs.delete(repository, names, request_id=request_id)
     emit_done(
         {"deleted": list(names), "revision": str(revision)}, settings.output, f"deleted {listed}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shlex
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -107,7 +108,7 @@ def recover(
             best.cluster_id,
             force=force,
             typed=cluster_name,
-            again=f"quorepo cluster recover --config {config} --force"
+            again=f"quorepo cluster recover --config {shlex.quote(config)} --force"
             + (" --without-archive" if without_archive else ""),
         )
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import shlex
 import sqlite3
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -27,7 +28,8 @@ def examine(config_file: Path, *, token: str = "", timeout_s: float = 3.0) -> It
     try:
         config = load_config(config_file)
     except ConfigError as error:
-        step = error.next_step or f"quorepo config validate --config {config_file}"
+        validate = f"quorepo config validate --config {shlex.quote(str(config_file))}"
+        step = error.next_step or validate
         yield Finding(1, "error", str(error), step)
         for number in CHECKS:
             if number > 1:

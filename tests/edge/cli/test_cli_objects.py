@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 from pathlib import Path
 
 import pytest
@@ -53,6 +54,22 @@ def test_refs_are_moved_only_from_what_was_expected(
     assert (wrong.exit_code, "does not exist" in wrong.stderr) == (1, True)
     assert run("ref", "delete", path, name, "--yes").stdout == f"deleted {name}\n"
     assert run("ref", "get", path, name).exit_code == 1
+
+
+def test_the_suggested_deletion_of_refs_is_safe_to_paste(run, path, commits):
+    name = "refs/heads/x;$(id)'"
+    run("ref", "update", path, name, commits[0], "--create")
+
+    suggested = run("ref", "delete", path, name).stderr.partition("next: ")[2]
+
+    assert suggested.strip() == shlex.join(["quorepo", "ref", "delete", path, name, "--yes"])
+
+
+def test_a_deletion_of_many_refs_asks_briefly(run, path, commits):
+    refused = run("ref", "delete", path, *["refs/heads/main"] * 50)
+
+    assert (refused.exit_code, len(refused.stderr) < 500) == (5, True)
+    assert "and 40 more" in refused.stderr
 
 
 def test_a_file_is_put_and_got(run: Run, path: str, commits: list[str], tmp_path: Path) -> None:
