@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from quorepo.types import RefChange, RefLogEntry, RefRestore, Revision
 
 _ASKED_NAMES_MAX = 10  # a question lists no more
-
 _PAGE_SIZE = 1000
 
 

@@ -109,10 +109,12 @@ class Cookies:
         """Returns the key for a caller's cookie. The first sign-in creates the cluster's key."""
         if identity.proof is None:
             raise PermissionDenied("this token cannot sign in: it is valid for only one repository")
+        if (key := await self._cluster_key()) is not None:
+            return key
 
         # Also below the level that a key needs. A new cluster reaches it within seconds, which
         # would end a sign-in with the users file's key; the proposal waits for it.
-        if await self._cluster_key() is None and not self._directory.is_cut_off:
+        if not self._directory.is_cut_off:
             with contextlib.suppress(Rejected, TimeoutError):  # `_secret` tells what came of it
                 async with asyncio.timeout(_NEW_KEY_S):
                     await self._access_changes.signing_key()
