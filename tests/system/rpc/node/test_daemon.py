@@ -99,7 +99,7 @@ def test_no_process_would_dump_its_keys(config):
     allowing = 'ulimit -Sc "$(ulimit -Hc)" && echo 0x33 > /proc/$$/coredump_filter && exec "$@"'
     with unit(config, "sh", "-c", allowing, "sh") as (node, manager, journal):
         assert next_state(manager).startswith(b"READY=1\n")
-        # An idle node has no workers. test_processes.py checks that they inherit the filter.
+        # An idle node has no workers. test_processes.py checks that they inherit both settings.
         children = re.findall(r'process started" child=(\w+) pid=(\d+)', journal.read_text())
         assert {name for name, _ in children} >= {"core", "edge", "template"}
 

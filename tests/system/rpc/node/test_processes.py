@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import os
 import re
+import resource
 import signal
 import subprocess
 import sys
@@ -61,7 +62,12 @@ def test_workers_come_from_a_template_without_secrets_that_is_replaced(
 ) -> None:
     demo = reused_cluster
     demo.kill("n3")
-    demo.restart("n3", AWS_SECRET_ACCESS_KEY="hunter2")
+    soft, hard = resource.getrlimit(resource.RLIMIT_CORE)
+    resource.setrlimit(resource.RLIMIT_CORE, (hard, hard))  # or the node would inherit a 0
+    try:
+        demo.restart("n3", AWS_SECRET_ACCESS_KEY="hunter2")
+    finally:
+        resource.setrlimit(resource.RLIMIT_CORE, (soft, hard))
     demo.wait_until_whole()
 
     def template() -> int:
@@ -78,7 +84,9 @@ def test_workers_come_from_a_template_without_secrets_that_is_replaced(
     assert not demo.worker_pids("n3")  # a node that has had no job keeps none
     assert b"hunter2" not in Path(f"/proc/{template()}/environ").read_bytes()
     eventually(push_from_a_forked_worker)  # on a busy machine, the template may answer too late
-    filters = [Path(f"/proc/{pid}/coredump_filter").read_text() for pid in demo.worker_pids("n3")]
+    workers = demo.worker_pids("n3")
+    assert {resource.prlimit(pid, resource.RLIMIT_CORE)[0] for pid in workers} == {0}
+    filters = [Path(f"/proc/{pid}/coredump_filter").read_text() for pid in workers]
     assert {int(mask, 16) for mask in filters} == {0}  # a core dump would hold no user's data
 
     os.kill(killed := template(), signal.SIGKILL)
