@@ -82,11 +82,19 @@ async def test_a_peer_with_an_unknown_name_is_reached_where_it_calls_from(pair, 
     await assert_reaches(*pair)
 
 
-async def test_raft_returns_to_its_port_when_the_name_resolves_again(pair, dns):
+@pytest.fixture
+def refusing_port():
+    """A port of 127.0.0.1 on which no test of another process can listen."""
+    with socket.socket() as holder:
+        holder.bind(("127.0.0.1", 0))
+        yield holder.getsockname()[1]
+
+
+async def test_raft_returns_to_its_port_when_the_name_resolves_again(pair, dns, refusing_port):
     one, two = pair
     # The Raft port is not at the address that the peer calls from.
     await two.transport._direct.close()
-    two.transport.listen("127.0.0.2", 0)
+    two.transport.listen("127.0.0.2", refusing_port)
     dns.answer = socket.EAI_AGAIN
     await link(one, two)
     is_direct = one.metrics.peer(two.name).direct._value.get
