@@ -14,7 +14,7 @@ from typing import NamedTuple
 from quorepo.internal.v1 import log_pb2
 
 LEVEL_MIN = 1  # of a new cluster, until all its members have registered
-LEVEL = 15  # of this program
+LEVEL = 16  # of this program
 LABEL_LEVEL = 14  # of `Command.actor_label`
 
 # The level that each kind of command needs. A member with a lower level exits on such an entry.

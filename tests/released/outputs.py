@@ -198,11 +198,17 @@ login {url} --with-token --no-git
 whoami
 logout
 """
+SINCE_LEVEL_15 = """
+access rule set {prefix}/ release --protect-file .github/ --file-editor {prefix}-saved
+access rule list {prefix}/a
+access rule remove {prefix}/ release
+"""
 
 
 def commands_of(level: int) -> str:
     later = {6: SINCE_LEVEL_6, 7: SINCE_LEVEL_7, 8: SINCE_LEVEL_8, 9: SINCE_LEVEL_9}
     later |= {10: SINCE_LEVEL_10, 12: SINCE_LEVEL_12, 13: SINCE_LEVEL_13, 14: SINCE_LEVEL_14}
+    later |= {15: SINCE_LEVEL_15}
     return COMMANDS + "".join(lines.lstrip() for since, lines in later.items() if level >= since)
 
 

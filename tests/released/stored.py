@@ -142,6 +142,12 @@ class Stored:
             write(client, LABELED, "by a person")
         self.refs[LABELED] = refs_of(self._demo.url("n1", LABELED))
 
+    def add_protected_files(self) -> None:
+        """A rule that protects files. Needs level 15."""
+        with self._demo.client("n1") as client:
+            client.rules.set("signed/", "main", protected_files=[".github/"], file_editors=["ada"])
+            self.policies = policies_of(client)
+
     def _push_small(self, client: quorepo.Client) -> None:
         """Packs that travelled in the log: merged ones, and one that came later."""
         work = WorkTree(self._folder / "small")
@@ -198,6 +204,8 @@ def store_all(demo: MixedDemo, release: Release, folder: Path) -> Stored:
         stored.add_cache_and_erasure()
     if release.level >= 14:
         stored.add_sign_on_and_eviction()
+    if release.level >= 15:
+        stored.add_protected_files()
     return stored
 
 
