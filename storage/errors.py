@@ -20,6 +20,7 @@
     ├── AppliedBefore            it happened when the same request was first sent
     ├── OutcomeUnknown           it may have happened; ask again with the same request id
     └── FatalError               this process must end (I/O error, damaged journal, a bug in apply)
+        └── FailingEntry         apply raises for one entry (cluster/state/failing_entry.py)
 
 Each error knows its gRPC code, its HTTP status and a stable reason; `conclusion` says what a client
 may conclude. Messages are lowercase, factual and quote values; `next_step` is a command or an

@@ -41,6 +41,7 @@ from quorepo.cluster.state.database import (
     fatal_from_sqlite,
     finding_damage,
 )
+from quorepo.cluster.state.failing_entry import blaming, may_be_a_bug
 from quorepo.cluster.state.generations import (
     Origin,
     create_first,
@@ -279,11 +280,12 @@ class StateStore:
         """Applies contiguous entries in one transaction; one result, or None, per entry.
 
         Entries at or below the applied index are skipped and have no result. Raises DamagedState or
-        FatalError for everything that is not a typed rejection; the state is then as before.
+        FatalError for everything that is not a typed rejection; the state is then as before. The
+        FatalError is a FailingEntry if one entry makes the state machine raise.
         """
         with self._lock:
             with self._ending_on_failure("applying to"):
-                with self._blaming_damage():
+                with self._blaming_an_entry(entries), self._blaming_damage():
                     effects, retired, packs = self._retry_if_disk_full(
                         lambda: self._commit(entries, files)
                     )
@@ -352,6 +354,19 @@ class StateStore:
         except Exception as error:
             if getattr(error, "sqlite_errorcode", 0) & 0xFF not in _NO_SIGN_OF_DAMAGE:
                 check_everything(self._connection)
+            raise
+
+    @contextlib.contextmanager
+    def _blaming_an_entry(self, entries: Sequence[Entry]) -> Iterator[None]:
+        """Raises FailingEntry in place of a batch's error, if one of its entries fails alone."""
+        try:
+            yield
+        except (Exception, FatalError) as error:
+            if may_be_a_bug(error):
+                with self._rolled_back():
+                    for entry in entries:
+                        with blaming(self._connection, entry):
+                            apply_entries(self._connection, [entry])
             raise
 
     def _evicted(self, effect: Applied, files: FileActions) -> Iterator[tuple[str, bytes]]:
@@ -513,15 +528,24 @@ class StateStore:
 
     @contextlib.contextmanager
     def _trial(self) -> Iterator[None]:
-        """Runs a transaction that is always rolled back."""
-        with self._lock, self._ending_on_failure("trying entries on"), self._blaming_damage():
-            self._connection.execute("BEGIN IMMEDIATE")
-            try:
-                yield
-            finally:
-                self._connection.rollback()
-                self._connection.is_checking = True
-                self._sums.reload()
+        """Runs a transaction that is always rolled back, between two batches."""
+        with (
+            self._lock,
+            self._ending_on_failure("trying entries on"),
+            self._blaming_damage(),
+            self._rolled_back(),
+        ):
+            yield
+
+    @contextlib.contextmanager
+    def _rolled_back(self) -> Iterator[None]:
+        self._connection.execute("BEGIN IMMEDIATE")
+        try:
+            yield
+        finally:
+            self._connection.rollback()
+            self._connection.is_checking = True
+            self._sums.reload()
 
     def _open_sums(self) -> None:
         self._sums.reload()

@@ -23,6 +23,7 @@ from support.state.state_log import (
 
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.database import fatal_from_sqlite, reader_error
+from quorepo.cluster.state.failing_entry import FailingEntry
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
@@ -115,6 +116,7 @@ def test_packs_are_promoted_before_anybody_sees_their_refs(
         (FatalError("journal", exit_code=FatalError.EXIT_IO_ERROR), FatalError.EXIT_IO_ERROR),
         (KeyError("bug"), FatalError.EXIT_BUG),
         (MemoryError(), FatalError.EXIT_BUG),
+        (RuntimeError("can't start new thread"), FatalError.EXIT_BUG),
         (sqlite3.OperationalError("nested"), FatalError.EXIT_BUG),
     ],
 )
@@ -128,6 +130,7 @@ def test_failed_promotion_leaves_exactly_the_state_before(
     with pytest.raises(FatalError) as caught:
         store.apply_batch(entries[2:], failing)
     assert caught.value.exit_code == exit_code
+    assert not isinstance(caught.value, FailingEntry)
     assert store.export() == before
     # The process has to end: nothing goes on in it, reading aside.
     with pytest.raises(FatalError, match="failed before") as refused:
