@@ -3,8 +3,8 @@
 The file is written once a peer has recognised that this disk is not the disk that the cluster
 counts on: an old copy, a second copy, or a disk that lost what it had acknowledged. From then on
 the node starts without its groups: it votes, acknowledges and serves nothing, and says so. The file
-stays until the data directory is emptied. Owns the file and its words; must not know how a disk is
-recognised.
+stays until the data directory is emptied or recovered. Owns the file and its words; must not know
+how a disk is recognised.
 """
 
 from __future__ import annotations
@@ -34,6 +34,12 @@ class WrongDisk:
     detail: str
     told_by: str
     time_ms: int
+
+    @property
+    def is_older_copy(self) -> bool:
+        """Whether the disk only went back in time. A recovery may use it, unlike a disk with a
+        wrong state, or a second copy of one that runs."""
+        return self.reason in ("older-start", "other-history", "forgotten")
 
     def text(self, node: str) -> str:
         """Returns a message that says what happened and what to do."""

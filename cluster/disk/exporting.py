@@ -24,6 +24,7 @@ from pathlib import Path
 
 from dulwich.repo import Repo
 
+from quorepo.cluster.disk.pending import Pending, describe, revocations_first
 from quorepo.cluster.disk.stopped_disk import StoppedDisk, kept_stopped
 from quorepo.cluster.state.database import finding_damage
 from quorepo.cluster.state.machine import repositories
@@ -64,6 +65,7 @@ class Export:
 
     repositories: list[Exported]
     faults: list[str]
+    left_out: list[Pending]  # an entry that cannot be applied, and the changes after it
 
 
 def export_node(
@@ -97,8 +99,14 @@ def export_node(
                 with _noting_damage(disk, path or repository.repository_id):
                     exported += filter(None, [writer.write(repository, path)])
                 on_progress(done, len(chosen))
+
+        left_out = revocations_first(
+            change
+            for entry in disk.left_out()
+            for change in describe(entry, lambda key: paths.get(key, key))
+        )
     sync_file_system(target)
-    return Export(exported, disk.faults)
+    return Export(exported, disk.faults, left_out)
 
 
 def _refuse_folders(data_dir: Path, target: Path) -> None:

@@ -2,7 +2,8 @@
 
 Opening a state or a journal repairs it, so both are copied into a scratch folder first. All entries
 of the journal are applied to the copy, because an acknowledged push may stand only there. A lone
-disk cannot know which of its last entries were committed.
+disk cannot know which of its last entries were committed. A group's copy ends before an entry that
+cannot be applied.
 """
 
 from __future__ import annotations
@@ -19,8 +20,9 @@ from quorepo.cluster.raft.entries import decode_entry
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.state.database import check_format, connect_writer, finding_damage
+from quorepo.cluster.state.failing_entry import FailingEntry, replay_entries
 from quorepo.cluster.state.generations import current_generation, refuse_out_of_service, state_path
-from quorepo.cluster.state.machine.apply import apply_entries, load_position
+from quorepo.cluster.state.machine.apply import load_position
 from quorepo.cluster.state.machine.commands import decode_command
 from quorepo.cluster.state.sums.checks import check_everything
 from quorepo.storage.disk.layout import GroupLayout
@@ -72,6 +74,7 @@ class StoppedDisk:
         self._journal: Journal | None = None
         self._inline: dict[bytes, tuple[int, int]] = {}  # a pack's digest: group and index
         self.faults: list[str] = []
+        self._failing: dict[int, int] = {}  # by group: the index at which its replay stopped
         copy_without_packs(data_dir, groups, scratch)
         try:
             (data_dir / "journal").stat()  # opening a missing journal would create an empty one
@@ -96,6 +99,9 @@ class StoppedDisk:
 
         try:
             self._replay(state, group)
+        except FailingEntry as error:
+            self._failing[group] = error.index
+            self.faults.append(f"{error}; it and the later entries of its group are left out")
         except FatalError as error:
             if error.exit_code == FatalError.EXIT_CONFIG:
                 raise
@@ -135,15 +141,28 @@ class StoppedDisk:
         position = load_position(state)
         if journal.term_at(group, position.applied_index) not in (None, position.applied_term):
             return  # the state is a snapshot's, and the node stopped before it dropped its old log
-        index, stop = max(1, journal.first_index(group)), journal.last_index(group) + 1
-        while entries := self._read(group, index, stop):
-            for entry in entries:
-                if entry.kind == "command":
-                    for pack in packs_inside(decode_command(entry.data)):
-                        self._inline[pack.digest] = group, entry.index
-            with state:
-                state.execute("BEGIN")
-                apply_entries(state, entries)
+        for entries in self._batches(group, max(1, journal.first_index(group))):
+            try:
+                replay_entries(state, entries)
+            finally:
+                self._note_packs(entries, load_position(state).applied_index)
+
+    def _note_packs(self, entries: Sequence[Entry], applied_index: int) -> None:
+        for entry in entries:
+            if entry.kind == "command" and entry.index <= applied_index:
+                for pack in packs_inside(decode_command(entry.data)):
+                    self._inline[pack.digest] = entry.group, entry.index
+
+    def left_out(self) -> Iterator[Entry]:
+        """Yields each entry that `state` could not apply, and the later entries of its group."""
+        for group, index in self._failing.items():
+            for entries in self._batches(group, index):
+                yield from entries
+
+    def _batches(self, group: int, index: int) -> Iterator[list[Entry]]:
+        assert self._journal is not None
+        while entries := self._read(group, index, self._journal.last_index(group) + 1):
+            yield entries
             index = entries[-1].index + 1
 
     def _read(self, group: int, start: int, stop: int) -> list[Entry]:

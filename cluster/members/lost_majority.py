@@ -14,13 +14,14 @@ from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from google.protobuf.message import DecodeError
 from prometheus_client import CollectorRegistry
 
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.disk.opening import NodeDisk, founding_configuration, open_disk
+from quorepo.cluster.disk.pending import PathOf, Pending, describe
 from quorepo.cluster.disk.stopped_disk import copy_without_packs
+from quorepo.cluster.members.histories import Mark, Trail
 from quorepo.cluster.raft.entries import (
     decode_configuration,
     decode_entry,
@@ -28,9 +29,8 @@ from quorepo.cluster.raft.entries import (
 )
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.generations import refuse_out_of_service
+from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
 from quorepo.cluster.state.machine.schema.recovery import current_timeline
-from quorepo.cluster.state.machine.shared_entries import commands_in
-from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.sums.checks import check_everything
 from quorepo.cluster.wrong_disk import read_wrong_disk
 from quorepo.internal.v1 import log_pb2
@@ -41,19 +41,6 @@ from quorepo.storage.errors import DamagedState, FatalError, Rejected
 _RECOVERING = "recovering"
 _ACTOR = "recover:"
 _READ_BYTES = 1024 * 1024
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Pending:
-    """An entry of the log that this disk does not know to be committed."""
-
-    index: int
-    term: int
-    time_ms: int
-    what: str
-    repository: str = ""  # its path, or its id when the path is not known
-    refs: tuple[str, ...] = ()
-    request_id: str = ""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -82,6 +69,10 @@ class Survivor:
     timeline: int
     others: tuple[tuple[str, str], ...]  # (replica id, peer address) of the other members
     peer_address: str = ""  # its own, as the members know it
+    members: tuple[str, ...] = ()  # the replica ids in the applied and all later configurations
+    refused: str = ""  # why its peers refused this disk as an older copy; empty: they did not
+    # By group. They are large, and not saved with the progress of a recovery.
+    trails: Mapping[int, Trail] = dataclasses.field(default_factory=dict, repr=False)
 
     @property
     def access_as_of_ms(self) -> int:
@@ -94,26 +85,37 @@ class Survivor:
         return tuple((g.last_term, g.last_index) for g in self.groups)
 
 
-def furthest(survivors: Sequence[Survivor]) -> Survivor:
-    """The survivor whose log goes furthest in every group. Raises Rejected when there is none."""
-    best = max(survivors, key=lambda survivor: survivor.reach)
+def require_one_cluster(survivors: Sequence[Survivor]) -> None:
+    """Raises Rejected if the survivors are of different clusters."""
+    first = survivors[0]
     for other in survivors:
-        if other.cluster_id != best.cluster_id:
+        if other.cluster_id != first.cluster_id:
             raise Rejected(
-                f"{other.data_dir} is of cluster {other.cluster_id}, {best.data_dir} of "
-                f"{best.cluster_id}",
+                f"{other.data_dir} is of cluster {other.cluster_id}, {first.data_dir} of "
+                f"{first.cluster_id}",
                 unchanged=True,
                 next_step="give the data directories of one cluster",
             )
-        pairs = zip(other.reach, best.reach, strict=True)
-        if any(theirs > ours for theirs, ours in pairs):
-            raise Rejected(
-                f"neither of {best.data_dir} and {other.data_dir} has the longest log of every "
-                "group",
-                unchanged=True,
-                next_step="look at both with --dry-run, and give only the one to continue with",
-            )
-    return best
+
+
+def furthest(survivors: Sequence[Survivor]) -> Survivor:
+    """Returns the first survivor whose log is behind no other in any group. They must have one
+    history. Raises Rejected if there is no such survivor."""
+
+    def is_behind(one: Survivor, other: Survivor) -> bool:
+        return any(trail.is_behind(other.trails[group]) for group, trail in one.trails.items())
+
+    for one in survivors:
+        if not any(is_behind(one, other) for other in survivors):
+            return one
+
+    best = max(survivors, key=lambda survivor: survivor.reach)
+    other = next(one for one in survivors if is_behind(best, one))
+    raise Rejected(
+        f"neither of {best.data_dir} and {other.data_dir} has the longest log of every group",
+        unchanged=True,
+        next_step="look at both with --dry-run, and give only the one to continue with",
+    )
 
 
 @contextlib.asynccontextmanager
@@ -168,9 +170,10 @@ def _identity(data_dir: Path) -> NodeIdentity:
         ) from error
     identity = NodeIdentity.open(data_dir, node, start=False)
     wrong = read_wrong_disk(data_dir)
-    if wrong is not None or not identity.formed:
-        why = "belongs to no cluster yet" if wrong is None else f"was refused: {wrong.detail}"
-        raise Rejected(f"the disk in {data_dir} {why}", unchanged=True)
+    if wrong is not None and not wrong.is_older_copy:
+        raise Rejected(f"the disk in {data_dir} was refused: {wrong.detail}", unchanged=True)
+    if not identity.formed:
+        raise Rejected(f"the disk in {data_dir} belongs to no cluster yet", unchanged=True)
     return identity
 
 
@@ -183,21 +186,22 @@ async def inspect_disk(
     Raises Rejected, FatalError.
     """
     identity, begun = _identity(data_dir), Recovering.read(data_dir)
-    if begun and begun.survivor:
+    if begun and begun.survivor and begun.report is not None:
         return begun.survivor  # the states may already be those of the new cluster
     async with _opened(data_dir, groups, scratch) as disk:
         for store in disk.stores.values():
             store.read("checking", check_everything)
 
-        directory = StateReader(disk.layouts[groups[0]])
-        try:
-            summaries = tuple(_inspect_group(disk, identity, group, directory) for group in groups)
-            repositories = _repositories(disk, groups, directory)
-        finally:
-            directory.close()
+        path_of = _read_paths(disk)
+        summaries = tuple(_inspect_group(disk, identity, group, path_of) for group in groups)
+        repositories = _repositories(disk, groups, path_of)
         timeline = max(s.read("reading", current_timeline) for s in disk.stores.values())
-        replicas = (r for group in groups for r in _in_force(disk, identity, group).replicas)
-        others = {r.replica_id: r.peer_address for r in replicas}
+        configurations = [_configurations(disk, identity, group) for group in groups]
+        trails = {group: _trail(disk, group) for group in groups}
+
+    others = {r.replica_id: r.peer_address for each in configurations for r in each[-1].replicas}
+    members = {r.replica_id for each in configurations for one in each for r in one.replicas}
+    wrong = read_wrong_disk(data_dir)
     own_address = others.pop(identity.replica_id, "")
     cluster_id = begun.former if begun else identity.cluster_id
     return Survivor(
@@ -210,6 +214,9 @@ async def inspect_disk(
         timeline,
         tuple(others.items()),
         own_address,
+        tuple(sorted(members)),
+        wrong.detail if wrong else "",
+        trails,
     )
 
 
@@ -226,32 +233,26 @@ async def copy_states(
     return tails
 
 
+def _rows(disk: NodeDisk, group: int, query: str) -> list[Any]:
+    # Not through a StateReader, which serves clients and so refuses an older copy.
+    return disk.stores[group].read("reading", lambda state: state.execute(query).fetchall())
+
+
+def _read_paths(disk: NodeDisk) -> PathOf:
+    paths = dict(_rows(disk, DIRECTORY_GROUP, "SELECT repository_id, path FROM paths"))
+    return lambda key: paths.get(key, key)
+
+
 def _repositories(
-    disk: NodeDisk, groups: Sequence[int], directory: StateReader
+    disk: NodeDisk, groups: Sequence[int], path_of: PathOf
 ) -> tuple[tuple[str, int], ...]:
-    found = []
-    for group in groups[1:]:
-        reader, after = StateReader(disk.layouts[group]), ""
-        try:
-            while rows := reader.repositories(after):
-                after = rows[-1].repository_id
-                found += [
-                    (_path(directory, row.repository_id), row.counter)
-                    for row in rows
-                    if not row.deleted
-                ]
-        finally:
-            reader.close()
-    return tuple(sorted(found))
-
-
-def _path(directory: StateReader, repository_id: str) -> str:
-    rows = directory.paths_of(repository_id)
-    return rows[0].path if rows else repository_id
+    query = "SELECT repository_id, counter FROM repositories WHERE deleted_ms IS NULL"
+    rows = (row for group in groups[1:] for row in _rows(disk, group, query))
+    return tuple(sorted((path_of(key), counter) for key, counter in rows))
 
 
 def _inspect_group(
-    disk: NodeDisk, identity: NodeIdentity, group: int, directory: StateReader
+    disk: NodeDisk, identity: NodeIdentity, group: int, path_of: PathOf
 ) -> GroupSummary:
     store, journal = disk.stores[group], disk.journal
     last_index = journal.last_index(group)
@@ -261,11 +262,8 @@ def _inspect_group(
         # An older program's interrupted recovery says nothing about the age of this disk.
         if not (is_configuration(data) and decode_configuration(data).actor.startswith(_ACTOR)):
             last_time_ms = max(last_time_ms, entry.time_ms)
-        if entry.kind == "command":
-            pending += _pending(index, term, entry.time_ms, entry.data, directory)
-        elif entry.kind == "configuration":
-            pending.append(Pending(index, term, entry.time_ms, "change of the members"))
-    configuration = _in_force(disk, identity, group)
+        pending += describe(entry, path_of)
+    configuration = _configurations(disk, identity, group)[-1]
     return GroupSummary(
         group,
         store.applied_index,
@@ -277,54 +275,41 @@ def _inspect_group(
     )
 
 
-def _entries(disk: NodeDisk, group: int, start: int) -> list[tuple[int, int, bytes]]:
-    journal, found = disk.journal, []
+def _entries(disk: NodeDisk, group: int, start: int) -> Iterator[tuple[int, int, bytes]]:
+    journal = disk.journal
     index, stop = max(start, journal.first_index(group), 1), journal.last_index(group) + 1
     while index < stop:
         for data, at, term in journal.read(group, index, stop, _READ_BYTES):
-            found.append((at, term, data))
+            yield at, term, data
             index = at + 1
-    return found
 
 
-def _pending(
-    index: int, term: int, time_ms: int, payload: bytes, directory: StateReader
-) -> list[Pending]:
-    """Describes each command in a log entry, because each has its own client."""
-    try:
-        command = log_pb2.Command.FromString(payload)
-    except DecodeError:
-        return [Pending(index, term, time_ms, "not readable")]
-    return [_described(index, term, time_ms, one, directory) for one in commands_in(command)]
+def _trail(disk: NodeDisk, group: int) -> Trail:
+    store, marks = disk.stores[group], dict[int, Mark]()
+    for record in _entries(disk, group, 1):
+        entry = decode_entry(group, *record)
+        # After a snapshot or a recovery, a no-op stands in for the entry that the state ends with.
+        is_stand_in = not marks and entry.kind == "noop" and entry.index > 1
+        mark = Mark(entry.term, entry.time_ms, entry.kind != "noop", is_exact=not is_stand_in)
+        marks[entry.index] = mark
+
+    applied = marks.get(store.applied_index)
+    if store.applied_index and not (applied and applied.is_exact):
+        marks[store.applied_index] = Mark(store.applied_term, store.log_time_ms, is_exact=False)
+    return Trail(marks, store.applied_index)
 
 
-def _described(
-    index: int, term: int, time_ms: int, command: log_pb2.Command, directory: StateReader
-) -> Pending:
-    kind = command.WhichOneof("kind") or "nothing"
-    repository_id = getattr(getattr(command, kind, None), "repository_id", "")
-    refs = tuple(
-        update.name.decode("utf-8", "replace") for update in command.transaction.ref_updates
-    )
-    return Pending(
-        index,
-        term,
-        time_ms,
-        kind.replace("_", " "),
-        _path(directory, repository_id) if repository_id else "",
-        refs,
-        command.request_id.hex(),
-    )
-
-
-def _in_force(disk: NodeDisk, identity: NodeIdentity, group: int) -> log_pb2.Configuration:
+def _configurations(
+    disk: NodeDisk, identity: NodeIdentity, group: int
+) -> list[log_pb2.Configuration]:
+    """Returns the group's applied configuration and the later ones. The last is in force."""
     applied = disk.stores[group].configuration
-    found = founding_configuration(identity)
+    found = [founding_configuration(identity)]
     if applied is not None:
-        found = log_pb2.Configuration.FromString(applied)
+        found = [log_pb2.Configuration.FromString(applied)]
     for _, _, data in _entries(disk, group, disk.stores[group].applied_index + 1):
         if is_configuration(data):
-            found = decode_configuration(data)
+            found.append(decode_configuration(data))
     return found
 
 
@@ -352,7 +337,9 @@ class Recovering:
             raise Rejected(f"{path} is damaged ({error})", unchanged=True) from error
 
     def save(self, data_dir: Path) -> None:
-        text = json.dumps(dataclasses.asdict(self), default=str)
+        survivor = self.survivor and dataclasses.replace(self.survivor, trails={})
+        stored = dataclasses.asdict(dataclasses.replace(self, survivor=survivor))
+        text = json.dumps(stored, default=str)
         write_durably(data_dir / _RECOVERING, f"{text}\n".encode())
 
     @staticmethod

@@ -33,8 +33,9 @@ from quorepo.cluster.repair.lost_refs import recreate_refs
 from quorepo.cluster.repair.record import read_record, save_record, set_in_service
 from quorepo.cluster.repair.salvage import ANY_TABLE, Loss, Salvage
 from quorepo.cluster.state.database import check_file, check_version, connect_reader, finding_damage
+from quorepo.cluster.state.failing_entry import FailingEntry, replay_entries
 from quorepo.cluster.state.generations import Origin, current_generation, install, state_path
-from quorepo.cluster.state.machine.apply import apply_entries, load_position
+from quorepo.cluster.state.machine.apply import load_position
 from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
 from quorepo.cluster.state.sums.head import Head, Trust
 from quorepo.storage.disk.layout import GroupLayout, write_durably
@@ -90,7 +91,8 @@ class Draft:
 def drafted(data_dir: Path) -> Iterator[list[Draft]]:
     """Yields a draft for each state that is not sound and confirmed; deletes the unused ones.
 
-    Raises DamagedState if a state cannot be saved; also FatalError, OSError, sqlite3.Error.
+    Raises DamagedState if a state cannot be saved, and FailingEntry if the journal fails on a sound
+    one; also FatalError, OSError, sqlite3.Error.
     """
     drafts = []
     with contextlib.ExitStack() as stack:
@@ -158,11 +160,12 @@ def _draft(layout: GroupLayout, path: Path, journal: Journal) -> Draft | None:
         unapplied = itertools.chain.from_iterable(_unapplied_batches(state, journal))
         fixes += recreate_pack_rows(state, layout, losses, unapplied)
         state.execute("COMMIT")
-        outcome = _try_journal(state, journal)
 
-    is_confirmed = salvage.head is not None and salvage.head.trust == Trust.CONFIRMED
-    damage = read_record(layout).damage
-    if is_confirmed and not fixes and damage is None and _passes(source):
+        damage = read_record(layout).damage
+        is_sound = not fixes and damage is None and _passes(source)
+        outcome = _try_journal(state, journal, is_sound=is_sound)
+
+    if is_sound and salvage.head is not None and salvage.head.trust == Trust.CONFIRMED:
         return Draft(layout, source, path, [], [], outcome, is_needed=False)
 
     # The sums agree with rows that were outvoted, and with any from which they were rebuilt.
@@ -188,7 +191,7 @@ def _with_spare_paths(draft: Draft, drafts: Sequence[Draft]) -> Draft:
         state.execute("BEGIN")
         fixes = add_spare_paths(state, damaged, groups, draft.outcome.paths)
         state.execute("COMMIT")
-        outcome = _try_journal(state, journal)
+        outcome = _try_journal(state, journal, is_sound=False)
     return dataclasses.replace(draft, fixes=draft.fixes + fixes, outcome=outcome)
 
 
@@ -250,10 +253,10 @@ def _restore_position(
     )
 
 
-def _try_journal(state: sqlite3.Connection, journal: Journal) -> Outcome:
+def _try_journal(state: sqlite3.Connection, journal: Journal, *, is_sound: bool) -> Outcome:
     """Applies the entries that a start would, and rolls them back.
 
-    Raises DamagedState, FatalError.
+    Raises DamagedState, FatalError, and for a sound state FailingEntry.
     """
     position = load_position(state)
     group, index = position.group, position.applied_index
@@ -266,10 +269,11 @@ def _try_journal(state: sqlite3.Connection, journal: Journal) -> Outcome:
     state.execute("BEGIN")
     for entries in _unapplied_batches(state, journal):
         try:
-            apply_entries(state, entries)
-        except Exception as error:
-            finding = f"the log after entry {entries[0].index - 1} fails on it: {error!r}"
-            raise DamagedState(finding) from error
+            replay_entries(state, entries)
+        except FailingEntry as error:
+            if is_sound:
+                raise
+            raise DamagedState(f"the log fails on it: {error}") from error
     outcome = _read_outcome(state)
     state.execute("ROLLBACK")
     return outcome

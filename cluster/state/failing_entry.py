@@ -22,6 +22,8 @@ from quorepo.cluster.state.machine.apply import apply_entries, load_position
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import DamagedState, FatalError
 
+REMEDY = 'run a release without this bug; see "An entry cannot be applied" in docs/recovery.md'
+
 # What a wrong statement or value causes. SQLite's other codes are about the machine or the file.
 _SQLITE_BUGS = (
     sqlite3.SQLITE_ERROR,
@@ -85,14 +87,13 @@ def blaming(state: sqlite3.Connection, entry: Entry) -> Iterator[None]:
 
 
 def replay_entries(state: sqlite3.Connection, entries: Sequence[Entry]) -> None:
-    """Applies entries to a scratch state, and commits them. The caller has checked the state for
-    damage, and has no transaction open.
+    """Applies entries to a scratch state, in the caller's transaction or else in one of its own.
 
-    Raises FailingEntry, with all entries before that one committed. Raises the other errors of
-    `apply_entries` as they are.
+    Raises FailingEntry, with all entries before that one applied. Only a caller that has checked
+    the state may conclude that it is a bug. Raises the other errors of `apply_entries` as they are.
     """
     try:
-        _commit(state, entries)
+        _apply_all_or_none(state, entries)
         return
     except (Exception, FatalError) as error:
         if not may_be_a_bug(error):
@@ -100,13 +101,19 @@ def replay_entries(state: sqlite3.Connection, entries: Sequence[Entry]) -> None:
 
     for entry in entries:
         with blaming(state, entry):
-            _commit(state, [entry])
+            _apply_all_or_none(state, [entry])
 
 
-def _commit(state: sqlite3.Connection, entries: Sequence[Entry]) -> None:
-    with state:
-        state.execute("BEGIN")
+def _apply_all_or_none(state: sqlite3.Connection, entries: Sequence[Entry]) -> None:
+    state.execute("SAVEPOINT replay")
+    try:
         apply_entries(state, entries)
+    except BaseException:
+        if state.in_transaction:  # after a full disk, SQLite has rolled back by itself
+            state.execute("ROLLBACK TO replay")
+            state.execute("RELEASE replay")
+        raise
+    state.execute("RELEASE replay")
 
 
 def _kind_of(entry: Entry) -> str:

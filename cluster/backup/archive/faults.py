@@ -49,11 +49,15 @@ class ArchiveUnusable(Rejected):
 
 
 class ArchiveTooNew(ArchiveUnusable):
-    """Raised when a log has a level or a state format of a newer release at the entry `index`."""
+    """Raised when a log needs another release from the entry `index` on.
 
-    def __init__(self, folder: str, why: str, index: int) -> None:
+    It has a level or a state format of a newer release, or this release has a bug for that entry.
+    """
+
+    def __init__(self, folder: str, why: str, index: int, other_step: str = "") -> None:
+        step = "use the quorepo that wrote the archive, or a newer one"
         super().__init__(
             f"{folder} cannot be applied: {why}",
-            next_step="use the quorepo that wrote the archive, or a newer one",
+            next_step=f"{step}; or {other_step}" if other_step else step,
         )
         self.index = index

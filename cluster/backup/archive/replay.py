@@ -24,14 +24,16 @@ from quorepo.cluster.backup.archive.faults import (
 )
 from quorepo.cluster.backup.archive.timelines import groups_of, read_timeline, timeline_numbers
 from quorepo.cluster.backup.archive.vault import Archive
+from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.database import (
     check_format,
     connect_writer,
     create_schema,
     finding_damage,
 )
+from quorepo.cluster.state.failing_entry import FailingEntry, replay_entries
 from quorepo.cluster.state.levels import LEVEL, cluster_level
-from quorepo.cluster.state.machine.apply import Position, apply_entries, load_position
+from quorepo.cluster.state.machine.apply import Position, load_position
 from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP, decode_command
 from quorepo.cluster.state.machine.shared_entries import share_entry
 from quorepo.cluster.state.sums.checks import check_everything
@@ -284,7 +286,7 @@ def _apply_log(rebuilt: Rebuilt, moment: Moment, hint: int) -> bool:
             for entry in due if log.group == DIRECTORY_GROUP else ():
                 if entry.kind == "command":
                     _check_level(log, decode_command(entry.data).raise_level.level, entry.index)
-            apply_entries(rebuilt.state, due)
+            _apply(rebuilt, due)
             rebuilt.catalog.add_segment(log.timeline, segment)
             if len(due) < len(entries):
                 left_out = entries[len(due)]
@@ -296,6 +298,18 @@ def _apply_log(rebuilt: Rebuilt, moment: Moment, hint: int) -> bool:
                     )
                 return True
     return False
+
+
+def _apply(rebuilt: Rebuilt, entries: Sequence[Entry]) -> None:
+    """Applies archived entries. Raises ArchiveTooNew for one that fails: the node that archived it
+    had applied it, so another release can."""
+    try:
+        replay_entries(rebuilt.state, entries)
+    except FailingEntry as error:
+        time_ms = next(entry.time_ms for entry in entries if entry.index == error.index)
+        why = f"its entry {error.index} ({error.kind}) fails with {error.cause}"
+        earlier = f"restore a moment before {time_text(time_ms)} with --at"
+        raise ArchiveTooNew(rebuilt.log.folder, why, error.index, earlier) from error
 
 
 def apply_members(rebuilt: Rebuilt, is_reached: Callable[[], bool]) -> None:
@@ -317,7 +331,7 @@ def apply_members(rebuilt: Rebuilt, is_reached: Callable[[], bool]) -> None:
                 return
             packs = shared.packs_added if member.in_packs else ()
             data = share_entry([(member.command, member.in_packs)], packs).SerializeToString()
-            apply_entries(rebuilt.state, [dataclasses.replace(entry, index=at, data=data)])
+            _apply(rebuilt, [dataclasses.replace(entry, index=at, data=data)])
 
 
 def _verify_end(rebuilt: Rebuilt, moment: Moment) -> None:

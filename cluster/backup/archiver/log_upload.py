@@ -191,7 +191,9 @@ class LogUpload:
             "the disks",
             next_step="if a copy of this cluster has written there, stop the copy and set a new "
             "backup.url here; only if this cluster is the copy and the original is gone, restore "
-            "the cluster from the archive",
+            "the cluster from the archive. That loses every write since it started from the copy, "
+            'so first run quorepo node export; see "Machines restored from snapshots" in '
+            "docs/recovery.md",
         )
 
     def _note_rewinds(self) -> None:

@@ -2,6 +2,8 @@
 
 The archive holds only committed entries, so it wins. The tail stays where it continues the archive,
 because it may have been acknowledged. A tail that contradicts a committed entry never was.
+That holds only within one history, so the caller passes no archive that has another
+(disagreements.py).
 """
 
 from __future__ import annotations
@@ -19,14 +21,16 @@ from quorepo.cluster.backup.archive.faults import ArchiveDamaged
 from quorepo.cluster.backup.archive.needed_files import needed_files
 from quorepo.cluster.backup.archive.replay import Rebuilt, rebuild, receipt_times, time_text
 from quorepo.cluster.backup.archive.unpacking import fetch_packs, fetched_paths, plan_packs
+from quorepo.cluster.backup.site.dropping import applied_in_archive
 from quorepo.cluster.packs.gate import packs_inside
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.database import connect_writer
-from quorepo.cluster.state.machine.apply import Position, apply_entries, load_position
+from quorepo.cluster.state.failing_entry import FailingEntry, replay_entries
+from quorepo.cluster.state.machine.apply import Position, load_position
 from quorepo.cluster.state.machine.commands import decode_command
 from quorepo.cluster.state.machine.lookups.pack_table import live_additions
 from quorepo.cluster.state.machine.packs import pack_problem
-from quorepo.storage.errors import NotFound
+from quorepo.storage.errors import NotFound, Rejected
 
 
 @dataclasses.dataclass(slots=True)
@@ -67,6 +71,8 @@ class LongestLog(ScratchState):
         survivor's log entries after that state."""
         super().__init__(path)
         self._tail, self._log = tail, log
+        self.failing: FailingEntry | None = None  # `join` has stopped before this entry
+        self._times = {one.index: one.time_ms for one in tail}
         self._terms = {one.index: one.term for one in tail}
         self._terms[self.position.applied_index] = self.position.applied_term
         self._agreed = self.position.applied_index  # the survivor's log is right up to here
@@ -82,16 +88,27 @@ class LongestLog(ScratchState):
         super().close()
 
     def join(self) -> LogExtension:
+        """Applies all entries, or those before one of the tail that fails; see `failing`. Raises
+        Rejected if an archived entry fails."""
         extension, log, start = LogExtension(self.position.group), self._log, self._agreed
         # Listed first: a receipt that the old site writes during the walk would look like a loss.
         receipts, bases = (log.receipts(start), log.bases()) if log else ([], [])
-        hole, is_stranded = self._follow(log) if log else (None, False)
-        if log and bases and self._jump(bases[-1].log_index):
-            hole, is_stranded = self._follow(log)
+        try:
+            hole, is_stranded = self._follow(log) if log else (None, False)
+            if log and bases and self._jump(bases[-1].log_index):
+                hole, is_stranded = self._follow(log)
+        except FailingEntry as error:
+            raise applied_in_archive(error) from error
+
         reached = self.position
         if self._terms.get(reached.applied_index) == reached.applied_term:
-            self._apply(self._tail)
+            try:
+                self._apply(self._tail)
+            except FailingEntry as error:
+                self.failing = error
+                self._terms = {at: term for at, term in self._terms.items() if at < error.index}
             self._agreed = max(self._terms)
+
         end = extension.log_ends_at = self.position.applied_index
         extension.entries_added = end - self._agreed
         extension.entries_replaced = max(self._terms) - self._agreed
@@ -158,16 +175,23 @@ class LongestLog(ScratchState):
         return rebuilt
 
     def _apply(self, entries: Sequence[Entry]) -> None:
-        with self.state:
-            self.state.execute("BEGIN")
-            apply_entries(self.state, entries)
-        same = (one.index for one in entries if self._terms.get(one.index) == one.term)
-        self._agreed = max([self._agreed, *same])
+        same = [one for one in entries if self._terms.get(one.index) == one.term]
+        for entry in same:
+            # A cluster from other copies may have written since the caller compared the logs.
+            if self._times.get(entry.index, entry.time_ms) != entry.time_ms:
+                raise Rejected(
+                    f"the archive has another entry {entry.index} in group {entry.group}",
+                    next_step="run this again",
+                )
+
+        replay_entries(self.state, entries)
+        self._agreed = max([self._agreed, *(one.index for one in same)])
 
     def gather_packs(self, held: set[bytes], folder: Path) -> set[bytes]:
         """Writes the packs that are not `held` into `folder`. Returns those that are nowhere."""
         have = set(held)
-        commands = (decode_command(one.data) for one in self._tail if one.kind == "command")
+        tail = (one for one in self._tail if not self.failing or one.index < self.failing.index)
+        commands = (decode_command(one.data) for one in tail if one.kind == "command")
         for pack in (pack for command in commands for pack in packs_inside(command)):
             if pack.digest not in have and not pack_problem([pack], inline=True):
                 pack_path, index_path = fetched_paths(folder, pack.digest)

@@ -3,6 +3,9 @@
 The order: record the attempt, claim the timeline, wait out the leases, prepare all groups' states
 and packs, record that, install the states. Until the second record, the old states and logs are
 untouched. After it, a retry needs neither them nor the archive.
+
+The new cluster continues one history: the survivor's. The archive adds to it only if it has the
+same.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ import dataclasses
 import shutil
 import time
 import uuid
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -27,16 +30,24 @@ from quorepo.cluster.backup.restore.cut_operations import repair_cut_operations
 from quorepo.cluster.backup.restore.draft import Draft
 from quorepo.cluster.backup.restore.installing import install_packs, install_state
 from quorepo.cluster.backup.restore.smallest_packs import merge_smallest_packs
+from quorepo.cluster.backup.site import dropping
+from quorepo.cluster.backup.site.disagreements import (
+    Disagreement,
+    different_from_first,
+    find_disagreements,
+)
 from quorepo.cluster.backup.site.fence_record import FenceRecord
 from quorepo.cluster.backup.site.inquiry import renewed_fence_record
 from quorepo.cluster.backup.site.longest_log import LogExtension, LongestLog, ScratchState
 from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.members.formation import voter
-from quorepo.cluster.members.lost_majority import Recovering, Survivor, copy_states
+from quorepo.cluster.members.histories import Relation
+from quorepo.cluster.members.lost_majority import Recovering, Survivor, copy_states, furthest
 from quorepo.cluster.raft.votes import VoteFile
 from quorepo.cluster.state.machine.lookups.access import paths_of
 from quorepo.cluster.state.machine.lookups.tier import stored_names
 from quorepo.cluster.state.machine.membership import CANCELLED, CANCELLING, RUNNING
+from quorepo.cluster.wrong_disk import FILE_NAME as WRONG_DISK_FILE
 from quorepo.internal.v1 import archive_pb2, log_pb2
 from quorepo.storage.disk.inventory import packs_anywhere
 from quorepo.storage.disk.layout import GroupLayout, write_durably
@@ -49,6 +60,14 @@ from quorepo.storage.limits import StorageLimits
 
 Report = dict[str, Any]  # as `-o json` prints it
 Committed = Mapping[int, int]  # by group: an index that the old members know to be committed
+
+_NO_FINDINGS: Report = {
+    "older_copies": [],
+    "disagreements": [],
+    "failing": [],
+    "dropped": [],
+    "kept_journal": None,
+}
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,6 +83,9 @@ class TakeoverSettings:
     lease_s: float = 0.0
     without_archive: bool = False
     fresh_ms: int = 0  # the survivor has every write that was acknowledged before
+    exported: bool = False  # the survivor's history continues, whatever others there are
+    drops_failing: bool = False  # a log may end before an entry that cannot be applied
+    lost: tuple[str, ...] = ()  # for that: the nodes whose disks cannot be compared
 
 
 class Takeover:
@@ -72,9 +94,12 @@ class Takeover:
     The caller holds the data directory's lock. Call `claim`, then `complete`.
     """
 
-    def __init__(self, survivor: Survivor, settings: TakeoverSettings) -> None:
-        """Sets up a new or interrupted takeover; changes nothing. Raises Rejected for a superseded
-        survivor, and ArchiveUnavailable."""
+    def __init__(
+        self, survivor: Survivor, settings: TakeoverSettings, compared: Sequence[Survivor] = ()
+    ) -> None:
+        """Sets up a new or interrupted takeover; changes nothing. `compared` are other disks of the
+        cluster. Raises Rejected for a superseded survivor, and ArchiveUnavailable."""
+        self._survivors = [survivor, *compared]
         self._survivor, self._settings, self._data_dir = survivor, settings, survivor.data_dir
         self._groups = [one.group for one in survivor.groups]
         self._scratch = self._data_dir / "recovery"
@@ -85,8 +110,11 @@ class Takeover:
         self._record.survivor = survivor
         self._archive: Archive | None = None
         self.logs: dict[int, ArchivedLog] = {}  # of the old timeline, if they are to be read
-        if not self.is_prepared:
+        if self._record.report is None:
             self._find_timeline()
+        else:  # an older release may have prepared it
+            archived = {"archived_groups": self._groups if self._record.report["archive"] else []}
+            self._record.report = _NO_FINDINGS | archived | self._record.report
 
     @property
     def is_prepared(self) -> bool:
@@ -116,15 +144,62 @@ class Takeover:
 
     def preview(self, committed: Committed, scratch: Path | None = None) -> Report:
         """Returns the report that a takeover would give now. Fetches no pack; claims nothing.
-        With a `scratch` folder, it writes only there."""
+        With a `scratch` folder, it writes only there. Raises FailingEntry unless it may drop it."""
         if self._record.report is not None:
             return self._record.report | {"new_cluster_id": None}
         folder = (scratch or self._data_dir) / "recovery-preview"
         try:
-            with self._copies(folder, scratch) as logs:
-                return self._draft(logs, committed)[1]
+            disagreements = self._compare()
+            with self._copies(folder, disagreements, scratch) as logs:
+                return self._draft(logs, committed, disagreements)[1]
         finally:
             _remove(folder)
+
+    def check(self, report: Report) -> None:
+        """Raises Rejected if the takeover of a `preview` needs more from the operator."""
+        if self.is_prepared:
+            return
+        if self._settings.drops_failing:
+            dropping.check_drop(_cuts(report), self._survivors, self._settings.lost)
+
+        relations = (one["relation"] for one in report["disagreements"])
+        if not self._settings.exported and any(map(self._may_be_other_history, relations)):
+            raise Rejected(
+                "the logs differ, or cannot be compared, and the new cluster can continue only one",
+                unchanged=True,
+                next_step="run quorepo node export for each disk; then run quorepo cluster recover "
+                'with --exported on the node to continue with; see "Machines restored from '
+                'snapshots" in docs/recovery.md',
+            )
+
+    def furthest(self, report: Report) -> Survivor:
+        """Returns the disk with the longest log, among those that do not differ from the survivor's
+        in a `preview`. Raises Rejected if none is the longest in every group."""
+        if self.is_prepared:
+            return self._survivor
+        disagreements = [Disagreement.from_report(one) for one in report["disagreements"]]
+        different = {one.data_dir for one in different_from_first(self._survivors, disagreements)}
+        survivors = dropping.without_dropped(_cuts(report), self._survivors)
+        best = furthest([one for one in survivors if one.data_dir not in different])
+        return next(one for one in self._survivors if one.data_dir == best.data_dir)
+
+    def _compare(self) -> list[Disagreement]:
+        is_restored = self._settings.exported or any(one.refused for one in self._survivors)
+        return find_disagreements(self._survivors, self.logs, may_be_restored=is_restored)
+
+    def _may_be_other_history(self, relation: Relation) -> bool:
+        # A second site's learner may be far behind, and its takeover must not wait for an export.
+        is_suspect = relation == Relation.UNKNOWN and self._settings.cause == "recover"
+        return is_suspect or relation == Relation.DIFFERENT
+
+    def _archived_groups(self, disagreements: Sequence[Disagreement]) -> list[int]:
+        """Returns the groups whose archived logs are used. If one may be another history, so may
+        be whatever the others add."""
+        own = [one for one in disagreements if one.is_with_archive and one.concerns(self._survivor)]
+        if any(self._may_be_other_history(one.relation) for one in own):
+            return []
+        foreign = {one.group for one in own if one.relation == Relation.FOREIGN}
+        return [group for group in self.logs if group not in foreign]
 
     def claim(self, say: Callable[[str], None]) -> None:
         """Supersedes the old cluster. Raises the errors of `supersede`."""
@@ -168,7 +243,10 @@ class Takeover:
         return self._record.report
 
     @contextlib.contextmanager
-    def _copies(self, folder: Path, scratch: Path | None = None) -> Iterator[dict[int, LongestLog]]:
+    def _copies(
+        self, folder: Path, disagreements: Sequence[Disagreement], scratch: Path | None = None
+    ) -> Iterator[dict[int, LongestLog]]:
+        archived = {group: self.logs[group] for group in self._archived_groups(disagreements)}
         _remove(folder)
         folder.mkdir(mode=0o700)
         paths = {group: _state_in(folder, group) for group in self._groups}
@@ -176,17 +254,71 @@ class Takeover:
         with contextlib.ExitStack() as stack:
             logs = {}
             for group, path in paths.items():
-                logs[group] = LongestLog(path, tails[group], self.logs.get(group))
+                logs[group] = LongestLog(path, tails[group], archived.get(group))
                 stack.callback(logs[group].close)
             yield logs
 
-    def _draft(self, logs: Mapping[int, LongestLog], committed: Committed) -> tuple[Draft, Report]:
+    def _join(
+        self, logs: Mapping[int, LongestLog], disagreements: Sequence[Disagreement]
+    ) -> list[LogExtension]:
+        """Applies each group's log, and dates what it may lack. Raises FailingEntry, Rejected."""
+        own = [one for one in disagreements if one.concerns(self._survivor)]
+        is_in_doubt = self._survivor.refused or any(
+            self._may_be_other_history(one.relation) for one in own
+        )
+
+        extensions = []
+        for group, log in logs.items():
+            extension = log.join()
+            if log.failing and not self._settings.drops_failing:
+                raise log.failing
+            if log.failing and group in self.logs:  # even if its log is not used
+                dropping.check_archive(self.logs[group], log.failing)
+
+            if log.failing:
+                extension.not_known_after_ms = log.position.log_time_ms
+            elif not is_in_doubt:  # the majority that this disk last saw may be of other copies
+                fresh_ms = self._settings.fresh_ms
+                extension.not_known_after_ms = max(extension.not_known_after_ms, fresh_ms)
+            for one in own:
+                if (one.group, one.relation) == (group, Relation.DIFFERENT):
+                    extension.not_known_after_ms = min(extension.not_known_after_ms, one.shared_ms)
+            extensions.append(extension)
+        return extensions
+
+    def _findings(
+        self, logs: Mapping[int, LongestLog], disagreements: Sequence[Disagreement]
+    ) -> Report:
+        """Returns the part of the report about other histories and failing entries."""
+        failing = [log.failing for log in logs.values() if log.failing]
+        cuts = {one.group: one.index for one in failing}
+        # What differs only after a failing entry is dropped on both sides.
+        remaining = (one for one in disagreements if one.index <= cuts.get(one.group, one.index))
+        dropped = dropping.dropped_changes(cuts, self._survivors)
+        return {
+            "older_copies": [
+                {"node": one.node, "data_dir": str(one.data_dir), "refused": one.refused}
+                for one in self._survivors
+                if one.refused
+            ],
+            "disagreements": [dataclasses.asdict(one) for one in remaining],
+            "archived_groups": self._archived_groups(disagreements),
+            "failing": [
+                {"group": one.group, "index": one.index, "kind": one.kind, "cause": one.cause}
+                for one in failing
+            ],
+            "dropped": [dataclasses.asdict(one) for one in dropped],
+            "kept_journal": None,
+        }
+
+    def _draft(
+        self,
+        logs: Mapping[int, LongestLog],
+        committed: Committed,
+        disagreements: Sequence[Disagreement],
+    ) -> tuple[Draft, Report]:
         record, archive, cause = self._record, self._archive, self._settings.cause
-        extensions = [log.join() for log in logs.values()]
-        for extension in extensions:
-            extension.not_known_after_ms = max(
-                extension.not_known_after_ms, self._settings.fresh_ms
-            )
+        extensions = self._join(logs, disagreements)
         votes = (VoteFile(self._data_dir / "votes" / f"group-{group}.vote") for group in logs)
         actor, now_ms = f"{cause}:{record.cluster_id}", time.time_ns() // 1_000_000
         states = {group: log.state for group, log in logs.items()}
@@ -215,6 +347,7 @@ class Takeover:
             "damaged": [],
             "purged": purged,
             "mended": [one._asdict() for one in repaired],
+            **self._findings(logs, disagreements),
         }
 
     def _alone(self, log: LongestLog, actor: str) -> log_pb2.Configuration:
@@ -228,8 +361,14 @@ class Takeover:
 
     def _prepare(self, committed: Committed) -> Report:
         self._scratch.mkdir(mode=0o700, exist_ok=True)
-        with self._copies(self._scratch / "states") as logs:
-            draft, report = self._draft(logs, committed)
+        disagreements = self._compare()
+        with self._copies(self._scratch / "states", disagreements) as logs:
+            draft, report = self._draft(logs, committed, disagreements)
+            self.check(report)  # the archive may have grown since the preview
+            if cuts := _cuts(report):
+                dropped = dropping.dropped_changes(cuts, self._survivors)
+                report["kept_journal"] = str(dropping.keep_journal(self._survivor, dropped))
+
             damaged: set[str] = set()
             for group, log in logs.items():
                 scratch = GroupLayout(self._scratch, group)
@@ -261,9 +400,14 @@ class Takeover:
         if self._settings.marker is not None:
             write_durably(self._settings.marker, f"{cluster_id}\n".encode())
         (data_dir / "known-disks.json").unlink(missing_ok=True)
+        (data_dir / WRONG_DISK_FILE).unlink(missing_ok=True)  # the new cluster counts on this disk
         _remove(self._scratch)
         failpoint("recover.before_end")
         Recovering.remove(data_dir)
+
+
+def _cuts(report: Report) -> dropping.Cuts:
+    return {one["group"]: one["index"] for one in report["failing"]}
 
 
 def _missing(extension: LogExtension, committed: Committed) -> str:

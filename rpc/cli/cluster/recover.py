@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import shlex
 from collections.abc import Sequence
 from pathlib import Path
@@ -48,15 +49,33 @@ if TYPE_CHECKING:
 @click.option("--force", is_flag=True, help="Recover, after you have typed the cluster's name.")
 @click.option("--cluster-name", help="The cluster's id, so that the command does not ask for it.")
 @without_archive_option
+@click.option(
+    "--exported",
+    is_flag=True,
+    help="Every disk is exported: continue with this one, even if the other disks or the archive "
+    "have another history, or cannot be compared.",
+)
+@click.option(
+    "--drop-failing-entry",
+    is_flag=True,
+    help="Drop an entry that cannot be applied, and all later entries of its group. Needs every "
+    "other member's disk as --compare, or its name as --lost.",
+)
+@click.option(
+    "--lost",
+    multiple=True,
+    metavar="NAME",
+    help="With --drop-failing-entry: this node's disk is permanently lost, with whatever it "
+    "acknowledged; may be repeated.",
+)
 @output_option
 def recover(
     config: str,
     compare: tuple[Path, ...],
-    dry_run: bool,
-    force: bool,
+    lost: tuple[str, ...],
     cluster_name: str | None,
-    without_archive: bool,
     output: str,
+    **flags: bool,
 ) -> None:
     """Recovers from a surviving node when the majority of a cluster is permanently lost.
 
@@ -65,7 +84,7 @@ def recover(
     members, even if they come back. Writes that they acknowledged and this disk never received are
     lost. The command first shows what is certain, which log entries are not known to be committed,
     and since when writes may be missing. With --compare it continues only if this disk's log is the
-    longest.
+    longest. It never joins two histories, as machines from snapshots may have.
 
     With backup.url, the command also supersedes the old cluster in the archive, waits until its
     lease has expired, and fetches any missing data from the archive.
@@ -80,36 +99,44 @@ def recover(
       quorepo cluster recover --compare /mnt/n2-data --dry-run -o json
     """
     require_linux()
+    if lost and not flags["drop_failing_entry"]:
+        raise click.UsageError("--lost needs --drop-failing-entry")
     from quorepo.cluster.backup.site.takeover import Takeover
-    from quorepo.cluster.core import GROUPS
-    from quorepo.cluster.members.lost_majority import furthest, inspect_disk
 
+    dry_run = flags["dry_run"]
     with stopped_node(config, compare, dry_run=dry_run) as (node, scratch):
-        survivors = [asyncio.run(inspect_disk(node.node.data_dir, GROUPS, scratch))]
-        for path in compare:  # these may be another user's, and are never changed
-            with scratch_folder(scratch or node.node.data_dir) as folder:
-                survivors.append(asyncio.run(inspect_disk(path, GROUPS, folder)))
-        best = furthest(survivors)
+        survivors = _inspect(node.node.data_dir, compare, scratch)
+        own = survivors[0]
+        settings = dataclasses.replace(
+            takeover_settings(node, "recover", without_archive=flags["without_archive"]),
+            exported=flags["exported"],
+            drops_failing=flags["drop_failing_entry"],
+            lost=lost,
+        )
+        takeover = Takeover(own, settings, survivors[1:])
+        preview = takeover.preview({}, scratch)
 
-        settings = takeover_settings(node, "recover", without_archive=without_archive)
-        takeover = Takeover(best, settings)
-        with scratch_folder(scratch or node.node.data_dir) as folder:
-            preview = takeover.preview({}, scratch if best is survivors[0] else folder)
-        _show(node, survivors, best, preview, output if dry_run else None)
+        best, shown = takeover.furthest(preview), preview
+        if best is not own:
+            rival = Takeover(best, settings, [one for one in survivors if one is not best])
+            with scratch_folder(scratch or own.data_dir) as folder:
+                shown = rival.preview({}, folder)
+        _show(node, survivors, best, shown, output if dry_run else None)
+        takeover.check(preview)
+        _refuse_shorter_log(own, best)
         if dry_run:
             note(f"dry run: {NOTHING_CHANGED}")
             return
 
-        if node.backup.url and not takeover.is_prepared:
-            _refuse_working_cluster(best, node)
+        # An older copy is more often one restored node of a cluster that still works.
+        if (node.backup.url or own.refused) and not takeover.is_prepared:
+            _refuse_working_cluster(own, node)
         confirm_by_name(
-            "what the lost members acknowledged and this disk never received is permanently lost"
-            + (", unless the archive has it" if takeover.logs else ""),
-            best.cluster_id,
-            force=force,
+            _danger(preview),
+            own.cluster_id,
+            force=flags["force"],
             typed=cluster_name,
-            again=f"quorepo cluster recover --config {shlex.quote(config)} --force"
-            + (" --without-archive" if without_archive else ""),
+            again=_forced_command(config, compare, lost, flags),
         )
 
         takeover.claim(note)
@@ -121,10 +148,53 @@ def recover(
         if report["archive"] or report["damaged"]:  # it may differ from the preview
             note("\n  ".join(["result:", *report_lines(report, node)]))
         click.echo(f"done: {best.node} is the only member of the new cluster {new_id}")
+        if kept := report["kept_journal"]:
+            click.echo(f"the old journal and the list of dropped changes stay in {kept}")
         for step in next_steps(node, config):
             click.echo(f"next: {step}")
 
     emit(_document(best, survivors, report), output, lines)
+
+
+def _inspect(data_dir: Path, compare: Sequence[Path], scratch: Path | None) -> list[Survivor]:
+    """Summarizes the node's own disk, and then the others. Raises Rejected, FatalError."""
+    from quorepo.cluster.core import GROUPS
+    from quorepo.cluster.members.lost_majority import inspect_disk, require_one_cluster
+
+    survivors = [asyncio.run(inspect_disk(data_dir, GROUPS, scratch))]
+    for path in compare:  # these may be another user's, and are never changed
+        with scratch_folder(scratch or data_dir) as folder:
+            survivors.append(asyncio.run(inspect_disk(path, GROUPS, folder)))
+    require_one_cluster(survivors)
+    return survivors
+
+
+def _danger(preview: Report) -> str:
+    if preview["dropped"]:
+        return "the changes that are listed as DROPPED are permanently lost"
+    danger = "what the lost members acknowledged and this disk never received is permanently lost"
+    return f"{danger}, unless the archive has it" if preview["archived_groups"] else danger
+
+
+def _forced_command(
+    config: str, compare: Sequence[Path], lost: Sequence[str], flags: dict[str, bool]
+) -> str:
+    words = ["quorepo", "cluster", "recover", "--config", config, "--force"]
+    words += [f"--{name.replace('_', '-')}" for name in flags if flags[name] and name != "force"]
+    words += [word for path in compare for word in ("--compare", str(path))]
+    words += [word for name in lost for word in ("--lost", name)]
+    return shlex.join(words)
+
+
+def _refuse_shorter_log(own: Survivor, best: Survivor) -> None:
+    if best is not own:
+        raise Failure(
+            f"the log in {best.data_dir} (node {best.node}) goes further than the one in "
+            f"{own.data_dir}",
+            unchanged=True,
+            next_step=f"run this on {best.node}'s machine, with its configuration",
+            exit_code=EXIT_REFUSED,
+        )
 
 
 def _refuse_working_cluster(survivor: Survivor, node: NodeConfig) -> None:
@@ -134,6 +204,14 @@ def _refuse_working_cluster(survivor: Survivor, node: NodeConfig) -> None:
 
     old = OldSite(survivor, load_peer_credentials(node))
     old.ask()
+    if old.leaders and survivor.refused:
+        raise Failure(
+            f"the cluster still works, led by {', '.join(old.leaders)}, and has refused this disk",
+            unchanged=True,
+            next_step='see "A wrong disk" in docs/recovery.md; if all machines were restored from '
+            "snapshots, stop the other nodes first",
+            exit_code=EXIT_REFUSED,
+        )
     if old.leaders:
         raise Failure(
             f"the cluster still works, led by {', '.join(old.leaders)}, and a recovery would "
@@ -152,26 +230,17 @@ def _show(
     report: Report,
     output: str | None,
 ) -> None:
-    """Says what would be lost; without `output`, on standard error. Raises Failure unless the
-    node's own log is the longest."""
+    """Says what would be lost; without `output`, on standard error."""
     document = _document(best, survivors, report)
-    lines = [*_preview(best, survivors), *report_lines(report, node)]
+    lines = [*_preview(best, survivors, report), *report_lines(report, node)]
     text = "\n".join([*lines, access_line(document["access_as_of_ms"])])
     if output is None:
         note(text)
     else:
         emit(document, output, lambda: click.echo(text))
-    if best.data_dir != node.node.data_dir:
-        raise Failure(
-            f"the log in {best.data_dir} (node {best.node}) goes further than the one in "
-            f"{node.node.data_dir}",
-            unchanged=True,
-            next_step=f"run this on {best.node}'s machine, with its configuration",
-            exit_code=EXIT_REFUSED,
-        )
 
 
-def _preview(best: Survivor, survivors: Sequence[Survivor]) -> list[str]:
+def _preview(best: Survivor, survivors: Sequence[Survivor], report: Report) -> list[str]:
     lines = [f"cluster {best.cluster_id}"]
     for survivor in survivors:
         ends = ", ".join(
@@ -181,11 +250,22 @@ def _preview(best: Survivor, survivors: Sequence[Survivor]) -> list[str]:
         lines.append(
             f"survivor {survivor.node} ({survivor.data_dir}): log ends at {ends}; {chosen}"
         )
-    for group in best.groups:
+    for group in _kept(best, report):
         lines += _group_lines(group, best.node)
     lines.append(f"this disk has {len(best.repositories)} repositories:")
     lines += [f"  {path} at revision {counter}" for path, counter in best.repositories]
     return lines
+
+
+def _kept(best: Survivor, report: Report) -> list[GroupSummary]:
+    """Returns the summaries of a disk's groups, without the changes that are dropped."""
+    cuts = {one["group"]: one["index"] for one in report["failing"]}
+    groups = []
+    for group in best.groups:
+        stop = cuts.get(group.group, group.last_index + 1)
+        pending = tuple(one for one in group.pending if one.index < stop)
+        groups.append(dataclasses.replace(group, pending=pending))
+    return groups
 
 
 def _group_lines(group: GroupSummary, node: str) -> list[str]:
@@ -237,11 +317,13 @@ def _document(best: Survivor, survivors: Sequence[Survivor], report: Report) -> 
                 for entry in group.pending
             ],
         }
-        for group in best.groups
+        for group in _kept(best, report)
     ]
 
     # Group 0 is the directory, which holds the users and grants.
-    archived_ms = report["result"][0]["not_known_after_ms"] if report["archive"] else 0
+    access_as_of_ms = report["result"][0]["not_known_after_ms"]
+    if not report["archive"]:
+        access_as_of_ms = min(access_as_of_ms, best.access_as_of_ms)
     return {
         "cluster_id": best.cluster_id,
         "goes_on": best.node,
@@ -250,7 +332,7 @@ def _document(best: Survivor, survivors: Sequence[Survivor], report: Report) -> 
         "repositories": [
             {"path": path, "revision": revision} for path, revision in best.repositories
         ],
-        "access_as_of_ms": archived_ms or best.access_as_of_ms,
+        "access_as_of_ms": access_as_of_ms,
         "lost": takeover_loss(report),
         **report,
     }

@@ -98,6 +98,11 @@ def _take_over(
     from quorepo.rpc.config.node_config import load_peer_credentials
 
     survivor = asyncio.run(inspect_disk(node.node.data_dir, GROUPS, scratch))
+    if survivor.refused:
+        raise _refused(
+            f"the disk in {survivor.data_dir} was refused: {survivor.refused}",
+            'use another learner, or see "Machines restored from snapshots" in docs/recovery.md',
+        )
     if not survivor.others:
         raise _refused(f"{survivor.node} is already the only member", "start it")
     settings = takeover_settings(node, "promote", without_archive=flags["without_archive"])
@@ -111,8 +116,9 @@ def _take_over(
     preview = known | takeover.preview({} if planned else old.committed, scratch)
     if flags["dry_run"]:
         return preview
-    if not flags["yes"]:
+    if not flags["yes"] or preview["disagreements"]:
         note("\n".join(_lines(preview, node, is_planned=planned)))
+    takeover.check(preview)
     given = "".join(f" --{name.replace('_', '-')}" for name, is_set in flags.items() if is_set)
     confirm(
         f"Permanently abandon all other nodes and continue with {survivor.node}?",

@@ -8,13 +8,14 @@ import shlex
 import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from quorepo.rpc.cli.common.failures import EXIT_REFUSED, EXIT_UNAVAILABLE, EXIT_UNKNOWN, Failure
 from quorepo.rpc.cli.common.output import note
 from quorepo.rpc.cli.common.scratch import scratch_folder
+from quorepo.storage.certainty import without_conclusion
 
 if TYPE_CHECKING:
     from quorepo.cluster.backup.site.takeover import Report, TakeoverSettings
@@ -40,6 +41,7 @@ def stopped_node(
     Yields the configuration, and for a dry run the scratch folder that takes all its writes.
     """
     from quorepo.cluster.backup.archive.faults import ArchiveRefused, ArchiveUnavailable
+    from quorepo.cluster.state.failing_entry import REMEDY, FailingEntry
     from quorepo.rpc.config.node_config import load_config
     from quorepo.storage.disk.disk_error import finding, read_note, refuse_noted
     from quorepo.storage.errors import ConfigError, FatalError, OutcomeUnknown, QuorepoError
@@ -63,6 +65,10 @@ def stopped_node(
 
             scratch = stack.enter_context(_dry_run_folder()) if dry_run else None
             yield node, scratch  # the handlers below also catch the errors of the caller's block
+        except FailingEntry as error:
+            raise Failure(
+                str(error), unchanged=True, next_step=REMEDY, exit_code=EXIT_REFUSED
+            ) from error
         except FatalError as error:
             raise Failure(str(error), exit_code=EXIT_REFUSED) from error
         except ArchiveRefused as error:
@@ -103,7 +109,7 @@ def after_claim() -> Iterator[None]:
     except (QuorepoError, FatalError, OSError, sqlite3.OperationalError) as error:
         why, step = str(error), "fix the cause and run this again"
         if isinstance(error, QuorepoError):
-            why, step = error.message, error.next_step or step
+            why, step = without_conclusion(error.message), error.next_step or step
         raise Failure(
             f"the takeover is not complete: {why}", next_step=step, exit_code=EXIT_UNKNOWN
         ) from error
@@ -132,17 +138,70 @@ def report_lines(report: Report, node: NodeConfig, *, is_planned: bool = False) 
     lines = [f"timeline {report['new_timeline']} follows timeline {report['timeline']}"]
     for one in report["result"]:
         line = f"group {one['group']} goes on after entry {one['log_ends_at']}"
-        if report["archive"]:
+        if one["group"] in report["archived_groups"]:
             line += f"; the archive adds {one['entries_added']} entries"
         if one["entries_replaced"]:
             line += f", in place of {one['entries_replaced']} that were not certain"
         lines.append(line)
+    lines += _history_lines(report) + _dropped_lines(report)
     lines += [f"LOST, though committed: {text}" for text in report["missing"]]
     lines += [f"DAMAGED: {path} lacks a pack" for path in report["damaged"]]
     lines += [f"purged: repository {key}" for key in report["purged"]]
     lines += [f"{one['path']}: {one['what']}" for one in report["mended"]]
     lines.append(takeover_loss(report, is_planned=is_planned))
     return lines if is_planned else lines + _fence_lines(report, node)
+
+
+def _history_lines(report: Report) -> list[str]:
+    lines = [
+        f"warning: {one['node']} ({one['data_dir']}) was refused as an older copy, so it may lack "
+        f"acknowledged pushes and revocations of any age: {one['refused']}"
+        for one in report["older_copies"]
+    ]
+    lines += map(_disagreement_line, report["disagreements"])
+    if report["archive"] and not report["archived_groups"]:
+        lines.append(
+            "the archive adds nothing, because its log may be another history; it stays "
+            f"restorable as timeline {report['timeline']}"
+        )
+    return lines
+
+
+def _disagreement_line(found: dict[str, Any]) -> str:
+    if found["relation"] == "foreign":
+        return f"the archive adds nothing to group {found['group']}, where it has the other history"
+
+    names = [
+        f"{side['node']} ({side['data_dir']})" if side["node"] else "the archive"
+        for side in found["sides"]
+    ]
+    logs = f"the logs of group {found['group']} of {' and '.join(names)}"
+    ends = f"they end at {' and '.join(iso_time(side['last_ms']) for side in found['sides'])}"
+    if found["relation"] == "unknown":
+        return f"NOT COMPARED: {logs} do not overlap, and may be different histories; {ends}"
+
+    where = f"from entry {found['index']} on, after {iso_time(found['shared_ms'])}"
+    if found["relation"] == "replaced":
+        return (
+            f"warning: {logs} differ {where}. Raft has replaced the older entries, which were not "
+            "acknowledged unless machines were restored from snapshots; then export each disk first"
+        )
+    return f"DIFFERENT HISTORIES: {logs} differ {where}; {ends}"
+
+
+def _dropped_lines(report: Report) -> list[str]:
+    from quorepo.cluster.disk.pending import Pending
+
+    lines = [
+        f"entry {one['index']} of group {one['group']} ({one['kind']}) cannot be applied "
+        f"({one['cause']}), so that log ends before it"
+        for one in report["failing"]
+    ]
+    for change in (Pending(**one) for one in report["dropped"]):
+        label = "DROPPED, though it may revoke access" if change.may_revoke else "DROPPED"
+        where = f"entry {change.index} of group {change.group}, {iso_time(change.time_ms)}"
+        lines.append(f"{label}: {where}: {change}")
+    return lines
 
 
 def takeover_loss(report: Report, *, is_planned: bool = False) -> str:
@@ -153,7 +212,8 @@ def takeover_loss(report: Report, *, is_planned: bool = False) -> str:
     if is_planned:
         return "lost: nothing; the move waits for every write that the old site acknowledged"
     after_ms = min(one["not_known_after_ms"] for one in report["result"][1:])
-    return lost_line(iso_time(after_ms), is_whole=not (report["missing"] or report["damaged"]))
+    named = ("missing", "damaged", "dropped", "disagreements", "older_copies")
+    return lost_line(iso_time(after_ms), is_whole=not any(report[key] for key in named))
 
 
 def lost_line(after: str, *, is_whole: bool) -> str:

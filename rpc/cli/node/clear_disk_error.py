@@ -90,6 +90,7 @@ def _accept_states(data_dir: Path, config: str, *, yes: bool, loses_access: bool
 
     from quorepo.cluster.disk.stopped_disk import kept_stopped
     from quorepo.cluster.repair.acceptance import REPORT_FILE, accept, drafted
+    from quorepo.cluster.state.failing_entry import REMEDY, FailingEntry
     from quorepo.storage.errors import DamagedState, FatalError, Rejected
 
     again = f"quorepo node clear-disk-error --config {shlex.quote(config)} --accept-state --yes"
@@ -107,6 +108,9 @@ def _accept_states(data_dir: Path, config: str, *, yes: bool, loses_access: bool
                 confirm(f"{question}. Accept that?", yes=loses_access, again=again)
             confirm("Accept the rows as they are?", yes=yes, again=again)
             kept = accept(data_dir, drafts)
+    except FailingEntry as error:
+        problem = f"the state of group {error.group} passes all checks, but {error}"
+        raise Failure(problem, unchanged=True, next_step=REMEDY) from error
     except (DamagedState, FatalError, sqlite3.Error) as error:
         if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_FULL:
             problem = "the disk has no space for a copy of the states"

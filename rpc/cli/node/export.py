@@ -86,6 +86,8 @@ def export(target: Path, config: str, below: str, output: str) -> None:
             say(f"not whole: {one.path or one.repository_id} ({one.folder}): {one.fault}")
         for fault in done.faults:
             say(f"not whole: {fault}")
+        for change in done.left_out:
+            say(f"left out: entry {change.index} of group {change.group}: {change}")
 
     emit(dataclasses.asdict(done), output, lines)
     if broken or done.faults:

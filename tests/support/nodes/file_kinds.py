@@ -34,6 +34,7 @@ _REPOSITORY = rf"{_GROUP}(repositories|retired)/\w+\.git/"
 _PACK = rf"{_REPOSITORY}objects/pack/pack-\w+\."
 _DERIVED = rf"{_REPOSITORY}objects/info/quorepo-\w+\."
 _STATE_TEST = "system/cluster/disk/test_damaged_state.py"
+_RECOVERY_TEST = "unit/cluster/backup/site/test_failing_entries.py"
 _SMALL_TEST = "unit/cluster/disk/test_small_files.py"  # only a tier or a large site has them
 
 KINDS = {
@@ -74,6 +75,7 @@ KINDS = {
     "probe": Kind("disk-probe", REPAIRED),
     "never read": Kind(r"lock|journal/LOCK|spare-room|spare-inodes/.*|url-answered-\w+", HARMLESS),
     "before an acceptance": Kind(r"before-accept/.*", HARMLESS, tested_by=_STATE_TEST),
+    "before a recovery": Kind(r"before-recover/.*", HARMLESS, tested_by=_RECOVERY_TEST),
     "set aside": Kind(rf"{_GROUP}(damaged|retired/packs)/.*", HARMLESS, is_transient=True),
     "staged": Kind(rf"{_GROUP}(quarantine|copies)/[^/]+", HARMLESS, is_transient=True),
     "peeled tags": Kind(f"{_REPOSITORY}peeled", HARMLESS, tested_by=_SMALL_TEST),

@@ -278,7 +278,7 @@ def test_a_state_on_which_the_journal_fails_is_refused(copy_of, monkeypatch):
     change_rows(path, "UPDATE repositories SET counter = 1")
     monkeypatch.setattr(acceptance, "make_consistent", lambda *_: [])
 
-    with pytest.raises(DamagedState, match="UNIQUE"):
+    with pytest.raises(DamagedState, match=r"entry \d+ of group 1 .* IntegrityError"):
         accept_all(layout)
 
     assert [

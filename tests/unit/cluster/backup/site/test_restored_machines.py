@@ -1,0 +1,211 @@
+"""A recovery takes the disks of machines from snapshots, and never joins two histories."""
+
+import itertools
+
+import pytest
+from support.backup.stopped_cluster import History, StoppedCluster
+
+from quorepo.cluster.backup.archive.timelines import timeline_numbers
+from quorepo.cluster.backup.site.old_site import OldSite
+from quorepo.cluster.backup.site.takeover import Takeover
+from quorepo.cluster.members.histories import Mark, Relation, Trail, compare
+from quorepo.cluster.wrong_disk import read_wrong_disk, record_wrong_disk
+
+HOUR_MS = 3_600_000
+
+
+@pytest.fixture
+def cluster(tmp_path, monkeypatch):
+    return StoppedCluster(tmp_path, monkeypatch)
+
+
+@pytest.fixture
+def snapshot():
+    return History().push("a")
+
+
+def refuse(disk, reason="forgotten"):
+    record_wrong_disk(disk, reason, "it is an older copy", "n3")
+
+
+def relations(preview):
+    return {(one["group"], one["relation"]) for one in preview["disagreements"]}
+
+
+def assert_asks_for_exports(cluster, name, done):
+    assert (done.exit_code, cluster.is_unchanged(name)) == (5, True)
+    assert "quorepo node export for each disk" in " ".join(done.stderr.split())
+
+
+@pytest.mark.parametrize("reason", ["older-start", "other-history", "forgotten"])
+def test_an_older_copy_is_taken_after_a_warning(cluster, snapshot, reason):
+    refuse(cluster.write("n2", snapshot), reason)
+    refuse(disk := cluster.write("n1", snapshot.push("b")), reason)
+
+    done = cluster.recover("n1", compare=["n2"])
+    assert (done.exit_code, cluster.pushes("n1"), read_wrong_disk(disk)) == (0, "ab", None)
+    assert done.stderr.count("was refused as an older copy") == 2
+    assert "lost: only" not in done.stderr
+
+
+@pytest.mark.parametrize("reason", ["runs-twice", "diverged", "unknown"])
+def test_a_disk_that_was_refused_for_another_reason_is_not(cluster, snapshot, reason):
+    cluster.write("n1", snapshot)
+    refuse(cluster.write("n2", snapshot), reason)
+
+    for done in (cluster.recover("n2"), cluster.recover("n1", "--exported", compare=["n2"])):
+        assert (done.exit_code, "was refused" in done.stderr) == (5, True)
+
+
+def test_an_older_copy_does_not_leave_a_cluster_that_works(cluster, snapshot, monkeypatch):
+    refuse(cluster.write("n1", snapshot))
+    monkeypatch.setattr(OldSite, "leaders", ["n2"])
+
+    assert "still works" in cluster.recover("n1").stderr
+    assert "was refused" in cluster.run("n1", "cluster", "take-over", "--yes", "--force").stderr
+    assert cluster.is_unchanged("n1")
+
+
+def test_snapshots_that_were_never_started_have_one_history(cluster, snapshot):
+    cluster.write("n1", snapshot)
+    cluster.write("n3", snapshot.push("b"))
+    cluster.archive(snapshot.push("c"))
+
+    assert "goes further" in cluster.recover("n1", compare=["n3"]).stderr
+    assert cluster.recover("n3", compare=["n1"]).exit_code == 0
+    assert cluster.pushes("n3") == "abc"
+
+
+@pytest.mark.parametrize(("term", "kept"), [(2, "n1"), (2, "n3"), (3, "n1"), (3, "n3")])
+def test_disks_that_differ_are_exported_first_and_either_may_continue(
+    cluster, snapshot, term, kept
+):
+    """The restored majority may or may not have repeated the third machine's term."""
+    cluster.write("n1", snapshot.copy(HOUR_MS).elect(term).push("xy"))
+    cluster.write("n3", snapshot.copy().elect(2).push("b"))
+    others = ["n3" if kept == "n1" else "n1"]
+
+    preview = cluster.preview(kept, compare=others)
+    assert relations(preview) == {(0, "different"), (1, "different")}
+    assert {one["index"] for one in preview["disagreements"]} == {3}
+    assert preview["access_as_of_ms"] == snapshot.logs[0].entries[-1].time_ms
+    assert_asks_for_exports(cluster, kept, cluster.recover(kept, compare=others))
+
+    done = cluster.recover(kept, "--exported", compare=others)
+    assert "DIFFERENT HISTORIES" in done.stderr
+    assert cluster.pushes(kept) == {"n1": "axy", "n3": "ab"}[kept]
+
+
+@pytest.mark.parametrize("applied", [None, {1: 2}], ids=["applied", "tail"])
+def test_an_archive_with_another_history_adds_nothing_to_any_group(cluster, snapshot, applied):
+    """Both have elected a leader for term 2, so indexes and terms agree."""
+    cluster.write("n1", snapshot.copy(HOUR_MS).elect(2, groups=[1]).push("x"), applied=applied)
+    snapshot.elect(2, groups=[1]).push("bcd").change_access(set_signing_key={"key": b"k" * 32})
+    archive = cluster.archive(snapshot)[1].archive
+
+    assert relations(cluster.preview("n1")) == {(1, "different")}
+    assert_asks_for_exports(cluster, "n1", cluster.recover("n1"))
+    assert_asks_for_exports(cluster, "n1", cluster.run("n1", "cluster", "take-over", "--yes"))
+    assert timeline_numbers(archive) == [1]
+
+    assert "the archive adds nothing" in cluster.recover("n1", "--exported").stderr
+    assert cluster.pushes("n1") == "ax"
+    assert cluster.rows("n1", 0, "SELECT length(key) FROM signing_key") == []
+    assert timeline_numbers(archive) == [1, 2]
+
+
+def test_a_group_that_the_other_history_has_archived_is_not_joined(cluster, snapshot):
+    """The archive was ahead of the restored n1 only in group 1, so n1 has continued group 0."""
+    restored = snapshot.copy(HOUR_MS).elect(2).push("x")
+    cluster.write("n1", restored.change_access(set_signing_key={"key": b"k" * 32}))
+    cluster.write("n3", snapshot.push("b"))
+    snapshot.push("c").logs[0] = restored.logs[0]
+    cluster.archive(snapshot)
+
+    assert cluster.preview("n3", compare=["n1"])["archived_groups"] == [1]
+    assert cluster.recover("n3", "--exported", compare=["n1"]).exit_code == 0
+    assert cluster.pushes("n3") == "abc"
+    assert cluster.rows("n3", 0, "SELECT length(key) FROM signing_key") == []
+
+
+def test_an_archive_that_gets_another_history_after_the_comparison_is_not_joined(
+    cluster, snapshot, monkeypatch
+):
+    cluster.write("n1", snapshot.copy(HOUR_MS).push("xy"), applied={1: 2})
+    cluster.archive(snapshot.push("b"))
+    monkeypatch.setattr(Takeover, "_compare", lambda takeover: [])
+
+    assert "the archive has another entry 3" in cluster.recover("n1").stderr
+    assert cluster.is_unchanged("n1")
+
+
+def test_a_replaced_tail_is_another_history_only_after_a_restore(cluster, snapshot):
+    disk = cluster.write("n1", snapshot.copy(HOUR_MS).elect(2).push("x"))
+    cluster.write("n3", snapshot.push("b"), applied={1: 2})  # a snapshot may lose the last batches
+
+    assert relations(cluster.preview("n1", compare=["n3"])) == {(1, "replaced")}
+    assert cluster.recover("n1", "--dry-run", compare=["n3"]).exit_code == 0
+    assert "goes further" in cluster.recover("n3", compare=["n1"]).stderr
+
+    refuse(disk)
+    assert_asks_for_exports(cluster, "n1", cluster.recover("n1", compare=["n3"]))
+
+
+def test_logs_without_an_overlap_need_the_archive_or_exports(cluster, snapshot):
+    cluster.write("n1", snapshot)
+    cluster.write("n3", snapshot.push("bcd"), first=4)
+
+    assert relations(cluster.preview("n3", compare=["n1"])) == {(1, "unknown")}
+    done = cluster.recover("n3", compare=["n1"])
+    assert_asks_for_exports(cluster, "n3", done)
+    assert "NOT COMPARED" in done.stderr
+    assert "goes further" in cluster.recover("n1", "--exported", compare=["n3"]).stderr
+
+    cluster.archive(snapshot)
+    assert cluster.recover("n3", compare=["n1"]).exit_code == 0
+
+
+def test_an_archive_without_an_overlap_stops_a_recovery_but_no_takeover(cluster, snapshot):
+    cluster.archive(snapshot)
+    cluster.write("n1", snapshot.push("bcd"), first=4)
+
+    assert_asks_for_exports(cluster, "n1", cluster.recover("n1"))
+    done = cluster.run("n1", "cluster", "take-over", "--yes")
+    assert (done.exit_code, "NOT COMPARED" in done.stderr) == (0, True)
+    assert cluster.pushes("n1") == "abcd"
+
+
+def trail(text, certain=0, first=1):
+    """`text` has a term and a time for each entry; `-` after them marks a no-op."""
+    marks = (Mark(int(one[0]), int(one[1]), not one.endswith("-")) for one in text.split())
+    return Trail(dict(enumerate(marks, first)), certain)
+
+
+SAME, REPLACED, DIFFERENT, UNKNOWN, _ = Relation
+AFTER_SNAPSHOT = Trail({2: Mark(1, 2, is_exact=False)}, 2)
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "expected"),
+    [
+        (trail("11 12"), trail("11 12 13"), SAME),
+        (trail("11 12"), trail("12 13", first=2), SAME),
+        (trail("11 12"), trail("13", first=3), UNKNOWN),
+        (trail("11 12"), trail("11 13"), DIFFERENT),
+        (trail("11 12"), trail("11 23"), REPLACED),
+        (trail("11 12", certain=2), trail("11 23"), DIFFERENT),
+        (trail("11 12-"), trail("11 23"), SAME),
+        (trail("11 12 34"), trail("11 23 35"), DIFFERENT),
+        (trail("11 12"), trail("23", first=2), UNKNOWN),
+        (trail("11 12 13"), trail("11 14 13"), DIFFERENT),  # Raft has spliced two histories
+        (AFTER_SNAPSHOT, trail("11 12 13"), SAME),
+        (AFTER_SNAPSHOT, trail("11 15 16"), UNKNOWN),
+        (AFTER_SNAPSHOT, trail("11 22"), DIFFERENT),
+    ],
+)
+def test_two_logs_are_compared_by_terms_and_times(one, other, expected):
+    restored = DIFFERENT if expected == REPLACED else expected
+    for pair in itertools.permutations((one, other)):
+        assert compare(*pair, may_be_restored=False).relation == expected
+        if expected != UNKNOWN:
+            assert compare(*pair, may_be_restored=True).relation == restored
