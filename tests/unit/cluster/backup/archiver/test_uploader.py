@@ -290,9 +290,7 @@ def test_no_purge_is_noted_in_an_archive_that_a_twin_has_continued(node):
     node.archive.create(ArchivedLog(node.archive, 1, 1).receipt_name(Stamp(99, 1, now_ms())))
     node.machine.apply(log_pb2.DeleteRepository(repository_id=REPOSITORY))
     node.machine.apply(log_pb2.PurgeRepository(repository_id=REPOSITORY))
-    with pytest.raises(
-        ArchiveUnusable, match=r"copies of the disks.*loses every write"
-    ):
+    with pytest.raises(ArchiveUnusable, match=r"copies of the disks.*loses every write"):
         back_up(led)
     assert not node.archive.purged()
 
