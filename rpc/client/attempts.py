@@ -87,6 +87,7 @@ class Attempts:
         self._failed_loads = 0
         self._of_load: ApiError | None = None  # the last answer that told of a load
         self._cause: ApiError | None = None  # why a node was last not reached, if not by a timeout
+        self._refusal: ApiError | None = None  # the last answer that a node refused with
         self._certainty: Certainty[ApiError] = Certainty()
 
     @property
@@ -127,6 +128,8 @@ class Attempts:
         self._failures += 1
         if error.reason == "TRANSPORT" and error.code != "DEADLINE_EXCEEDED":
             self._cause = error
+        elif error.reason != "TRANSPORT" and not uncertain:
+            self._refusal = error
         delay_s = self._delay_s(error)
         if delay_s >= self.time_left_s():
             raise self.gave_up(error) from error
@@ -141,18 +144,25 @@ class Attempts:
     def gave_up(self, last: ApiError) -> ApiError:
         """The error of a call whose time is over."""
         if not self._certainty.is_certain():
-            return self._unknown(self._certainty.unknown_cause)
+            cause = self._certainty.unknown_cause
+            return outcome_unknown(
+                cause, self.request_id, repeatable=self._repeatable, refusal=self._refusal
+            )
         if self._of_load is not None:  # it says more than a timeout, or a node that is down
             return self._of_load
-        if isinstance(last, Unavailable) or last.reason != "TRANSPORT":
+        names_cause = isinstance(last, Unavailable) or last.reason != "TRANSPORT"
+        if names_cause and self._refusal in (None, last):
             return last
+
         # The call's end may have cut the last attempt short, which then names no cause.
         is_cut = last.code == "DEADLINE_EXCEEDED" and self._cause is not None
         before = f" (before that: {self._cause})" if is_cut else ""
+        before = _quoted(self._refusal) or before
         return Unavailable(
-            with_conclusion(f"{last}{before}"),
+            with_conclusion(f"{without_conclusion(str(last))}{before}"),
             reason="UNAVAILABLE",
             code=last.code,
+            metadata=last.metadata,
             request_id=self.request_id,
         )
 
@@ -203,15 +213,23 @@ class Attempts:
         return max(error.retry_delay_s or 0.0, backoff_s) * random.uniform(0.7, 1.3)  # noqa: S311
 
 
-def outcome_unknown(cause: ApiError, request_id: str, *, repeatable: bool) -> OutcomeUnknown:
-    """The error of a change that may have been made."""
+def _quoted(refusal: ApiError | None) -> str:
+    """Returns a remark with a node's last refusal, which says more than a timeout after it."""
+    return f" (the last refusal: {without_conclusion(str(refusal))})" if refusal else ""
+
+
+def outcome_unknown(
+    cause: ApiError, request_id: str, *, repeatable: bool, refusal: ApiError | None = None
+) -> OutcomeUnknown:
+    """The error of a change that may have been made. `refusal` is that of another attempt."""
     advice = "a retry is harmless" if repeatable else "check the outcome before you retry"
     if "request_expired" in cause.metadata:
         advice = "check the outcome before you send it with a new request id"
     elif request_id:
         advice = f"retry it with request_id {request_id!r}"
     return OutcomeUnknown(
-        f"{without_conclusion(str(cause))}; it may have been done or may be done yet: {advice}",
+        f"{without_conclusion(str(cause))}{_quoted(refusal)}; it may have been done or may be done "
+        f"yet: {advice}",
         reason="OUTCOME_UNKNOWN",
         code=cause.code,
         conclusion="unknown",

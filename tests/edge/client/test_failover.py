@@ -467,6 +467,25 @@ def test_a_last_attempt_that_was_cut_short_does_not_hide_the_cause() -> None:
     assert "timed out (before that: bad certificate)" in str(attempts.gave_up(cut))
 
 
+@pytest.mark.parametrize(
+    ("conclusion", "raised"), [("rejected", errors.Unavailable), ("unknown", errors.OutcomeUnknown)]
+)
+def test_the_last_refusal_is_shown_after_a_deadline(conclusion, raised) -> None:
+    attempts = Attempts(1000.0, 1.0, 3, "id")
+    for text in ("no leader", "the disk is full; nothing was changed"):
+        attempts.failed(errors.Unavailable(text, reason="UNAVAILABLE", code="UNAVAILABLE"))
+    cut = errors.ApiError(
+        "timed out", reason="TRANSPORT", code="DEADLINE_EXCEEDED", conclusion=conclusion
+    )
+    attempts.failed(cut)
+
+    error = attempts.gave_up(cut)
+
+    assert (type(error), error.conclusion) == (raised, conclusion)
+    assert str(error).startswith("timed out (the last refusal: the disk is full); ")
+    assert ("nothing was changed" in str(error)) == (conclusion == "rejected")
+
+
 def self_signed(name: str) -> tuple[bytes, bytes]:
     """Certificate and key of 127.0.0.1, PEM."""
     key = ec.generate_private_key(ec.SECP256R1())
