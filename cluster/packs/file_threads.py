@@ -98,5 +98,5 @@ class FileThreads:
         try:
             future = loop.run_in_executor(self._executor, function, *arguments)
         except RuntimeError as error:
-            raise Unavailable("this node is shutting down") from error
+            raise Unavailable("this node is shutting down, or cannot start a thread") from error
         return await future

@@ -11,7 +11,7 @@ import os
 import sys
 import time
 from collections.abc import Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from itertools import islice
 from pathlib import Path
 
@@ -50,16 +50,47 @@ _speed = _DiskSpeed()
 
 
 def fsync_together(descriptors: Sequence[int]) -> None:
-    """Syncs the files in parallel. Raises the OSError of a sync that fails."""
+    """Syncs the files in parallel, or one after the other if no thread can be started.
+
+    Raises the OSError of a sync that fails.
+    """
     syncs = []
+    own = list(descriptors[::_WIDTH])
     try:
         for start in range(1, min(_WIDTH, len(descriptors))):
-            syncs.append(_threads.submit(_fsync_each, descriptors[start::_WIDTH]))
-        _fsync_each(descriptors[::_WIDTH])
+            share = descriptors[start::_WIDTH]
+            if (sync := _start_sync(share)) is None:
+                own += share
+            else:
+                syncs.append(sync)
+        _fsync_each(own)
     finally:
         wait(syncs)  # the caller must not close a descriptor during its sync
     for sync in syncs:
         sync.result()
+
+
+def _start_sync(descriptors: Sequence[int]) -> Future[None] | None:
+    """Syncs files in another thread. Returns None if the caller has to sync them."""
+    sync: Future[None] = Future()
+
+    def run() -> None:
+        if sync.set_running_or_notify_cancel():
+            try:
+                _fsync_each(descriptors)
+            except BaseException as error:  # noqa: BLE001 - the caller raises it
+                sync.set_exception(error)
+            else:
+                sync.set_result(None)
+
+    try:
+        _threads.submit(run)
+    except RuntimeError:
+        # The pool has queued the work before it failed to start a thread. Another thread could run
+        # it much later, when the descriptors belong to other files, and swallow their errors.
+        if sync.cancel():
+            return None
+    return sync
 
 
 def _fsync_each(descriptors: Sequence[int]) -> None:

@@ -59,3 +59,15 @@ def test_sixteen_slow_syncs_overlap_and_any_failure_is_raised(disk, paths, monke
     monkeypatch.setattr(os, "fsync", fsync)
     with pytest.raises(OSError, match="the disk failed"):
         syncing.fsync_paths(paths[:16])
+
+
+def test_without_a_thread_each_file_is_synced_once_and_none_later(disk, paths, monkeypatch):
+    def refuse(_thread):
+        raise RuntimeError("can't start new thread")
+
+    with monkeypatch.context() as limited:
+        limited.setattr(threading.Thread, "start", refuse)
+        syncing.fsync_paths(paths)
+    syncing._threads.submit(lambda: None).result()  # after all that the pool had queued
+
+    assert sorted(disk.synced) == sorted(path.stat().st_ino for path in paths)
