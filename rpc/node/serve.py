@@ -21,7 +21,13 @@ from quorepo.rpc.node.memory_guard import guard_memory
 from quorepo.rpc.node.pid_file import AlreadyRunning, pid_file
 from quorepo.rpc.node.requirements import check_machine
 from quorepo.rpc.node.runtime_dir import runtime_directory
-from quorepo.rpc.node.supervisor import Supervisor, archiver_child, node_children
+from quorepo.rpc.node.supervisor import (
+    RESTART,
+    ErrorWatch,
+    Supervisor,
+    archiver_child,
+    node_children,
+)
 from quorepo.storage.disk.disk_error import finding, next_step, read_note
 from quorepo.storage.errors import FatalError
 from quorepo.storage.processes.log_relay import relayed_stderr
@@ -129,27 +135,14 @@ def _serve(config_argument: str, stops_on_hangup: bool, last: contextlib.ExitSta
                 _say(f"node {name!r} was not started: {error}")
                 return EXIT_ALREADY_RUNNING
 
-        runtime_dir = stack.enter_context(runtime_directory())
-        fifo = runtime_dir / FIFO_NAME
-        os.mkfifo(fifo, 0o600)
-        os.environ[FOLDER_VARIABLE] = str(runtime_dir)  # for all processes of the node
-        offer_samples("supervisor")
-
-        changes = stack.enter_context(shared_file("changes"))
-        finish_s = config.node.stop_delay_s + config.node.stop_timeout_s
-        fronts = config.workers.front_count
-        children = node_children(path, runtime_dir, changes.fileno(), finish_s, fronts)
-        if config.backup.url or config.tier.url:
-            children += (archiver_child(path, runtime_dir),)
-
         tls = None if config.http.tls is None else probe_context(credentials)
         watch = DiskWatch(config.node.data_dir, config.listen.http, tls)
         stack.callback(watch.close)
 
-        supervisor = Supervisor(
-            children, watch=watch, stops_on_hangup=stops_on_hangup, runtime_file=fifo
-        )
-        code = asyncio.run(_supervise(supervisor, config))
+        code = RESTART
+        while code == RESTART:
+            with _early_signals(stops_on_hangup):  # a supervisor leaves none of its handlers
+                code = _run_children(config, path, watch, stops_on_hangup)
 
     if code == FatalError.EXIT_CONFIG:
         # The child may have met a port in use, or have missed an address that returns.
@@ -162,6 +155,26 @@ def _serve(config_argument: str, stops_on_hangup: bool, last: contextlib.ExitSta
     elif code in _WHY:
         _say(f"node {name!r}: {_WHY[code]}")
     return code
+
+
+def _run_children(config: NodeConfig, path: Path, watch: ErrorWatch, stops_on_hangup: bool) -> int:
+    """Runs the node's processes in a new runtime folder, and returns the supervisor's code."""
+    with runtime_directory() as runtime_dir, shared_file("changes") as changes:
+        fifo = runtime_dir / FIFO_NAME
+        os.mkfifo(fifo, 0o600)
+        os.environ[FOLDER_VARIABLE] = str(runtime_dir)  # for all processes of the node
+        offer_samples("supervisor")
+
+        finish_s = config.node.stop_delay_s + config.node.stop_timeout_s
+        fronts = config.workers.front_count
+        children = node_children(path, runtime_dir, changes.fileno(), finish_s, fronts)
+        if config.backup.url or config.tier.url:
+            children += (archiver_child(path, runtime_dir),)
+
+        supervisor = Supervisor(
+            children, watch=watch, stops_on_hangup=stops_on_hangup, runtime_file=fifo
+        )
+        return asyncio.run(_supervise(supervisor, config))
 
 
 def prepare(config: NodeConfig, path: Path) -> Credentials:

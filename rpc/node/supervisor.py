@@ -44,6 +44,7 @@ _NEVER_RESTARTED = frozenset({FatalError.EXIT_IO_ERROR, FatalError.EXIT_CONFIG})
 # These ends do not show that a start cannot succeed. On a full disk the edge still serves.
 _NO_FAILED_START = frozenset({EXIT_OK, FatalError.EXIT_NO_SPACE, -signal.SIGKILL, -signal.SIGTERM})
 _REAP_AGAIN_S = 0.1
+RESTART = -1  # no exit code: the runtime files were deleted, and the children have stopped
 # glibc gives threads up to eight heaps for each core, and each heap keeps the memory of the largest
 # buffers that it ever had. With a tier, a node grew by half a GiB in half an hour on two cores.
 _FEW_ARENAS = {"MALLOC_ARENA_MAX": "2"}
@@ -64,6 +65,7 @@ class ChildSpec:
     reports_disk_errors: bool = False  # even if it is expendable
     turn_cpu_s_max: float = math.inf  # a longer turn of its event loop counts as an endless loop
     variables: tuple[str, ...] | None = None  # the only ones that it inherits; None: all
+    socket: Path | None = None  # through which the others call it, once it listens
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -77,6 +79,7 @@ class RestartPolicy:
     )
     stop_timeout_s: float = 15.0  # for one process to end after SIGTERM, then SIGKILL
     failed_starts_max: int = 5  # of a process that was never healthy; then the node ends
+    files_interval_s: float = 2.0  # between two checks of the runtime files
 
     def next_backoff_s(self, previous_s: float, ran_s: float) -> float:
         """Returns the wait before restarting a process that ran for `ran_s`. `previous_s` is the
@@ -134,7 +137,8 @@ def node_children(
         expendable=True,
         variables=WORKER_VARIABLES,
     )
-    return (template, child("core"), *(front(f"front-{n + 1}") for n in range(fronts)), edge)
+    core = dataclasses.replace(child("core"), socket=runtime_dir / "core.sock")
+    return (template, core, *(front(f"front-{n + 1}") for n in range(fronts)), edge)
 
 
 def archiver_child(config: Path, runtime_dir: Path) -> ChildSpec:
@@ -158,8 +162,8 @@ class Supervisor:
     ) -> None:
         """Creates a supervisor. SIGHUP reloads the children's files, unless `stops_on_hangup`.
 
-        If `runtime_file` is gone, so are the sockets beside it, and a restarted child could not
-        reach the others. The node then exits, so that its service manager restarts all of it.
+        If `runtime_file` or a child's socket is gone, the children cannot open new connections to
+        each other. The supervisor then stops them all, and `run` returns `RESTART`.
         """
         self._runtime_file = runtime_file
         self._stops_on_hangup = stops_on_hangup
@@ -191,6 +195,8 @@ class Supervisor:
         if self._watch is not None:
             loop.add_reader(self._watch.reading, self._give_up, self._watch)
         watchdog = asyncio.create_task(feed_watchdog())
+        files = asyncio.create_task(self._watch_files())
+        log_failure(files, "watch the runtime files")
         keepers = {spec.name: asyncio.create_task(self._keep(spec)) for spec in self._children}
         try:
             stopping = asyncio.create_task(self._stopping.wait())
@@ -198,10 +204,12 @@ class Supervisor:
             self._stopping.set()
             # After STOPPING, systemd kills the node within TimeoutStopSec and restarts it. That
             # would forget a disk error that is not recorded yet.
-            if self._settling is None:
-                notify("STOPPING=1", "STATUS=")
-            else:
+            if self._settling is not None:
                 notify("STATUS=out of service after an I/O error")
+            elif self._exit_code == RESTART:
+                notify("STATUS=restarting its processes")
+            else:
+                notify("STOPPING=1", "STATUS=")
             for spec in reversed(self._children):
                 await self._end(spec)
                 if not spec.expendable:
@@ -211,6 +219,7 @@ class Supervisor:
                 await self._settling
         finally:
             watchdog.cancel()
+            files.cancel()
             self._kill_all()
             for number in (*_STOP_SIGNALS, signal.SIGHUP, RESTART_OTHERS_SIGNAL):
                 loop.remove_signal_handler(number)
@@ -218,10 +227,35 @@ class Supervisor:
 
     def stop(self) -> None:
         """Begins an orderly stop; asked a second time, kills."""
-        if self._stopping.is_set():
+        if self._exit_code == RESTART:
+            self._exit_code = EXIT_OK
+        elif self._stopping.is_set():
             self._kill_now.set()
         self._stopping.set()
         self._stop_requested.set()
+
+    async def _watch_files(self) -> None:
+        """Restarts the children once a cleanup of the temporary folder has taken their files."""
+        missing_before: set[tuple[Path, float]] = set()
+        while not self._stopping.is_set():
+            missing = {
+                (spec.socket, self._listening_since[spec.name])
+                for spec in self._children
+                if spec.socket and spec.name in self._listening_since and not spec.socket.exists()
+            }
+            # Twice in one run of the child, because it removes its socket just before it exits.
+            if self._has_lost_files() or missing & missing_before:
+                self._restart_all()
+            missing_before = missing
+            await self._pause(self._policy.files_interval_s)
+
+    def _has_lost_files(self) -> bool:
+        return self._runtime_file is not None and not self._runtime_file.exists()
+
+    def _restart_all(self) -> None:
+        log.error("runtime files were deleted, restarting; exclude them from cleanups")
+        self._exit_code = RESTART
+        self._stopping.set()
 
     def _hang_up(self) -> None:
         if self._stops_on_hangup:
@@ -266,10 +300,9 @@ class Supervisor:
                 continue
             if self._stopping.is_set():
                 return
-            if self._runtime_file and not self._runtime_file.exists() and not spec.expendable:
-                folder = fields(folder=str(self._runtime_file.parent))
-                log.error("runtime files were deleted; exclude them from cleanups", extra=folder)
-                code = FatalError.EXIT_IO_ERROR
+            if self._has_lost_files():
+                self._restart_all()
+                return
             was_healthy |= listened_s >= self._policy.healthy_after_s
             # A client has asked for an unreadable block. The core must stay up to repair the file.
             met_bad_block = code == -signal.SIGBUS and listened_s > 0

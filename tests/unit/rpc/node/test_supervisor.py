@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import os
 import signal
 import subprocess
@@ -14,7 +15,7 @@ from pathlib import Path
 import pytest
 from support.demo import has_ended
 
-from quorepo.rpc.node.supervisor import ChildSpec, RestartPolicy, Supervisor, node_children
+from quorepo.rpc.node.supervisor import RESTART, ChildSpec, RestartPolicy, Supervisor, node_children
 from quorepo.storage.errors import FatalError
 
 QUICK = RestartPolicy(backoff_s_min=0.01, backoff_s_max=0.05, stop_timeout_s=5)
@@ -269,8 +270,23 @@ async def test_an_expendable_child_neither_ends_the_node_nor_holds_its_stop(tmp_
     assert await asyncio.wait_for(running, 120) == 0
 
 
-async def test_no_child_is_restarted_after_the_runtime_files_were_deleted(tmp_path) -> None:
+async def test_no_child_is_restarted_alone_after_the_runtime_files_were_deleted(tmp_path) -> None:
     (file := tmp_path / "fifo").touch()
     edge = child("edge", "import os, sys; os.unlink(sys.argv[1]); sys.exit(1)", str(file))
     async with asyncio.timeout(20):
-        assert await Supervisor([edge], QUICK, runtime_file=file).run() == FatalError.EXIT_IO_ERROR
+        assert await Supervisor([edge], QUICK, runtime_file=file).run() == RESTART
+
+
+@pytest.mark.parametrize("deleted", ["fifo", "socket"])
+async def test_running_children_are_stopped_once_a_runtime_file_is_gone(tmp_path, deleted) -> None:
+    for name in ("fifo", "socket"):
+        (tmp_path / name).touch()
+    program = (
+        "import os, signal, sys; os.write(int(os.environ['QUOREPO_LISTENING_FD']), b'1'); "
+        "os.unlink(sys.argv[1]); signal.pause()"
+    )
+    core = child("core", program, str(tmp_path / deleted))
+    core = dataclasses.replace(core, socket=tmp_path / "socket")
+    policy = RestartPolicy(files_interval_s=0.05)
+    async with asyncio.timeout(120):
+        assert await Supervisor([core], policy, runtime_file=tmp_path / "fifo").run() == RESTART
