@@ -88,7 +88,7 @@ _REASONS = {
     "packs-missing": ("the leader does not hold the pack", _TRY_AGAIN),
     "disk-full": (
         "the disk of the leader, or of most nodes, is below storage.reserve_bytes",
-        _TRY_AGAIN,
+        "try again, or tell the operator: quorepo cluster health",
     ),
     "stopped": ("this node is shutting down", _TRY_AGAIN),
 }

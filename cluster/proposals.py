@@ -209,7 +209,9 @@ class ProposalDriver:
                     # A jump of log time may have dropped the answer of the earlier attempt.
                     return Answer(Outcome.UNKNOWN, reason=reason)
                 return Answer(Outcome.APPLIED, attempt.result, attempt.index)
-            reason = attempt.reason
+            # The deadline may cut the last attempt short, which must not hide the full disk.
+            if (reason, attempt.reason) != ("disk-full", "timeout"):
+                reason = attempt.reason
             if attempt.outcome is Outcome.UNKNOWN:
                 certainty.note_unknown(reason)
             elif reason in _NOT_RETRIED or (

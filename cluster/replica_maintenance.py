@@ -182,6 +182,7 @@ class ReplicaMaintenance:
             "scrub": self.scrub.run,
             "compact": compactor.run,
             "watch the disk": watch.run,
+            "sweep after purges": functools.partial(sweeper.run_after_purges, self._space.low),
             "sweep": functools.partial(
                 sweeper.run, Schedule(data_dir, "sweep", self._retention.interval_s)
             ),

@@ -18,6 +18,7 @@ from typing import Protocol
 from quorepo.cluster.client_request import asked_as
 from quorepo.cluster.packs.durable_packs import DurablePacks, PackLost
 from quorepo.cluster.packs.replacements import Replacement, ReplacementChecks, replacement_of
+from quorepo.cluster.packs.reserve_commands import may_use_reserve
 from quorepo.cluster.packs.transfers import SMALL_BYTES_MAX
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.raft.interface import EVERY_SCOPE, PackNeed
@@ -176,6 +177,9 @@ class StagedPackGate:
 
     def scope(self, data: bytes) -> str:
         return read_scope(decode_command(data))
+
+    def may_use_reserve(self, data: bytes) -> bool:
+        return may_use_reserve(decode_command(data))
 
     def _is_lost(self, group: int, digest: bytes) -> bool:
         return (group, digest) in self._lost and not self._held.has(group, digest)

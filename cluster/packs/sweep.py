@@ -82,6 +82,7 @@ log = logging.getLogger(__name__)
 _T = TypeVar("_T")
 
 _INTERVAL_S = 600.0
+_PURGE_POLL_S = 5.0
 _UPLOAD_AGE_S_MIN = 3600.0
 _ENTRY_AGE_S_MIN = 60.0  # or one interval, if that is shorter
 _READ_BYTES = 256 * 1024  # of the log, per errand on the Raft thread
@@ -169,6 +170,25 @@ class Sweeper:
         while True:
             await schedule.run_if_due(self._sweep_all)
             await asyncio.sleep(schedule.poll_s)
+
+    async def run_after_purges(self, is_disk_low: Callable[[], bool]) -> None:
+        """Sweeps soon after each purge while the disk is low, because pushes wait for that."""
+        seen = dict.fromkeys(self._layouts, 0)
+        swept = seen.copy()
+        while True:
+            await asyncio.sleep(_PURGE_POLL_S)
+            for group in self._layouts if is_disk_low() else ():
+                index = await self._last_erasure_index(group)
+                # One poll later, so that the other replicas have the entries that the sweep drops.
+                if index == seen[group] != swept[group]:
+                    await self.sweep(group)
+                    swept[group] = index
+                seen[group] = index
+
+    async def _last_erasure_index(self, group: int) -> int:
+        async with self._locks[group]:
+            read = self._stores[group].read
+            return await asyncio.to_thread(read, "reading purges of", last_erasure_index)
 
     async def _sweep_all(self) -> None:
         for group in sorted(self._layouts):

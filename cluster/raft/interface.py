@@ -184,6 +184,9 @@ class PackGate(Protocol):
         Called on the Raft thread.
         """
 
+    def may_use_reserve(self, data: bytes) -> bool:
+        """Whether a leader accepts the command while its disk is low. Called on the Raft thread."""
+
 
 class DiskSpace(Protocol):
     """Reports whether this node's disk is low or full.

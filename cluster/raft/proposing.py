@@ -164,7 +164,7 @@ class Commands:
         engine = self._engine
         if self.leaving:
             return Refusal.LEADER_LEAVING
-        if kind == COMMAND and self._lacks_space():
+        if kind == COMMAND and self._cannot_store():
             return Refusal.DISK_FULL
         if engine.log.last_index - engine.commit_index >= engine.config.proposal_queue_max:
             return Refusal.QUEUE_FULL
@@ -178,6 +178,8 @@ class Commands:
         if len(payload) > engine.config.command_bytes_max:
             return Refusal.DENIED
         try:
+            if engine.space.low() and not engine.gate.may_use_reserve(payload):
+                return Refusal.DISK_FULL
             missing = engine.gate.missing(engine.group, payload)
         except (DecodeError, ValueError, FatalError) as error:
             # In the log, this command would end every replica. The proposer has a bug or a newer
@@ -189,11 +191,10 @@ class Commands:
             return Refusal.DENIED
         return Refusal.PACKS_MISSING if missing else None
 
-    def _lacks_space(self) -> bool:
-        """Whether this disk is below its reserve, or so many others are full that no majority could
-        take an entry."""
+    def _cannot_store(self) -> bool:
+        """Whether this disk is full, or so many others are that no majority could take an entry."""
         engine = self._engine
-        if engine.space.low():
+        if engine.space.full():
             return True
         able = {
             node

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 from quorepo.cluster.packs.gate import read_scope
+from quorepo.cluster.packs.reserve_commands import may_use_reserve
 from quorepo.cluster.raft.group import RaftGroup
 from quorepo.cluster.raft.interface import Entry, GroupStart, PackNeed
 from quorepo.cluster.snapshot.staging import finish_interrupted
@@ -365,6 +366,9 @@ class Node(Ledger):
 
     def lost(self, group: int, needs: Sequence[PackNeed]) -> bool:
         return False
+
+    def may_use_reserve(self, data: bytes) -> bool:
+        return may_use_reserve(log_pb2.Command.FromString(data))
 
     def scope(self, data: bytes) -> str:
         return read_scope(log_pb2.Command.FromString(data))

@@ -138,6 +138,9 @@ class Node:
     def scope(self, data: bytes) -> str:
         return Command.decode(data).name
 
+    def may_use_reserve(self, data: bytes) -> bool:
+        return Command.decode(data).name.startswith("purge")
+
     def lost(self, group: int, needs: Sequence[PackNeed]) -> bool:
         return self.cluster.lost_packs.issuperset(need.digest for need in needs)
 

@@ -79,3 +79,15 @@ def test_follower_with_a_full_disk_appends_nothing_until_space_is_freed() -> Non
     space.is_full = False
     cluster.run(1.0)
     cluster.check_at_rest()
+
+
+def test_what_frees_space_is_accepted_down_to_half_of_the_reserve() -> None:
+    cluster, (leader, follower, _), spaces = with_spaces(4)
+    for space in spaces:
+        space.is_low = True
+    assert is_refused(cluster.apply(leader, "push"))
+    assert cluster.apply(leader, "purge here").outcome is Outcome.APPLIED
+    assert cluster.apply(follower, "purge forwarded").outcome is Outcome.APPLIED
+
+    spaces[0].is_full = True
+    assert is_refused(cluster.apply(leader, "purge below half"))

@@ -97,6 +97,9 @@ class ThreadNode:
     def scope(self, data: bytes) -> str:
         return data[:1].hex()
 
+    def may_use_reserve(self, data: bytes) -> bool:
+        return False
+
     def lost(self, group: int, needs: Sequence[PackNeed]) -> bool:
         return False
 
