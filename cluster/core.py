@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import functools
 import logging
 import os
@@ -34,6 +35,7 @@ from quorepo.cluster.disk.disk_probe import DiskProbe
 from quorepo.cluster.disk.divergence import watch_divergence
 from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.disk.opening import NodeDisk, UnusableState, founding_configuration, open_disk
+from quorepo.cluster.last_failure import FailureRecord
 from quorepo.cluster.lfs_copies import LfsCopies
 from quorepo.cluster.members.addresses import (
     announce_address,
@@ -88,7 +90,7 @@ from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.disk.disk_space import DiskReserve, keep_spare
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.schedules import Schedule
-from quorepo.storage.errors import DamagedState, FatalError, Unavailable
+from quorepo.storage.errors import ConfigError, DamagedState, FatalError, Unavailable
 from quorepo.storage.processes.heartbeat import beat_on_loop
 from quorepo.storage.processes.logs import fields
 from quorepo.storage.processes.process import report_io_error, report_listening
@@ -103,6 +105,8 @@ _LOCK_WAIT_S = 5.0  # a starting node waits this long for the previous process
 _STOP_GRACE_S = 1.0
 _REGISTER_TIMEOUT_S = 10.0
 _DAMAGED_RETRY_S = 30.0
+_RECORD_S_MAX = 2
+_LACKS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 
 
 class Background:
@@ -169,20 +173,10 @@ def run(settings: CoreSettings) -> int:
     try:
         refuse_unfinished(settings.data_dir)
         settings.on_change()  # the previous process may have left a change unannounced
-        uvloop.run(_Core(settings).run())
+        _Core(settings).run_to_end()
     finally:
         lock.release()
     return 0
-
-
-def _end_process(error: BaseException) -> None:
-    """Ends the process at once, from any thread: nothing more may be acknowledged or written."""
-    log.critical(
-        "fatal error; the core process exits", exc_info=error, extra=fields(error=str(error))
-    )
-    report_io_error(error)
-    logging.shutdown()
-    os._exit(FatalError.exit_code_of(error))
 
 
 class _Core:
@@ -208,6 +202,9 @@ class _Core:
             settings.formation,
             self._clients,
         )
+        self._failures = FailureRecord(
+            settings.data_dir, settings.version, lambda: self._formation.identity.cluster_id
+        )
         self._members = MemberCalls(settings.node, settings.peers, self._clients)
         self._space = DiskReserve(
             settings.data_dir, settings.reserve_bytes, settings.reserve_inodes
@@ -229,6 +226,7 @@ class _Core:
             certificates=self._tls.reports,
             failed_handshakes=self._clients.failed_handshakes,
             pause=self._pause,
+            failures=self._failures,
             wrong_disk=read_wrong_disk(settings.data_dir),
             serve_without_majority=settings.serve_without_majority,
             preferred_leaders=settings.preferred_leaders,
@@ -242,10 +240,44 @@ class _Core:
         self._admission: Admission | None = None
         self._host: RaftHost | None = None
         self._transport: PeerTransport | None = None
-        self._background = Background(_end_process)
+        self._background = Background(self._end_process)
         self._stopping = asyncio.Event()
 
     # ---- life
+
+    def run_to_end(self) -> None:
+        """Runs the event loop until the core stops."""
+        try:
+            uvloop.run(self.run())
+        except (Exception, FatalError) as error:
+            # The process's last line explains these, as for a port that is in use.
+            is_explained = isinstance(error, ConfigError) or (
+                isinstance(error, OSError) and error.errno not in _LACKS
+            )
+            if not is_explained:
+                self._record(error)
+            raise
+
+    def _end_process(self, error: BaseException) -> None:
+        """Ends the process at once, from any thread: nothing more may be acknowledged."""
+        try:
+            log.critical(
+                "fatal error; the core process exits",
+                exc_info=error,
+                extra=fields(error=str(error)),
+            )
+            report_io_error(error)
+            self._record(error)
+            logging.shutdown()
+        finally:
+            os._exit(FatalError.exit_code_of(error))
+
+    def _record(self, error: BaseException) -> None:
+        # The other exits have their own messages, and nothing may be written to a failing disk.
+        if FatalError.exit_code_of(error) == FatalError.EXIT_BUG:
+            signal.alarm(_RECORD_S_MAX)  # ends the other threads if the disk hangs
+            self._failures.record(error)
+            signal.alarm(0)
 
     async def run(self) -> None:
         stopping = self._stopping
@@ -315,7 +347,7 @@ class _Core:
                     space=self._space,
                     config=settings.raft,
                     metrics=self._metrics,
-                    on_fatal=_end_process,
+                    on_fatal=self._end_process,
                 )
             if not await form_before(repair.run(peers, settings.on_change), self._stopping):
                 return None
@@ -329,13 +361,15 @@ class _Core:
             refuse_older_program(disk.stores, self._levels.own)
         self._disk = disk
         roster = Roster(self._configurations)
-        handshake = DiskHandshake(settings.data_dir, identity, GROUPS, self._clients, _end_process)
+        handshake = DiskHandshake(
+            settings.data_dir, identity, GROUPS, self._clients, self._end_process
+        )
         self._handshake = handshake
         transport = self._transport = self._make_transport(handshake, roster)
         checks = ReplacementChecks(disk.layouts, disk.held, settings.limits, self._metrics)
         stack.push_async_callback(checks.close)
         files, sender, receiver = self._make_exchange(disk, checks, transport)
-        apply = ApplyThread(disk.stores, disk.layouts, _end_process, self._metrics, disk.held)
+        apply = ApplyThread(disk.stores, disk.layouts, self._end_process, self._metrics, disk.held)
         handshake.on_change = settings.on_change
         apply.on_change = lambda: settings.on_change(disk.stores.values())
         maintenance = ReplicaMaintenance(
@@ -349,7 +383,7 @@ class _Core:
             raft=settings.raft,
             retention=settings.retention,
             metrics=self._metrics,
-            on_fatal=_end_process,
+            on_fatal=self._end_process,
             pack_sources=self._pack_sources,
         )
         loop, level = asyncio.get_running_loop(), settings.formation.level
@@ -435,7 +469,7 @@ class _Core:
             stores=settings.tier_stores,
             free_bytes_min=settings.free_bytes_min,
             metrics=self._metrics,
-            on_fatal=_end_process,
+            on_fatal=self._end_process,
         )
         stack.callback(cached.close)
         assert maintenance.sweeper is not None
@@ -515,6 +549,10 @@ class _Core:
             )
             self._background.spawn(calls, "call the founders")
         self._background.spawn(self._pause.run(), "watch the clock")
+        self._background.spawn(
+            self._failures.end_when_over(lambda group: host.status(group).applied_index),
+            "end the last failure",
+        )
         self._background.spawn(handshake.disks.keep(), "known disks")
         self._background.spawn(
             watch_divergence(
@@ -612,7 +650,7 @@ class _Core:
         self, disk: NodeDisk, checks: ReplacementChecks, transport: PeerTransport
     ) -> tuple[FileThreads, PackSender, PackReceiver]:
         limits = PackLimits()
-        files = FileThreads(limits.threads, _end_process)
+        files = FileThreads(limits.threads, self._end_process)
         self._probe.oldest_pack_write_s = files.oldest_write_s
         links = PeerLinks(
             self._clients, lambda node: node in map(node_of_replica, transport.unreached())
@@ -682,7 +720,7 @@ class _Core:
             gate=gate,
             transport=transport,
             config=self._settings.raft,
-            on_fatal=_end_process,
+            on_fatal=self._end_process,
             clock_ms=lambda: time.time_ns() // 1_000_000,
             rng=random.Random(secrets.randbits(64)),  # noqa: S311 - jitter, not a secret
             space=disk.space,

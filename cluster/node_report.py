@@ -16,6 +16,7 @@ from quorepo.cluster.backup.site.fence import Fence
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.deletion_pause import DeletionPause
 from quorepo.cluster.disk.disk_probe import DiskProbe
+from quorepo.cluster.last_failure import FailureRecord
 from quorepo.cluster.members.formation import Formation
 from quorepo.cluster.members.leader_placement import LeaderPlacement
 from quorepo.cluster.members.links import lacks_majority
@@ -67,6 +68,7 @@ class NodeReport:
     states: StateWatch | RepairWithoutRaft | None = None
     fence: Fence | None = None
     pause: DeletionPause | None = None
+    failures: FailureRecord | None = None
     certificates: Callable[[], Iterable[core_pb2.CoreCertificate]] = tuple
     failed_handshakes: Mapping[str, str] = dataclasses.field(default_factory=dict)
     registered: bool = False
@@ -143,6 +145,8 @@ class NodeReport:
             condition.states.extend(self.states.describe())
         if self.fence is not None:
             self.fence.describe(condition)
+        if self.failures is not None and (failure := self.failures.current):
+            condition.failure.CopyFrom(failure.message())
         if self.pause is not None:
             condition.log_time_ahead_ms = self.pause.log_time_ahead_ms()
             condition.deletion_pause_s = math.ceil(self.pause.left_s())

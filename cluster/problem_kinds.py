@@ -77,6 +77,25 @@ class Kind(enum.StrEnum):
         "No node serves clients, as just after a start or an election.",
         stops_service=True,
     )
+    NO_PUSHES = "no_pushes", Properties(
+        Subject.CLUSTER,
+        "No node accepts pushes, for example because [all disks are "
+        "full](disk-space.md#all-disks-are-full). Draining every node does not count.",
+        stops_service=True,
+    )
+    ENTRY_FAILS = "entry_fails", Properties(
+        Subject.CLUSTER,
+        "A node's core exits because [a log entry cannot be "
+        "applied](recovery.md#an-entry-cannot-be-applied).",
+        headline=Headline(0, "a node cannot apply its log, and serves nothing"),
+    )
+    SLOW_ENTRY = "slow_entry", Properties(
+        Subject.CLUSTER,
+        "Several nodes, or all that run, have spent ten seconds on one log entry. Wait: a restart "
+        "begins it again.",
+        stops_service=True,
+        headline=Headline(5, "nodes apply a slow entry, so requests there may wait or fail"),
+    )
     NEXT_FAILURE = "next_failure", Properties(
         Subject.CLUSTER,
         "One more failure would stop pushes, or could because links are down.",
@@ -134,6 +153,11 @@ class Kind(enum.StrEnum):
         Subject.NODES,
         "A node refuses to take part, for example with [a wrong disk](recovery.md#a-wrong-disk).",
         stops_service=True,
+    )
+    CORE_FAILED = "core_failed", Properties(
+        Subject.NODES,
+        "A node's core exited for lack of [threads](deployment.md), files or "
+        "memory, or because of a bug, and has not run for a minute since.",
     )
     NODE_UNFIT = "node_unfit", Properties(
         Subject.NODES,

@@ -16,10 +16,13 @@ import time
 from pathlib import Path
 
 from quorepo.storage.disk.layout import write_durably
-from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import FatalError, Unavailable
 
 FILE_NAME = "wrong-disk"
+AFTER_SNAPSHOTS = (
+    "If all machines were restored from snapshots, a refused disk may have the newest pushes: stop "
+    'all nodes, and follow "Machines restored from snapshots" in docs/recovery.md'
+)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -47,10 +50,13 @@ class WrongDisk:
 
 
 def next_step(node: str) -> str:
-    """Returns the operator's instructions for replacing a node's refused disk."""
+    """Returns what to do about a refused disk, for those who cannot know of a majority.
+
+    Without one, this disk may have the newest pushes. So only health advises giving it up.
+    """
     return (
-        f"nothing more is changed on it; {advice_to_empty(node, is_damaged=True)}; start {node}; "
-        f"on another node: quorepo node replace {node}"
+        f"keep this disk, and check the mounts on {node}; quorepo cluster health on another node "
+        f"says what to do next. {AFTER_SNAPSHOTS}"
     )
 
 

@@ -62,7 +62,8 @@ class NodeIdentity:
         if (data_dir / RESTORING).exists():
             raise FatalError(
                 f"a restore into {data_dir} was started but did not finish; run the same quorepo "
-                f"restore again; or, to give it up, {advice_to_empty(is_damaged=True)}",
+                "restore again; or, to give it up, "
+                + advice_to_empty(is_damaged=True, needs_majority=False),
                 exit_code=FatalError.EXIT_CONFIG,
             )
         path = data_dir / "node.json"

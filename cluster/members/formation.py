@@ -301,8 +301,8 @@ class Formation:
                 f"belongs to cluster {self._former} ({self._plan.marker} says so)",
                 unchanged=True,
                 next_step="put the right disk in; "
-                f"or, to come back as a new replica, {advice_to_empty()} "
-                f"(on another node: quorepo node replace {self.identity.node})",
+                f"or, to come back as a new replica, {advice_to_empty(needs_majority=True)}; then, "
+                f"on another node: quorepo node replace {self.identity.node}",
                 exit_code=FatalError.EXIT_CONFIG,
             )
 
@@ -436,8 +436,9 @@ class Formation:
             self.phase = NodePhase.WAITS_FOR_REPLACE
             message = (
                 "the disk is empty, but the cluster knows this node under another replica id: this "
-                "node waits, and takes part in nothing. Restore the data directory; or, to come "
-                f"back as a new replica, on another node: quorepo node replace {node}"
+                "node waits, and takes part in nothing. Check its mounts, and keep every disk. If "
+                "its data is lost and the other nodes have a working majority, on one of them: "
+                f"quorepo node replace {node}"
             )
         else:
             self.phase = NodePhase.WAITS_FOR_ADD

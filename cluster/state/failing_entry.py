@@ -83,7 +83,7 @@ def blaming(state: sqlite3.Connection, entry: Entry) -> Iterator[None]:
         if not is_next or entry.term < at.applied_term or not may_be_a_bug(error):
             raise
         where = entry.group, entry.index, entry.term
-        raise FailingEntry(*where, _kind_of(entry), _cause_of(error)) from error
+        raise FailingEntry(*where, _kind_of(entry), cause_of(error)) from error
 
 
 def replay_entries(state: sqlite3.Connection, entries: Sequence[Entry]) -> None:
@@ -126,7 +126,9 @@ def _kind_of(entry: Entry) -> str:
     return (kind or "unknown command").replace("_", " ")
 
 
-def _cause_of(error: BaseException) -> str:
+def cause_of(error: BaseException) -> str:
     """Returns an error's type and place. Its text is left out, because it may quote the entry."""
+    if error.__traceback__ is None:  # it was reported without being raised
+        return type(error).__name__
     frame = traceback.extract_tb(error.__traceback__)[-1]
     return f"{type(error).__name__} at {PurePath(frame.filename).name}:{frame.lineno}"

@@ -1,7 +1,7 @@
 """A node's requirements of its machine. The node's start and the doctor check them.
 
-Owns the requirements: Linux, a recent SQLite, a data directory on a disk of this machine. Must not
-know the caller.
+Owns the requirements: Linux, a recent SQLite, enough threads, a data directory on a disk of this
+machine. Must not know the caller.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from pathlib import Path
 from quorepo.cluster.state.database import SQLITE_VERSION_MIN
 from quorepo.storage.disk.ownership import refuse_root
 from quorepo.storage.errors import ConfigError
+from quorepo.storage.processes.machine import THREADS_MIN, threads_max
 
 _MOUNTS = Path("/proc/self/mountinfo")
 # Their locks and fsync are those of another machine, or none; SQLite's WAL needs shared memory.
@@ -41,8 +42,11 @@ class MachineProblem:
     prevents: bool
 
 
-def machine_problems(data_dir: Path) -> Iterator[MachineProblem]:
-    """The problems of this machine for a node with this data directory, which need not exist."""
+def machine_problems(data_dir: Path, pid: int | None = None) -> Iterator[MachineProblem]:
+    """The problems of this machine for a node with this data directory, which need not exist.
+
+    `pid` is a process of that node, if it runs already: its limits may differ from the caller's.
+    """
     if sys.platform != "linux":
         yield MachineProblem(
             f"a node runs on Linux only, and this is {platform.system() or sys.platform}",
@@ -57,6 +61,12 @@ def machine_problems(data_dir: Path) -> Iterator[MachineProblem]:
             "use a newer distribution, or a Python that brings its own SQLite, as that of uv, "
             "conda-forge or the image in deploy/ does",
             prevents=True,
+        )
+    if (limit := threads_max(pid)) < THREADS_MIN:
+        yield MachineProblem(
+            f"only {limit} processes and threads are allowed, so requests fail under load",
+            f"allow at least {THREADS_MIN}: TasksMax=, ulimit -u, or the container's limit of pids",
+            prevents=False,
         )
     kind = file_system(data_dir)
     if kind in _NETWORK:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import math
 import os
+import re
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -21,6 +22,7 @@ _UNRECLAIMABLE = {
 # Above memory.high the kernel throttles all processes, so Raft would lose its heartbeats.
 _MEMORY_LIMITS = (("", "memory.max"), ("", "memory.high"), ("memory", "memory.limit_in_bytes"))
 _MARGIN_BYTES_MIN = 48 * 1024 * 1024  # for the programs' code and the page cache
+THREADS_MIN = 512  # processes and threads that a node should be allowed
 
 # They hear the bytes of a large allocation beforehand, and may block until there is enough memory.
 allocation_hooks: list[Callable[[int], None]] = []
@@ -36,6 +38,23 @@ def usable_cores(root: Path = _ROOT) -> int:
 def usable_memory_bytes(root: Path = _ROOT) -> int:
     """The machine's memory, or the lowest limit of this process's cgroups."""
     return min([_physical_bytes(), *(limit for *_, limit in _memory_limits(root))])
+
+
+def threads_max(pid: int | None = None, root: Path = _ROOT) -> int:
+    """The processes and threads that a process's cgroups and its `ulimit -u` allow, by default
+    those of this one. It is `sys.maxsize` without a limit."""
+    process = f"proc/{pid or 'self'}"
+    limits = [
+        limit
+        for controller in ("", "pids")
+        for _, (limit,) in _limits(root, controller, "pids.max", process=process)
+    ]
+
+    is_root = re.search(r"^Uid:\s+0\b", _text(root / process / "status"), re.MULTILINE)
+    of_user = re.search(r"^Max processes\s+(\d+)", _text(root / process / "limits"), re.MULTILINE)
+    if of_user and not is_root:
+        limits.append(int(of_user[1]))
+    return min(limits, default=sys.maxsize)
 
 
 def is_unlimited_pod(root: Path = _ROOT) -> bool:
@@ -94,10 +113,12 @@ def _memory_limits(root: Path) -> list[tuple[str, Path, int]]:
     ]
 
 
-def _limits(root: Path, controller: str, *names: str) -> Iterator[tuple[Path, list[int]]]:
-    """Yields the folder and the numbers in these files, for this process's cgroup and each above
+def _limits(
+    root: Path, controller: str, *names: str, process: str = "proc/self"
+) -> Iterator[tuple[Path, list[int]]]:
+    """Yields the folder and the numbers in these files, for a process's cgroup and each above
     it that has a limit. Version 2 has no `controller`."""
-    for line in _text(root / "proc/self/cgroup").splitlines():
+    for line in _text(root / process / "cgroup").splitlines():
         _, controllers, path = line.split(":", 2)
         if controller in controllers.split(","):
             own = Path(path.lstrip("/"))

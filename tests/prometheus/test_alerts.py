@@ -188,6 +188,8 @@ def test_lasting_slowness_is_told(tmp_path):
         ("name_unresolved", "QuorepoNameUnresolved", 10),
         ("node_slow", "QuorepoNodeSlow", 10),
         ("node_unfit", "QuorepoNodeUnfit", 5),
+        ("slow_entry", "QuorepoNodeUnfit", 5),
+        ("no_pushes", "QuorepoNoPushes", 2),
         ("leader_misplaced", "QuorepoLeaderMisplaced", 30),
     ):
         check_alerts(tmp_path, node("n1") | problem("n1", kind), {alert: (minutes * MINUTE, None)})
@@ -348,3 +350,8 @@ def test_a_certificates_alert_scales_with_its_lifetime(tmp_path, left_h, lifetim
 
     alerts = ("QuorepoCertificateExpires", "QuorepoListenerCertificateExpires") if fires else ()
     check_alerts(tmp_path, node("n1", **values), dict.fromkeys(alerts, (0, None)))
+
+
+def test_a_core_that_exits_is_told_at_once(tmp_path):
+    for kind in ("entry_fails", "core_failed"):
+        check_alerts(tmp_path, node("n1") | problem("n1", kind), {"QuorepoCoreFails": (30, None)})

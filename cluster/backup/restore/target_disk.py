@@ -110,7 +110,8 @@ class TargetDisk:
             raise Rejected(
                 f"{self.data_dir / name} is damaged ({error})",
                 unchanged=True,
-                next_step=f"{advice_to_empty(is_damaged=True)}, and run this again",
+                next_step=advice_to_empty(is_damaged=True, needs_majority=False)
+                + ", and run this again",
             ) from error
 
     def save(self, attempt: Attempt) -> None:

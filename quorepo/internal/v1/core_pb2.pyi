@@ -1250,6 +1250,7 @@ class CoreCondition(_message.Message):
     FAILED_HANDSHAKES_FIELD_NUMBER: _builtins.int
     STALLED_ON_FIELD_NUMBER: _builtins.int
     ROUTES_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
     disk_free_bytes: _builtins.int
     disk_free_inodes: _builtins.int
     """Files that may still be made; not set: the file system makes inodes as it needs them."""
@@ -1327,6 +1328,10 @@ class CoreCondition(_message.Message):
     def routes(self) -> _containers.RepeatedCompositeFieldContainer[Global___CoreRoute]:
         """only for the node's own edge"""
 
+    @_builtins.property
+    def failure(self) -> Global___CoreFailure:
+        """not set before 0.14.0"""
+
     def __init__(
         self,
         *,
@@ -1364,10 +1369,11 @@ class CoreCondition(_message.Message):
         failed_handshakes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         stalled_on: _abc.Iterable[_builtins.str] | None = ...,
         routes: _abc.Iterable[Global___CoreRoute] | None = ...,
+        failure: Global___CoreFailure | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "_sync_ms", b"_sync_ms", "disk_free_inodes", b"disk_free_inodes", "quick_syncs", b"quick_syncs", "sync_ms", b"sync_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "_sync_ms", b"_sync_ms", "disk_free_inodes", b"disk_free_inodes", "failure", b"failure", "quick_syncs", b"quick_syncs", "sync_ms", b"sync_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "_sync_ms", b"_sync_ms", "apply_wait_ms", b"apply_wait_ms", "awaits_archive", b"awaits_archive", "certificates", b"certificates", "clock_ms", b"clock_ms", "clock_offset_ms", b"clock_offset_ms", "deletion_pause_s", b"deletion_pause_s", "deletion_paused_for_s", b"deletion_paused_for_s", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "edge_silent_ms", b"edge_silent_ms", "failed_handshakes", b"failed_handshakes", "lacks_majority", b"lacks_majority", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "log_time_ahead_ms", b"log_time_ahead_ms", "pack_write_ms", b"pack_write_ms", "preferred_leaders", b"preferred_leaders", "quick_syncs", b"quick_syncs", "reports_unheard", b"reports_unheard", "routes", b"routes", "silent_peers", b"silent_peers", "stall_age_ms", b"stall_age_ms", "stalled_on", b"stalled_on", "states", b"states", "superseded_by", b"superseded_by", "sync_ms", b"sync_ms", "sync_ms_min", b"sync_ms_min", "unheard_peers", b"unheard_peers", "unstable_peers", b"unstable_peers", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes", "_sync_ms", b"_sync_ms", "apply_wait_ms", b"apply_wait_ms", "awaits_archive", b"awaits_archive", "certificates", b"certificates", "clock_ms", b"clock_ms", "clock_offset_ms", b"clock_offset_ms", "deletion_pause_s", b"deletion_pause_s", "deletion_paused_for_s", b"deletion_paused_for_s", "disk_free_bytes", b"disk_free_bytes", "disk_free_inodes", b"disk_free_inodes", "disk_full", b"disk_full", "disk_lacks", b"disk_lacks", "disk_total_bytes", b"disk_total_bytes", "edge_silent_ms", b"edge_silent_ms", "failed_handshakes", b"failed_handshakes", "failure", b"failure", "lacks_majority", b"lacks_majority", "lag_ms", b"lag_ms", "lease_problem", b"lease_problem", "links", b"links", "log_time_ahead_ms", b"log_time_ahead_ms", "pack_write_ms", b"pack_write_ms", "preferred_leaders", b"preferred_leaders", "quick_syncs", b"quick_syncs", "reports_unheard", b"reports_unheard", "routes", b"routes", "silent_peers", b"silent_peers", "stall_age_ms", b"stall_age_ms", "stalled_on", b"stalled_on", "states", b"states", "superseded_by", b"superseded_by", "sync_ms", b"sync_ms", "sync_ms_min", b"sync_ms_min", "unheard_peers", b"unheard_peers", "unstable_peers", b"unstable_peers", "write_stalled_ms", b"write_stalled_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_free_inodes: _TypeAlias = _typing.Literal["disk_free_inodes"]  # noqa: Y015
     _WhichOneofArgType__disk_free_inodes: _TypeAlias = _typing.Literal["_disk_free_inodes", b"_disk_free_inodes"]  # noqa: Y015
@@ -1379,6 +1385,32 @@ class CoreCondition(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__sync_ms) -> _WhichOneofReturnType__sync_ms | None: ...
 
 Global___CoreCondition: _TypeAlias = CoreCondition  # noqa: Y015
+
+@_typing.final
+class CoreFailure(_message.Message):
+    """Why a node's core last exited, until that is over; see cluster/last_failure.py."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CAUSE_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    cause: _builtins.str
+    """entry, threads, files, memory, other"""
+    text: _builtins.str
+    """for people; it follows "the core" """
+    def __init__(
+        self,
+        *,
+        cause: _builtins.str = ...,
+        text: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CoreFailure: _TypeAlias = CoreFailure  # noqa: Y015
 
 @_typing.final
 class QuickSyncs(_message.Message):

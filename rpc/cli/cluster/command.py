@@ -48,7 +48,7 @@ def health(context: click.Context, /, settings: Settings) -> None:
     It also says what each node serves now, and what the next failure would cost.
 
     Exit codes: 0 healthy, 6 degraded (the cluster serves, but you should act), 3 unavailable (a
-    group has no majority or no leader, or no node serves).
+    group has no majority or no leader, or no node accepts pushes).
 
     \b
     Examples:

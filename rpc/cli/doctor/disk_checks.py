@@ -18,13 +18,17 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from quorepo.cluster import last_failure
 from quorepo.cluster.disk.identity import FORMAT_VERSION
+from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.wrong_disk import next_step, read_wrong_disk
-from quorepo.rpc.cli.doctor.findings import Finding, Machine
+from quorepo.rpc.cli.doctor.findings import Finding, Machine, Severity
 from quorepo.rpc.node.requirements import file_system, machine_problems
 from quorepo.storage.disk import disk_error
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.ownership import node_user, service_account, user_name
 from quorepo.storage.empty_disk_advice import advice_to_empty
+from quorepo.storage.errors import FatalError, QuorepoError
 
 _SYNCS = 20
 _SYNC_BYTES = 4096
@@ -98,6 +102,7 @@ def check_data_directory(machine: Machine) -> Iterator[Finding]:
         _wrong_owner(path)
         or _noted_error(path, machine.config_file)
         or _identity_problem(path, name)
+        or _last_failure(machine)
     )
     if problem is not None:
         yield problem
@@ -159,6 +164,32 @@ def _noted_error(path: Path, config: Path) -> Finding | None:
     return Finding(2, "error", what, disk_error.next_step(config))
 
 
+def core_failure(data_dir: Path) -> last_failure.Failure | None:
+    """Returns why the core last exited, unless that is over."""
+    failure = last_failure.read_failure(data_dir)
+    if failure is None:
+        return None
+
+    # A recovery, a restore or an older release leaves the record behind. Other checks report what
+    # cannot be read here.
+    with contextlib.suppress(
+        OSError, ValueError, KeyError, QuorepoError, FatalError, sqlite3.Error
+    ):
+        if json.loads((data_dir / "node.json").read_bytes())["cluster_id"] != failure.cluster_id:
+            return None
+        with contextlib.closing(StateReader(GroupLayout(data_dir, failure.group))) as state:
+            if 0 < failure.index <= state.applied_index():
+                return None
+    return failure
+
+
+def _last_failure(machine: Machine) -> Finding | None:
+    if (failure := core_failure(machine.config.node.data_dir)) is None:
+        return None
+    severity: Severity = "warning" if machine.running and not failure.index else "error"
+    return Finding(2, severity, f"the core {failure.text}", last_failure.next_step(failure.cause))
+
+
 def _identity_problem(path: Path, name: str) -> Finding | None:
     wrong = read_wrong_disk(path)
     if wrong is not None:
@@ -205,7 +236,7 @@ def _identity_problem(path: Path, name: str) -> Finding | None:
 def check_machine(machine: Machine) -> Iterator[Finding]:
     """Checks the operating system, SQLite's version and the type of file system."""
     data_dir, good = machine.config.node.data_dir, True
-    for found in machine_problems(data_dir):
+    for found in machine_problems(data_dir, machine.core_pid):
         good = False
         yield Finding(15, "error" if found.prevents else "warning", found.what, found.next_step)
     if good:

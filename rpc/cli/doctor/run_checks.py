@@ -17,6 +17,8 @@ from quorepo.rpc.config.node_config import load_config
 from quorepo.rpc.edge.access.users_file import load_tokens
 from quorepo.storage.errors import ConfigError, FatalError, QuorepoError
 
+_OF_CONNECTIONS = (10, 11, 12, 13, 14)
+
 
 def examine(config_file: Path, *, token: str = "", timeout_s: float = 3.0) -> Iterator[Finding]:
     """Runs every check, in order of their numbers. Changes nothing.
@@ -63,7 +65,14 @@ def examine(config_file: Path, *, token: str = "", timeout_s: float = 3.0) -> It
         17: lambda: check_tier(machine),
         18: lambda: check_edge_load(machine),
     }
+    # While cores keep exiting, ports and firewalls would seem to be at fault.
+    failure = disk_checks.core_failure(config.node.data_dir)
+    misleading = _OF_CONNECTIONS if failure and (failure.index or not machine.running) else ()
+
     for number, check in checks.items():
+        if number in misleading:
+            yield Finding(number, "skipped", "the core has failed; see check 2")
+            continue
         try:
             yield from check()
         except (OSError, FatalError, QuorepoError, sqlite3.Error) as error:

@@ -9,6 +9,7 @@ status was taken or how problems are shown.
 from __future__ import annotations
 
 import dataclasses
+import itertools
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Literal
 
@@ -36,12 +37,21 @@ from quorepo.rpc.edge.health.setting_problems import (
     setting_problems,
     ssh_algorithm_problems,
 )
+from quorepo.rpc.edge.health.shared_causes import (
+    no_service,
+    slow_entry,
+    takes_pushes,
+    with_safe_advice,
+)
 from quorepo.rpc.edge.health.slowness import lagging_nodes, slow_links, unstable_links
 from quorepo.rpc.edge.health.tier_status import refusing_pushes
 from quorepo.rpc.edge.health.url_problems import nodes_with_url_down, url_problems
 from quorepo.v1 import cluster_pb2
 
 Verdict = Literal["healthy", "degraded", "unavailable"]
+
+# They explain other problems, and so come before those of their severity.
+_CAUSES = (Kind.ENTRY_FAILS, Kind.CORE_FAILED)
 
 _MEANINGS = {
     "healthy": "everything is served, every node answers",
@@ -95,24 +105,25 @@ class Assessment:
 def assess(status: cluster_pb2.GetStatusResponse) -> Assessment:
     """Assesses the cluster's health: lists its problems by severity, and what each node serves."""
     offsets_s = clock_offsets_s(status.nodes)
-    problems = _problems(status, offsets_s)
     services = _services(status, offsets_s)
+    problems = _problems(status, offsets_s, services)
 
-    serves_nothing = bool(services) and not any(service.clones for service in services)
-    if serves_nothing and _verdict(problems) != "unavailable":
-        step = "after a start or an election, wait a few seconds; otherwise see the other problems"
-        problems.insert(0, Problem(Kind.NOTHING_SERVED, "critical", "no node is serving", step))
+    if _verdict(problems) != "unavailable" and (outage := no_service(status, services)):
+        causes = itertools.takewhile(lambda problem: problem.kind in _CAUSES, problems)
+        problems.insert(sum(cause.severity == "critical" for cause in causes), outage)
 
     return Assessment(
         verdict=_verdict(problems),
-        problems=tuple(_of_a_cluster_given_up(problems, status)),
+        problems=tuple(_of_a_cluster_given_up(with_safe_advice(problems, status), status)),
         services=tuple(services),
-        next_failure=next_failure_text(status),
+        next_failure=next_failure_text(status, takes_pushes=takes_pushes(services)),
     )
 
 
 def _problems(
-    status: cluster_pb2.GetStatusResponse, offsets_s: Mapping[str, float]
+    status: cluster_pb2.GetStatusResponse,
+    offsets_s: Mapping[str, float],
+    services: Sequence[Service],
 ) -> list[Problem]:
     """Returns all problems, the worst first. Those of one severity keep the order below."""
     members = list(filter(is_member, status.nodes))
@@ -130,6 +141,7 @@ def _problems(
         *slow_links(status),
         *lagging_nodes(status),
         *group_problems(status),
+        *slow_entry(status, services),
         *map(Problem.of, status.backup.problems),
         *map(Problem.of, status.tier.problems),
         *_of_mirrors(status),
@@ -137,7 +149,7 @@ def _problems(
         *ssh_algorithm_problems(members),
         *access_problems([node for node in members if node.reachable]),
     ]
-    return sorted(found, key=lambda problem: SEVERITIES.index(problem.severity))
+    return sorted(found, key=lambda one: (SEVERITIES.index(one.severity), one.kind not in _CAUSES))
 
 
 def _services(
@@ -165,7 +177,23 @@ def _services(
             why = "the tier's backlog is above its limit"
             service = dataclasses.replace(service, pushes=False, why=why)
         services.append(service)
+
+    if _has_only_full_leaders(status, services):
+        why = "the leader's disk is full"
+        return [
+            Service(one.node, one.clones, False, why) if one.pushes else one for one in services
+        ]
     return services
+
+
+def _has_only_full_leaders(
+    status: cluster_pb2.GetStatusResponse, services: Sequence[Service]
+) -> bool:
+    """Returns whether a leader is below its reserve, and no voter with space can take over."""
+    leaders = {group.leader for group in status.groups}
+    voters = {node.name for node in status.nodes if node.member == "voter"}
+    is_low = any(node.name in leaders and node.condition.disk_lacks for node in status.nodes)
+    return is_low and not takes_pushes([one for one in services if one.node in voters])
 
 
 def _of_a_cluster_given_up(

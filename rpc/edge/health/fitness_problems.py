@@ -9,7 +9,9 @@ from collections.abc import Iterator
 
 from quorepo.cluster.members.fitness import Sign
 from quorepo.cluster.problem_kinds import Kind
+from quorepo.rpc.edge.health.group_problems import has_working_majority
 from quorepo.rpc.edge.health.problem import Problem
+from quorepo.rpc.edge.health.shared_causes import slowly_applying
 from quorepo.v1 import cluster_pb2
 
 _CHECK_DISK = "on {name}: dmesg, iostat -x 1"
@@ -23,8 +25,7 @@ _TEXTS: dict[str, tuple[str, str]] = {
     Sign.DISK_SLOW: (
         "the disk of {name} takes {sync_ms} ms for a sync, far longer than those of most voters: "
         "requests there are slow",
-        f"{_CHECK_DISK}; check the volume's IOPS limit, and what else uses it. To send "
-        "its clients to the other nodes meanwhile: quorepo node drain {name}",
+        f"{_CHECK_DISK}; check the volume's IOPS limit, and what else uses it",
     ),
     Sign.PACKS_STALLED: (
         "a pack write hangs on {name}: it cannot store large pushes",
@@ -44,15 +45,22 @@ _TEXTS: dict[str, tuple[str, str]] = {
         RESTART_ADVICE,
     ),
 }
+_DRAIN = ". To send its clients to the other nodes meanwhile: quorepo node drain {name}"
 _OF_DISK = (Sign.DISK_SLOW, Sign.PACKS_STALLED, Sign.APPLY_STALLED, Sign.WORKERS_STALLED)
 
 
-def fitness_problems(node: cluster_pb2.NodeStatus) -> Iterator[Problem]:
+def fitness_problems(
+    node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse
+) -> Iterator[Problem]:
     """Yields a problem for each sign of a node that no other problem explains."""
-    explained = _OF_DISK if node.condition.write_stalled_ms else ()
+    explained = set(_OF_DISK if node.condition.write_stalled_ms else ())
+    if node.name in slowly_applying(status):
+        explained.add(Sign.APPLY_STALLED)
     values = {"name": node.name, "sync_ms": node.condition.sync_ms}
 
     for sign in node.condition.unfit:
         if sign in _TEXTS and sign not in explained:
             what, step = (text.format(**values) for text in _TEXTS[sign])
+            if sign == Sign.DISK_SLOW and has_working_majority(status):
+                step += _DRAIN.format(**values)
             yield Problem(Kind.NODE_UNFIT, "warning", what, step)

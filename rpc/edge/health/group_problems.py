@@ -10,10 +10,17 @@ from collections.abc import Iterator, Sequence
 
 from quorepo.cluster.members.lag import is_lagging
 from quorepo.cluster.members.links import Links
+from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.problem_kinds import Kind
+from quorepo.cluster.wrong_disk import AFTER_SNAPSHOTS
 from quorepo.rpc.edge.health.link_problems import links_of
 from quorepo.rpc.edge.health.problem import Problem, is_member
-from quorepo.rpc.edge.health.procedures import add_new_node, continue_alone
+from quorepo.rpc.edge.health.procedures import (
+    FULL_DISKS_GUIDE,
+    add_new_node,
+    continue_alone,
+    free_space,
+)
 from quorepo.rpc.edge.health.services import service_of
 from quorepo.rpc.edge.health.slowness import copy_text, misplaced_leader
 from quorepo.rpc.edge.health.tier_status import refusing_pushes
@@ -21,6 +28,12 @@ from quorepo.rpc.edge.members.state_problems import blocks_catching_up
 from quorepo.v1 import cluster_pb2
 
 LAG_ENTRIES_MAX = 1000
+# The phases of a member that has started without its data.
+EMPTY_DISK_PHASES = (
+    NodePhase.WAITS_FOR_REPLACE,
+    NodePhase.REJOINING,
+    NodePhase.WAITS_FOR_CLUSTER,
+)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -31,7 +44,8 @@ class _Votes:
     """
 
     voters: Sequence[str]
-    silent: Sequence[str]
+    silent: Sequence[str]  # may have stopped
+    absent: Sequence[str]  # run, but take no part, as on a wrong disk
     idle: Sequence[str]  # answer, and store nothing
     lagging: Sequence[str]  # work, but acknowledge nothing new until they have caught up
     links: Links
@@ -44,7 +58,7 @@ class _Votes:
     @property
     def current(self) -> list[str]:
         """The voters that work, and do not lag."""
-        away = {*self.silent, *self.idle, *self.lagging}
+        away = {*self.silent, *self.absent, *self.idle, *self.lagging}
         return [voter for voter in self.voters if voter not in away]
 
     @property
@@ -67,35 +81,50 @@ class _Votes:
 
     @property
     def working(self) -> int:
-        return len(self.voters) - len(self.silent) - len(self.idle)
+        return len(self.voters) - len(self.silent) - len(self.absent) - len(self.idle)
 
     def __str__(self) -> str:
         reachable = f"{len(self.voters)} voters, {len(self.voters) - len(self.silent)} reachable"
+        absent = f", {', '.join(self.absent)} not taking part" if self.absent else ""
         idle = f", {', '.join(self.idle)} cannot write" if self.idle else ""
         lagging = f", {', '.join(self.lagging)} behind" if self.lagging else ""
-        return f"{reachable}{idle}{lagging}, majority {self.majority}"
+        return f"{reachable}{absent}{idle}{lagging}, majority {self.majority}"
 
 
 def _votes(group: cluster_pb2.GroupStatus, status: cluster_pb2.GetStatusResponse) -> _Votes:
     nodes = {node.name: node for node in status.nodes}
     voters = [replica for replica in group.replicas if replica.votes]
-    silent = [replica.node for replica in voters if not is_heard(replica, status)]
-    idle = [
-        replica.node
-        for replica in voters
-        if replica.node not in silent
-        and (node := nodes.get(replica.node)) is not None
-        and (node.condition.disk_full or node.condition.write_stalled_ms or node.problem)
-    ]
-    lagging = [
-        replica.node
-        for replica in voters
-        if replica.node in nodes.keys() - {*silent, *idle, group.leader}
-        and is_lagging(
-            nodes[replica.node].condition.lag_ms, replica.match_index, group.commit_index
-        )
-    ]
-    return _Votes([replica.node for replica in voters], silent, idle, lagging, links_of(status))
+    silent: list[str] = []
+    absent: list[str] = []
+    idle: list[str] = []
+    lagging: list[str] = []
+    for replica in voters:
+        node = nodes.get(replica.node, cluster_pb2.NodeStatus())
+        condition = node.condition
+        if node.problem or any(one.kind == Kind.ENTRY_FAILS for one in condition.state_problems):
+            absent.append(replica.node)
+        elif not is_heard(replica, status):
+            is_running = node.reachable or node.HasField("condition")
+            (absent if is_running else silent).append(replica.node)
+        elif condition.disk_full or condition.write_stalled_ms:
+            idle.append(replica.node)
+        elif node.name not in ("", group.leader) and is_lagging(
+            condition.lag_ms, replica.match_index, group.commit_index
+        ):
+            lagging.append(replica.node)
+
+    names = [replica.node for replica in voters]
+    return _Votes(names, silent, absent, idle, lagging, links_of(status))
+
+
+def has_working_majority(status: cluster_pb2.GetStatusResponse) -> bool:
+    """Returns whether the asked node sees that every group can commit now.
+
+    Only then may a disk be given up, because the others have every acknowledged push.
+    """
+    return bool(status.groups) and all(
+        group.leader and _votes(group, status).spare >= 0 for group in status.groups
+    )
 
 
 def awaited_voters(status: cluster_pb2.GetStatusResponse) -> list[str]:
@@ -157,13 +186,13 @@ def _of_majority(
 
 def _no_majority(leader: str, votes: _Votes, status: cluster_pb2.GetStatusResponse) -> Problem:
     """Returns the problem that too few voters can write. A leader confirms reads without a disk."""
-    can_confirm = leader and len(votes.voters) - len(votes.silent) >= votes.majority
+    can_confirm = leader and votes.working + len(votes.idle) >= votes.majority
     effect = (
         "pushes fail, and up-to-date reads may fail"
         if can_confirm
         else "pushes and up-to-date reads fail"
     )
-    what = f"no majority ({votes}): {effect}"
+    what = f"no majority{_why_no_majority(votes, status)} ({votes}): {effect}"
     return Problem(Kind.NO_MAJORITY, "critical", what, _to_a_majority(votes, status))
 
 
@@ -191,7 +220,7 @@ def _of_next_failure(
 def _bare_majority(votes: _Votes, status: cluster_pb2.GetStatusResponse) -> Problem:
     """Returns the problem that the majority needs every working voter."""
     what = f"tolerates no further failure ({votes})"
-    away = [*votes.silent, *votes.idle]
+    away = sorted([*votes.silent, *votes.absent, *votes.idle])
     if away:
         return Problem(Kind.NEXT_FAILURE, "warning", what, f"bring back {', '.join(away)}")
 
@@ -237,17 +266,62 @@ def _of_a_lone_voter(name: str, status: cluster_pb2.GetStatusResponse) -> Iterat
     yield Problem(Kind.NEXT_FAILURE, "warning" if is_fewer else "info", what, step)
 
 
-def _to_a_majority(votes: _Votes, status: cluster_pb2.GetStatusResponse) -> str:
-    missing = votes.majority - votes.working
-    steps = []
-    if votes.idle:
-        steps.append(f"fix the disk of {', '.join(votes.idle)}")
-    if votes.silent:
-        steps.append(f"start {min(missing, len(votes.silent))} of {', '.join(votes.silent)}")
+def _without_disks(
+    votes: _Votes, status: cluster_pb2.GetStatusResponse
+) -> tuple[list[str], list[str]]:
+    """Returns the voters that run on a wrong disk, and those that run on an empty one."""
+    absent = [node for node in status.nodes if node.name in votes.absent]
     return (
-        f"{', or '.join(steps)}; waiting loses no acknowledged push. Only if their disks are "
-        f"permanently lost: {continue_alone(status)}"
+        [node.name for node in absent if node.problem],
+        [node.name for node in absent if node.phase in EMPTY_DISK_PHASES],
     )
+
+
+def _full_disks(votes: _Votes, status: cluster_pb2.GetStatusResponse) -> list[str]:
+    """Returns the voters that store nothing only for lack of space."""
+    idle = (node for node in status.nodes if node.name in votes.idle)
+    return [node.name for node in idle if not node.condition.write_stalled_ms]
+
+
+def _why_no_majority(votes: _Votes, status: cluster_pb2.GetStatusResponse) -> str:
+    """Returns the causes that lie in disks, as a clause; empty without any."""
+    wrong, empty = _without_disks(votes, status)
+    found = {"wrong": wrong, "empty": empty, "full": _full_disks(votes, status)}
+    causes = [f"the disk is {how} on {', '.join(nodes)}" for how, nodes in found.items() if nodes]
+    return f", because {', and '.join(causes)}" if causes else ""
+
+
+def _to_a_majority(votes: _Votes, status: cluster_pb2.GetStatusResponse) -> str:
+    """Returns the one step for a cluster without a majority."""
+    wrong, empty = _without_disks(votes, status)
+    full = _full_disks(votes, status)
+    hung = [name for name in votes.idle if name not in full]
+    unexplained = [name for name in votes.absent if name not in (*wrong, *empty)]
+
+    steps = []
+    if wrong or empty:
+        nodes = ", ".join(sorted([*wrong, *empty]))
+        steps.append(f"check the mounts on {nodes}, and restart each on its own data volume")
+    if unexplained:
+        steps.append(f"run quorepo doctor --config FILE on {', '.join(unexplained)}")
+    if full:
+        steps.append(free_space(full))
+    if hung:
+        steps.append(f"fix the disk of {', '.join(hung)}")
+    if votes.silent:
+        count = min(votes.majority - votes.working, len(votes.silent))
+        steps.append(f"start {count} of {', '.join(votes.silent)}")
+    step = f"keep every disk; {', or '.join(steps)}"
+
+    # A refused disk may have pushes that the survivor lacks, so no recovery may begin without it.
+    if wrong:
+        return f"{step}. {AFTER_SNAPSHOTS}"
+    step += "; waiting loses no acknowledged push"
+    if full:
+        return f"{step}. See {FULL_DISKS_GUIDE}"
+    if len(votes.voters) - len(votes.silent) - len(empty) - len(hung) >= votes.majority:
+        return step
+    return f"{step}. Only if their disks are permanently lost: {continue_alone(status)}"
 
 
 def _of_replica(
@@ -264,14 +338,14 @@ def _of_replica(
         )
 
 
-def next_failure_text(status: cluster_pb2.GetStatusResponse) -> str:
+def next_failure_text(status: cluster_pb2.GetStatusResponse, *, takes_pushes: bool = True) -> str:
     """Says what would happen if one more node failed."""
     votes = [_votes(group, status) for group in status.groups]
     if not votes:
         return "this node is already not serving"
     if _has_stopped(votes, status):
         return "pushes and up-to-date clones have already stopped"
-    if any(node.condition.superseded_by for node in status.nodes):
+    if not takes_pushes or any(node.condition.superseded_by for node in status.nodes):
         return "pushes have already stopped"
 
     worst = min(votes, key=lambda one: one.spare)

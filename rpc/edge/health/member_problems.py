@@ -11,11 +11,12 @@ from quorepo.cluster.members.fitness import Sign
 from quorepo.cluster.members.lag import LAG_MS_MAX
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.problem_kinds import Kind
+from quorepo.cluster.wrong_disk import next_step as wrong_disk_step
 from quorepo.rpc.common.loopback import stays_here
 from quorepo.rpc.edge.health.fitness_problems import RESTART_ADVICE, fitness_problems
-from quorepo.rpc.edge.health.group_problems import is_heard
+from quorepo.rpc.edge.health.group_problems import EMPTY_DISK_PHASES, has_working_majority, is_heard
 from quorepo.rpc.edge.health.link_problems import is_cut_off
-from quorepo.rpc.edge.health.problem import Problem, is_member
+from quorepo.rpc.edge.health.problem import Problem, Severity, is_member
 from quorepo.rpc.edge.health.procedures import come_back, leave_old_cluster
 from quorepo.rpc.edge.health.services import service_of, why_not_ready
 from quorepo.storage.empty_disk_advice import advice_to_empty
@@ -23,6 +24,7 @@ from quorepo.storage.processes.external_calls import DNS
 from quorepo.v1 import cluster_pb2
 
 _BEHIND_S_MAX = 60.0
+_KEEP_THE_DISK = "keep its disk; no other action until there is a majority"
 _WHAT_A_CACHE_KEEPS = (
     ". It cannot evict the backlog or a repository that is in use: quorepo tier status"
 )
@@ -62,8 +64,11 @@ def _into_a_group(name: str, peer_address: str, phase: str) -> str:
         return FIX_THE_RECORD
     if phase == NodePhase.WAITS_FOR_CLUSTER:
         return FIND_THE_CLUSTER
-    if phase == NodePhase.WAITS_FOR_REPLACE:
-        return f"on another node: quorepo node replace {name}"
+    if phase in EMPTY_DISK_PHASES:  # this node cannot know whether the others have a majority
+        return (
+            f"its data directory is empty: check the mounts on {name}, and keep every disk; "
+            "quorepo cluster health on another node says what to do next"
+        )
     if phase == NodePhase.WAITS_FOR_ADD:
         return (
             f"on another node: quorepo node add {name} --peer-address {peer_address}; at a second "
@@ -124,7 +129,7 @@ def node_problems(
             _for_a_removed_node(node, status),
         )
     elif not node.reachable and Sign.EDGE_SILENT in node.condition.unfit:
-        yield from fitness_problems(node)
+        yield from fitness_problems(node, status)
     elif not node.reachable:
         yield Problem(
             Kind.NODE_SILENT,
@@ -133,8 +138,8 @@ def node_problems(
             _for_a_silent_node(node, status),
         )
     elif not node.condition.superseded_by:
-        yield from _of_disk(node, is_cache=status.tier.enabled)
-        yield from fitness_problems(node)
+        yield from _of_disk(node, status)
+        yield from fitness_problems(node, status)
         yield from _of_role(node, status)
 
 
@@ -154,11 +159,12 @@ def _is_running(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusRespo
 def _for_a_silent_node(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> str:
     if any(one.peer == node.name for other in status.nodes for one in other.failed_handshakes):
         return "fix the TLS handshake with it"
+    is_running = node.HasField("condition") or _is_running(node, status)
     step = _how_to_start(node)
     if node.unresolved_host and ".svc." not in node.unresolved_host:  # a stopped pod has no name
         advice = f"{node.unresolved_host} does not resolve: {name_advice(node.name)}"
-        return advice if _is_running(node, status) else f"{step}. Also, {advice}"
-    if node.HasField("condition"):
+        return advice if is_running else f"{step}. Also, {advice}"
+    if is_running:
         return (
             f"its core answers, so {node.name} is running: check its log and its load, and that "
             f"{status.answered_by} can reach its gRPC port"
@@ -182,6 +188,8 @@ def _how_to_start(node: cluster_pb2.NodeStatus) -> str:
 def _for_a_removed_node(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> str:
     if node.name == status.answered_by:
         return f"stop {node.name}: its data no longer belongs to this cluster"
+    if not has_working_majority(status):
+        return _KEEP_THE_DISK
     if node.phase == NodePhase.WAITS_FOR_ADD:
         return come_back(node, status)
     return (
@@ -246,24 +254,30 @@ def _second_cluster(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusR
             f"{node.name} was removed from this cluster, and serves another one ({other}): pushes "
             "to it never arrive here"
         )
-        step = come_back(node, status)
+        step = come_back(node, status) if has_working_majority(status) else f"stop {node.name}"
     else:
         what = f"{node.name} belongs to another cluster ({other}): pushes to it never arrive here"
         step = f"stop {node.name} or {asked}, whichever your users should not push to"
     return Problem(Kind.SECOND_CLUSTER, "critical", what, step)
 
 
-def _of_disk(node: cluster_pb2.NodeStatus, *, is_cache: bool) -> Iterator[Problem]:
+def _of_disk(
+    node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse
+) -> Iterator[Problem]:
     name, condition = node.name, node.condition
+    is_cache = status.tier.enabled
     if condition.write_stalled_ms:
+        if_broken = (
+            f"if the disk is broken: {_replacement(name, on='a healthy disk')}"
+            if has_working_majority(status)
+            else "keep its disk, because there is no majority without it"
+        )
         yield Problem(
             Kind.DISK_STALLED,
             "warning",
             f"the disk of {name} has not finished a write for "
             f"{condition.write_stalled_ms / 1000:.0f} s: {name} does not count toward the majority",
-            f"on {name}: dmesg, iostat -x 1; if the disk is broken: "
-            f"{advice_to_empty(name, is_damaged=True)}; start {name} on a healthy disk; quorepo "
-            f"node replace {name}",
+            f"on {name}: dmesg, iostat -x 1; {if_broken}",
         )
     elif condition.disk_lacks:
         inodes = condition.disk_lacks == "inodes"
@@ -286,7 +300,9 @@ def _of_role(
 ) -> Iterator[Problem]:
     """Yields the first problem that keeps a reachable node from its full role, if any."""
     name = node.name
-    if node.draining:
+    if node.problem:
+        yield _wrong_disk(node, status)
+    elif node.draining:
         yield Problem(
             Kind.DRAINED,
             "info",
@@ -295,14 +311,6 @@ def _of_role(
         )
     elif node.member == "learner":
         yield _learner(node, status)
-    elif node.problem:
-        what, _, next_step = node.problem.partition("; ")
-        yield Problem(
-            Kind.OUT_OF_SERVICE,
-            "critical" if name == status.answered_by else "warning",
-            f"{name} is out of service: {what}",
-            next_step,
-        )
     elif node.phase == NodePhase.DAMAGED:
         return  # `state_damaged` has the cause and the advice
     elif node.packs_missing:
@@ -319,6 +327,32 @@ def _of_role(
         yield from _of_readiness(node, status)
 
 
+def _wrong_disk(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> Problem:
+    """Returns the problem that the cluster has refused a node's disk.
+
+    The node's own advice is left out, because the node cannot know whether there is a majority.
+    """
+    name = node.name
+    finding = re.match(r".*?\(said by [^)]*\)|[^;]*", node.problem)
+    assert finding is not None
+
+    if has_working_majority(status):
+        step = (
+            f"check the mounts on {name}; if its own data volume is lost: "
+            f"{_replacement(name, on='that disk')}"
+        )
+    else:
+        step = _KEEP_THE_DISK if status.groups else wrong_disk_step(name)
+    severity: Severity = "critical" if name == status.answered_by else "warning"
+    return Problem(Kind.OUT_OF_SERVICE, severity, f"{name} is out of service: {finding[0]}", step)
+
+
+def _replacement(name: str, *, on: str) -> str:
+    """Returns the steps that give up a node's data. They need a working majority."""
+    emptying = advice_to_empty(name, is_damaged=True, needs_majority=False)
+    return f"{emptying}; start {name} on {on}; quorepo node replace {name}"
+
+
 def _of_readiness(
     node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse
 ) -> Iterator[Problem]:
@@ -326,14 +360,22 @@ def _of_readiness(
     name = node.name
     if node.phase == NodePhase.NOT_SERVING and status.groups:
         why = f"its core does not answer {status.answered_by}"
-        step = f"check that its peer port is open; {RESTART_ADVICE.format(name=name)}"
+        step = (
+            f"quorepo --endpoint {node.grpc_address} cluster health says whether its core has "
+            f"exited; if not, check that its peer port is open; {RESTART_ADVICE.format(name=name)}"
+        )
     elif node.ready and _has_unexplained_read_failure(node):
         why = node.condition.read_failure
         step = f"check the disk and the load of {name}, and its link to the leader"
     elif not node.ready and status.groups and not node.serves_without_majority:
         why = why_not_ready(node)
-        if node.phase == NodePhase.WAITS_FOR_REPLACE:
-            step = f"it has no data; to make it a member again: quorepo node replace {name}"
+        if node.phase in EMPTY_DISK_PHASES and not has_working_majority(status):
+            step = _KEEP_THE_DISK
+        elif node.phase == NodePhase.WAITS_FOR_REPLACE:
+            step = (
+                f"it has no data: check the mounts on {name}; if its data volume is lost, make it "
+                f"a member again: quorepo node replace {name}"
+            )
         else:
             step = (
                 f"quorepo --endpoint {node.grpc_address} status; it serves once every group has a "

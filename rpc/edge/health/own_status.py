@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 from collections.abc import Callable
 
 from quorepo import __version__
+from quorepo.cluster.last_failure import read_failure
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.config.node_config import NodeConfig
@@ -20,6 +23,8 @@ from quorepo.rpc.edge.request.slots import PushSlots
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.workers.worker_pool import WorkerPool
 from quorepo.v1 import cluster_pb2
+
+_READ_TIMEOUT_S = 0.5
 
 
 class OwnStatus:
@@ -52,13 +57,21 @@ class OwnStatus:
     async def core_status(
         self, timeout_s: float, *, this_node_only: bool = False
     ) -> core_pb2.CoreStatus:
-        """The core's status, or a phase that says that the core does not answer."""
+        """The core's status, or a phase that says that it does not answer, with its failure."""
         try:
             return await self._core.status(
                 min(timeout_s, CORE_TIMEOUT_S), this_node_only=this_node_only
             )
         except Unavailable:  # the edge lives, its core does not: that is worth showing
-            return core_pb2.CoreStatus(phase=NodePhase.NO_CORE)
+            node = self._config.node
+            status = core_pb2.CoreStatus(node=node.name, phase=NodePhase.NO_CORE)
+
+        if not this_node_only:
+            with contextlib.suppress(TimeoutError):  # a hung disk may be why the core is silent
+                async with asyncio.timeout(_READ_TIMEOUT_S):
+                    if failure := await asyncio.to_thread(read_failure, node.data_dir):
+                        status.condition.failure.CopyFrom(failure.message())
+        return status
 
     def message(self, status: core_pb2.CoreStatus, *, caught_up: bool) -> cluster_pb2.NodeStatus:
         """Returns this node's status for the API, without the caller's `maintenance_runs`."""

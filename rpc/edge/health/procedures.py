@@ -7,9 +7,18 @@ actions. Must not know when a step is due.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.v1.cluster_pb2 import GetStatusResponse, NodeStatus
+
+FULL_DISKS_GUIDE = '"All disks are full" in docs/disk-space.md'
+
+
+def free_space(nodes: Sequence[str]) -> str:
+    """Returns the step for full disks that needs no majority."""
+    return f"enlarge the data disk of {', '.join(nodes)}, or free up space on it"
 
 
 def continue_alone(status: GetStatusResponse) -> str:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import datetime
 from collections.abc import Iterable, Iterator, Sequence
 
+from quorepo.cluster import last_failure
+from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.problem_kinds import Kind
 from quorepo.cluster.repair.next_steps import Action, Step, next_step
 from quorepo.internal.v1 import core_pb2
@@ -24,6 +26,9 @@ def state_problems(status: View, cluster: core_pb2.CoreStatus) -> Iterator[State
     `cluster` is the status of the node that was asked, with the views of all that answer.
     """
     node, condition = status.node, status.condition
+    if condition.HasField("failure"):
+        yield _failed_core(node, condition.failure, is_up=status.phase == NodePhase.SERVING)
+
     if count := sum(group.packs_damaged for group in status.groups):
         yield StateProblem(
             kind=Kind.PACKS_DAMAGED,
@@ -61,6 +66,16 @@ def state_problems(status: View, cluster: core_pb2.CoreStatus) -> Iterator[State
             )
         elif was_repaired:
             yield _repaired(node, which, state)
+
+
+def _failed_core(node: str, failure: core_pb2.CoreFailure, *, is_up: bool) -> StateProblem:
+    is_entry = failure.cause == last_failure.Cause.ENTRY
+    return StateProblem(
+        kind=Kind.ENTRY_FAILS if is_entry else Kind.CORE_FAILED,
+        severity="warning" if is_up and not is_entry else "critical",
+        what=f"the core of {node} {failure.text}",
+        next_step=last_failure.next_step(failure.cause),
+    )
 
 
 def blocks_catching_up(nodes: Iterable[NodeStatus]) -> bool:

@@ -35,6 +35,7 @@ _PACK = rf"{_REPOSITORY}objects/pack/pack-\w+\."
 _DERIVED = rf"{_REPOSITORY}objects/info/quorepo-\w+\."
 _STATE_TEST = "system/cluster/disk/test_damaged_state.py"
 _RECOVERY_TEST = "unit/cluster/backup/site/test_failing_entries.py"
+_FAILURE_TEST = "unit/cluster/test_last_failure.py"
 _SMALL_TEST = "unit/cluster/disk/test_small_files.py"  # only a tier or a large site has them
 
 KINDS = {
@@ -72,6 +73,7 @@ KINDS = {
     "quota totals": Kind(rf"{_GROUP}quota-totals", HARMLESS, tested_by=_SMALL_TEST),
     "timestamp": Kind(r"(directory|majority)-seen", REPAIRED),
     "clock": Kind("clock-seen", HARMLESS),
+    "last failure": Kind(r"last-failure\.json", HARMLESS, tested_by=_FAILURE_TEST),
     "probe": Kind("disk-probe", REPAIRED),
     "never read": Kind(r"lock|journal/LOCK|spare-room|spare-inodes/.*|url-answered-\w+", HARMLESS),
     "before an acceptance": Kind(r"before-accept/.*", HARMLESS, tested_by=_STATE_TEST),

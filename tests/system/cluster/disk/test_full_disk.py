@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import http.client
+import json
 import os
 import re
 import shutil
@@ -232,6 +233,36 @@ def test_all_disks_fill_under_pushes_and_nothing_acknowledged_is_lost(
     assert {ref: refs.get(ref) for ref in acknowledged} == acknowledged
     assert not refused.keys() & refs.keys()
     _check_equal(disks, path, tmp_path)
+
+
+def _health(demo: Demo) -> dict:
+    return json.loads(demo.cli("cluster", "health", "-o", "json", check=False).stdout)
+
+
+def test_the_steps_of_health_lead_out_of_a_full_cluster(disks: SmallDisks, work: WorkTree) -> None:
+    work.commit("large", {"large": os.urandom(12 * MIB)})
+    work.git("push", "--quiet", disks.url("n1", "full/large"), "main")
+    disks.cli("user", "add", "mallory")
+    for name in disks.nodes:
+        git("ls-remote", disks.url(name, "full/large"))  # it has the pack now
+        disks.fill(name, LOW)
+
+    def first_problem() -> dict | None:
+        health = _health(disks)
+        return health["problems"][0] if health["verdict"] == "unavailable" else None
+
+    problem = eventually(first_problem, what="no node accepts pushes")
+    assert (problem["kind"], "full on n1, n2, n3" in problem["what"]) == ("no_pushes", True)
+
+    everywhere = [f"--endpoint={node.grpc}" for node in disks.nodes.values()]
+    refused = disks.cli("user", "add", "eve", *everywhere, "--timeout", "7", check=False)
+    assert "storage.reserve_bytes" in refused.stderr
+    disks.cli("user", "disable", "mallory")
+    assert not _push(disks, work, "n1", "full/large", "main:other")
+
+    for command in re.findall(r"quorepo (repo \w+) PATH", problem["next_step"]):
+        disks.cli(*command.split(), "full/large", "--yes")
+    eventually(lambda: _health(disks)["verdict"] == "healthy", what="the purge has freed space")
 
 
 def test_an_lfs_file_that_does_not_fit_is_refused_and_leaves_nothing(disks: SmallDisks) -> None:

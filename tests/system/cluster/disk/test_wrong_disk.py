@@ -69,7 +69,7 @@ def check_out_of_service(demo: Demo, name: str) -> None:
     """It serves nothing and says so everywhere; the others go on and say so too."""
     data_dir = demo.nodes[name].data_dir
     problem = eventually(lambda: wrong(demo, name), timeout_s=60, what=f"{name} says what is wrong")
-    assert f"quorepo node replace {name}" in problem
+    assert "keep this disk" in problem  # it cannot know whether the others have a majority
     assert not serves(demo, name)
     assert (data_dir / "wrong-disk").exists()
     assert "quorepo_wrong_disk 1.0" in demo.metrics(name)
@@ -78,6 +78,8 @@ def check_out_of_service(demo: Demo, name: str) -> None:
     assert view["phase"] == "wrong disk"
     health = demo.cli("cluster", "health", node=other, check=False)
     assert f"{name} is out of service" in health.stdout
+    if all(node.alive() for node in demo.nodes.values()):
+        assert f"quorepo node replace {name}" in health.stdout
     config = next((demo.directory).glob(f"**/{name}*.toml"))
     doctor = demo.cli("doctor", "--config", str(config), check=False)
     assert "this disk was refused by" in doctor.stdout

@@ -78,7 +78,8 @@ def test_an_emptied_node_waits_and_is_replaced_by_command(
         lambda: phase(demo, "n3") == "waiting to be replaced", timeout_s=WAIT_S, what="n3 waits"
     )
     health = demo.cli("cluster", "health", node="n3", check=False)
-    assert "quorepo node replace n3" in health.stdout + health.stderr
+    assert "quorepo cluster health on another node" in health.stdout
+    assert "quorepo node replace n3" in demo.cli("cluster", "health", check=False).stdout
     assert "quorepo node replace n3" in restart_log(demo, "n3")
     check_refusals(demo, old)
 

@@ -7,6 +7,7 @@ import datetime
 import fcntl
 import json
 import os
+import re
 import socket
 import subprocess
 from pathlib import Path
@@ -19,14 +20,18 @@ from support.peer_certificates import authority
 from support.waiting import eventually
 
 from quorepo import __version__
+from quorepo.cluster.last_failure import FailureRecord
 from quorepo.cluster.peer.certificates import issue_certificate
+from quorepo.cluster.state.failing_entry import FailingEntry
 from quorepo.cluster.state.rows import NodeRow
+from quorepo.cluster.wrong_disk import record_wrong_disk
 from quorepo.rpc.cli.demo.demo_folder import DemoLayout, prepare
 from quorepo.rpc.cli.doctor import disk_checks as disk
 from quorepo.rpc.cli.doctor import load_checks
 from quorepo.rpc.cli.doctor import network_checks as network
 from quorepo.rpc.cli.doctor.findings import CHECKS, Machine
 from quorepo.rpc.config.node_config import load_config
+from quorepo.rpc.node import requirements
 from quorepo.storage.disk.disk_error import note_of, write_note
 
 
@@ -123,6 +128,38 @@ def test_a_wrong_configuration_ends_the_examination(run: Run, demo: DemoLayout) 
     assert code == 6
     assert "did you mean 'name'" in said(findings, 1)
     assert severities(findings, 7) == {"skipped"}
+
+
+def _stopped_node(demo: DemoLayout) -> Path:
+    data_dir = load_config(demo.nodes[0].config).node.data_dir
+    data_dir.mkdir(mode=0o700, exist_ok=True)
+    identity = {"format_version": 1, "node": "n1", "cluster_id": "c1"}
+    (data_dir / "node.json").write_text(json.dumps(identity))
+    return data_dir
+
+
+@pytest.mark.parametrize("cluster_id", ["c1", "before a recovery"])
+def test_a_failing_entry_is_named_and_no_port_is_blamed(run: Run, demo, cluster_id) -> None:
+    record = FailureRecord(_stopped_node(demo), "1.0", lambda: cluster_id)
+    record.record(FailingEntry(1, 7, 2, "transaction", "KeyError at refs.py:1"))
+    _code, findings = examine(run, demo)
+
+    is_current = cluster_id == "c1"
+    assert ("entry 7 of group 1" in said(findings, 2)) == is_current
+    assert (severities(findings, 11) == {"skipped"}) == is_current
+
+
+def test_a_refused_disk_is_kept_because_doctor_knows_of_no_majority(run: Run, demo) -> None:
+    record_wrong_disk(_stopped_node(demo), "forgotten", "it is an older copy", "n2")
+    _code, findings = examine(run, demo)
+    assert "keep this disk" in said(findings, 2)
+    assert not re.search("empty|replace", said(findings, 2))
+
+
+def test_a_low_limit_of_threads_is_a_warning(run: Run, demo, monkeypatch) -> None:
+    monkeypatch.setattr(requirements, "threads_max", lambda pid: 60)
+    _code, findings = examine(run, demo)
+    assert "only 60 processes and threads" in said(findings, 15)
 
 
 def test_secrets_that_others_can_read(run: Run, demo: DemoLayout) -> None:

@@ -1,12 +1,14 @@
 """A node sizes itself by what its container allows."""
 
 import os
+import sys
 
 import pytest
 
 from quorepo.storage.processes.machine import (
     MemoryLimits,
     is_unlimited_pod,
+    threads_max,
     usable_cores,
     usable_memory_bytes,
 )
@@ -69,3 +71,25 @@ def test_a_changed_limit_counts_at_once_and_throttled_neighbours_do_not(tmp_path
     assert limits.free_bytes() == (1024 - 48) * 2**20 - 7
     (shared / "memory.high").write_text("max\n")
     assert limits.free_bytes() > 2**40
+
+
+@pytest.mark.parametrize(
+    ("pids_max", "ulimit", "uid", "limit"),
+    [
+        ("60", "90", 7, 60),
+        ("max", "90", 7, 90),
+        ("max", "90", 0, None),
+        ("max", "unlimited", 7, None),
+    ],
+)
+def test_threads_are_limited_by_the_cgroup_and_by_ulimit(tmp_path, pids_max, ulimit, uid, limit):
+    files = {
+        "proc/5/cgroup": "0::/unit",
+        "proc/5/status": f"Name:\tcore\nUid:\t{uid}\t{uid}",
+        "proc/5/limits": f"Limit\nMax processes   {ulimit}   {ulimit}   processes",
+        "sys/fs/cgroup/unit/pids.max": pids_max,
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n")
+    assert threads_max(5, tmp_path) == (limit or sys.maxsize)

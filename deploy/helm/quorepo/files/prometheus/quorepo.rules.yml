@@ -32,13 +32,27 @@ groups:
       # A cut-off node reports the same while the others serve. QuorepoNodeDoesNotServe covers that case.
       - alert: QuorepoGroupWithoutLeader
         expr: >-
-          max by (job, kind) (quorepo_health_problems{kind=~"no_majority|no_leader|majority_behind|nothing_served"}) > 0
+          max by (job, kind) (quorepo_health_problems{kind=~"no_majority|no_leader|majority_behind|nothing_served|slow_entry"}) > 0
           unless on (job) max by (job) (quorepo_ready) == 1
         for: 30s
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }} has {{ if eq $labels.kind \"no_majority\" }}no majority{{ else if eq $labels.kind \"no_leader\" }}no leader{{ else }}no serving node{{ end }}: pushes and up-to-date clones fail"
-          action: "quorepo cluster health names the nodes to start; waiting loses no acknowledged push. Only if their disks are permanently lost: quorepo cluster recover"
+          action: "keep every disk; quorepo cluster health names the cause and the next step"
+      - alert: QuorepoNoPushes
+        expr: max by (job) (quorepo_health_problems{kind="no_pushes"}) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "no node of {{ $labels.job }} accepts pushes, for example because all disks are full"
+          action: "quorepo cluster health names the cause and the next step"
+      - alert: QuorepoCoreFails
+        expr: max by (job, kind) (quorepo_health_problems{kind=~"entry_fails|core_failed"}) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "a core process of {{ $labels.job }} has exited {{ if eq $labels.kind \"entry_fails\" }}at a log entry that it cannot apply{{ else }}with a fatal error{{ end }}"
+          action: "keep every disk; quorepo cluster health, or quorepo doctor on a stopped node, names the error and the next step"
       - alert: QuorepoPushesFail
         expr: >-
           sum by (job) (rate(quorepo_pushes_total{result=~"failed|unknown"}[2m]))
@@ -70,7 +84,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is unreachable; other nodes of {{ $labels.job }} are up"
-          action: "check systemctl status quorepo and the log on that node. If its disk is lost: quorepo node replace"
+          action: "check systemctl status quorepo and the log on that node. If its disk is lost and the others have a majority: quorepo node replace"
       - alert: QuorepoNextFailureStopsPushes
         expr: >-
           max by (job) (quorepo_health_problems{kind="next_failure"}) > 0
@@ -99,7 +113,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is running but is not in any Raft group: it is new, has an empty disk, or its core process does not start"
-          action: "quorepo cluster health on that node shows the cause; for an empty disk: quorepo node replace, on another node"
+          action: "quorepo cluster health on that node shows the cause; for an empty disk, check its mounts, and ask health on another node"
       - alert: QuorepoNodeSilent
         expr: >-
           max by (job) (quorepo_health_problems{kind="node_silent"}) > 0
@@ -155,7 +169,7 @@ groups:
           summary: "a node of {{ $labels.job }} applies writes more than ten seconds late: its requests are delayed"
           action: "quorepo cluster health names it; check its link to the leader, its disk and its load"
       - alert: QuorepoNodeUnfit
-        expr: max by (job) (quorepo_health_problems{kind="node_unfit"}) > 0
+        expr: max by (job) (quorepo_health_problems{kind=~"node_unfit|slow_entry"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -216,7 +230,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the disk of {{ $labels.instance }} has not finished a write for {{ humanizeDuration $value }}: the node does not count toward the majority"
-          action: "check dmesg and iostat -x 1 on that node; if the disk is broken: quorepo node export, then a new disk and quorepo node replace"
+          action: "check dmesg and iostat -x 1 on that node; if the disk is broken, quorepo cluster health says whether it may be replaced now"
       - alert: QuorepoClockOff
         expr: max by (job) (quorepo_health_problems{kind="clock_off"}) > 0
         for: 5m
@@ -257,7 +271,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is out of service: its disk is an outdated or duplicate copy, or has lost acknowledged writes"
-          action: "quorepo status shows the cause and the fix: stop it, run quorepo node export, then empty its data directory, start it, and run quorepo node replace"
+          action: "keep the disk, and check the mounts; quorepo cluster health on another node says whether it may be replaced"
       - alert: QuorepoWrongDiskRefused
         expr: increase(quorepo_wrong_disk_refusals_total[10m]) > 0
         labels: {severity: warning}
@@ -310,7 +324,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "a disk of {{ $labels.instance }} corrupted or lost packs; they were repaired where possible"
-          action: "check the disk (smartctl, dmesg) and replace it: quorepo node export, then a new disk and quorepo node replace"
+          action: "check the disk (smartctl, dmesg) and, while the others have a majority, replace it: quorepo node export, then a new disk and quorepo node replace"
       - alert: QuorepoSlowJournal
         expr: histogram_quantile(0.99, rate(quorepo_journal_fsync_seconds_bucket[5m])) > 0.25
         for: 10m

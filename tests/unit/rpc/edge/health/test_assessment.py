@@ -109,6 +109,12 @@ def without_groups(phase):
     return change
 
 
+def failed_core(status):
+    status.nodes[0].condition.state_problems.add(
+        kind="core_failed", severity="critical", what="it exited", next_step="allow more threads"
+    )
+
+
 def catching_up(status):
     node(2, member="learner", ready=False, phase="catching-up")(status)
     status.nodes[2].catch_up.doing, status.nodes[2].catch_up.percent = "packs", 40
@@ -194,7 +200,7 @@ SITUATIONS = {
     ),
     "an emptied disk": (
         without_groups("waiting to be replaced"), "unavailable", {"no_group"}, None, None,
-        ["on another node: quorepo node replace n1"],
+        ["check the mounts on n1", "quorepo cluster health on another node"],
     ),
     "no core": (
         without_groups("core is not running"), "unavailable", {"no_group"}, None, None,
@@ -216,6 +222,20 @@ SITUATIONS = {
         "its reserve)",
         ONE_MAY_FAIL, ["n3 is full (50 MiB free, less than storage.reserve_bytes)", "df;"],
     ),
+    "all disks below their reserve": (
+        all_of(*(condition(position, disk_lacks="bytes") for position in range(3))), "unavailable",
+        {"disk_full", "no_pushes"}, None, "pushes have already stopped",
+        ["because the disk is full on n1, n2, n3", "quorepo repo purge"],
+    ),
+    "only a learner has space": (
+        all_of(condition(0, disk_lacks="bytes"), condition(1, disk_lacks="bytes"),
+               node(2, member="learner"), replica(2, votes=False)), "unavailable",
+        {"disk_full", "no_pushes"}, None, None, [],
+    ),
+    "the core lacks threads": (
+        all_of(without_groups("core is not running"), failed_core), "unavailable",
+        {"core_failed", "no_group"}, None, None, ["no action until the first problem is solved"],
+    ),
     "a disk that stores nothing": (
         condition(2, disk_lacks="bytes", disk_full=True), "degraded", {"disk_full", "next_failure"},
         "pushes and clones at n1, n2; nothing at n3 (its disk is full: fewer free bytes than half "
@@ -236,7 +256,7 @@ SITUATIONS = {
     "one down, one that stores nothing": (
         all_of(down(1), condition(2, disk_lacks="bytes", disk_full=True)), "unavailable",
         {"node_silent", "disk_full", "no_majority"}, None, STOPPED,
-        ["fix the disk of n3, or start 1 of n2"],
+        ["enlarge the data disk of n3, or free up space on it, or start 1 of n2"],
     ),
     "a clock that is hours behind": (
         condition(2, clock_offset_ms=-3 * HOUR_MS), "degraded", {"clock_off"},

@@ -1,0 +1,105 @@
+"""The problems that stop the whole cluster, and the advice that must wait for them.
+
+Nodes share their program, the size of their disks and their backup job, so they can fail alike.
+Advice for one bad node assumes a sound majority, and would then destroy data or be refused. So the
+shared cause comes first, with one step for the whole cluster.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator, Sequence
+
+from quorepo.cluster.members.fitness import Sign
+from quorepo.cluster.problem_kinds import Kind
+from quorepo.rpc.edge.health.group_problems import has_working_majority
+from quorepo.rpc.edge.health.problem import Problem, is_member
+from quorepo.rpc.edge.health.procedures import FULL_DISKS_GUIDE, free_space
+from quorepo.rpc.edge.health.services import CUT_OFF, Service
+from quorepo.v1.cluster_pb2 import GetStatusResponse
+
+_AFTER_THE_FIRST = "no action until the first problem is solved"
+
+# Their steps are commands that need a majority.
+_NEED_A_MAJORITY = frozenset({
+    Kind.DRAINED, Kind.LEARNER, Kind.LEADER_MISPLACED, Kind.MIRROR_STUCK, Kind.WEBHOOK_STUCK,
+    Kind.CALLBACK_STOPPED, Kind.LOG_TIME_AHEAD,
+})  # fmt: skip
+# What cores that keep exiting, or that all apply one entry, look like from outside.
+_SYMPTOMS = frozenset({
+    Kind.NO_MAJORITY, Kind.NO_LEADER, Kind.NO_GROUP, Kind.NEXT_FAILURE, Kind.NODE_SILENT,
+    Kind.NODE_NOT_READY, Kind.NODE_SLOW, Kind.REPLICA_BEHIND, Kind.DISCONNECTED, Kind.LINK_UNSTABLE,
+})  # fmt: skip
+
+
+def slowly_applying(status: GetStatusResponse) -> list[str]:
+    """Returns the nodes whose apply stands still, if so many do that an entry must be the cause."""
+    running = [node for node in status.nodes if is_member(node) and node.HasField("condition")]
+    stalled = [
+        node
+        for node in running
+        if Sign.APPLY_STALLED in node.condition.unfit and not node.condition.write_stalled_ms
+    ]
+    is_shared = len(stalled) > 1 or len(stalled) == len(running)
+    return [node.name for node in stalled] if is_shared else []
+
+
+def slow_entry(status: GetStatusResponse, services: Sequence[Service]) -> Iterator[Problem]:
+    """Yields the problem that the nodes are busy with one entry, which a restart begins again."""
+    if nodes := slowly_applying(status):
+        yield Problem(
+            Kind.SLOW_ENTRY,
+            "warning" if any(service.pushes for service in services) else "critical",
+            f"a log entry takes long to apply on {', '.join(nodes)}: requests there wait or fail",
+            "wait, and do not restart any node, because it would begin that entry again; "
+            "quorepo status -W shows when the applied index moves on",
+        )
+
+
+def takes_pushes(services: Sequence[Service]) -> bool:
+    """Returns whether any node accepts pushes, or may do so out of the asked node's sight."""
+    return any(service.pushes or service.why == CUT_OFF for service in services)
+
+
+def no_service(status: GetStatusResponse, services: Sequence[Service]) -> Problem | None:
+    """Returns the problem that no node serves, or that none accepts pushes."""
+    members = list(filter(is_member, status.nodes))
+    is_on_purpose = all(node.draining for node in members)
+    full = [node.name for node in members if node.condition.disk_lacks]
+
+    if services and not any(service.clones for service in services):
+        step = "after a start or an election, wait a few seconds; otherwise see the other problems"
+        return Problem(Kind.NOTHING_SERVED, "critical", "no node is serving", step)
+    if takes_pushes(services) or is_on_purpose:
+        return None
+    if not full:
+        step = "solve the problem of one node, as described below; pushes then resume automatically"
+        return Problem(Kind.NO_PUSHES, "critical", "no node accepts pushes", step)
+
+    step = f"{free_space(full)}; pushes then resume automatically. "
+    if has_working_majority(status):
+        step += (
+            "Or remove repositories permanently, which still works: quorepo repo delete PATH, "
+            "then quorepo repo purge PATH. "
+        )
+    what = f"no node accepts pushes, because the disk is full on {', '.join(full)}"
+    return Problem(Kind.NO_PUSHES, "critical", what, f"{step}See {FULL_DISKS_GUIDE}")
+
+
+def with_safe_advice(problems: Sequence[Problem], status: GetStatusResponse) -> list[Problem]:
+    """Replaces the steps that cannot work before the first problem is solved, or would mislead."""
+    postponed: set[str] = set()
+    has_majority = has_working_majority(status)
+    if not has_majority:
+        postponed |= _NEED_A_MAJORITY
+
+    causes = [Kind.SLOW_ENTRY] if has_majority else [Kind.ENTRY_FAILS, Kind.CORE_FAILED]
+    if problems and problems[0].kind in causes and problems[0].severity == "critical":
+        postponed |= _SYMPTOMS
+
+    return [
+        dataclasses.replace(one, next_step=_AFTER_THE_FIRST)
+        if position and one.kind in postponed
+        else one
+        for position, one in enumerate(problems)
+    ]
