@@ -7,6 +7,7 @@ import dataclasses
 import functools
 import time
 from collections.abc import Callable, Coroutine, Iterable, Sequence
+from operator import methodcaller
 from typing import Any
 
 from quorepo.cluster.raft.interface import Entry
@@ -19,7 +20,7 @@ from quorepo.cluster.repair.replica import Replica
 from quorepo.cluster.repair.scrub import StateScrub
 from quorepo.cluster.repair.verdicts import Peer
 from quorepo.cluster.snapshot.receiver import SnapshotReceiver
-from quorepo.cluster.state.lookups.purges import last_erasure_index
+from quorepo.cluster.state.lookups.purges import last_erasing_entry, last_erasure_index
 from quorepo.cluster.state.machine.apply import Position
 from quorepo.cluster.state.sums.tables import SUMS_VERSION
 from quorepo.internal.v1 import core_pb2
@@ -186,13 +187,13 @@ class StateWatch:
 async def _expire_kept_state(replica: Replica) -> None:
     """Deletes the state that the last repair replaced: after a week, a purge or an erasure."""
     repair = replica.record.repair
+    query = last_erasing_entry  # the damage may have been found in the middle of a purge
     while repair is not None and repair.is_recent:
         if not await asyncio.to_thread(kept_folder(replica.layout).exists):
             return
-        erased_at = await replica.use_store(
-            lambda store: store.read("reading purges of", last_erasure_index)
-        )
+        erased_at = await replica.use_store(methodcaller("read", "reading purges of", query))
         if erased_at > repair.damage.applied_index:
             break
+        query = last_erasure_index
         await asyncio.sleep(_KEPT_STATE_POLL_S)
     await asyncio.to_thread(discard_kept_state, replica.layout)

@@ -41,6 +41,7 @@ from quorepo.cluster.state.lookups.by_key import (
 )
 from quorepo.cluster.state.lookups.forks import counter_at
 from quorepo.cluster.state.lookups.history import transactions_after
+from quorepo.cluster.state.lookups.purges import is_purged
 from quorepo.cluster.state.lookups.undo import log_time_ms
 from quorepo.cluster.state.machine.schema.recovery import repository_cut, whole_entries
 from quorepo.cluster.state.machine.schema.row_checks import (
@@ -372,6 +373,9 @@ class StateReader:
     ) -> list[tuple[int, bytes, bytes | None, bytes | None]]:
         """Returns a page of one transaction's ref changes, as (position, name, old, new)."""
         with self._reading() as (_, connection):
+            if is_purged(connection, repository_id):
+                return []
+
             first = repository_id, counter, after_position
             check_page(connection, "ref_changes", "repository_id, counter, position", first, limit)
 

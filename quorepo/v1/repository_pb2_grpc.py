@@ -211,8 +211,9 @@ class RepositoryServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def PurgeRepository(self, request, context):
-        """Permanently removes a deleted repository: its refs and their history at once, and its files at each
-        node's next sweep. Forks and the backup keep their copies. Needs the admin role on `/`.
+        """Permanently removes a deleted repository. It returns when the refs and their history are gone, and a purge
+        that has begun finishes without its caller. Each node removes the files at its next sweep. Forks and the
+        backup keep their copies. Needs the admin role on `/`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

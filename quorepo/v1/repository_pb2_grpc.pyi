@@ -65,8 +65,9 @@ class RepositoryServiceStub:
     ListDeletedRepositories: _grpc.UnaryUnaryMultiCallable[_repository_pb2.ListDeletedRepositoriesRequest, _repository_pb2.ListDeletedRepositoriesResponse]
     """Lists deleted repositories that the caller can still restore, sorted by id."""
     PurgeRepository: _grpc.UnaryUnaryMultiCallable[_repository_pb2.PurgeRepositoryRequest, _repository_pb2.PurgeRepositoryResponse]
-    """Permanently removes a deleted repository: its refs and their history at once, and its files at each
-    node's next sweep. Forks and the backup keep their copies. Needs the admin role on `/`.
+    """Permanently removes a deleted repository. It returns when the refs and their history are gone, and a purge
+    that has begun finishes without its caller. Each node removes the files at its next sweep. Forks and the
+    backup keep their copies. Needs the admin role on `/`.
     """
     OptimizeRepository: _grpc.UnaryUnaryMultiCallable[_repository_pb2.OptimizeRepositoryRequest, _repository_pb2.OptimizeRepositoryResponse]
     """Merges the packs of a repository, on the node that receives the call; all replicas check the result and
@@ -126,8 +127,9 @@ class RepositoryServiceAsyncStub(RepositoryServiceStub):
     ListDeletedRepositories: _aio.UnaryUnaryMultiCallable[_repository_pb2.ListDeletedRepositoriesRequest, _repository_pb2.ListDeletedRepositoriesResponse]  # type: ignore[assignment]
     """Lists deleted repositories that the caller can still restore, sorted by id."""
     PurgeRepository: _aio.UnaryUnaryMultiCallable[_repository_pb2.PurgeRepositoryRequest, _repository_pb2.PurgeRepositoryResponse]  # type: ignore[assignment]
-    """Permanently removes a deleted repository: its refs and their history at once, and its files at each
-    node's next sweep. Forks and the backup keep their copies. Needs the admin role on `/`.
+    """Permanently removes a deleted repository. It returns when the refs and their history are gone, and a purge
+    that has begun finishes without its caller. Each node removes the files at its next sweep. Forks and the
+    backup keep their copies. Needs the admin role on `/`.
     """
     OptimizeRepository: _aio.UnaryUnaryMultiCallable[_repository_pb2.OptimizeRepositoryRequest, _repository_pb2.OptimizeRepositoryResponse]  # type: ignore[assignment]
     """Merges the packs of a repository, on the node that receives the call; all replicas check the result and
@@ -250,8 +252,9 @@ class RepositoryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _repository_pb2.PurgeRepositoryRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_repository_pb2.PurgeRepositoryResponse, _abc.Awaitable[_repository_pb2.PurgeRepositoryResponse]]:
-        """Permanently removes a deleted repository: its refs and their history at once, and its files at each
-        node's next sweep. Forks and the backup keep their copies. Needs the admin role on `/`.
+        """Permanently removes a deleted repository. It returns when the refs and their history are gone, and a purge
+        that has begun finishes without its caller. Each node removes the files at its next sweep. Forks and the
+        backup keep their copies. Needs the admin role on `/`.
         """
 
     @_abc_1.abstractmethod

@@ -3,10 +3,10 @@
 from quorepo.cluster.state.levels import LEVEL
 
 
-def raise_level(under_test):
+def raise_level(under_test, level=LEVEL):
     async def propose():
         command = under_test.edge.origins.new("node").command()
-        command.raise_level.level = LEVEL
+        command.raise_level.level = level
         await under_test.core.propose(0, command, 10)
 
     under_test.do(propose())

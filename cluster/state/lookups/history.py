@@ -10,7 +10,7 @@ from sqlite3 import Connection, Row
 from typing import Any
 
 from quorepo.cluster.state.lookups.key_ranges import Range
-from quorepo.cluster.state.lookups.purges import purged_among
+from quorepo.cluster.state.lookups.purges import is_purged, purged_among
 from quorepo.cluster.state.lookups.timelines import timeline_of_entry, timeline_starts
 from quorepo.cluster.state.machine.actor_labels import label_at
 from quorepo.cluster.state.machine.history_details import FORMER_PATH_PREFIX, former_path
@@ -143,6 +143,9 @@ def ref_changes(
     connection: Connection, repository_id: str, counter: int
 ) -> list[tuple[bytes, bytes | None, bytes | None]]:
     """(name, old, new) of one transaction."""
+    if is_purged(connection, repository_id):
+        return []
+
     check_rows(connection, "ref_changes", repository_id, counter)
     return connection.execute(
         "SELECT name, old_oid, new_oid FROM ref_changes WHERE repository_id = ? AND counter = ?"

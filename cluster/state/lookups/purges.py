@@ -7,6 +7,7 @@ from sqlite3 import Connection
 
 from quorepo.cluster.state.lookups.by_key import repository_in
 from quorepo.cluster.state.machine.lookups.pack_table import has_pack
+from quorepo.cluster.state.machine.purging import unfinished_purges
 from quorepo.cluster.state.machine.schema.formats import LFS_FORMAT, RECOVERY_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.row_checks import check_each, check_rows
 from quorepo.cluster.state.machine.schema.special_values import IS_ERASED
@@ -19,7 +20,8 @@ _WITH_LFS_FILES = """UNION SELECT repository_id FROM lfs_files WHERE oid IN (
 
 
 def is_purged(connection: Connection, repository_id: str) -> bool:
-    """Returns whether a repository was removed permanently."""
+    """Returns whether a repository was removed permanently. Its purge may still be deleting rows,
+    which readers must hide."""
     if not has_format(connection, RECOVERY_FORMAT):
         return False
     check_rows(connection, "purged", repository_id)
@@ -28,7 +30,7 @@ def is_purged(connection: Connection, repository_id: str) -> bool:
 
 
 def deleted_at_path(connection: Connection, path: str) -> list[str]:
-    """Returns the ids of the unpurged tombstones at a path; if all are purged, the newest's id."""
+    """Returns the ids of the tombstones at a path that are not fully purged, or else the newest."""
     rows = connection.execute(
         "SELECT repository_id FROM repositories WHERE deleted_ms IS NOT NULL AND deleted_path = ?"
         " ORDER BY deleted_ms, repository_id",
@@ -40,7 +42,9 @@ def deleted_at_path(connection: Connection, path: str) -> list[str]:
         if row is None or row.deleted_path != path:
             raise DamagedState("table repositories does not match its index of deleted paths")
 
-    return [each for each in found if not is_purged(connection, each)] or found[-1:]
+    unfinished = unfinished_purges(connection)
+    waiting = [key for key in found if key in unfinished or not is_purged(connection, key)]
+    return waiting or found[-1:]
 
 
 def was_deleted_since(connection: Connection, path: str, since_ms: int) -> bool:
@@ -104,6 +108,20 @@ def purged_among(connection: Connection, repository_ids: list[str]) -> dict[str,
 def last_erasure_index(connection: Connection) -> int:
     """Returns the log index of the newest purge or `EndRetention`; 0 without one."""
     return max(last_purge_index(connection), retention_ended_at(connection))
+
+
+def last_erasing_entry(connection: Connection) -> int:
+    """Returns `last_erasure_index`, or the index of a recent purge's later entry.
+
+    An unfinished purge counts as the next entry. It reads all stored results, so call it rarely.
+    """
+    if unfinished_purges(connection):
+        return int(connection.execute("SELECT applied_index + 1 FROM position").fetchone()[0])
+    if not last_purge_index(connection):
+        return last_erasure_index(connection)
+
+    query = "SELECT max(requests.log_index) FROM requests JOIN purged ON repository_id = scope"
+    return max(last_erasure_index(connection), connection.execute(query).fetchone()[0] or 0)
 
 
 def retention_ended_at(connection: Connection, after_index: int = 0) -> int:

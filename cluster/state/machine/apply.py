@@ -48,6 +48,7 @@ from quorepo.cluster.state.machine import (
     lfs,
     locks,
     membership,
+    purging,
     repositories,
     rewind,
     settings,
@@ -376,7 +377,7 @@ def _dispatch(context: Context, kind: CommandKind, command: log_pb2.Command) -> 
         case "end_retention":
             return erasure.end_retention(context, command.end_retention)
         case "purge_repository":
-            return erasure.purge(context, command.purge_repository)
+            return purging.purge(context, command.purge_repository)
         case "empty_tombstones":
             return tombstones.empty(context, command.empty_tombstones)
         case "enable_tier":

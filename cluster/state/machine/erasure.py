@@ -38,22 +38,20 @@ _ROWS_MAX = 2000  # for one entry; only the rows of the last entry that it cuts 
 
 
 def purge(context: Context, command: log_pb2.PurgeRepository) -> Applied:
-    """Empties a deleted repository. Its tombstone stays, so that the id is never used again."""
+    """Empties a deleted repository. Its tombstone stays, so that the id is never used again.
+
+    This takes one entry of any length. From level 16 on, only a restore uses it; see purging.py.
+    """
     connection, key = context.connection, (command.repository_id,)
     repository = repositories.load(connection, command.repository_id)
     if repository is None:
         return repositories.not_found(command.repository_id)
     if repository.deleted_ms is None:
-        message = f"repository {command.repository_id!a} is not deleted"
-        return Applied(rejection(log_pb2.REJECTION_REASON_NOT_DELETED, message))
-    migrate(connection, RECOVERY_FORMAT)
-    for table in ("purged", "refs", "ref_changes", "packs", "removed_packs"):
-        check_rows(connection, table, *key)
+        return not_deleted(command.repository_id)
+    record_purge(context, command.repository_id)
 
-    connection.execute(
-        "INSERT OR IGNORE INTO purged VALUES (?, ?, ?, ?)",
-        (*key, context.log_index, context.time_ms, context.actor),
-    )
+    for table in ("refs", "ref_changes", "packs", "removed_packs"):
+        check_rows(connection, table, *key)
     connection.execute("DELETE FROM refs WHERE repository_id = ?", key)
     connection.execute("DELETE FROM ref_changes WHERE repository_id = ?", key)
     connection.execute("DELETE FROM packs WHERE repository_id = ?", key)
@@ -69,12 +67,30 @@ def purge(context: Context, command: log_pb2.PurgeRepository) -> Applied:
         f"UPDATE removed_packs SET removed_ms = {PURGED_MS} WHERE repository_id = ?",  # noqa: S608
         key,
     )
+    return Applied(repositories.repository_result(repository))
+
+
+def record_purge(context: Context, repository_id: str) -> None:
+    """Marks a deleted repository as purged, so that it can no longer be undeleted."""
+    connection = context.connection
+    migrate(connection, RECOVERY_FORMAT)
+    check_rows(connection, "purged", repository_id)
+
+    connection.execute(
+        "INSERT OR IGNORE INTO purged VALUES (?, ?, ?, ?)",
+        (repository_id, context.log_index, context.time_ms, context.actor),
+    )
     connection.execute(
         "UPDATE repositories SET purge_ms = NULL, description = '', detached_head = NULL"
         " WHERE repository_id = ?",
-        key,
+        (repository_id,),
     )
-    return Applied(repositories.repository_result(repository))
+
+
+def not_deleted(repository_id: str) -> Applied:
+    """Returns the refusal to purge a live repository."""
+    message = f"repository {repository_id!a} is not deleted"
+    return Applied(rejection(log_pb2.REJECTION_REASON_NOT_DELETED, message))
 
 
 def end_retention(context: Context, command: log_pb2.EndRetention) -> Applied:

@@ -74,6 +74,21 @@ def drop_some(context: Context, repository_id: str, rows_max: int = _ROWS_AT_ONC
     return drop_files(context, repository_id, [row.oid for row in page])[0]
 
 
+def drop_part(context: Context, repository_id: str, files_max: int) -> int:
+    """Works like `drop_some`, but counts one change for each `_ROWS_AT_ONCE` files, however many
+    calls take them. So a purge leaves the same totals in one log entry as in several."""
+    totals = lfs_totals(context.connection, repository_id)
+    dropped = drop_some(context, repository_id, files_max)
+    if dropped:
+        before, after = totals.files, totals.files - dropped
+        changes = len(range(0, before, _ROWS_AT_ONCE)) - len(range(0, after, _ROWS_AT_ONCE))
+        context.connection.execute(
+            "UPDATE lfs_totals SET counter = ? WHERE repository_id = ?",
+            (totals.counter + changes, repository_id),
+        )
+    return dropped
+
+
 def copy_files(context: Context, source_id: str, fork_id: str) -> None:
     """Gives a fork the files of its source. In pieces, because SQLite holds all rows in memory that
     a table copies from itself."""

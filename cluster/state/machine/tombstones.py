@@ -93,23 +93,25 @@ def empty(context: Context, command: log_pb2.EmptyTombstones) -> Applied:
         if not execute(retire, (horizon_ms, context.time_ms, repository_id)).rowcount:
             continue
         for table, key in tables:
-            _check_first(context.connection, table, key, repository_id, _ROWS_MAX - rows)
-            rows += execute(
-                f"DELETE FROM {table} WHERE (repository_id, {key}) IN (SELECT repository_id, {key}"
-                f" FROM {table} WHERE repository_id = ? ORDER BY {key} LIMIT ?)",
-                (repository_id, _ROWS_MAX - rows),
-            ).rowcount
+            rows += delete_first(context.connection, table, key, repository_id, _ROWS_MAX - rows)
         if rows == _ROWS_MAX:
             break
     return Applied(log_pb2.Result(cut=log_pb2.CutResult(rows=rows, more=rows == _ROWS_MAX)))
 
 
-def _check_first(
+def delete_first(
     connection: Connection, table: str, key: str, repository_id: str, count: int
-) -> None:
-    """Checks a repository's first `count` rows in one of `_TABLES`."""
-    last: Key = (repository_id,)
-    if key != "repository_id":
-        query = f"SELECT {key} FROM {table} WHERE repository_id = ? ORDER BY {key} LIMIT 1 OFFSET ?"
-        last += connection.execute(query, (repository_id, count)).fetchone() or ()
+) -> int:
+    """Deletes up to `count` of a repository's rows, in the order of `key`, and returns how many.
+
+    `key` has the other columns of the table's primary key, or is `repository_id` if it has none.
+    """
+    query = f"SELECT {key} FROM {table} WHERE repository_id = ? ORDER BY {key} LIMIT 1 OFFSET ?"
+    first_kept: Key = connection.execute(query, (repository_id, count)).fetchone() or ()
+    last = (repository_id,) if key == "repository_id" else (repository_id, *first_kept)
     check_span(connection, table, (repository_id,), last)
+
+    statement = f"DELETE FROM {table} WHERE repository_id = ?"
+    if first_kept:
+        statement += f" AND ({key}) < ({', '.join('?' * len(first_kept))})"
+    return connection.execute(statement, (repository_id, *first_kept)).rowcount

@@ -110,6 +110,29 @@ MEMBERSHIP_END_CANCELLED: MembershipEnd.ValueType  # 3
 """it is taken back"""
 Global___MembershipEnd: _TypeAlias = MembershipEnd  # noqa: Y015
 
+class _PurgePart:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _PurgePartEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_PurgePart.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    PURGE_PART_UNSPECIFIED: _PurgePart.ValueType  # 0
+    """the whole purge, however long that takes"""
+    PURGE_PART_FIRST: _PurgePart.ValueType  # 1
+    """records the purge, and deletes some rows"""
+    PURGE_PART_NEXT: _PurgePart.ValueType  # 2
+    """deletes more rows, and never begins a purge. Repeated while the result says `more`"""
+
+class PurgePart(_PurgePart, metaclass=_PurgePartEnumTypeWrapper): ...
+
+PURGE_PART_UNSPECIFIED: PurgePart.ValueType  # 0
+"""the whole purge, however long that takes"""
+PURGE_PART_FIRST: PurgePart.ValueType  # 1
+"""records the purge, and deletes some rows"""
+PURGE_PART_NEXT: PurgePart.ValueType  # 2
+"""deletes more rows, and never begins a purge. Repeated while the result says `more`"""
+Global___PurgePart: _TypeAlias = PurgePart  # noqa: Y015
+
 class _RejectionReason:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -1754,15 +1777,19 @@ class PurgeRepository(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     REPOSITORY_ID_FIELD_NUMBER: _builtins.int
+    PART_FIELD_NUMBER: _builtins.int
     repository_id: _builtins.str
+    part: Global___PurgePart.ValueType
+    """level 16"""
     def __init__(
         self,
         *,
         repository_id: _builtins.str = ...,
+        part: Global___PurgePart.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["repository_id", b"repository_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["part", b"part", "repository_id", b"repository_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2218,6 +2245,7 @@ class RepositoryResult(_message.Message):
     END_MS_FIELD_NUMBER: _builtins.int
     LFS_FILES_DROPPED_FIELD_NUMBER: _builtins.int
     LFS_BYTES_DROPPED_FIELD_NUMBER: _builtins.int
+    MORE_FIELD_NUMBER: _builtins.int
     repository_id: _builtins.str
     purge_ms: _builtins.int
     """of a deletion: until when it can be taken back, log time"""
@@ -2228,6 +2256,8 @@ class RepositoryResult(_message.Message):
     lfs_files_dropped: _builtins.int
     """of a prune"""
     lfs_bytes_dropped: _builtins.int
+    more: _builtins.bool
+    """of a part of a purge: rows are left"""
     @_builtins.property
     def revision(self) -> Global___Revision: ...
     @_builtins.property
@@ -2245,10 +2275,11 @@ class RepositoryResult(_message.Message):
         end_ms: _builtins.int = ...,
         lfs_files_dropped: _builtins.int = ...,
         lfs_bytes_dropped: _builtins.int = ...,
+        more: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision", "source_revision", b"source_revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_ms", b"end_ms", "lfs_bytes_dropped", b"lfs_bytes_dropped", "lfs_files_dropped", b"lfs_files_dropped", "path", b"path", "purge_ms", b"purge_ms", "repository_id", b"repository_id", "revision", b"revision", "source_revision", b"source_revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_ms", b"end_ms", "lfs_bytes_dropped", b"lfs_bytes_dropped", "lfs_files_dropped", b"lfs_files_dropped", "more", b"more", "path", b"path", "purge_ms", b"purge_ms", "repository_id", b"repository_id", "revision", b"revision", "source_revision", b"source_revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -208,9 +208,10 @@ def _lines(rows: list[dict[str, Any]], since: datetime) -> str:
 def purge(path: str, repository_id: str, dry_run: bool, yes: bool, settings: Settings) -> None:
     """Permanently removes a deleted repository.
 
-    Its refs and their history are removed immediately. Each node removes its files at its next
-    sweep (storage.sweep_interval_s), regardless of retention. Forks and the backup keep their
-    copies, and a tier keeps its copies until `quorepo tier expire`. Requires the admin role on /.
+    The command returns when its refs and their history are gone. If you interrupt it, the cluster
+    finishes the purge. Each node removes its files at its next sweep (storage.sweep_interval_s),
+    regardless of retention. Forks and the backup keep their copies, and a tier keeps its copies
+    until `quorepo tier expire`. Requires the admin role on /.
 
     \b
     Examples:

@@ -21,6 +21,7 @@ from quorepo.cluster.state.lookups.history import (
     select_transactions,
 )
 from quorepo.cluster.state.lookups.key_ranges import Range, starting_with
+from quorepo.cluster.state.lookups.purges import is_purged
 from quorepo.cluster.state.machine.actor_labels import label_at
 from quorepo.cluster.state.machine.history_details import former_path
 from quorepo.cluster.state.machine.lookups.access import paths_of
@@ -137,7 +138,8 @@ def _locks(storage: Connection, source: str, query: Query) -> Iterator[Step]:
             is_wanted = query.wants_user(entry.user) and query.wants_repository(
                 entry.path, row["scope"]
             )
-            yield key, entry if is_wanted else None
+            is_gone = row["action"] != "erase" and is_purged(storage, row["scope"])
+            yield key, entry if is_wanted and not is_gone else None
 
 
 def _access_entry(state: Connection, row: Row) -> Entry:

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from sqlite3 import Connection
 
 from quorepo.cluster.state.lookups.paths import PathChange
+from quorepo.cluster.state.lookups.purges import is_purged
 from quorepo.cluster.state.lookups.undo import former_values
 from quorepo.cluster.state.machine.schema.recovery import repository_cut
 from quorepo.cluster.state.machine.schema.row_checks import check_history, check_rows
@@ -64,6 +65,11 @@ def filled_with(rename: PathChange, storage: Connection) -> tuple[list[tuple[byt
     The result also has the id of the last request that wrote at the temporary path.
     """
     key, counter = rename.repository_id, rename.tombstone - 1
+    query = "SELECT request_id FROM transactions WHERE repository_id = ? AND counter = ?"
+    (request_id,) = storage.execute(query, (key, counter)).fetchone() or (rename.request_id,)
+    if is_purged(storage, key):
+        return [], request_id
+
     check_rows(storage, "refs", key)
     check_history(storage, "ref_changes", key, -1, counter)
 
@@ -72,6 +78,4 @@ def filled_with(rename: PathChange, storage: Connection) -> tuple[list[tuple[byt
     query = "SELECT name, new_oid FROM ref_changes WHERE repository_id = ? AND counter <= ?"
     refs.update(storage.execute(f"{query} ORDER BY counter", (key, counter)))
     refs.update(former_values(storage, key, counter, _COUNTER_MAX))
-    query = "SELECT request_id FROM transactions WHERE repository_id = ? AND counter = ?"
-    (request_id,) = storage.execute(query, (key, counter)).fetchone() or (rename.request_id,)
     return sorted((name, oid) for name, oid in refs.items() if oid and name != b"HEAD"), request_id

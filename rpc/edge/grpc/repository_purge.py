@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from sqlite3 import Connection
 
 from quorepo.cluster.backup.backup_config import BackupSection
@@ -10,10 +11,10 @@ from quorepo.cluster.state.lookups.purges import deleted_at_path, sharing_reposi
 from quorepo.cluster.state.machine.lookups.access import paths_of
 from quorepo.cluster.state.rows import RepositoryRow
 from quorepo.rpc.edge.access.guard import Guard
-from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import NotDeleted, check_result
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.error_status import Context
+from quorepo.rpc.edge.maintenance.purges import Purges
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY
@@ -34,9 +35,9 @@ class RepositoryPurges:
     """
 
     def __init__(
-        self, core: Core, guard: Guard, reads: Reads, origins: Origins, backup: BackupSection
+        self, purges: Purges, guard: Guard, reads: Reads, origins: Origins, backup: BackupSection
     ) -> None:
-        self._core = core
+        self._purges = purges
         self._guard = guard
         self._reads = reads
         self._origins = origins
@@ -55,10 +56,8 @@ class RepositoryPurges:
         group, row = await self._tombstone(request, origin)
         response = await self.describe(group, row, request.forks_after)
         if not request.dry_run:
-            command = origin.command()
-            command.purge_repository.repository_id = row.repository_id
-            timeout_s = time_left_s(context, PROPOSE_TIMEOUT_S)
-            check_result(await self._core.propose(group, command, timeout_s))
+            timeout_s = time_left_s(context, math.inf)
+            await self._purges.purge(group, row.repository_id, origin, timeout_s)
         return response
 
     async def _tombstone(

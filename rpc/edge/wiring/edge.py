@@ -79,6 +79,7 @@ class Edge(MaintenanceParts):
             self.expiry.job(),
             self.quotas.job(),
             self.retentions.job(),
+            self.purge_entries.job(),
             self.node_reports.job(),
             *self.url_probe.jobs(),
             self.owners.job(),

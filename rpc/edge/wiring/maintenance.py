@@ -21,6 +21,7 @@ from quorepo.rpc.edge.maintenance.expiry import Expiry
 from quorepo.rpc.edge.maintenance.history_cuts import HistoryCuts
 from quorepo.rpc.edge.maintenance.pack_switch import PackSwitch
 from quorepo.rpc.edge.maintenance.pruning import Pruning
+from quorepo.rpc.edge.maintenance.purges import Purges
 from quorepo.rpc.edge.maintenance.repacks import Repacks
 from quorepo.rpc.edge.maintenance.retentions import Retentions
 from quorepo.rpc.edge.maintenance.shrinks import Shrinks
@@ -93,8 +94,9 @@ class MaintenanceParts(Outbound):
         )
 
     def _wire_erasure(self, config: NodeConfig) -> None:
+        self.purge_entries = Purges(self.core, self.directory, self.states, self.clock, config.node)
         self.purges = RepositoryPurges(
-            self.core, self.guard, self.reads, self.origins, config.backup
+            self.purge_entries, self.guard, self.reads, self.origins, config.backup
         )
         self.erasures = RepositoryErasures(
             core=self.core,

@@ -101,3 +101,10 @@ ACTOR_LABEL: Final = "actor label"
 # Key: `/`, the rewind's number in 10 digits. Record: a serialized Rewind.
 # Deletion: never.
 REWIND: Final = "rewind"
+
+# Progress in a storage group.
+
+# A purged repository that still has rows.
+# Key: repository id, "". Record: the digest in `removed_packs` at which the purge continues.
+# Deletion: by the purge's last entry.
+UNFINISHED_PURGE: Final = "unfinished purge"

@@ -12,6 +12,7 @@ from support.state.swept_replica import GROUP, QUARANTINE_S, RETIRED_S, SweptRep
 from quorepo.cluster.apply import DiskActions
 from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.raft.entries import COMMAND, NO_OP
+from quorepo.cluster.state.machine import purging
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.lfs_files import lfs_name, store_lfs_files
 
@@ -100,6 +101,19 @@ def test_a_purge_waits_only_for_a_later_upload(replica: Replica, uploaded_again:
         log_pb2.PurgeRepository(repository_id=REPOSITORY),
     )
     assert replica.keeps() == uploaded_again
+
+
+def test_the_files_of_a_purges_later_entries_go_at_once_too(replica, monkeypatch):
+    monkeypatch.setattr(purging, "_ROWS_MAX", 1)
+    replica.upload(b"second")
+    replica.log.now_ms = int(1000 * (time.time() + 10))
+    replica.commit(
+        adding(FILE, b"second"),
+        log_pb2.DeleteRepository(repository_id=REPOSITORY),
+        log_pb2.PurgeRepository(repository_id=REPOSITORY, part=log_pb2.PURGE_PART_FIRST),
+        *[log_pb2.PurgeRepository(repository_id=REPOSITORY, part=log_pb2.PURGE_PART_NEXT)] * 3,
+    )
+    assert (replica.keeps(), replica.keeps(b"second")) == (False, False)
 
 
 def test_emptying_a_tombstone_starts_no_second_retention_and_spares_a_fork(replica):

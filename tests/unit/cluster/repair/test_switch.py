@@ -29,6 +29,7 @@ from quorepo.cluster.repair.record import (
 from quorepo.cluster.repair.switch import finish_repair
 from quorepo.cluster.snapshot.staging import StagedSnapshot
 from quorepo.cluster.state.generations import Origin, current_generation, install, state_path
+from quorepo.cluster.state.machine import purging
 from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.state.sums.head import Trust
 from quorepo.internal.v1 import log_pb2, peer_pb2
@@ -256,6 +257,34 @@ async def test_the_replaced_state_goes_with_the_next_purge_or_erasure(
             SimpleNamespace(layout=layout, record=record, use_store=after_the_next_entry)
         )
     assert (bodies, kept_folder(layout).exists()) == ([], False)
+
+
+async def test_the_replaced_state_goes_if_a_purge_went_on_after_it(tmp_path, monkeypatch):
+    layout, log = damaged(tmp_path, 7), Log()
+    finish_repair(layout)
+    log.entries = history(10)[:7]
+    log.now_ms = log.entries[-1].time_ms
+    monkeypatch.setattr(purging, "_ROWS_MAX", 1)
+    record, reads = read_record(layout), []
+
+    async def use_store(action):
+        assert not reads, "the replaced state has outlasted the purge"
+        reads.append(action)
+        return action(store)
+
+    with contextlib.closing(StateStore.open(layout)) as store:
+        parts = [log_pb2.PURGE_PART_FIRST] + [log_pb2.PURGE_PART_NEXT] * 30
+        bodies = [log_pb2.DeleteRepository(repository_id=REPOSITORY)]
+        bodies += [log_pb2.PurgeRepository(repository_id=REPOSITORY, part=one) for one in parts]
+        entries = [log.command(body, request=500 + n) for n, body in enumerate(bodies)]
+        assert not store.apply_batch(entries, RecordingFiles())[-1].repository.more
+
+        record.repair.damage.applied_index = entries[2].index
+        monkeypatch.setattr(watch, "_KEPT_STATE_POLL_S", 0)
+        await watch._expire_kept_state(
+            SimpleNamespace(layout=layout, record=record, use_store=use_store)
+        )
+    assert not kept_folder(layout).exists()
 
 
 def test_a_flipped_bit_invents_no_record(tmp_path):

@@ -205,6 +205,7 @@ STORAGE_COMMANDS = [
     log.DeleteRepository(repository_id="app"),
     log.UndeleteRepository(repository_id="gone"),
     log.PurgeRepository(repository_id="gone"),
+    log.PurgeRepository(repository_id="gone", part=log.PURGE_PART_FIRST),
     log.EmptyTombstones(repository_ids=["gone", "cached"]),
     log.EndRetention(repository_id="app"),
     log.UnlockLfsPath(repository_id="app", path="big.bin"),
