@@ -156,8 +156,8 @@ class EdgeMetrics:
         self.queue_overtakes = self._counter(
             "quorepo_queue_overtakes",
             "Requests served before older ones, because clients timed out after a long wait. The"
-            " queue is workers, queries, fetches, pushes, branches, rules, callbacks, downloads or"
-            " lfs.",
+            " queue is workers, queries, fetches, pushes, branches, rules, callbacks, downloads,"
+            " lfs or log.",
             "queue",
         )
 

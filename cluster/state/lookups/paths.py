@@ -43,6 +43,14 @@ def renamed_from(connection: Connection, path: str) -> tuple[str, str] | None:
     return found
 
 
+def has_old_paths(connection: Connection, repository_id: str, count: int) -> bool:
+    """Returns whether at least `count` former paths lead to a repository."""
+    if not has_format(connection, PATH_FORMAT):
+        return False
+    query = "SELECT 1 FROM old_paths WHERE repository_id = ? LIMIT 1 OFFSET ?"
+    return bool(connection.execute(query, (repository_id, count - 1)).fetchall())
+
+
 def renames_after(
     connection: Connection, log_index: int, limit: int, only: str = ""
 ) -> list[PathChange]:

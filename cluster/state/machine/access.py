@@ -42,6 +42,8 @@ from quorepo.cluster.state.machine.schema.special_values import NEVER_EXPIRES, N
 from quorepo.internal.v1 import access_pb2, log_pb2, webhook_pb2
 from quorepo.storage.errors import FatalError
 
+_UINT32_MAX = (1 << 32) - 1
+
 
 def change_access(context: Context, command: access_pb2.ChangeAccess) -> Applied:
     """Makes one change and records it in the history."""
@@ -134,6 +136,7 @@ def _remove_user(context: Context, command: access_pb2.RemoveUser) -> Applied:
     if not _write(context, "DELETE FROM users WHERE name = ?", command.user):
         return _no_user(command.user)
     _write(context, "DELETE FROM credentials WHERE user = ?", command.user)
+    check_rows(context.connection, "policies", OPENPGP_KEY)
     _drop_unowned_certificates(context)
     _write(context, "DELETE FROM group_members WHERE user = ?", command.user)
     _write(context, "DELETE FROM grants WHERE subject = ?", command.user)
@@ -207,16 +210,22 @@ def _remove_credential(context: Context, command: access_pb2.RemoveCredential) -
         *(command.user, command.kind, ID_BYTES, command.id),
     ):
         return _missing(f"user {command.user!a} has no {command.kind} {command.id.hex()}")
+
+    if command.kind not in ("token", "key"):  # these have no certificate
+        check_rows(context.connection, "policies", OPENPGP_KEY)
     _drop_unowned_certificates(context)
     return _done(context, f"{command.kind} remove", command.user, "", command.id.hex())
 
 
 def _drop_unowned_certificates(context: Context) -> None:
-    for key in access.policies_on(context.connection, OPENPGP_KEY, ("/",)):
-        check_rows(context.connection, "credentials", key.record)
+    """Deletes the OpenPGP keys that have lost their credential, and checks only their rows."""
+    unowned = "FROM policies WHERE kind = ? AND record NOT IN (SELECT digest FROM credentials)"
+    keys = context.connection.execute(f"SELECT scope, name, record {unowned}", (OPENPGP_KEY,))
+    for scope, name, digest in keys.fetchall():
+        check_rows(context.connection, "policies", OPENPGP_KEY, scope, name)
+        check_rows(context.connection, "credentials", digest)
 
-    query = "DELETE FROM policies WHERE kind = ? AND record NOT IN (SELECT digest FROM credentials)"
-    if _write(context, query, OPENPGP_KEY):
+    if _write(context, f"DELETE {unowned}", OPENPGP_KEY):
         _write(
             context,
             "DELETE FROM policies WHERE kind = ?"
@@ -267,39 +276,53 @@ def _revoke_below(context: Context, command: access_pb2.RevokeBelow) -> Applied:
     subject, top = command.subject, _path(context, command.scope)
     if not top:
         return _missing("the repository was deleted")
-    check_rows(context.connection, "grants", subject)
-    rows = context.connection.execute(
-        "SELECT coalesce(path, scope) AS shown, scope, role"
-        " FROM grants LEFT JOIN paths ON repository_id = scope"
-        " WHERE subject = ? ORDER BY scope != '/', shown",  # folders before their contents
-        (subject,),
-    ).fetchall()
-    staying: dict[str, str] = {}  # roles by scope
+
     seen = revoked = 0
-    for path, scope, role in rows:
+    for path, scope, role in _grants_to_revoke(context, command):
         check_indexed(context.connection, "paths_by_repository", scope)
-        is_below = top == "/" or (path.startswith(top) if top.endswith("/") else path == top)
-        seen += is_below
+        if not (top == "/" or (path.startswith(top) if top.endswith("/") else path == top)):
+            continue
+        seen += 1
         # A grant hides the grants above it, so its removal can widen a right.
-        if is_below and role != "none" and _inherited(staying, path) <= ROLES.index(role):
+        if role != "none" and _inherited(context, subject, path) <= ROLES.index(role):
             query = "DELETE FROM grants WHERE subject = ? AND scope = ?"
             revoked += _write(context, query, subject, scope)
-        else:
-            staying[scope] = role
-    if not seen:
+    if not (seen or command.revoked_before):
         return _missing(f"{subject!a} has no grant on {top!a} or below it")
+
     applied = _done(context, "revoke below", subject, command.scope, f"{revoked} of {seen} grants")
     assert applied.result is not None
-    applied.result.access.revoked = revoked
+    applied.result.access.revoked = min(command.revoked_before + revoked, _UINT32_MAX)
     return applied
 
 
-def _inherited(roles: Mapping[str, str], path: str) -> int:
+def _grants_to_revoke(
+    context: Context, command: access_pb2.RevokeBelow
+) -> list[tuple[str, str, str]]:
+    """Returns (path, scope, role) of the subject's grants that the command must look at."""
+    connection, subject = context.connection, command.subject
+    query = (
+        "SELECT coalesce(path, scope) AS shown, scope, role"
+        " FROM grants LEFT JOIN paths ON repository_id = scope WHERE subject = ?"
+    )
+    if command.only:
+        check_each(connection, "grants", command.only, subject)
+        query += " AND scope = ? ORDER BY shown"
+        return [row for one in command.only for row in connection.execute(query, (subject, one))]
+
+    check_rows(connection, "grants", subject)
+    query += " ORDER BY scope != '/', shown"  # folders before their contents
+    return connection.execute(query, (subject,)).fetchall()
+
+
+def _inherited(context: Context, subject: str, path: str) -> int:
     """The rank of the role that the nearest folder gives a path."""
+    query = "SELECT role FROM grants WHERE subject = ? AND scope = ?"
     while path != "/":
         path = path[: path.rfind("/", 0, -1) + 1] or "/"
-        if path in roles:
-            return ROLES.index(roles[path])
+        check_rows(context.connection, "grants", subject, path)
+        if row := context.connection.execute(query, (subject, path)).fetchone():
+            return ROLES.index(row[0])
     return 0
 
 

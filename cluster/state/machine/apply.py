@@ -16,10 +16,10 @@ both the log time at which it was applied and its first-seen time; a retry gets 
 request that is not known and was first seen before the window may have been applied and forgotten:
 it is answered REQUEST_EXPIRED, which means *unknown*, and so is one that claims to come from more
 than `FIRST_SEEN_AHEAD_MS_MAX` in the future, because its answer would have to be kept that long.
-The window is two hours, not one, so that a node whose clock is an hour off can still write. Three
-answers are not kept: REQUEST_EXPIRED, TOMBSTONE and REVERIFY. So a push whose objects were checked
-again can be proposed again under its request id; a late duplicate of the first attempt only meets
-REVERIFY again, because prune epochs never come back.
+The window is two hours, not one, so that a node whose clock is an hour off can still write. Four
+answers are not kept: REQUEST_EXPIRED, TOMBSTONE, TURN_TAKEN and REVERIFY. So a push whose objects
+were checked again can be proposed again under its request id; a late duplicate of the first attempt
+only meets REVERIFY again, because prune epochs never come back.
 
 A kept answer names its asker from level 7 on. Another actor gets it only for the same request.
 
@@ -86,6 +86,7 @@ _NOT_KEPT = (
     log_pb2.REJECTION_REASON_REQUEST_EXPIRED,
     log_pb2.REJECTION_REASON_REVERIFY,
     log_pb2.REJECTION_REASON_TOMBSTONE,
+    log_pb2.REJECTION_REASON_TURN_TAKEN,
 )
 
 

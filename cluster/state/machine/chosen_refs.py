@@ -5,7 +5,7 @@ from __future__ import annotations
 import fnmatch
 import re
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from quorepo.cluster.state.machine.schema.row_checks import check_span
 from quorepo.internal.v1 import log_pb2
@@ -14,31 +14,39 @@ _REFS_AT_ONCE = 10_000
 _WILDCARD = re.compile(rb"[*?\[]")
 
 
+def name_ranges(globs: Iterable[str]) -> Iterator[tuple[bytes, bytes]]:
+    """Yields disjoint ranges (start, end) of the names that begin with a glob's literal prefix."""
+    covered = None
+    for start in sorted(_WILDCARD.split(glob.encode())[0] for glob in globs):
+        if covered is None or not start.startswith(covered):
+            covered = start
+            # UTF-8 has no byte 0xff, and every name begins with `refs/`.
+            yield start, start[:-1] + bytes([start[-1] + 1]) if start else b"\xff"
+
+
 def matching(
     connection: sqlite3.Connection, source_id: str, only: log_pb2.SomeRefs
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Yields (name, id) once for each ref that `only` selects. Reads only the names that start with
-    a glob's literal prefix."""
+    """Yields (name, id) once for each ref that `only` selects. Reads only the `name_ranges`, and
+    checks them all before the first ref."""
     globs = [glob.encode() for glob in only.globs]
     hidden = tuple(prefix + b"/" for prefix in only.hidden)
     matches = re.compile("|".join(fnmatch.translate(g.decode("latin-1")) for g in globs)).match
-    covered = None
-    for start in sorted(_WILDCARD.split(glob)[0] for glob in globs):
-        if covered is None or not start.startswith(covered):
-            covered = start
-            for name, oid in _beginning_with(connection, source_id, start):
-                if matches(name.decode("latin-1")) and not (name + b"/").startswith(hidden):
-                    yield name, oid
+
+    ranges = list(name_ranges(only.globs))
+    for start, end in ranges:
+        check_span(connection, "refs", (source_id, start), (source_id, end))
+
+    for start, end in ranges:
+        for name, oid in _between(connection, source_id, start, end):
+            if matches(name.decode("latin-1")) and not (name + b"/").startswith(hidden):
+                yield name, oid
 
 
-def _beginning_with(
-    connection: sqlite3.Connection, repository_id: str, start: bytes
+def _between(
+    connection: sqlite3.Connection, repository_id: str, first: bytes, end: bytes
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Yields the refs with a prefix. Reads in pages, so that the caller may write meanwhile."""
-    first = start
-    # UTF-8 has no byte 0xff, and every name begins with `refs/`.
-    end = start[:-1] + bytes([start[-1] + 1]) if start else b"\xff"
-    check_span(connection, "refs", (repository_id, start), (repository_id, end))
+    """Yields the refs in a range. Reads in pages, so that the caller may write meanwhile."""
     while rows := connection.execute(
         "SELECT name, oid FROM refs WHERE repository_id = ? AND name >= ? AND name < ?"
         " ORDER BY name LIMIT ?",

@@ -331,17 +331,27 @@ class RevokeBelow(_message.Message):
 
     SUBJECT_FIELD_NUMBER: _builtins.int
     SCOPE_FIELD_NUMBER: _builtins.int
+    ONLY_FIELD_NUMBER: _builtins.int
+    REVOKED_BEFORE_FIELD_NUMBER: _builtins.int
     subject: _builtins.str
     scope: _builtins.str
+    revoked_before: _builtins.int
+    """level 16: by the request's earlier entries; the result includes them"""
+    @_builtins.property
+    def only(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Level 16, for a subject with many grants: only those on these scopes, with folders before their contents."""
+
     def __init__(
         self,
         *,
         subject: _builtins.str = ...,
         scope: _builtins.str = ...,
+        only: _abc.Iterable[_builtins.str] | None = ...,
+        revoked_before: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["scope", b"scope", "subject", b"subject"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["only", b"only", "revoked_before", b"revoked_before", "scope", b"scope", "subject", b"subject"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

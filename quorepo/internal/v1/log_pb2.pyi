@@ -172,6 +172,8 @@ class _RejectionReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Rejec
     """the new path names another repository"""
     REJECTION_REASON_TOMBSTONE: _RejectionReason.ValueType  # 15
     """another request has a newer tombstone: look again"""
+    REJECTION_REASON_TURN_TAKEN: _RejectionReason.ValueType  # 16
+    """another large fork came first: pause, and propose again"""
     REJECTION_REASON_FOREIGN_REQUEST: _RejectionReason.ValueType  # 70
     """another actor has used the request id for another request"""
     REJECTION_REASON_MEMBERSHIP_BUSY: _RejectionReason.ValueType  # 30
@@ -225,6 +227,8 @@ REJECTION_REASON_PATH_EXISTS: RejectionReason.ValueType  # 14
 """the new path names another repository"""
 REJECTION_REASON_TOMBSTONE: RejectionReason.ValueType  # 15
 """another request has a newer tombstone: look again"""
+REJECTION_REASON_TURN_TAKEN: RejectionReason.ValueType  # 16
+"""another large fork came first: pause, and propose again"""
 REJECTION_REASON_FOREIGN_REQUEST: RejectionReason.ValueType  # 70
 """another actor has used the request id for another request"""
 REJECTION_REASON_MEMBERSHIP_BUSY: RejectionReason.ValueType  # 30
@@ -761,6 +765,7 @@ class ForkRepository(_message.Message):
     REPOSITORY_ID_FIELD_NUMBER: _builtins.int
     SOURCE_ID_FIELD_NUMBER: _builtins.int
     JUDGED_COUNTER_FIELD_NUMBER: _builtins.int
+    AFTER_LARGE_FORK_FIELD_NUMBER: _builtins.int
     ONLY_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
     repository_id: _builtins.str
@@ -768,6 +773,8 @@ class ForkRepository(_message.Message):
     source_id: _builtins.str
     judged_counter: _builtins.int
     """Level 5: rules or callbacks judged the source at this revision counter. At another counter: REVERIFY."""
+    after_large_fork: _builtins.int
+    """Level 16, only for a large fork: the log index of the last such fork, or 0. After another one: TURN_TAKEN."""
     @_builtins.property
     def only(self) -> Global___SomeRefs:
         """level 9. Not set: all refs. If no ref matches: REVERIFY."""
@@ -782,15 +789,21 @@ class ForkRepository(_message.Message):
         repository_id: _builtins.str = ...,
         source_id: _builtins.str = ...,
         judged_counter: _builtins.int | None = ...,
+        after_large_fork: _builtins.int | None = ...,
         only: Global___SomeRefs | None = ...,
         end: Global___End | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_judged_counter", b"_judged_counter", "end", b"end", "judged_counter", b"judged_counter", "only", b"only"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_after_large_fork", b"_after_large_fork", "_judged_counter", b"_judged_counter", "after_large_fork", b"after_large_fork", "end", b"end", "judged_counter", b"judged_counter", "only", b"only"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_judged_counter", b"_judged_counter", "end", b"end", "judged_counter", b"judged_counter", "only", b"only", "repository_id", b"repository_id", "source_id", b"source_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_after_large_fork", b"_after_large_fork", "_judged_counter", b"_judged_counter", "after_large_fork", b"after_large_fork", "end", b"end", "judged_counter", b"judged_counter", "only", b"only", "repository_id", b"repository_id", "source_id", b"source_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__after_large_fork: _TypeAlias = _typing.Literal["after_large_fork"]  # noqa: Y015
+    _WhichOneofArgType__after_large_fork: _TypeAlias = _typing.Literal["_after_large_fork", b"_after_large_fork"]  # noqa: Y015
     _WhichOneofReturnType__judged_counter: _TypeAlias = _typing.Literal["judged_counter"]  # noqa: Y015
     _WhichOneofArgType__judged_counter: _TypeAlias = _typing.Literal["_judged_counter", b"_judged_counter"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__after_large_fork) -> _WhichOneofReturnType__after_large_fork | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__judged_counter) -> _WhichOneofReturnType__judged_counter | None: ...
 
 Global___ForkRepository: _TypeAlias = ForkRepository  # noqa: Y015

@@ -12,9 +12,10 @@ import hashlib
 import logging
 import os
 import time
+from sqlite3 import Connection
 
 from quorepo.cluster.state.machine.lookups import access
-from quorepo.cluster.state.machine.lookups.access import CredentialRow
+from quorepo.cluster.state.machine.lookups.access import CredentialRow, grant_after, grants_below
 from quorepo.cluster.state.machine.schema.access import (
     CACHE_LEVEL,
     EVICTION_LEVEL,
@@ -24,6 +25,7 @@ from quorepo.cluster.state.machine.schema.access import (
     KEY_UPDATE_LEVEL,
     OUTSIDE_LEVEL,
     RENEWAL_LEVEL,
+    REVOKE_IN_PARTS_LEVEL,
     TENANT_LEVEL,
     UNIQUE_WEBHOOK_LEVEL,
 )
@@ -44,6 +46,7 @@ from quorepo.internal.v1.access_pb2 import (
     ChangeAccess,
     NoteUse,
     RemoveCredential,
+    RevokeBelow,
     SetGrant,
     SetPolicy,
     SetSigningKey,
@@ -75,6 +78,7 @@ _SPREAD_POLL_S = 0.02
 _STATUS_TIMEOUT_S = 4.0
 _USE_INTERVAL_S = 5.0
 _USES_PER_ENTRY_MAX = 2000
+_REVOKED_MAX = 1000  # grants in one entry
 _REVOKE_BELOW_LEVEL = 7
 _RENAME_CALLBACK_LEVEL = 7
 
@@ -109,6 +113,13 @@ class AccessChanges:
             NotFound, AlreadyExists, MembersTooOld, Unavailable: nothing was changed.
             OutcomeUnknown: retry with the same request id.
         """
+        if change.HasField("revoke_below") and await self._needs_parts(change.revoke_below, origin):
+            return await self._revoke_in_parts(change.revoke_below, origin, timeout_s)
+        return await self._propose(change, origin, timeout_s)
+
+    async def _propose(
+        self, change: ChangeAccess, origin: Origin, timeout_s: float
+    ) -> AccessResult:
         command = origin.command()
         command.change_access.CopyFrom(change)
         command.level = _level_of(change)
@@ -120,6 +131,46 @@ class AccessChanges:
                 if await self.actors_of(origin) - {None, origin.actor}:
                     raise foreign_request()
         return result.access
+
+    async def _needs_parts(self, removal: RevokeBelow, origin: Origin) -> bool:
+        """Whether the subject has too many grants for one entry. A retry that finds its stored
+        result needs none, and must spare the grants that were given since."""
+        directory = self._directory
+        return bool(
+            directory.level >= REVOKE_IN_PARTS_LEVEL
+            and await directory.many_rows(grant_after, "subject", removal.subject, _REVOKED_MAX)
+            and not await self.actors_of(origin)
+        )
+
+    async def _revoke_in_parts(
+        self, removal: RevokeBelow, origin: Origin, timeout_s: float
+    ) -> AccessResult:
+        """Revokes grants in several entries, of which the last has the request's id."""
+        scopes = [removal.scope]
+        if removal.scope.endswith("/"):
+            await self._reads.states.confirm(timeout_s)
+            scopes = await self._directory.many_rows(_granted_scopes, removal) or scopes
+        *earlier, last = (
+            scopes[start : start + _REVOKED_MAX] for start in range(0, len(scopes), _REVOKED_MAX)
+        )
+
+        revoked = 0
+
+        def part(only: list[str]) -> ChangeAccess:
+            change = ChangeAccess(revoke_below=removal)
+            change.revoke_below.MergeFrom(RevokeBelow(only=only, revoked_before=revoked))
+            return change
+
+        try:
+            for only in earlier:
+                with contextlib.suppress(NotFound):  # others have revoked these meanwhile
+                    revoked = (await self._propose(part(only), origin.another(), timeout_s)).revoked
+            return await self._propose(part(last), origin, timeout_s)
+        except QuorepoError as error:
+            if not revoked:
+                raise
+            message = f"{revoked} grants were revoked, but others may remain ({error.message})"
+            raise OutcomeUnknown(message, next_step="retry") from error
 
     async def remove_expired_token(self, among: list[CredentialRow]) -> bool:
         """Removes the token that expired first; returns whether there was one. Raises as
@@ -241,6 +292,12 @@ def new_key(*, replace: bool) -> ChangeAccess:
     return ChangeAccess(set_signing_key=SetSigningKey(key=os.urandom(32), replace=replace))
 
 
+def _granted_scopes(connection: Connection, removal: RevokeBelow) -> list[str]:
+    """Returns the scopes of the subject's grants below a folder, each folder before its content."""
+    rows = grants_below(connection, removal.scope, removal.subject, ("", ""), -1)
+    return [grant.scope for grant, _ in sorted(rows, key=lambda row: (row[1] != "/", row[1]))]
+
+
 def _level_of(change: ChangeAccess) -> int:
     """Returns the cluster level that a change needs so that all nodes apply and enforce it.
 
@@ -253,7 +310,7 @@ def _level_of(change: ChangeAccess) -> int:
     if change.HasField("note_deliveries") or Issuer.FromString(change.set_issuer.record).url:
         return OUTSIDE_LEVEL
     if change.HasField("revoke_below"):
-        return _REVOKE_BELOW_LEVEL
+        return REVOKE_IN_PARTS_LEVEL if change.revoke_below.only else _REVOKE_BELOW_LEVEL
     return 0
 
 

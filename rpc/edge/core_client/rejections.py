@@ -95,6 +95,10 @@ class Overtaken(Rejected):
     """
 
 
+class TurnTaken(Rejected):
+    """Raised when another node's large fork came first. The caller must pause, and try again."""
+
+
 class MembersTooOld(Rejected):
     """Raised when some members run a release that lacks the feature. Nothing was changed."""
 
@@ -160,6 +164,7 @@ _REJECTIONS: dict[int, type[QuorepoError]] = {
     log_pb2.REJECTION_REASON_RETENTION_OVER: RetentionOver,
     log_pb2.REJECTION_REASON_PATH_EXISTS: AlreadyExists,
     log_pb2.REJECTION_REASON_TOMBSTONE: Overtaken,
+    log_pb2.REJECTION_REASON_TURN_TAKEN: TurnTaken,
     log_pb2.REJECTION_REASON_ACCESS_NOT_FOUND: NotFound,
     log_pb2.REJECTION_REASON_ACCESS_EXISTS: AlreadyExists,
     log_pb2.REJECTION_REASON_LOCK_NOT_FOUND: NotFound,

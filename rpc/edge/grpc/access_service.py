@@ -60,6 +60,7 @@ from quorepo.rpc.edge.request.rights import (
 from quorepo.storage.errors import (
     AlreadyExists,
     InvalidArgument,
+    LimitExceeded,
     NotFound,
     OutcomeUnknown,
     Unavailable,
@@ -67,6 +68,7 @@ from quorepo.storage.errors import (
 from quorepo.v1 import access_pb2, access_pb2_grpc
 
 _PAGE_SIZE, _PAGE_SIZE_MAX = 100, 1000
+_REPOSITORY_GRANTS_MAX = 20_000
 _REMAINING_MAX = 100
 _ENTRY_BYTES = 1024
 
@@ -236,6 +238,9 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         resource = await self._guard.administered(caller(), request.path)
         grant = self._grant(request.subject, resource, role_of(request.role))
         warning = self._access_calls.unknown_subject(grant.subject)
+        if warning and resource.repository_id:
+            await self._check_grant_count(grant, resource)
+
         calls, change = self._access_calls, ChangeAccess(set_grant=grant)
         higher = ROLES[ROLES.index(role_of(request.role)) + 1 :]
         if grant.role == "none" or role_on(self._directory, grant.subject, resource) in higher:
@@ -246,6 +251,20 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
             answer, _ = await calls.commit(request, context, change)
         answer.warnings.extend(filter(None, [warning]))
         return answer
+
+    async def _check_grant_count(self, grant: entries.SetGrant, resource: Resource) -> None:
+        """Bounds a repository's grants to names that the cluster does not know. Anybody can invent
+        those, and a deletion ends all grants in one log entry."""
+        directory, count = self._directory, _REPOSITORY_GRANTS_MAX
+        if not await directory.many_rows(access.grant_after, "scope", grant.scope, count - 1):
+            return
+        if not directory.rows(access.grants_on, (grant.subject,), (grant.scope,)):
+            raise LimitExceeded(
+                f"{resource.path!r} has {count} grants or more, and {grant.subject!r} is unknown",
+                unchanged=True,
+                limit="grants of a repository",
+                next_step="revoke some grants, or give the grant on a folder",
+            )
 
     async def RevokeGrant(
         self, request: access_pb2.RevokeGrantRequest, context: Context

@@ -36,7 +36,7 @@ from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin, Origins
 from quorepo.rpc.edge.request.record import RefChange
-from quorepo.rpc.edge.writes.ref_parts import EntryLimit
+from quorepo.rpc.edge.writes.ref_parts import EntryLimit, check_depth
 from quorepo.rpc.edge.writes.transaction_gate import REFUSED_BEFORE
 from quorepo.rpc.edge.writes.transactions import Transactions
 from quorepo.rpc.edge.writes.verification import Target, Verified
@@ -136,6 +136,7 @@ class RefRestores:
             ]
 
         changes = await self._reads.states.in_group(view.group, read)
+        check_depth(changes)
         if not self._entry_limit.fits(changes):
             is_count = len(changes) > self._entry_limit.refs_max
             limit = self._entry_limit.refs_key if is_count else "raft.command_bytes_max"

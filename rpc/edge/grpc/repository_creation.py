@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
+from quorepo.cluster.state.machine.copies import FORK_TURN_LEVEL
 from quorepo.cluster.state.machine.schema.work import WORK_LEVEL
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.access_changes import AccessChanges
@@ -45,6 +46,7 @@ from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.writes.commit_names import CommitNames
 from quorepo.rpc.edge.writes.fork_space import ForkSpace
+from quorepo.rpc.edge.writes.fork_turns import ForkTurns
 from quorepo.rpc.edge.writes.repository_expiries import RepositoryExpiries
 from quorepo.rpc.edge.writes.repository_paths import Repositories
 from quorepo.rpc.edge.writes.repository_rules import RepositoryRules
@@ -67,6 +69,7 @@ class CreationCalls:
         commit_names: CommitNames,
         expiries: RepositoryExpiries,
         fork_space: ForkSpace,
+        fork_turns: ForkTurns,
         guard: Guard,
         minter: Minter,
         reads: Reads,
@@ -86,6 +89,7 @@ class CreationCalls:
         self._commit_names = commit_names
         self._expiries = expiries
         self._fork_space = fork_space
+        self._fork_turns = fork_turns
         self._guard = guard
         self._minter = minter
         self._reads = reads
@@ -197,7 +201,7 @@ class CreationCalls:
         new_path = transfer.target.path
         last_check = await self._repository_rules.check_fork(origin, view, new_path, only)
 
-        def command_for(repository_id: str, attempt: int) -> log_pb2.Command:
+        def command_for(after: int | None, repository_id: str, attempt: int) -> log_pb2.Command:
             command = origin.at(Step.FORK, attempt).command()
             command.fork_repository.repository_id = repository_id
             command.fork_repository.source_id = view.repository_id
@@ -205,15 +209,21 @@ class CreationCalls:
                 command.fork_repository.end.CopyFrom(expiry)
             if expiry is not None or only:
                 command.level = WORK_LEVEL
+            if after is not None:
+                command.fork_repository.after_large_fork = after
+                command.level = FORK_TURN_LEVEL
             last_check(command.fork_repository)
             return command
 
+        async def make(after: int | None) -> log_pb2.Result:
+            commands, timeout_s = partial(command_for, after), _propose_timeout_s(origin)
+            return await self._repositories.reservations.make(
+                new_path, origin, commands, timeout_s, view.repository_id, transfer=transfer
+            )
+
         try:
             async with self._fork_space.taken(view, new_path):
-                timeout_s = _propose_timeout_s(origin)
-                result = await self._repositories.reservations.make(
-                    new_path, origin, command_for, timeout_s, view.repository_id, transfer=transfer
-                )
+                result = await self._fork_turns.run(view, only, make)
         except Reverify:
             raise Unavailable(
                 f"{view.path!r} changed after it was checked; no fork was made",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from quorepo.cluster.state.lookups.paths import has_old_paths
 from quorepo.cluster.state.machine.schema.paths import is_temporary
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.access_changes import AccessChanges
@@ -24,7 +25,7 @@ from quorepo.rpc.edge.grpc.path_warnings import PathWarnings
 from quorepo.rpc.edge.grpc.views import Views
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.reads import Reads
-from quorepo.rpc.edge.reads.states import GROUP_STORAGE
+from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.rpc.edge.request.origin import Origins, Step
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.writes.repository_paths import Repositories
@@ -32,6 +33,7 @@ from quorepo.rpc.edge.writes.repository_rules import RepositoryRules
 from quorepo.rpc.edge.writes.reservations import Reservation
 from quorepo.storage.errors import (
     InvalidArgument,
+    LimitExceeded,
     NotFound,
     Rejected,
     RepositoryNotFound,
@@ -40,6 +42,7 @@ from quorepo.storage.names import normalize_path
 from quorepo.v1 import common_pb2, repository_pb2
 
 _DESCRIPTION_BYTES_MAX = 4096
+_OLD_PATHS_MAX = 20_000
 
 
 class UpdateCalls:
@@ -73,6 +76,18 @@ class UpdateCalls:
         self._visible_repositories = visible_repositories
         self._origins = origins
         self._storage = reads.states.reader(GROUP_STORAGE)
+
+    async def _check_old_paths(self, path: str, repository_id: str) -> None:
+        """Bounds a repository's former paths, because a deletion frees them in one log entry."""
+        if await self._reads.states.in_group(
+            GROUP_DIRECTORY, lambda state: has_old_paths(state, repository_id, _OLD_PATHS_MAX)
+        ):
+            raise LimitExceeded(
+                f"{path!r} has {_OLD_PATHS_MAX} former paths, which is the limit",
+                unchanged=True,
+                limit="former paths",
+                next_step="fork it to the new path instead",
+            )
 
     async def UpdateRepository(
         self, request: repository_pb2.UpdateRepositoryRequest, context: Context
@@ -153,6 +168,8 @@ class UpdateCalls:
 
         if not is_temporary(path):  # a restore ends with a rename to the former name
             self._reads.check_new_path(new_path)
+        if view.path == path:  # else it is a retry
+            await self._check_old_paths(path, view.repository_id)
         transfer = await self._repository_rules.check_rename(origin, view, new_path)
         integrations = self._path_warnings.own_integrations(Resource(path, view.repository_id))
 

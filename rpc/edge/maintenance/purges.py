@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import dataclasses
 import logging
 import math
@@ -16,6 +15,7 @@ from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import check_result
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
+from quorepo.rpc.edge.request.log_turns import LogTurns
 from quorepo.rpc.edge.request.origin import Clock, Origin
 from quorepo.storage.errors import OutcomeUnknown, QuorepoError, Unavailable
 from quorepo.storage.processes.logs import fields
@@ -23,23 +23,19 @@ from quorepo.storage.processes.logs import fields
 log = logging.getLogger(__name__)
 
 _INTERVAL_S = 5.0
+_PART_US = 30_000  # apply's CPU time for one entry
 
 
 @dataclasses.dataclass(eq=False, repr=False)
 class Purges:
-    """Purges repositories in several log entries; see cluster/state/machine/purging.py.
-
-    An edge proposes one such entry at a time, so that other writes wait for at most one per node.
-    """
+    """Purges repositories in several log entries; see cluster/state/machine/purging.py."""
 
     core: Core
+    log_turns: LogTurns
     directory: Directory
     states: States
     clock: Clock
     node: NodeSection
-
-    def __post_init__(self) -> None:
-        self._turn = asyncio.Lock()
 
     def job(self) -> BackgroundJob:
         """Returns the job with which the storage group's leader finishes all purges."""
@@ -94,7 +90,7 @@ class Purges:
 
     async def _propose(self, group: int, command: log_pb2.Command, deadline: float) -> bool:
         """Proposes one entry of a purge, and returns whether rows are left."""
-        async with self._turn:
+        async with self.log_turns.take(_PART_US):
             timeout_s = min(deadline - time.monotonic(), PROPOSE_TIMEOUT_S)
             if timeout_s <= 0:
                 raise Unavailable("deadline exceeded", next_step="try again")

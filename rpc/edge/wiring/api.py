@@ -174,6 +174,7 @@ def _creation_calls(parts: ReadPath) -> CreationCalls:
         commit_names=parts.commit_names,
         expiries=parts.expiries,
         fork_space=parts.fork_space,
+        fork_turns=parts.fork_turns,
         guard=parts.guard,
         minter=parts.minter,
         reads=parts.reads,

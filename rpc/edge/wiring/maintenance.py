@@ -94,7 +94,9 @@ class MaintenanceParts(Outbound):
         )
 
     def _wire_erasure(self, config: NodeConfig) -> None:
-        self.purge_entries = Purges(self.core, self.directory, self.states, self.clock, config.node)
+        self.purge_entries = Purges(
+            self.core, self.log_turns, self.directory, self.states, self.clock, config.node
+        )
         self.purges = RepositoryPurges(
             self.purge_entries, self.guard, self.reads, self.origins, config.backup
         )

@@ -81,6 +81,7 @@ from quorepo.rpc.edge.ssh.lfs_session import LfsCommands
 from quorepo.rpc.edge.ssh.ssh_session import GitCommands
 from quorepo.rpc.edge.writes.commit_names import CommitNames
 from quorepo.rpc.edge.writes.fork_space import ForkSpace
+from quorepo.rpc.edge.writes.fork_turns import ForkTurns
 from quorepo.rpc.edge.writes.lfs_uploads import LfsUploads
 from quorepo.rpc.edge.writes.push import Pushes
 from quorepo.rpc.edge.writes.quotas import Quotas
@@ -116,6 +117,7 @@ class ReadPath:
     entry_limit: EntryLimit
     erasures: RepositoryErasures
     fork_space: ForkSpace
+    fork_turns: ForkTurns
     lfs_uploads: LfsUploads
     maintenance: Maintenance
     minter: Minter

@@ -25,6 +25,7 @@ from quorepo.rpc.edge.grpc.ref_updates import RefUpdates
 from quorepo.rpc.edge.imports.separate_forks import SeparateForks
 from quorepo.rpc.edge.lfs.transfer_slots import TransferSlots
 from quorepo.rpc.edge.reads.query_workers import QueryWorkers, anonymous_slots
+from quorepo.rpc.edge.request.log_turns import LogTurns
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.read_slots import ReadSlots
 from quorepo.rpc.edge.request.request_context import cpu_account, user_served
@@ -34,6 +35,7 @@ from quorepo.rpc.edge.writes.backlog_limit import BacklogLimit
 from quorepo.rpc.edge.writes.commit_names import CommitNames
 from quorepo.rpc.edge.writes.entry_sharing import EntrySharing
 from quorepo.rpc.edge.writes.fork_space import ForkSpace
+from quorepo.rpc.edge.writes.fork_turns import ForkTurns
 from quorepo.rpc.edge.writes.landing import Landings
 from quorepo.rpc.edge.writes.lfs_checks import LfsChecker
 from quorepo.rpc.edge.writes.lfs_uploads import LfsUploads
@@ -90,6 +92,7 @@ class WritePath(ReadPath):
             waiting_max=config.push.waiting_max,
             wait_s=config.limits.worker_timeout_s,
         )
+        self.log_turns = LogTurns(config.push, self.metrics)
         self.fsck = FsckRules(config.git)
         self.entry_limit = EntryLimit.of(config)
         on_refusal = self.metrics.busy_refusals.labels("workers.queue_max").inc
@@ -217,6 +220,7 @@ class WritePath(ReadPath):
             core=self.core,
             entry_sharing=self.entry_sharing,
             gate=self.gate,
+            log_turns=self.log_turns,
             portable_names=self.portable_names,
             reads=self.reads,
             reservations=self.reservations,
@@ -279,6 +283,7 @@ class WritePath(ReadPath):
             restrictions=self.restrictions,
             metrics=self.metrics,
         )
+        self.fork_turns = ForkTurns(self.log_turns, self.directory, self.states)
         self.fork_space = ForkSpace(self.core, self.reads, config.node, config.storage)
         self.lfs_uploads = LfsUploads(
             self.core, self.disk, self.tasks, self.clock, config.node.data_dir

@@ -19,7 +19,7 @@ from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.request.origin import Origin, Step
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.writes.push_outcome import PushOutcome
-from quorepo.rpc.edge.writes.ref_parts import EntryLimit, in_order
+from quorepo.rpc.edge.writes.ref_parts import EntryLimit, check_depth, in_order
 from quorepo.rpc.edge.writes.transaction_gate import REFUSED_BEFORE
 from quorepo.rpc.edge.writes.transactions import Series, Transactions, refusal_reason
 from quorepo.rpc.edge.writes.verification import Target, Verification, Verified, Verifier
@@ -67,6 +67,7 @@ class PushParts:
 
     def check_atomic(self) -> None:
         """Raises LimitExceeded if the refs do not fit one log entry, as an atomic push must."""
+        check_depth(self._changes)
         entry_limit = self._entry_limit
         if not entry_limit.fits(self._changes):
             many = len(self._changes) > entry_limit.refs_max

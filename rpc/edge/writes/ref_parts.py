@@ -24,6 +24,10 @@ _OTHER_BYTES = 4096
 # pushes wait while an entry is applied, about 0.1 ms per ref.
 PART_REFS_MAX = 2000
 _UPDATE_BYTES = 16  # of one ref in the entry, beside its name and ids
+_LEVEL_US = 12  # apply looks up each level of a new name, to find conflicts
+# So one entry may have only so many levels below the eighth, in all its names together.
+_FREE_LEVELS = 8
+_DEEP_LEVELS_MAX = 20_000
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -80,13 +84,36 @@ class EntryLimit:
 
     def _count(self, changes: Sequence[RefChange], refs_max: int) -> int:
         """Returns how many of the first changes fit into one log entry; at least one."""
-        left = self.bytes_max
+        left, levels_left = self.bytes_max, _DEEP_LEVELS_MAX
         for count, change in enumerate(changes[:refs_max]):
             left -= _UPDATE_BYTES + len(change.name)
             left -= len(change.new or b"") + len(change.expected or b"")
-            if left < 0:
+            levels_left -= _deep_levels(change)
+            if left < 0 or levels_left < 0:
                 return max(1, count)
         return min(len(changes), refs_max)
+
+
+def apply_cost_us(changes: Sequence[RefChange]) -> int:
+    """Estimates the CPU time that apply needs for a transaction, in microseconds."""
+    return _LEVEL_US * sum([change.name.count(b"/") + 1 for change in changes])
+
+
+def check_depth(changes: Sequence[RefChange]) -> None:
+    """Raises LimitExceeded if the names are too deep for one log entry."""
+    if (levels := sum(map(_deep_levels, changes))) > _DEEP_LEVELS_MAX:
+        raise LimitExceeded(
+            f"the names of {len(changes)} refs have {levels} levels below level {_FREE_LEVELS},"
+            f" and one transaction may have {_DEEP_LEVELS_MAX}",
+            unchanged=True,
+            limit="levels of ref names",
+            next_step="change fewer refs at a time",
+        )
+
+
+def _deep_levels(change: RefChange) -> int:
+    """Returns how many levels of a new value's name count toward `_DEEP_LEVELS_MAX`."""
+    return max(0, change.name.count(b"/") + 1 - _FREE_LEVELS) if change.new else 0
 
 
 def in_order(changes: Sequence[RefChange]) -> list[int]:

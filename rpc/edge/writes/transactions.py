@@ -26,6 +26,7 @@ from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import RepositoryDeleted, Reverify
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.log_turns import LogTurns
 from quorepo.rpc.edge.request.origin import Origin, Step
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.record import RefChange, current_change
@@ -38,7 +39,7 @@ from quorepo.rpc.edge.writes.push_checks import (
     require_usable_name,
     stale_reason,
 )
-from quorepo.rpc.edge.writes.ref_parts import EntryLimit
+from quorepo.rpc.edge.writes.ref_parts import EntryLimit, apply_cost_us, check_depth
 from quorepo.rpc.edge.writes.repository_paths import object_format_message
 from quorepo.rpc.edge.writes.reservations import Reservation, Reservations
 from quorepo.rpc.edge.writes.transaction_gate import (
@@ -95,6 +96,7 @@ class Transactions:
         core: Core,
         entry_sharing: EntrySharing,
         gate: Gate,
+        log_turns: LogTurns,
         portable_names: PortableNames,
         reads: Reads,
         reservations: Reservations,
@@ -106,6 +108,7 @@ class Transactions:
         self._core = core
         self._entry_sharing = entry_sharing
         self._gate = gate
+        self._log_turns = log_turns
         self._portable_names = portable_names
         self._reads = reads
         self._reservations = reservations
@@ -222,6 +225,7 @@ class Transactions:
             OutcomeUnknown: it may be applied, now or later.
         """
         self._entry_limit.check_count(len(changes), "ref changes in one transaction")
+        check_depth(changes)
         if (record := current_change()) is not None and not record.knows_refs:
             record.asked(changes)
         await self._check_names(changes, verified.target.view, any_names=any_names)
@@ -349,14 +353,15 @@ class Transactions:
         self, proposal: Proposal, extras: log_pb2.Transaction, timeout_s: float
     ) -> log_pb2.TransactionResult:
         """Passes the gate and proposes; again if only a value that the gate pinned was stale."""
-        reservation, changes, origin = proposal.reservation, proposal.changes, proposal.origin
+        group, changes, origin = proposal.reservation.group, proposal.changes, proposal.origin
         ends = time.monotonic() + timeout_s
         for attempt in itertools.count(1):
             verdict = await self._gate.check(proposal)
-            command = transaction_command(proposal, verdict)
-            command.transaction.MergeFrom(extras)
-            with Phase("commit"):
-                applied = await self._entry_sharing.propose(reservation.group, command, timeout_s)
+            async with self._log_turns.take(apply_cost_us(changes)):
+                command = transaction_command(proposal, verdict)
+                command.transaction.MergeFrom(extras)
+                with Phase("commit"):
+                    applied = await self._entry_sharing.propose(group, command, timeout_s)
             result = applied.transaction
             if not _missed_a_pin(changes, result):
                 break
@@ -371,7 +376,7 @@ class Transactions:
             if ref.status == log_pb2.REF_STATUS_REFUSED:
                 ref.refusal = verdict.refused.get(ref.name, "")
 
-        former = self._former(reservation, changes, result, proposal.origin)
+        former = self._former(proposal.reservation, changes, result, proposal.origin)
         if (record := current_change()) is not None:
             record.transacted(changes, result.refs, former)
         if created := _created(changes, result, former or {}):

@@ -6,10 +6,16 @@ import pytest
 from support import cli
 from support.access import add_user, create, grant
 from support.edge import TOKEN
+from support.levels import raise_level
 
 import quorepo
 from quorepo import errors
+from quorepo.rpc.edge.access import access_changes
 from quorepo.rpc.edge.request.rights import ROLES
+from quorepo.rpc.request_ids import new_request_uuid
+from quorepo.storage.errors import Unavailable
+from quorepo.v1.access_pb2 import RevokeGrantsBelowRequest
+from quorepo.v1.access_pb2_grpc import AccessServiceStub
 
 
 @pytest.fixture
@@ -70,6 +76,67 @@ def test_no_right_grows_and_only_narrowing_grants_stay(api, admin, team):
         assert all(
             new <= min(old, before[0]) for old, new in zip(before[2:], after[2:], strict=True)
         )
+
+
+@pytest.fixture
+def in_parts(api, monkeypatch):
+    """Makes three grants too many for one entry."""
+    raise_level(api.under_test)
+    monkeypatch.setattr(access_changes, "_REVOKED_MAX", 2)
+
+
+@pytest.mark.usefixtures("in_parts")
+def test_several_entries_revoke_the_same_grants_as_one(api, admin, team, monkeypatch):
+    chance, top = random.Random(2), f"{team}/t/"
+    paths = [f"{team}/", f"{team}/t", *(top + one for one in ("", "a", "a/", "a/x", "a/b/", "b"))]
+    for path in paths:
+        if not path.endswith("/"):
+            create(api, path)
+
+    commands = api.under_test.core.commands
+    for number in range(8):
+        given = [(chance.choice(ROLES), path) for path in paths]
+        results = []
+        for revoked_max, entries in (2, 3), (100, 1):
+            monkeypatch.setattr(access_changes, "_REVOKED_MAX", revoked_max)
+            name = f"@{team}-{number}-{entries}"
+            for role, path in given:
+                grant(api, name, role, path)
+
+            commands.clear()
+            count = admin.access.revoke(name, top, all_below=True).revoked_count
+            levels = [one.level for one in commands if one.change_access.HasField("revoke_below")]
+            assert levels == ([16] * entries if entries > 1 else [7])
+            results.append((count, sorted(g[1:] for g in grants(admin.access.list(subject=name)))))
+        assert results[0] == results[1]
+
+
+@pytest.mark.usefixtures("in_parts")
+def test_an_interrupted_revocation_is_uncertain_and_a_finished_one_is_not_repeated(
+    api, admin, team, monkeypatch
+):
+    name, folders = f"@{team}", [f"{team}/{number}/" for number in range(5)]
+    request = RevokeGrantsBelowRequest(subject=name, path=f"{team}/")
+    request.request_id = str(new_request_uuid())
+    core, propose = api.under_test.core, api.under_test.core.propose
+
+    async def only_the_first(group, command, timeout_s):
+        if command.change_access.revoke_below.revoked_before:
+            raise Unavailable("no leader")
+        return await propose(group, command, timeout_s)
+
+    for folder in folders:
+        grant(api, name, "read", folder)
+    with monkeypatch.context() as patch:
+        patch.setattr(core, "propose", only_the_first)
+        call = AccessServiceStub(api.channel).RevokeGrantsBelow
+        assert api.refused(call, request).info.reason == "OUTCOME_UNKNOWN"
+    assert admin.call(request).revoked_count == 3
+
+    for folder in folders:
+        grant(api, name, "read", folder)
+    assert admin.call(request).revoked_count == 3
+    assert len(list(admin.access.list(subject=name))) == len(folders)
 
 
 def test_a_repository_is_not_taken_for_the_folder_of_its_name(api, admin, team):

@@ -235,6 +235,12 @@ def _source(table: str, scopes: Collection[str] | None) -> tuple[str, list[str]]
     return clause, [json.dumps([*{*scopes}])]
 
 
+def grant_after(connection: Connection, column: str, value: str, count: int) -> list[int]:
+    """Returns a row if the `subject` or `scope` has more than `count` grants."""
+    query = f"SELECT 1 FROM grants WHERE {column} = ? LIMIT 1 OFFSET ?"
+    return [one for (one,) in connection.execute(query, (value, count))]
+
+
 def grants_below(
     connection: Connection, path: str, subject: str, after: tuple[str, str], limit: int
 ) -> list[tuple[GrantRow, str]]:

@@ -20,6 +20,7 @@ CACHE_LEVEL = 13  # of folders on demand, and of `expected_digest` for a mirror'
 KEY_UPDATE_LEVEL = 13  # of `AddCredential.replaces`
 RENEWAL_LEVEL = 14  # of `AddCredential.renews` and `VALID_SINCE`
 FILE_RULE_LEVEL = 15  # of rules that protect files
+REVOKE_IN_PARTS_LEVEL = 16  # of `RevokeBelow.only`
 OPENPGP_DIGEST_BYTES = 20  # its fingerprint; the digests of other credentials have 32 bytes
 ID_BYTES = 8  # the start of a credential's digest names it among the credentials of its user
 

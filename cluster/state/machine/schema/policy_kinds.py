@@ -108,3 +108,8 @@ REWIND: Final = "rewind"
 # Key: repository id, "". Record: the digest in `removed_packs` at which the purge continues.
 # Deletion: by the purge's last entry.
 UNFINISHED_PURGE: Final = "unfinished purge"
+
+# The last fork that had to wait for its turn.
+# Key: `/`, "". Record: its log index in decimal.
+# Deletion: never.
+LARGE_FORK: Final = "large fork"

@@ -145,6 +145,7 @@ DIRECTORY_COMMANDS = [
     ChangeAccess(set_group_member={"user": "bob", "group": "@dev"}),
     ChangeAccess(set_grant={"subject": "bob", "scope": "app"}),
     ChangeAccess(revoke_below={"subject": "bob", "scope": "/"}),
+    ChangeAccess(revoke_below={"subject": "bob", "scope": "/", "only": ["/", "app"]}),
     ChangeAccess(set_issuer={"name": "ci"}),
     policy("rule", "app", "main", b""),
 ]
@@ -199,6 +200,7 @@ STORAGE_LOOKUPS = [
 ]
 STORAGE_COMMANDS = [
     log.ForkRepository(repository_id="fork", source_id="app"),
+    log.ForkRepository(repository_id="fork", source_id="app", after_large_fork=0),
     log.ForkRepository(repository_id="fork", source_id="new", only={"globs": ["refs/tags/*"]}),
     replacement([2, 3], [7], repository_id="app"),
     pruning([2], [], computed_from=4, before_ms=START_MS + 9, repository_id="app"),

@@ -6,6 +6,7 @@ import json
 import pytest
 from support.state.state_log import Machine, result_of
 
+from quorepo.cluster.state.machine import access as changes
 from quorepo.cluster.state.machine.apply import apply_entries
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.internal.v1 import log_pb2
@@ -112,3 +113,22 @@ def test_a_lookup_takes_the_same_steps_for_few_and_for_many_users(directory):
     few = steps()
     add(range(10, 1000))
     assert steps() <= few + 10
+
+
+def test_the_removal_of_a_token_checks_no_openpgp_keys(directory, monkeypatch):
+    directory.apply(user("ada"))
+    for name in "ab":
+        key = {"user": "ada", "kind": "openpgp", "digest": digest(name), "key_ids": [name]}
+        directory.apply(ChangeAccess(add_credential={**key, "certificate": b"x"}))
+    checked = []
+    monkeypatch.setattr(changes, "check_rows", lambda _, *rows: checked.append(rows))
+
+    def remove(kind, name):
+        removal = {"user": "ada", "kind": kind, "id": digest(name)[:8]}
+        assert not directory.rejection(ChangeAccess(remove_credential=removal))
+        query = "SELECT count(*) FROM policies WHERE kind GLOB 'openpgp*'"
+        return directory.connection.execute(query).fetchone()[0]
+
+    assert remove("token", "ada") == 4
+    assert [rows for rows in checked if rows[0] == "credentials" or "openpgp key" in rows] == []
+    assert remove("openpgp", "a") == 2

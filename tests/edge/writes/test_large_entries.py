@@ -1,0 +1,173 @@
+"""Large forks and transactions reach the log one at a time, and oversized ones are refused."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from support.access import add_user
+from support.edge import TOKEN
+from support.grpc_api import serving_api
+from support.levels import raise_level
+from support.load.operators import ADA
+
+import quorepo
+from quorepo import errors
+from quorepo.rpc.edge.grpc import access_service, repository_updates
+from quorepo.rpc.edge.request.log_turns import SHARED_US
+from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.writes import fork_turns, ref_parts
+from quorepo.rpc.request_ids import new_request_uuid
+from quorepo.types import FileAction, RefUpdate
+from quorepo.v1.repository_pb2 import ForkRepositoryRequest
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _level(api):
+    raise_level(api.under_test)
+
+
+@pytest.fixture(autouse=True)
+def _two_refs_are_many(monkeypatch):
+    for name in "_REF_US", "_CHOSEN_REF_US":
+        monkeypatch.setattr(fork_turns, name, SHARED_US // 2)
+    monkeypatch.setattr(fork_turns, "_PAUSE_S_MAX", 0.01)
+
+
+def make_source(client, path):
+    """Makes a repository with two branches, and returns their commit."""
+    client.repositories.create(path, default_branch="main")
+    actions = [FileAction("write", "file", b"x")]
+    tip = client.operations.commit_files(path, "main", actions, message="m", author=ADA).commit_oid
+    client.refs.update(path, [RefUpdate("refs/heads/other", tip, "")])
+    return tip
+
+
+@pytest.fixture
+def tip(client, path):
+    return make_source(client, path)
+
+
+def most_at_once(api, monkeypatch, kind, write):
+    """Runs four writes, and returns the most entries that were in the log together.
+
+    No entry is applied before each write is in the log or in the queue.
+    """
+    core, line = api.under_test.core, api.under_test.edge.log_turns._turn._line
+    propose, entered, running = core.propose, [], set()
+
+    async def held(group, command, timeout_s):
+        if command.HasField(kind):
+            running.add(command.request_id)
+            entered.append(len(running))
+            while len(entered) + line.length < 4:
+                await asyncio.sleep(0.01)
+            running.remove(command.request_id)
+        return await propose(group, command, timeout_s)
+
+    monkeypatch.setattr(core, "propose", held)
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(write, range(4)))
+    return max(entered)
+
+
+@pytest.mark.usefixtures("tip")
+@pytest.mark.parametrize(("only", "expected"), [(None, 1), (["*"], 1), (["heads/none*", "main"], 2)])
+def test_forks_wait_by_the_refs_that_they_read(api, client, path, monkeypatch, only, expected):
+    monkeypatch.setattr(fork_turns, "_PACK_US", 1)
+
+    def fork(number):
+        client.repositories.fork(path, f"{path}-{number}", only=only)
+
+    assert most_at_once(api, monkeypatch, "fork_repository", fork) == expected
+
+
+def test_large_transactions_wait_for_each_other(api, client, path, monkeypatch):
+    tips = [make_source(client, f"{path}-{number}") for number in range(4)]
+    monkeypatch.setattr(ref_parts, "_LEVEL_US", SHARED_US)
+
+    def update(number):
+        client.refs.update(f"{path}-{number}", [RefUpdate("refs/tags/v1", tips[number], "")])
+
+    assert most_at_once(api, monkeypatch, "transaction", update) == 1
+
+
+@pytest.mark.usefixtures("tip")
+@pytest.mark.parametrize("rivals", [2, 1000])
+def test_a_fork_pauses_after_each_fork_of_another_node(api, client, path, monkeypatch, rivals):
+    core, turns = api.under_test.core, api.under_test.edge.log_turns
+    propose, attempts, pauses = core.propose, [], []
+
+    async def overtaken(group, command, timeout_s):
+        if command.HasField("fork_repository"):
+            attempts.append(command.level)
+            if len(attempts) <= rivals:
+                rival = Origin.new("bob").command()
+                rival.fork_repository.CopyFrom(command.fork_repository)
+                rival.fork_repository.repository_id = rival.request_id.hex()
+                await propose(group, rival, timeout_s)
+        return await propose(group, command, timeout_s)
+
+    monkeypatch.setattr(core, "propose", overtaken)
+    monkeypatch.setattr(turns, "pause", pauses.append)
+    if rivals < fork_turns._ATTEMPTS_MAX:
+        client.repositories.fork(path, f"{path}-fork")
+        assert attempts == [16] * (rivals + 1)
+        assert client.refs.exists(f"{path}-fork", "refs/heads/other")
+    else:
+        request = ForkRepositoryRequest(path=path, new_path=f"{path}-fork")
+        request.request_id = str(new_request_uuid())
+        assert api.refused(api.repositories.ForkRepository, request).info.reason == "UNAVAILABLE"
+        assert not client.repositories.exists(f"{path}-fork")
+    assert len(pauses) == len(attempts)
+
+
+def test_below_its_level_a_large_fork_is_one_that_older_nodes_know(tmp_path):
+    with (
+        serving_api(tmp_path / "data") as api,
+        quorepo.Client(api.under_test.edge.config.listen.grpc, token=TOKEN) as client,
+    ):
+        raise_level(api.under_test, 15)
+        make_source(client, "app")
+        client.repositories.fork("app", "fork")
+        (fork,) = (one for one in api.under_test.core.commands if one.HasField("fork_repository"))
+        assert fork.level <= 15
+        assert not fork.fork_repository.HasField("after_large_fork")
+
+
+def test_deep_names_are_pushed_in_parts_but_refused_in_one_transaction(
+    api, client, work, path, monkeypatch
+):
+    monkeypatch.setattr(ref_parts, "_DEEP_LEVELS_MAX", 4)
+    tip, url = work.commit("first"), api.under_test.url(path)
+    names = [f"refs/heads/{number}/4/5/6/7/8/9/10" for number in range(3)]
+    work.git("push", "-q", url, *(f"main:{name}" for name in names))
+    assert client.repositories.get(path).revision.counter == 2
+
+    with pytest.raises(errors.ApiError) as refused:
+        client.refs.update(path, [RefUpdate(f"{name}x", tip, "") for name in names])
+    assert refused.value.reason == "LIMIT_EXCEEDED"
+    client.refs.update(path, [RefUpdate(name, "", tip) for name in names[1:]])
+
+
+def test_a_repository_has_a_bounded_number_of_former_paths(client, path, monkeypatch):
+    monkeypatch.setattr(repository_updates, "_OLD_PATHS_MAX", 2)
+    client.repositories.create(path)
+    client.repositories.rename(path, f"{path}-1")
+    request_id = str(new_request_uuid())
+    for _ in "first", "retry":
+        client.repositories.rename(f"{path}-1", f"{path}-2", request_id=request_id)
+
+    with pytest.raises(errors.ApiError) as refused:
+        client.repositories.rename(f"{path}-2", f"{path}-3")
+    assert refused.value.reason == "LIMIT_EXCEEDED"
+
+
+def test_only_grants_to_unknown_names_are_bounded(api, client, path, monkeypatch):
+    monkeypatch.setattr(access_service, "_REPOSITORY_GRANTS_MAX", 2)
+    client.repositories.create(path)
+    for subject in "@one", "@two", "@two", add_user(api).user:
+        client.access.grant(subject, "read", path)
+
+    with pytest.raises(errors.ApiError) as refused:
+        client.access.grant("@three", "read", path)
+    assert refused.value.reason == "LIMIT_EXCEEDED"
