@@ -71,7 +71,9 @@ def most_at_once(api, monkeypatch, kind, write):
 
 
 @pytest.mark.usefixtures("tip")
-@pytest.mark.parametrize(("only", "expected"), [(None, 1), (["*"], 1), (["heads/none*", "main"], 2)])
+@pytest.mark.parametrize(
+    ("only", "expected"), [(None, 1), (["*"], 1), (["heads/none*", "main"], 2)]
+)
 def test_forks_wait_by_the_refs_that_they_read(api, client, path, monkeypatch, only, expected):
     monkeypatch.setattr(fork_turns, "_PACK_US", 1)
 

@@ -1,15 +1,27 @@
-"""Pushes and imports of more refs than one log entry takes, by real git to three nodes."""
+"""Pushes, imports and purges of more refs than one log entry takes, on three nodes."""
 
 from __future__ import annotations
 
+import contextlib
+import sqlite3
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
+import grpc
 import pytest
 from support.demo import Demo
 from support.git import BARE, ENVIRONMENT, git, refs_in, refs_of, through_the_api, use_ref_files
 from support.waiting import eventually
+
+import quorepo
+from quorepo.cluster.state.generations import current_generation, state_path
+from quorepo.cluster.state.lookups.purges import is_purged
+from quorepo.rpc.request_ids import new_request_uuid
+from quorepo.storage.disk.layout import GroupLayout
+from quorepo.types import RefUpdate
+from quorepo.v1.repository_pb2 import PurgeRepositoryRequest
+from quorepo.v1.repository_pb2_grpc import RepositoryServiceStub
 
 pytestmark = pytest.mark.system
 
@@ -89,3 +101,43 @@ def test_a_leader_that_dies_in_the_middle_of_a_push_leaves_true_answers(
     shown = refs_of(narrow.url(node, PATH))
     del shown["HEAD"]
     assert shown == refs_in(source)
+
+
+def rows_on(demo: Demo, name: str, repository_id: str) -> tuple[bool, int]:
+    """Returns whether a node has recorded a repository's purge, and how many ref changes it has."""
+    layout = GroupLayout(demo.nodes[name].data_dir, 1)
+    path = state_path(layout, current_generation(layout))
+    query = "SELECT count(*) FROM ref_changes WHERE repository_id = ?"
+    with contextlib.closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as state:
+        state.execute("BEGIN")
+        return is_purged(state, repository_id), state.execute(query, (repository_id,)).fetchone()[0]
+
+
+@pytest.mark.slow
+def test_a_new_leader_finishes_the_purge_of_a_killed_one(reused_cluster, work, path) -> None:
+    demo, tip = reused_cluster, work.commit("first")
+    leader = demo.leader(1)
+    work.git("push", "-q", demo.url(leader, path), "main")
+    survivor = demo.follower(1)
+
+    with (
+        quorepo.Client(demo.nodes[leader].grpc, token=demo.token, timeout_s=600) as client,
+        grpc.insecure_channel(demo.nodes[leader].grpc) as channel,
+    ):
+        for part in range(6):
+            names = (f"refs/pull/{part}-{number}/head" for number in range(10_000))
+            client.refs.update(path, [RefUpdate(name, tip, "") for name in names])
+        key = client.repositories.delete(path).repository_id
+
+        request = PurgeRepositoryRequest(repository_id=key, request_id=str(new_request_uuid()))
+        login = [("authorization", f"Bearer {demo.token}")]
+        call = RepositoryServiceStub(channel).PurgeRepository.future(request, metadata=login)
+        eventually(lambda: rows_on(demo, survivor, key)[0], what="the purge has begun")
+        demo.kill(leader)
+        assert call.exception(), "the purge has ended before the kill"
+
+    demo.restart(leader)
+    for name in demo.nodes:
+        eventually(lambda name=name: rows_on(demo, name, key) == (True, 0), what="no row is left")
+    demo.wait_until_whole()
+    demo.cli("cluster", "verify")
