@@ -16,6 +16,7 @@ from quorepo.internal.v1 import log_pb2
 LEVEL_MIN = 1  # of a new cluster, until all its members have registered
 LEVEL = 16  # of this program
 LABEL_LEVEL = 14  # of `Command.actor_label`
+TURN_LEVEL = 16  # of `Command.after_large_entry`
 
 # The level that each kind of command needs. A member with a lower level exits on such an entry.
 # The kinds of levels 1 to 4 are not listed, because every release knows them. Nor are the fields
@@ -51,7 +52,8 @@ def level_of(command: log_pb2.Command) -> int:
     kind = command.WhichOneof("kind") or ""
     members = (level_of(member.command) for member in command.shared_entry.members)
     label = LABEL_LEVEL if command.actor_label else LEVEL_MIN
-    return max(command.level, label, SINCE.get(kind, LEVEL_MIN), *members)
+    turn = TURN_LEVEL if command.HasField("after_large_entry") else LEVEL_MIN
+    return max(command.level, label, turn, SINCE.get(kind, LEVEL_MIN), *members)
 
 
 class Wait(enum.StrEnum):

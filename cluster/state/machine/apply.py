@@ -73,6 +73,7 @@ from quorepo.cluster.state.machine.packs import pack_problem, prune, replace_pac
 from quorepo.cluster.state.machine.rewind_records import CLOCKS_AGREE_MS
 from quorepo.cluster.state.machine.schema.row_checks import check_rows
 from quorepo.cluster.state.machine.transactions import NO_PACKS, SharedPacks, transact
+from quorepo.cluster.state.machine.turns import take_turn
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import FatalError
 
@@ -292,6 +293,12 @@ def _apply_once(
         return Applied(result=first)
     if (expired := _outside_window(command, position.log_time_ms, batch.rewind)) is not None:
         return Applied(result=rejection(log_pb2.REJECTION_REASON_REQUEST_EXPIRED, expired))
+    if command.HasField("after_large_entry") and not take_turn(
+        connection, position.applied_index, command.after_large_entry
+    ):
+        problem = "another large entry came first"
+        return Applied(result=rejection(log_pb2.REJECTION_REASON_TURN_TAKEN, problem))
+
     context = Context(
         connection=connection,
         batch=batch,

@@ -21,14 +21,9 @@ from quorepo.cluster.state.machine import chosen_refs, expiries, lfs, repositori
 from quorepo.cluster.state.machine.commands import rejection
 from quorepo.cluster.state.machine.effects import Applied, Context, next_checksum, object_format_of
 from quorepo.cluster.state.machine.repository_row import Repository
-from quorepo.cluster.state.machine.schema.formats import RECOVERY_FORMAT, has_format
-from quorepo.cluster.state.machine.schema.migrations import migrate
-from quorepo.cluster.state.machine.schema.policy_kinds import LARGE_FORK
 from quorepo.cluster.state.machine.schema.row_checks import check_rows, copying_refs
 from quorepo.cluster.state.machine.schema.special_values import INHERITED_COUNTER
 from quorepo.internal.v1 import log_pb2
-
-FORK_TURN_LEVEL = 16  # of `ForkRepository.after_large_fork`
 
 _REFS_AT_ONCE = 10_000
 
@@ -84,9 +79,6 @@ def fork(context: Context, command: log_pb2.ForkRepository) -> Applied:
         return repositories.not_found(command.source_id)
     if command.HasField("judged_counter") and command.judged_counter != source.counter:
         return Applied(rejection(log_pb2.REJECTION_REASON_REVERIFY, "the source has changed"))
-    if command.HasField("after_large_fork") and not _take_turn(context, command.after_large_fork):
-        message = "another large fork came first"
-        return Applied(rejection(log_pb2.REJECTION_REASON_TURN_TAKEN, message))
 
     made = dataclasses.replace(
         repositories.new_repository(context, fork_id, source.object_format, b""),
@@ -135,29 +127,6 @@ def fork(context: Context, command: log_pb2.ForkRepository) -> Applied:
     result = repositories.repository_result(made, expiries.write(context, fork_id, command.end))
     result.repository.source_revision.CopyFrom(repositories.revision_of(source))
     return dataclasses.replace(_with_packs(context, made, result), source=source.repository_id)
-
-
-def last_large_fork(connection: sqlite3.Connection) -> int:
-    """Returns the log index of the last fork with `after_large_fork`, or 0."""
-    if not has_format(connection, RECOVERY_FORMAT):
-        return 0
-    check_rows(connection, "policies", LARGE_FORK)
-    query = "SELECT max(0, CAST(record AS INT)) FROM policies WHERE kind = ? AND scope = '/'"
-    row = connection.execute(query, (LARGE_FORK,)).fetchone()
-    return 0 if row is None else int(row[0])
-
-
-def _take_turn(context: Context, after_index: int) -> bool:
-    """Records this entry as the last large fork, if its proposer has seen the one before."""
-    if after_index != last_large_fork(context.connection):
-        return False
-
-    migrate(context.connection, RECOVERY_FORMAT)
-    context.connection.execute(
-        "INSERT OR REPLACE INTO policies VALUES (?, '/', '', ?)",
-        (LARGE_FORK, b"%d" % context.log_index),
-    )
-    return True
 
 
 def _copy_packs(connection: sqlite3.Connection, source_id: str, fork_id: str) -> None:

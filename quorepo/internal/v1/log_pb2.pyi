@@ -173,7 +173,7 @@ class _RejectionReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Rejec
     REJECTION_REASON_TOMBSTONE: _RejectionReason.ValueType  # 15
     """another request has a newer tombstone: look again"""
     REJECTION_REASON_TURN_TAKEN: _RejectionReason.ValueType  # 16
-    """another large fork came first: pause, and propose again"""
+    """another large entry came first: pause, and propose again"""
     REJECTION_REASON_FOREIGN_REQUEST: _RejectionReason.ValueType  # 70
     """another actor has used the request id for another request"""
     REJECTION_REASON_MEMBERSHIP_BUSY: _RejectionReason.ValueType  # 30
@@ -228,7 +228,7 @@ REJECTION_REASON_PATH_EXISTS: RejectionReason.ValueType  # 14
 REJECTION_REASON_TOMBSTONE: RejectionReason.ValueType  # 15
 """another request has a newer tombstone: look again"""
 REJECTION_REASON_TURN_TAKEN: RejectionReason.ValueType  # 16
-"""another large fork came first: pause, and propose again"""
+"""another large entry came first: pause, and propose again"""
 REJECTION_REASON_FOREIGN_REQUEST: RejectionReason.ValueType  # 70
 """another actor has used the request id for another request"""
 REJECTION_REASON_MEMBERSHIP_BUSY: RejectionReason.ValueType  # 30
@@ -295,6 +295,7 @@ class Command(_message.Message):
     LEVEL_FIELD_NUMBER: _builtins.int
     REQUEST_DIGEST_FIELD_NUMBER: _builtins.int
     ACTOR_LABEL_FIELD_NUMBER: _builtins.int
+    AFTER_LARGE_ENTRY_FIELD_NUMBER: _builtins.int
     CREATE_REPOSITORY_FIELD_NUMBER: _builtins.int
     DELETE_REPOSITORY_FIELD_NUMBER: _builtins.int
     TRANSACTION_FIELD_NUMBER: _builtins.int
@@ -347,6 +348,8 @@ class Command(_message.Message):
     """Level 7: a digest of what the client asked for. Apply keeps it with the result, see `Asker`."""
     actor_label: _builtins.str
     """level 14: the actor's readable name, which the history keeps"""
+    after_large_entry: _builtins.int
+    """Level 16, only for an entry that takes long: the log index of the last such entry, or 0. After another: TURN_TAKEN."""
     @_builtins.property
     def create_repository(self) -> Global___CreateRepository:
         """storage groups"""
@@ -462,6 +465,7 @@ class Command(_message.Message):
         level: _builtins.int = ...,
         request_digest: _builtins.bytes = ...,
         actor_label: _builtins.str = ...,
+        after_large_entry: _builtins.int | None = ...,
         create_repository: Global___CreateRepository | None = ...,
         delete_repository: Global___DeleteRepository | None = ...,
         transaction: Global___Transaction | None = ...,
@@ -499,12 +503,17 @@ class Command(_message.Message):
         end_retention: Global___EndRetention | None = ...,
         empty_tombstones: Global___EmptyTombstones | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "add_lfs_files", b"add_lfs_files", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "empty_tombstones", b"empty_tombstones", "enable_tier", b"enable_tier", "end_membership_change", b"end_membership_change", "end_retention", b"end_retention", "fork_repository", b"fork_repository", "kind", b"kind", "lock_lfs_path", b"lock_lfs_path", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release", b"release", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "rewind_time", b"rewind_time", "set_end", b"set_end", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "shared_entry", b"shared_entry", "stored", b"stored", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "unlock_lfs_path", b"unlock_lfs_path", "update_repository", b"update_repository", "use_join_token", b"use_join_token"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_after_large_entry", b"_after_large_entry", "add_join_token", b"add_join_token", "add_lfs_files", b"add_lfs_files", "after_large_entry", b"after_large_entry", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "empty_tombstones", b"empty_tombstones", "enable_tier", b"enable_tier", "end_membership_change", b"end_membership_change", "end_retention", b"end_retention", "fork_repository", b"fork_repository", "kind", b"kind", "lock_lfs_path", b"lock_lfs_path", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release", b"release", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "rewind_time", b"rewind_time", "set_end", b"set_end", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "shared_entry", b"shared_entry", "stored", b"stored", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "unlock_lfs_path", b"unlock_lfs_path", "update_repository", b"update_repository", "use_join_token", b"use_join_token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "actor_label", b"actor_label", "add_join_token", b"add_join_token", "add_lfs_files", b"add_lfs_files", "asked_as", b"asked_as", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "empty_tombstones", b"empty_tombstones", "enable_tier", b"enable_tier", "end_membership_change", b"end_membership_change", "end_retention", b"end_retention", "first_seen_ms", b"first_seen_ms", "fork_repository", b"fork_repository", "kind", b"kind", "level", b"level", "lock_lfs_path", b"lock_lfs_path", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release", b"release", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "request_digest", b"request_digest", "request_id", b"request_id", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "rewind_time", b"rewind_time", "set_end", b"set_end", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "shared_entry", b"shared_entry", "stored", b"stored", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "unlock_lfs_path", b"unlock_lfs_path", "update_repository", b"update_repository", "use_join_token", b"use_join_token", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_after_large_entry", b"_after_large_entry", "actor", b"actor", "actor_label", b"actor_label", "add_join_token", b"add_join_token", "add_lfs_files", b"add_lfs_files", "after_large_entry", b"after_large_entry", "asked_as", b"asked_as", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "empty_tombstones", b"empty_tombstones", "enable_tier", b"enable_tier", "end_membership_change", b"end_membership_change", "end_retention", b"end_retention", "first_seen_ms", b"first_seen_ms", "fork_repository", b"fork_repository", "kind", b"kind", "level", b"level", "lock_lfs_path", b"lock_lfs_path", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release", b"release", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "request_digest", b"request_digest", "request_id", b"request_id", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "rewind_time", b"rewind_time", "set_end", b"set_end", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "shared_entry", b"shared_entry", "stored", b"stored", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "unlock_lfs_path", b"unlock_lfs_path", "update_repository", b"update_repository", "use_join_token", b"use_join_token", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__after_large_entry: _TypeAlias = _typing.Literal["after_large_entry"]  # noqa: Y015
+    _WhichOneofArgType__after_large_entry: _TypeAlias = _typing.Literal["_after_large_entry", b"_after_large_entry"]  # noqa: Y015
     _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["create_repository", "delete_repository", "transaction", "replace_packs", "prune", "set_head", "update_repository", "undelete_repository", "fork_repository", "bury_repository", "reserve_path", "release_path", "register_node", "add_join_token", "use_join_token", "revoke_join_token", "rename_path", "begin_membership_change", "end_membership_change", "set_node_draining", "raise_level", "change_access", "begin_timeline", "purge_repository", "cut_history", "rewind_time", "shared_entry", "add_lfs_files", "lock_lfs_path", "unlock_lfs_path", "set_end", "enable_tier", "stored", "release", "end_retention", "empty_tombstones"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__after_large_entry) -> _WhichOneofReturnType__after_large_entry | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
 Global___Command: _TypeAlias = Command  # noqa: Y015
@@ -765,7 +774,6 @@ class ForkRepository(_message.Message):
     REPOSITORY_ID_FIELD_NUMBER: _builtins.int
     SOURCE_ID_FIELD_NUMBER: _builtins.int
     JUDGED_COUNTER_FIELD_NUMBER: _builtins.int
-    AFTER_LARGE_FORK_FIELD_NUMBER: _builtins.int
     ONLY_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
     repository_id: _builtins.str
@@ -773,8 +781,6 @@ class ForkRepository(_message.Message):
     source_id: _builtins.str
     judged_counter: _builtins.int
     """Level 5: rules or callbacks judged the source at this revision counter. At another counter: REVERIFY."""
-    after_large_fork: _builtins.int
-    """Level 16, only for a large fork: the log index of the last such fork, or 0. After another one: TURN_TAKEN."""
     @_builtins.property
     def only(self) -> Global___SomeRefs:
         """level 9. Not set: all refs. If no ref matches: REVERIFY."""
@@ -789,21 +795,15 @@ class ForkRepository(_message.Message):
         repository_id: _builtins.str = ...,
         source_id: _builtins.str = ...,
         judged_counter: _builtins.int | None = ...,
-        after_large_fork: _builtins.int | None = ...,
         only: Global___SomeRefs | None = ...,
         end: Global___End | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_after_large_fork", b"_after_large_fork", "_judged_counter", b"_judged_counter", "after_large_fork", b"after_large_fork", "end", b"end", "judged_counter", b"judged_counter", "only", b"only"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_judged_counter", b"_judged_counter", "end", b"end", "judged_counter", b"judged_counter", "only", b"only"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_after_large_fork", b"_after_large_fork", "_judged_counter", b"_judged_counter", "after_large_fork", b"after_large_fork", "end", b"end", "judged_counter", b"judged_counter", "only", b"only", "repository_id", b"repository_id", "source_id", b"source_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_judged_counter", b"_judged_counter", "end", b"end", "judged_counter", b"judged_counter", "only", b"only", "repository_id", b"repository_id", "source_id", b"source_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__after_large_fork: _TypeAlias = _typing.Literal["after_large_fork"]  # noqa: Y015
-    _WhichOneofArgType__after_large_fork: _TypeAlias = _typing.Literal["_after_large_fork", b"_after_large_fork"]  # noqa: Y015
     _WhichOneofReturnType__judged_counter: _TypeAlias = _typing.Literal["judged_counter"]  # noqa: Y015
     _WhichOneofArgType__judged_counter: _TypeAlias = _typing.Literal["_judged_counter", b"_judged_counter"]  # noqa: Y015
-    @_typing.overload
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__after_large_fork) -> _WhichOneofReturnType__after_large_fork | None: ...
-    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__judged_counter) -> _WhichOneofReturnType__judged_counter | None: ...
 
 Global___ForkRepository: _TypeAlias = ForkRepository  # noqa: Y015

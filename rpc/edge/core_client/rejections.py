@@ -96,7 +96,7 @@ class Overtaken(Rejected):
 
 
 class TurnTaken(Rejected):
-    """Raised when another node's large fork came first. The caller must pause, and try again."""
+    """Raised when another node's large entry came first. The caller must pause and try again."""
 
 
 class MembersTooOld(Rejected):

@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-from quorepo.cluster.state.machine.copies import FORK_TURN_LEVEL
 from quorepo.cluster.state.machine.schema.work import WORK_LEVEL
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.access_changes import AccessChanges
@@ -46,7 +45,8 @@ from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.writes.commit_names import CommitNames
 from quorepo.rpc.edge.writes.fork_space import ForkSpace
-from quorepo.rpc.edge.writes.fork_turns import ForkTurns
+from quorepo.rpc.edge.writes.fork_time import fork_cost_us
+from quorepo.rpc.edge.writes.large_entries import LargeEntries
 from quorepo.rpc.edge.writes.repository_expiries import RepositoryExpiries
 from quorepo.rpc.edge.writes.repository_paths import Repositories
 from quorepo.rpc.edge.writes.repository_rules import RepositoryRules
@@ -69,7 +69,7 @@ class CreationCalls:
         commit_names: CommitNames,
         expiries: RepositoryExpiries,
         fork_space: ForkSpace,
-        fork_turns: ForkTurns,
+        large_entries: LargeEntries,
         guard: Guard,
         minter: Minter,
         reads: Reads,
@@ -89,7 +89,7 @@ class CreationCalls:
         self._commit_names = commit_names
         self._expiries = expiries
         self._fork_space = fork_space
-        self._fork_turns = fork_turns
+        self._large_entries = large_entries
         self._guard = guard
         self._minter = minter
         self._reads = reads
@@ -210,8 +210,7 @@ class CreationCalls:
             if expiry is not None or only:
                 command.level = WORK_LEVEL
             if after is not None:
-                command.fork_repository.after_large_fork = after
-                command.level = FORK_TURN_LEVEL
+                command.after_large_entry = after
             last_check(command.fork_repository)
             return command
 
@@ -221,9 +220,12 @@ class CreationCalls:
                 new_path, origin, commands, timeout_s, view.repository_id, transfer=transfer
             )
 
+        cost_us = await self._reads.states.in_group(
+            view.group, lambda c: fork_cost_us(c, view, only)
+        )
         try:
             async with self._fork_space.taken(view, new_path):
-                result = await self._fork_turns.run(view, only, make)
+                result = await self._large_entries.run(view.group, cost_us, make)
         except Reverify:
             raise Unavailable(
                 f"{view.path!r} changed after it was checked; no fork was made",

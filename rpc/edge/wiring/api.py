@@ -174,7 +174,7 @@ def _creation_calls(parts: ReadPath) -> CreationCalls:
         commit_names=parts.commit_names,
         expiries=parts.expiries,
         fork_space=parts.fork_space,
-        fork_turns=parts.fork_turns,
+        large_entries=parts.large_entries,
         guard=parts.guard,
         minter=parts.minter,
         reads=parts.reads,

@@ -81,7 +81,7 @@ from quorepo.rpc.edge.ssh.lfs_session import LfsCommands
 from quorepo.rpc.edge.ssh.ssh_session import GitCommands
 from quorepo.rpc.edge.writes.commit_names import CommitNames
 from quorepo.rpc.edge.writes.fork_space import ForkSpace
-from quorepo.rpc.edge.writes.fork_turns import ForkTurns
+from quorepo.rpc.edge.writes.large_entries import LargeEntries
 from quorepo.rpc.edge.writes.lfs_uploads import LfsUploads
 from quorepo.rpc.edge.writes.push import Pushes
 from quorepo.rpc.edge.writes.quotas import Quotas
@@ -117,7 +117,7 @@ class ReadPath:
     entry_limit: EntryLimit
     erasures: RepositoryErasures
     fork_space: ForkSpace
-    fork_turns: ForkTurns
+    large_entries: LargeEntries
     lfs_uploads: LfsUploads
     maintenance: Maintenance
     minter: Minter

@@ -35,8 +35,8 @@ from quorepo.rpc.edge.writes.backlog_limit import BacklogLimit
 from quorepo.rpc.edge.writes.commit_names import CommitNames
 from quorepo.rpc.edge.writes.entry_sharing import EntrySharing
 from quorepo.rpc.edge.writes.fork_space import ForkSpace
-from quorepo.rpc.edge.writes.fork_turns import ForkTurns
 from quorepo.rpc.edge.writes.landing import Landings
+from quorepo.rpc.edge.writes.large_entries import LargeEntries
 from quorepo.rpc.edge.writes.lfs_checks import LfsChecker
 from quorepo.rpc.edge.writes.lfs_uploads import LfsUploads
 from quorepo.rpc.edge.writes.new_repositories import NewRepositories
@@ -215,12 +215,13 @@ class WritePath(ReadPath):
     def _wire_pushes(self, config: NodeConfig) -> None:
         self.entry_sharing = EntrySharing(self.core, self.directory, self.entry_limit)
         self.backlog = BacklogLimit(self.disk, self.reads, config.tier)
+        self.large_entries = LargeEntries(self.log_turns, self.directory, self.states)
         self.transactions = Transactions(
             backlog=self.backlog,
             core=self.core,
             entry_sharing=self.entry_sharing,
             gate=self.gate,
-            log_turns=self.log_turns,
+            large_entries=self.large_entries,
             portable_names=self.portable_names,
             reads=self.reads,
             reservations=self.reservations,
@@ -283,7 +284,6 @@ class WritePath(ReadPath):
             restrictions=self.restrictions,
             metrics=self.metrics,
         )
-        self.fork_turns = ForkTurns(self.log_turns, self.directory, self.states)
         self.fork_space = ForkSpace(self.core, self.reads, config.node, config.storage)
         self.lfs_uploads = LfsUploads(
             self.core, self.disk, self.tasks, self.clock, config.node.data_dir

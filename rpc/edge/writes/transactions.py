@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import functools
 import itertools
 import math
 import time
@@ -26,12 +27,12 @@ from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import RepositoryDeleted, Reverify
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.request.log_turns import LogTurns
 from quorepo.rpc.edge.request.origin import Origin, Step
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.record import RefChange, current_change
 from quorepo.rpc.edge.writes.backlog_limit import BacklogLimit
 from quorepo.rpc.edge.writes.entry_sharing import EntrySharing
+from quorepo.rpc.edge.writes.large_entries import LargeEntries
 from quorepo.rpc.edge.writes.portable_names import PortableNames
 from quorepo.rpc.edge.writes.push_checks import (
     ATOMIC_FAILURE,
@@ -96,7 +97,7 @@ class Transactions:
         core: Core,
         entry_sharing: EntrySharing,
         gate: Gate,
-        log_turns: LogTurns,
+        large_entries: LargeEntries,
         portable_names: PortableNames,
         reads: Reads,
         reservations: Reservations,
@@ -108,7 +109,7 @@ class Transactions:
         self._core = core
         self._entry_sharing = entry_sharing
         self._gate = gate
-        self._log_turns = log_turns
+        self._large_entries = large_entries
         self._portable_names = portable_names
         self._reads = reads
         self._reservations = reservations
@@ -357,11 +358,8 @@ class Transactions:
         ends = time.monotonic() + timeout_s
         for attempt in itertools.count(1):
             verdict = await self._gate.check(proposal)
-            async with self._log_turns.take(apply_cost_us(changes)):
-                command = transaction_command(proposal, verdict)
-                command.transaction.MergeFrom(extras)
-                with Phase("commit"):
-                    applied = await self._entry_sharing.propose(group, command, timeout_s)
+            send = functools.partial(self._send, proposal, verdict, extras, timeout_s)
+            applied = await self._large_entries.run(group, apply_cost_us(changes), send)
             result = applied.transaction
             if not _missed_a_pin(changes, result):
                 break
@@ -390,6 +388,21 @@ class Transactions:
         is_filled = proposal.final_path or is_temporary(reservation.path)
         if ctx is not None and not (is_filled or proposal.verified.is_for_cache):
             await self._portable_names.warn_of_new(ctx, reservation, created)
+
+    async def _send(
+        self,
+        proposal: Proposal,
+        verdict: Verdict,
+        extras: log_pb2.Transaction,
+        timeout_s: float,
+        after_large_entry: int | None,
+    ) -> log_pb2.Result:
+        command = transaction_command(proposal, verdict)
+        command.transaction.MergeFrom(extras)
+        if after_large_entry is not None:
+            command.after_large_entry = after_large_entry
+        with Phase("commit"):
+            return await self._entry_sharing.propose(proposal.reservation.group, command, timeout_s)
 
     def _former(
         self,

@@ -1,6 +1,7 @@
 """Large forks and transactions reach the log one at a time, and oversized ones are refused."""
 
 import asyncio
+import random
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -12,10 +13,11 @@ from support.load.operators import ADA
 
 import quorepo
 from quorepo import errors
+from quorepo.cluster.state.levels import level_of
 from quorepo.rpc.edge.grpc import access_service, repository_updates
 from quorepo.rpc.edge.request.log_turns import SHARED_US
 from quorepo.rpc.edge.request.origin import Origin
-from quorepo.rpc.edge.writes import fork_turns, ref_parts
+from quorepo.rpc.edge.writes import fork_time, large_entries, ref_parts
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.types import FileAction, RefUpdate
 from quorepo.v1.repository_pb2 import ForkRepositoryRequest
@@ -29,8 +31,9 @@ def _level(api):
 @pytest.fixture(autouse=True)
 def _two_refs_are_many(monkeypatch):
     for name in "_REF_US", "_CHOSEN_REF_US":
-        monkeypatch.setattr(fork_turns, name, SHARED_US // 2)
-    monkeypatch.setattr(fork_turns, "_PAUSE_S_MAX", 0.01)
+        monkeypatch.setattr(fork_time, name, SHARED_US // 2)
+    monkeypatch.setattr(large_entries, "_PAUSE_S_MAX", 0.01)
+    monkeypatch.setattr(large_entries, "LARGE_US", SHARED_US)
 
 
 def make_source(client, path):
@@ -75,7 +78,7 @@ def most_at_once(api, monkeypatch, kind, write):
     ("only", "expected"), [(None, 1), (["*"], 1), (["heads/none*", "main"], 2)]
 )
 def test_forks_wait_by_the_refs_that_they_read(api, client, path, monkeypatch, only, expected):
-    monkeypatch.setattr(fork_turns, "_PACK_US", 1)
+    monkeypatch.setattr(fork_time, "_PACK_US", 1)
 
     def fork(number):
         client.repositories.fork(path, f"{path}-{number}", only=only)
@@ -91,6 +94,20 @@ def test_large_transactions_wait_for_each_other(api, client, path, monkeypatch):
         client.refs.update(f"{path}-{number}", [RefUpdate("refs/tags/v1", tips[number], "")])
 
     assert most_at_once(api, monkeypatch, "transaction", update) == 1
+    assert level_of(api.under_test.core.commands[-1]) == 16
+
+
+def test_a_push_that_lost_its_turn_keeps_its_pack(api, work, path, monkeypatch):
+    monkeypatch.setattr(ref_parts, "_LEVEL_US", SHARED_US)
+    seen = iter([2**40, 2**40])
+    real = large_entries.last_large_entry
+    monkeypatch.setattr(large_entries, "last_large_entry", lambda c: next(seen, 0) or real(c))
+
+    tip = work.commit("large", {"large": random.Random(0).randbytes(400_000)})
+    work.git("push", "-q", api.under_test.url(path), "main")
+    assert not list(seen)
+    work.git("clone", "-q", api.under_test.url(path), "clone")
+    assert work.git("-C", "clone", "rev-parse", "HEAD").stdout.strip() == tip
 
 
 @pytest.mark.usefixtures("tip")
@@ -101,9 +118,10 @@ def test_a_fork_pauses_after_each_fork_of_another_node(api, client, path, monkey
 
     async def overtaken(group, command, timeout_s):
         if command.HasField("fork_repository"):
-            attempts.append(command.level)
+            attempts.append(level_of(command))
             if len(attempts) <= rivals:
                 rival = Origin.new("bob").command()
+                rival.after_large_entry = command.after_large_entry
                 rival.fork_repository.CopyFrom(command.fork_repository)
                 rival.fork_repository.repository_id = rival.request_id.hex()
                 await propose(group, rival, timeout_s)
@@ -111,7 +129,7 @@ def test_a_fork_pauses_after_each_fork_of_another_node(api, client, path, monkey
 
     monkeypatch.setattr(core, "propose", overtaken)
     monkeypatch.setattr(turns, "pause", pauses.append)
-    if rivals < fork_turns._ATTEMPTS_MAX:
+    if rivals < large_entries._ATTEMPTS_MAX:
         client.repositories.fork(path, f"{path}-fork")
         assert attempts == [16] * (rivals + 1)
         assert client.refs.exists(f"{path}-fork", "refs/heads/other")
@@ -132,8 +150,7 @@ def test_below_its_level_a_large_fork_is_one_that_older_nodes_know(tmp_path):
         make_source(client, "app")
         client.repositories.fork("app", "fork")
         (fork,) = (one for one in api.under_test.core.commands if one.HasField("fork_repository"))
-        assert fork.level <= 15
-        assert not fork.fork_repository.HasField("after_large_fork")
+        assert level_of(fork) <= 15
 
 
 def test_deep_names_are_pushed_in_parts_but_refused_in_one_transaction(

@@ -109,7 +109,7 @@ REWIND: Final = "rewind"
 # Deletion: by the purge's last entry.
 UNFINISHED_PURGE: Final = "unfinished purge"
 
-# The last fork that had to wait for its turn.
+# The last entry with `Command.after_large_entry`.
 # Key: `/`, "". Record: its log index in decimal.
 # Deletion: never.
-LARGE_FORK: Final = "large fork"
+LARGE_ENTRY: Final = "large entry"

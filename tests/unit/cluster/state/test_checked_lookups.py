@@ -200,7 +200,6 @@ STORAGE_LOOKUPS = [
 ]
 STORAGE_COMMANDS = [
     log.ForkRepository(repository_id="fork", source_id="app"),
-    log.ForkRepository(repository_id="fork", source_id="app", after_large_fork=0),
     log.ForkRepository(repository_id="fork", source_id="new", only={"globs": ["refs/tags/*"]}),
     replacement([2, 3], [7], repository_id="app"),
     pruning([2], [], computed_from=4, before_ms=START_MS + 9, repository_id="app"),

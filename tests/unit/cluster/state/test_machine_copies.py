@@ -20,7 +20,6 @@ from support.state.state_log import (
 )
 from support.state.state_model import IDS, AgainstModel, Model
 
-from quorepo.cluster.state.machine.copies import last_large_fork
 from quorepo.internal.v1 import log_pb2
 
 MAIN, OTHER = b"refs/heads/main", b"refs/heads/other"
@@ -41,25 +40,6 @@ def head_to(branch: bytes = b"", detached: int = 0, **more: object) -> log_pb2.S
         detached_oid=oid(detached) if detached else b"",
         **more,  # type: ignore[arg-type]
     )
-
-
-# ---- the turns of large forks
-
-
-def test_a_large_fork_needs_to_have_seen_the_one_before(machine: Machine) -> None:
-    def fork(key: str, **turn: int) -> log_pb2.ForkRepository:
-        return log_pb2.ForkRepository(repository_id=key, source_id=REPOSITORY, **turn)
-
-    assert not machine.rejection(fork("a", after_large_fork=0), request=1)
-    index = machine.log.entries[-1].index
-    assert not machine.rejection(fork("small"))
-    assert not machine.rejection(fork("a", after_large_fork=0), request=1), "a retry"
-    assert last_large_fork(machine.connection) == index
-
-    refused = machine.rejection(fork("b", after_large_fork=0), request=2)
-    assert (refused, machine.repository("b")) == (log_pb2.REJECTION_REASON_TURN_TAKEN, {})
-    assert not machine.rejection(fork("b", after_large_fork=index), request=2)
-    assert machine.refs("b") == machine.refs()
 
 
 # ---- HEAD

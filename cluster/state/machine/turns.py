@@ -1,0 +1,34 @@
+"""Lets a large entry pass only if its proposer has seen the one before. Pure, see apply.py.
+
+So the large entries of several nodes cannot pile up in the log, ahead of all other requests.
+"""
+
+from __future__ import annotations
+
+from sqlite3 import Connection
+
+from quorepo.cluster.state.machine.schema.formats import RECOVERY_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.migrations import migrate
+from quorepo.cluster.state.machine.schema.policy_kinds import LARGE_ENTRY
+from quorepo.cluster.state.machine.schema.row_checks import check_rows
+
+
+def last_large_entry(connection: Connection) -> int:
+    """Returns the log index of the last entry that took a turn, or 0."""
+    if not has_format(connection, RECOVERY_FORMAT):
+        return 0
+    check_rows(connection, "policies", LARGE_ENTRY)
+    query = "SELECT max(0, CAST(record AS INT)) FROM policies WHERE kind = ? AND scope = '/'"
+    row = connection.execute(query, (LARGE_ENTRY,)).fetchone()
+    return 0 if row is None else int(row[0])
+
+
+def take_turn(connection: Connection, log_index: int, after_index: int) -> bool:
+    """Records an entry as the last large one, unless another has come since `after_index`."""
+    if after_index != last_large_entry(connection):
+        return False
+
+    migrate(connection, RECOVERY_FORMAT)
+    statement = "INSERT OR REPLACE INTO policies VALUES (?, '/', '', ?)"
+    connection.execute(statement, (LARGE_ENTRY, b"%d" % log_index))
+    return True
