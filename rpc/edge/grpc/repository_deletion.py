@@ -37,6 +37,7 @@ from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.states import GROUP_STORAGE
 from quorepo.rpc.edge.request.origin import Origins, Step
+from quorepo.rpc.edge.request.request_context import note_repository
 from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.rpc.edge.writes.repository_expiries import RepositoryExpiries
 from quorepo.rpc.edge.writes.repository_paths import Repositories
@@ -94,24 +95,35 @@ class DeletionCalls:
         await self._guard.authorize("delete", request.path)
         await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
         path = normalize_path(request.path)
-        view = await self._reads.find(path, consistency="local")
-        if view is None:  # this node may know of the freed path before the deletion
+        key = await self._live_repository_at(path)
+        if key is None:  # this node may know of the freed path before the deletion
             await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
         if earlier := await results.applied(origin, Step.DELETE):
             await self._retries.check_answer(origin, earlier[0].repository_id)
             return _deleted(earlier[0].result.repository)
-        if view is None:
+        if key is None:
             await self._repositories.reservations.free_leftover(path, origin)
             raise RepositoryNotFound(path)
-        self._repository_rules.check_deletion(view)
-        warnings = self._path_warnings.before_deletion(Resource(path, view.repository_id))
+        self._repository_rules.check_deletion(path)
+        warnings = self._path_warnings.before_deletion(Resource(path, key))
         deletion = await self._repositories.delete(
             path,
             origin=origin,
-            only_id=view.repository_id,  # rights and rules were checked for no other
+            only_id=key,  # rights and rules were checked for no other
             timeout_s=time_left_s(context, PROPOSE_TIMEOUT_S),
         )
         return _deleted(deletion, warnings)
+
+    async def _live_repository_at(self, path: str) -> str | None:
+        """Returns the id of the repository at a path. Unlike a view, this reads no refs."""
+        if (named := await self._reads.path_row(path)) is None:
+            return None
+        key = named.repository_id
+        row = await self._reads.states.in_thread(lambda: self._storage.repository(key))
+        if row is None or row.deleted:
+            return None
+        note_repository(path, key, row.counter)
+        return key
 
     async def ExpireRepository(
         self, request: repository_pb2.ExpireRepositoryRequest, context: Context

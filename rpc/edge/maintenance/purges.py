@@ -15,7 +15,7 @@ from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import check_result
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
-from quorepo.rpc.edge.request.log_turns import LogTurns
+from quorepo.rpc.edge.request.log_turns import SHARED_US, LogTurns
 from quorepo.rpc.edge.request.origin import Clock, Origin
 from quorepo.storage.errors import OutcomeUnknown, QuorepoError, Unavailable
 from quorepo.storage.processes.logs import fields
@@ -23,7 +23,9 @@ from quorepo.storage.processes.logs import fields
 log = logging.getLogger(__name__)
 
 _INTERVAL_S = 5.0
-_PART_US = 30_000  # apply's CPU time for one entry
+_FIRST_PART_US = 30_000  # of apply's CPU time
+# Later parts cost the same. But they follow each other without a gap, so each needs a turn.
+_NEXT_PART_US = SHARED_US + 1
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -90,7 +92,8 @@ class Purges:
 
     async def _propose(self, group: int, command: log_pb2.Command, deadline: float) -> bool:
         """Proposes one entry of a purge, and returns whether rows are left."""
-        async with self.log_turns.take(_PART_US):
+        is_next = command.purge_repository.part == log_pb2.PURGE_PART_NEXT
+        async with self.log_turns.take(_NEXT_PART_US if is_next else _FIRST_PART_US):
             timeout_s = min(deadline - time.monotonic(), PROPOSE_TIMEOUT_S)
             if timeout_s <= 0:
                 raise Unavailable("deadline exceeded", next_step="try again")

@@ -236,7 +236,7 @@ class FolderRepositories:
             return False
         view = await self.reads.open(mirror.path)
         try:
-            self.repository_rules.check_deletion(view)
+            self.repository_rules.check_deletion(view.path)
         except PermissionDenied:
             return False
         return await self.reads.states.in_thread(lambda: all(map(mirror.matches, view.refs)))

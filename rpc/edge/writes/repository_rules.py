@@ -129,10 +129,10 @@ class RepositoryRules:
                 next_step="try again",
             )
 
-    def check_deletion(self, view: RepositoryView) -> None:
+    def check_deletion(self, path: str) -> None:
         """Raises PermissionDenied if the deletion would take refs that a rule from above
         protects."""
-        self._check_vacating(view.path, f"delete {view.path!r}")
+        self._check_vacating(path, f"delete {path!r}")
 
     def check_expiry(self, path: str) -> None:
         """Raises as `check_deletion`, because an expiry is a deletion at a later time."""

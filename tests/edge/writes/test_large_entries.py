@@ -3,6 +3,7 @@
 import asyncio
 import random
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import pytest
 from support.access import add_user
@@ -166,6 +167,19 @@ def test_deep_names_are_pushed_in_parts_but_refused_in_one_transaction(
         client.refs.update(path, [RefUpdate(f"{name}x", tip, "") for name in names])
     assert refused.value.reason == "LIMIT_EXCEEDED"
     client.refs.update(path, [RefUpdate(name, "", tip) for name in names[1:]])
+
+
+@pytest.mark.usefixtures("tip")
+def test_a_deletion_an_undeletion_and_a_purge_load_no_refs(api, client, path, monkeypatch):
+    key = client.repositories.fork(path, f"{path}-fork").repository_id
+    find = mock.Mock(wraps=api.under_test.edge.reads._find_here)
+    monkeypatch.setattr(api.under_test.edge.reads, "_find_here", find)
+
+    client.repositories.delete(f"{path}-fork")
+    client.repositories.undelete(key)
+    client.repositories.delete(f"{path}-fork")
+    client.repositories.purge(key)
+    assert find.call_args_list == []
 
 
 def test_a_repository_has_a_bounded_number_of_former_paths(client, path, monkeypatch):
