@@ -37,7 +37,7 @@ _POLL_INTERVAL_S = 0.25
 
 
 class Cause(enum.StrEnum):
-    """Why a core exited. The values are stored, and sent to other nodes."""
+    """Why a core exited. The values are stored."""
 
     ENTRY = "entry"
     THREADS = "threads"
@@ -105,7 +105,9 @@ class Failure:
         return f"exited because {self.why} (quorepo {self.version}, at {when})"
 
     def message(self) -> core_pb2.CoreFailure:
-        return core_pb2.CoreFailure(cause=self.cause, text=self.text)
+        return core_pb2.CoreFailure(
+            is_entry=self.cause == Cause.ENTRY, text=self.text, next_step=next_step(self.cause)
+        )
 
 
 def _lack_of(error: BaseException) -> Cause | None:

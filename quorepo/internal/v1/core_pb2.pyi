@@ -1392,21 +1392,24 @@ class CoreFailure(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    CAUSE_FIELD_NUMBER: _builtins.int
+    IS_ENTRY_FIELD_NUMBER: _builtins.int
     TEXT_FIELD_NUMBER: _builtins.int
-    cause: _builtins.str
-    """entry, threads, files, memory, other"""
+    NEXT_STEP_FIELD_NUMBER: _builtins.int
+    is_entry: _builtins.bool
+    """a log entry cannot be applied"""
     text: _builtins.str
     """for people; it follows "the core" """
+    next_step: _builtins.str
     def __init__(
         self,
         *,
-        cause: _builtins.str = ...,
+        is_entry: _builtins.bool = ...,
         text: _builtins.str = ...,
+        next_step: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "text", b"text"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_entry", b"is_entry", "next_step", b"next_step", "text", b"text"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

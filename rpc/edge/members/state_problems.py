@@ -5,7 +5,6 @@ from __future__ import annotations
 import datetime
 from collections.abc import Iterable, Iterator, Sequence
 
-from quorepo.cluster import last_failure
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.problem_kinds import Kind
 from quorepo.cluster.repair.next_steps import Action, Step, next_step
@@ -69,12 +68,11 @@ def state_problems(status: View, cluster: core_pb2.CoreStatus) -> Iterator[State
 
 
 def _failed_core(node: str, failure: core_pb2.CoreFailure, *, is_up: bool) -> StateProblem:
-    is_entry = failure.cause == last_failure.Cause.ENTRY
     return StateProblem(
-        kind=Kind.ENTRY_FAILS if is_entry else Kind.CORE_FAILED,
-        severity="warning" if is_up and not is_entry else "critical",
+        kind=Kind.ENTRY_FAILS if failure.is_entry else Kind.CORE_FAILED,
+        severity="warning" if is_up and not failure.is_entry else "critical",
         what=f"the core of {node} {failure.text}",
-        next_step=last_failure.next_step(failure.cause),
+        next_step=failure.next_step,
     )
 
 

@@ -8,6 +8,7 @@ import re
 
 import pytest
 
+from quorepo.cluster.last_failure import Failure
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.wrong_disk import WrongDisk
 from quorepo.internal.v1 import core_pb2
@@ -55,7 +56,7 @@ def node_of(name, state):
         node.phase = NodePhase.NOT_SERVING
     elif state.startswith("core"):
         node.phase = NodePhase.NO_CORE if state == "core exited" else NodePhase.CATCHING_UP
-        failure = {"cause": "entry", "text": "exited because entry 7 cannot be applied"}
+        failure = Failure("entry", "entry 7 cannot be applied", "c1", "1.0", 0, 1, 7).message()
         core = core_pb2.CoreStatus(node=name, phase=node.phase, condition={"failure": failure})
         condition.state_problems.extend(state_problems(core, core))
     return node
