@@ -157,6 +157,7 @@ def _answer(
         name = job.name
         with slots.watching(name) if slots else contextlib.nullcontext():
             result = encode_in_child(job.run(JobContext(repository, limits, progress)))
+        job.check_result(len(result), len(body))
         return Finished(result, retire=_has_grown(limits, slots))
     except QuorepoError as error:
         return _error_frame(error, retire=_has_grown(limits, slots))

@@ -396,7 +396,8 @@ class EdgeMetrics:
         self.queries = self._counter(
             "quorepo_history_questions",
             "History queries (logs, diffs, blame, archives), by where they are answered: "
-            "edge (which includes the fronts) or worker.",
+            "edge (which includes the fronts) or worker. `excerpt` counts the parts of large "
+            "objects that workers read, and `long_read` the reads that wait for their own thread.",
             "question",
             "where",
         )

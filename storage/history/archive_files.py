@@ -42,7 +42,7 @@ def may_substitute(history: History, tree: bytes) -> bool:
     seen = {tree}
     while pending:
         entries = history.tree(pending.pop())
-        history.spend(len(entries) // ENTRIES_PER_STEP)
+        history.spend(1 + len(entries) // ENTRIES_PER_STEP)
         folders = {oid for mode, oid in entries.values() if KIND_OF[mode] == TREE} - seen
         seen |= folders
         pending += folders

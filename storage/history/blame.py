@@ -131,6 +131,11 @@ class BlamedLines(Struct, frozen=True):
     is_boundary: bool
     previous: FileVersion | None = None  # the file before that commit, unless it was new
 
+    @property
+    def path_bytes(self) -> int:
+        """The length of both paths together, which no limit bounds."""
+        return len(self.original_path) + (len(self.previous[1]) if self.previous else 0)
+
 
 class _Origin(NamedTuple):
     commit: bytes

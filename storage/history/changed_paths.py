@@ -17,6 +17,7 @@ from quorepo.storage.history.history_source import (
 )
 
 CHANGES_PER_STEP = 10  # of a budget
+_COMPARED_BYTES = 40  # of each name in the set of both trees' names
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +104,7 @@ def changed_paths(
             continue
         before, after = history.tree(old_tree), history.tree(new_tree)
         history.spend((len(before) + len(after)) // ENTRIES_PER_STEP)
+        history.hold(_COMPARED_BYTES * (len(before) + len(after)))  # also if both were cached
 
         for name in before.keys() | after.keys():
             was, now = before.get(name), after.get(name)
@@ -114,6 +116,7 @@ def changed_paths(
                 history.spend()
 
             # A name can be a folder on one side and a file on the other: then both steps apply.
+            history.hold(len(prefix) + len(name))
             path = prefix + name
             old_child, new_child = _subtree(was), _subtree(now)
             if (old_child or new_child) and paths.enters(path):

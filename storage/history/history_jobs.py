@@ -35,6 +35,6 @@ class Query(Job[_T]):
         return self.answer(cached_history(context.repository))
 
 
-def cached_history(repository: PackSetDescription) -> History:
+def cached_history(repository: PackSetDescription, budget: int | None = None) -> History:
     """Opens a repository with the caches that earlier jobs filled."""
-    return History(repository.open(), _caches.setdefault(repository.key, Caches()))
+    return History(repository.open(), _caches.setdefault(repository.key, Caches()), budget)

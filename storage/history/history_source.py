@@ -13,12 +13,15 @@ from typing import Any, TypeVar
 from quorepo.storage.errors import InvalidArgument, NotFound
 from quorepo.storage.git.objects.tree_entries import named_entry, named_entry_pattern
 from quorepo.storage.git.objects.tree_modes import KIND_OF
-from quorepo.storage.git.tables.commit_graph import Commit, has_commit_graphs, parse_commit
+from quorepo.storage.git.objects.wide_trees import FindEntries, may_have
+from quorepo.storage.git.tables.commit_graph import Commit, has_commit_graphs, read_commit
 from quorepo.storage.git.tables.commit_reader import CommitCache, CommitReader
 from quorepo.storage.history.ancestors import Ancestors
+from quorepo.storage.packs import read_budget
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE, TYPE_NAMES
-from quorepo.storage.packs.read_budget import TooMuchWork
+from quorepo.storage.packs.read_budget import ObjectTooLarge, TooMuchWork, current_budget
+from quorepo.storage.workers.excerpts import excerpt, start_of, whole
 
 # (first line in the old file, lines of it, first line in the new file, lines of it), from 1; with
 # no lines, the line before.
@@ -34,6 +37,16 @@ _ANCESTORS_CACHED_MAX = 300_000  # commits of all tips together
 _UNCHANGED_COMMITS_CACHED_MAX = 50_000  # of all paths together; about 100 bytes each
 ENTRIES_PER_STEP = 500  # of a tree that is looked through, whether or not it had to be read
 _EMPTY: Tree = {}
+
+# These apply only outside the workers.
+_HELD_BYTES_PER_STEP = 16 * 1024
+_WIDE_BYTES = 1024 * 1024  # a larger tree is searched for a path, not parsed: about 25,000 entries
+_LINES_MAX = 50_000  # of a file in a query: libgit2 compares them in one call that holds the GIL
+# What `hold` counts for each of these, in bytes of memory or in as much time.
+_PARSED_FACTOR = 5
+_ROW_BYTES = 100
+_LINE_BYTES = 20
+_LOOKUP_BYTES = 400
 
 _T = TypeVar("_T")
 
@@ -83,12 +96,19 @@ class History:
         self.empty_tree = objects.object_format.empty_tree  # readable, even if it is not stored
         self.reader = CommitReader(objects, (caches := caches or Caches()).commits)
         self._caches = caches
-        self._left = budget
+        # A worker has a limit on its memory, and can be killed. Other processes count more.
+        self._is_bounded = current_budget() is not None
+        if not self._is_bounded and objects.needs_budget:
+            self._is_bounded = True
+            budget = budget or read_budget.SHORT_READ.steps
+        self._left: float | None = budget
+        self._expected: Collection[bytes] = ()
+        self._wide: dict[bytes, dict[bytes, tuple[bytes, bytes] | None]] = {}
         self._findall = named_entry_pattern(self.hash_bytes).findall
 
     def read(self, oid: bytes) -> tuple[int, bytes]:
         """Type and content of a tree or a blob. Raises NotFound, CorruptPack."""
-        return (TREE, b"") if oid == self.empty_tree else self.objects.get(oid)
+        return (TREE, b"") if oid == self.empty_tree else whole(self.objects, oid)
 
     def size(self, oid: bytes) -> int:
         """The bytes of a tree or a blob. Raises NotFound, CorruptPack."""
@@ -99,12 +119,25 @@ class History:
         if self._left is not None and not has_commit_graphs(self.objects):
             raise TooMuchWork
 
-    def spend(self, steps: int = 1) -> None:
-        """Counts work. Raises TooMuchWork when the budget is used up."""
+    def spend(self, steps: float = 1) -> None:
+        """Counts work against the query's budget, or else that of the running read. Raises
+        TooMuchWork when it is used up."""
         if self._left is not None:
             self._left -= steps
             if self._left < 0:
                 raise TooMuchWork
+        elif self._is_bounded:
+            read_budget.spend(steps)
+
+    def hold(self, size: int) -> None:
+        """Counts memory before it is allocated, except in a worker. Raises TooMuchWork."""
+        if self._is_bounded:
+            self.spend(size / _HELD_BYTES_PER_STEP)
+
+    def hold_rows(self, entries: Tree, prefix: bytes) -> None:
+        """Counts the memory of a list with the path of each entry. Raises TooMuchWork."""
+        if self._is_bounded:
+            self.hold(len(entries) * (len(prefix) + _ROW_BYTES) + sum(map(len, entries)))
 
     def commit(self, oid: bytes) -> Commit:
         """Tree, parents and date of a commit. Raises NotFound, CorruptPack."""
@@ -137,7 +170,12 @@ class History:
         known = self._caches.commits.get(oid)
         if known is not None:
             return known.parents
-        return parse_commit(self.objects.get(oid)[1], oid, self.hash_bytes).parents
+        return read_commit(self.objects, oid).parents
+
+    def date_of(self, oid: bytes) -> int:
+        """Like `parents_of`, for the committer's date. It caches nothing."""
+        self.spend()
+        return (self._caches.commits.get(oid) or read_commit(self.objects, oid)).date
 
     def tree(self, oid: bytes | None) -> Tree:
         """The entries of a tree; none for None. Raises NotFound, InvalidArgument."""
@@ -150,13 +188,29 @@ class History:
             kind, content = self.read(oid)
             if kind != TREE:
                 raise self.wrong_kind(oid, kind, TREE)
+            self.hold(_PARSED_FACTOR * len(content))
             tree = {name: (mode, entry) for mode, name, entry in self._findall(content)}
             if caches.tree_entries > _TREE_ENTRIES_CACHED_MAX:
                 caches.trees = {}
                 caches.tree_entries = 0
             caches.trees[oid] = tree
-            caches.tree_entries += len(tree) + 4
+            caches.tree_entries += max(len(tree), len(content) // 100) + 4  # names may be long
         return tree
+
+    def is_wide(self, tree: bytes) -> bool:
+        """Whether this process should not parse a tree to find a name in it."""
+        return self._is_bounded and tree not in self._caches.trees and self.size(tree) > _WIDE_BYTES
+
+    def child(self, tree: bytes, name: bytes) -> tuple[bytes, bytes] | None:
+        """Like `named`, but parses and caches the tree for later lookups, unless it is wide."""
+        known = self._caches.trees.get(tree)
+        if known is not None:
+            return known.get(name)
+        return self.named(tree, name) if self.is_wide(tree) else self.tree(tree).get(name)
+
+    def expect(self, names: Collection[bytes]) -> None:
+        """Announces names that will be looked up, so that a worker finds them all in one job."""
+        self._expected = names
 
     def named(self, tree: bytes, name: bytes) -> tuple[bytes, bytes] | None:
         """(mode, id) of the entry of that name in one tree. Raises NotFound, InvalidArgument.
@@ -166,17 +220,31 @@ class History:
         known = self._caches.trees.get(tree)
         if known is None:
             self.spend()
-            kind, content = self.read(tree)
+            try:
+                kind, content = self.read(tree)
+            except ObjectTooLarge:
+                return self._named_by_worker(tree, name)
             if kind != TREE:
                 raise self.wrong_kind(tree, kind, TREE)
             found = named_entry(content, name, self.hash_bytes)
-            if found is not None or name not in content:
+            if found is not None or not may_have(content, name):
                 return found
             known = self.tree(tree)
         return known.get(name)
 
+    def _named_by_worker(self, tree: bytes, name: bytes) -> tuple[bytes, bytes] | None:
+        known = self._wide.setdefault(tree, {})
+        if name not in known:
+            if (kind := self.objects.object_type(tree)) != TREE:
+                raise self.wrong_kind(tree, kind, TREE)
+            names = sorted({name, *self._expected})
+            found = excerpt(self.objects, FindEntries(tree, names))
+            known.update(zip(names, found, strict=True))
+        return known[name]
+
     def entry(self, tree: bytes | None, components: list[bytes]) -> tuple[bytes, bytes] | None:
         """(mode, id) of what lies at a path below a tree; None when nothing does."""
+        self.hold(_LOOKUP_BYTES * len(components))
         found = None if tree is None else (b"40000", tree)
         for component in components:
             if found is None or not is_folder(found[0]):
@@ -187,7 +255,9 @@ class History:
     def found_at(self, tree: bytes, path: bytes) -> tuple[bytes, bytes] | None:
         """Like `entry`, but by `named`: for walks, which need one entry of many versions."""
         found: tuple[bytes, bytes] | None = (b"40000", tree)
-        for name in path.split(b"/"):
+        names = path.split(b"/")
+        self.hold(_LOOKUP_BYTES * len(names))
+        for name in names:
             if found is None or not is_folder(found[0]):
                 return None
             found = self.named(found[1], name)
@@ -200,6 +270,7 @@ class History:
 
         It stops at the first folder that both share. Raises NotFound.
         """
+        self.hold(_LOOKUP_BYTES * len(components))
         for component in components:
             if not (is_folder(one[0]) and is_folder(other[0])):
                 return False
@@ -217,6 +288,11 @@ class History:
         kind, content = self.read(oid)
         if kind != BLOB:
             raise self.wrong_kind(oid, kind, BLOB)
+
+        if self._is_bounded and self._left is not None:  # queries work on lines
+            if (lines := content.count(b"\n")) > _LINES_MAX:
+                raise TooMuchWork
+            self.hold(_LINE_BYTES * lines)
         return content
 
     def kept(self, key: Hashable, compute: Callable[[], list[_T]]) -> list[_T]:
@@ -261,8 +337,8 @@ class History:
             return None, oid
         if kind != COMMIT:
             raise self.wrong_kind(oid, kind, COMMIT)
-        content = self.objects.get(oid)[1]
-        return oid, bytes.fromhex(content[5 : 5 + 2 * self.hash_bytes].decode("ascii"))
+        start = start_of(self.objects, oid, 5 + 2 * self.hash_bytes)[1]
+        return oid, bytes.fromhex(start[5:].decode("ascii"))
 
     def wrong_kind(self, oid: bytes, kind: int, wanted: int) -> InvalidArgument:
         """The error for an object that is something else."""

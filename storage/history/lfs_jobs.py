@@ -52,6 +52,7 @@ class FindPointers(Job[list[FoundPointer]]):
     """
 
     name = "lfs"
+    has_long_result = True
     packs: Sequence[NewPack]
     tips: Sequence[bytes]
     accepted: Sequence[bytes]
@@ -66,6 +67,7 @@ class AllPointers(Query[list[FoundPointer]]):
     """The query that lists, once each, the LFS pointers in the stored history of `tips`."""
 
     label = "lfs_pointers"
+    has_long_result = True
     starts_in = "worker"
     tips: Sequence[bytes]
 

@@ -87,11 +87,9 @@ class _Walk:
         self._wanted: Container[bytes] | None = None
         self._bottoms = frozenset(query.exclusions)
         if query.exclusions:
-
-            def tick(_found: int) -> None:
-                history.spend()
-
-            between = commits_between(history.reader, query.tips, query.exclusions, tick=tick)
+            between = commits_between(
+                history.reader, query.tips, query.exclusions, step=history.spend
+            )
             self._wanted = set(between.new)
         # (whether the commit changed a path against those of its parents that count, parents that
         # the walk goes on to)
@@ -203,6 +201,7 @@ class _Walk:
         is_literal = not query.ignore_case and b"\nencoding " not in headers
         if is_literal and not (query.message in message and query.author in headers):
             return False  # as for most commits, which this spares the parsing
+        self._history.hold(10 * len(headers))  # as a list of lines
         author = b""
         for line in headers.split(b"\n"):
             if line.startswith(b"author "):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import itertools
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Generic, TypeVar
 
 from msgspec import Struct
@@ -21,7 +21,7 @@ from quorepo.storage.history.changed_paths import Change, PathFilter, changed_pa
 from quorepo.storage.history.checkup import Findings, check_everything
 from quorepo.storage.history.diverging import count_diverging
 from quorepo.storage.history.history_jobs import Query
-from quorepo.storage.history.history_source import History
+from quorepo.storage.history.history_source import History, is_folder
 from quorepo.storage.history.letter_case import find_in_any_case
 from quorepo.storage.history.patches import file_patch
 from quorepo.storage.history.patterns import compile_pattern, sees_line_ends
@@ -33,6 +33,8 @@ from quorepo.storage.packs.packfile import COMMIT
 from quorepo.storage.verify.fsck_policy import FsckPolicy
 from quorepo.storage.workers.cpu_time import CpuBudget, CpuTimeSpent
 from quorepo.storage.workers.jobs import JobContext
+
+_PAGE_BYTES_MAX = 4 * 1024 * 1024  # of a page's paths; more than one response of the API holds
 
 _T = TypeVar("_T")
 
@@ -51,6 +53,18 @@ class Page(Struct, Generic[_T]):
 def _page(items: Iterable[_T], offset: int, limit: int) -> Page[_T]:
     found = list(itertools.islice(items, offset, offset + limit + 1))
     return Page(found[:limit], len(found) > limit)
+
+
+def _page_of_paths(items: Iterable[_T], limit: int, size_of: Callable[[_T], int]) -> Page[_T]:
+    """Returns the first page, which ends early if its paths are long."""
+    found: list[_T] = []
+    left = _PAGE_BYTES_MAX
+    for item in items:
+        if len(found) == limit or left < 0:
+            return Page(found, more=True)
+        found.append(item)
+        left -= size_of(item)
+    return Page(found)
 
 
 class Log(Query[Page[bytes]]):
@@ -199,7 +213,32 @@ class Tree(Query[Page[Listed]]):
             with_folders=self.with_folders,
             after=self.after,
         )
-        return _page((e for e in entries if e.is_blob or not self.blobs_only), 0, self.limit)
+        if self.blobs_only:
+            entries = (entry for entry in entries if entry.is_blob)
+        return _page_of_paths(entries, self.limit, lambda entry: len(entry.path))
+
+
+class FolderPage(Struct):
+    """Some entries of a folder as (name, mode, id), and the number of all its entries."""
+
+    entries: list[tuple[bytes, bytes, bytes]]
+    total: int
+
+
+class PageOfFolder(Query[FolderPage]):
+    """The query for `limit` entries of a tree from `start` on, with the folders first."""
+
+    label = "folder_page"
+    tree: bytes
+    start: int
+    limit: int
+
+    def answer(self, history: History) -> FolderPage:
+        entries = history.tree(self.tree)
+        history.hold_rows(entries, b"")
+        names = sorted(entries, key=lambda name: not is_folder(entries[name][0]))
+        shown = names[self.start : self.start + self.limit]
+        return FolderPage([(name, *entries[name]) for name in shown], len(names))
 
 
 class SizedBlob(Struct):
@@ -221,17 +260,30 @@ class Blobs(Query[Page[SizedBlob]]):
     lfs_only: bool
 
     def answer(self, history: History) -> Page[SizedBlob]:
-        return _page(self._blobs(history), 0, self.limit)
+        blobs = _sized_blobs(history, self.tree, self.folder, self.after)
+        wanted = (blob for blob in blobs if blob.pointer or not self.lfs_only)
+        return _page_of_paths(wanted, self.limit, lambda blob: len(blob.entry.path))
 
-    def _blobs(self, history: History) -> Iterator[SizedBlob]:
-        for entry in list_tree(history, self.tree, self.folder, recursive=True, after=self.after):
-            if not entry.is_blob:
-                continue
+
+class LfsFilesOfTree(Query[list[tuple[bytes, int]]]):
+    """The query for (id, size) of each LFS file that a tree points to."""
+
+    label = "blobs"
+    has_long_result = True
+    tree: bytes
+
+    def answer(self, history: History) -> list[tuple[bytes, int]]:
+        pointers = (blob.pointer for blob in _sized_blobs(history, self.tree, b"", b""))
+        return list({bytes.fromhex(one.oid): one.size for one in pointers if one}.items())
+
+
+def _sized_blobs(history: History, tree: bytes, folder: bytes, after: bytes) -> Iterator[SizedBlob]:
+    for entry in list_tree(history, tree, folder, recursive=True, after=after):
+        if entry.is_blob:
             history.spend()
             size = history.objects.object_size(entry.oid)
             pointer = lfs_pointer(history, entry.oid, size) if entry.mode != 0o120000 else None
-            if pointer is not None or not self.lfs_only:
-                yield SizedBlob(entry, size, pointer)
+            yield SizedBlob(entry, size, pointer)
 
 
 class Comparison(Struct):
@@ -275,8 +327,13 @@ class Changes(Query[Page[Change]]):
 
     def answer(self, history: History) -> Page[Change]:
         changes, truncated_by = self.comparison.changes(history)
-        end = self.offset + self.limit
-        return Page(changes[self.offset : end], len(changes) > end, truncated_by)
+        page = _page_of_paths(changes[self.offset :], self.limit, _path_bytes)
+        page.truncated_by = truncated_by
+        return page
+
+
+def _path_bytes(change: Change) -> int:
+    return sum(len(side.path) for side in (change.old, change.new) if side)
 
 
 class DiffTotals(Struct, tag=True):
@@ -356,7 +413,8 @@ class Search(Query[Page[Match]]):
                 "backreferences and repeated groups that can match in many ways",
             ) from None
         names = {"": "", "bytes": "api.search_bytes_max", "matches": "matches_max"}
-        return Page(matches, truncated_by=names[cut])
+        page = _page_of_paths(matches, len(matches), lambda match: len(match.path))
+        return Page(page.items, truncated_by="matches_max" if page.more else names[cut])
 
 
 class NamedFiles(Query[Page[bytes]]):
@@ -369,7 +427,7 @@ class NamedFiles(Query[Page[bytes]]):
     limit: int
 
     def answer(self, history: History) -> Page[bytes]:
-        return _page(self._paths(history), 0, self.limit)
+        return _page_of_paths(self._paths(history), self.limit, len)
 
     def _paths(self, history: History) -> Iterator[bytes]:
         wanted = PathFilter([self.folder] if self.folder else [])

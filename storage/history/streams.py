@@ -32,10 +32,11 @@ from quorepo.storage.history.queries import (
 )
 from quorepo.storage.packs.read_budget import TooMuchWork
 from quorepo.storage.workers.job_frames import decode, encode_in_child
-from quorepo.storage.workers.jobs import Job, JobContext
+from quorepo.storage.workers.jobs import Job, JobContext, result_too_large
 
 CHUNK_BYTES = 256 * 1024
 PART_HEADER = struct.Struct(">cL")
+_RECORD_BYTES_MAX = 4 * 1024 * 1024  # no message of the API could hold its paths
 _RECORD_BYTES = 300  # about as many as a change or a hunk takes
 
 
@@ -79,8 +80,11 @@ class PartWriter:
 
     def record(self, value: Record) -> None:
         """Writes one record."""
+        body = encode_in_child(value)
+        if len(body) > _RECORD_BYTES_MAX:
+            raise result_too_large(len(body), _RECORD_BYTES_MAX)
         self._flush_bytes()
-        self._part(b"J", encode_in_child(value))
+        self._part(b"J", body)
 
     def write(self, data: Any) -> int:
         """Appends content bytes. Archive writers call it like a file's `write`."""
@@ -337,7 +341,19 @@ class Bundle(Struct, tag=True):
         )
 
 
-Stream = Diff | PatchFile | Blame | Archive | Bundle
+class Content(Struct, tag=True):
+    """Streams the content of one object."""
+
+    label: ClassVar[str] = "content"
+    oid: bytes
+
+    def write(self, history: History, out: PartWriter) -> None:
+        content = memoryview(history.read(self.oid)[1])
+        for start in range(0, len(content), CHUNK_BYTES):
+            out.write(content[start : start + CHUNK_BYTES])
+
+
+Stream = Diff | PatchFile | Blame | Archive | Bundle | Content
 
 
 class WriteStream(Job[None]):

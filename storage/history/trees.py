@@ -94,7 +94,8 @@ def _level(history: History, tree: bytes, prefix: bytes) -> Iterator[tuple[bytes
     """Returns (path, mode, id) of a tree's entries in git's order, where a folder's path ends with
     a slash. Pages depend on that order, which a tree may lack under relaxed fsck settings."""
     entries = history.tree(tree)
-    history.spend(len(entries) // ENTRIES_PER_STEP)
+    history.spend(1 + len(entries) // ENTRIES_PER_STEP)  # a cached folder may be listed endlessly
+    history.hold_rows(entries, prefix)
     rows = [
         (prefix + name + b"/" if KIND_OF[mode] == TREE else prefix + name, mode, oid)
         for name, (mode, oid) in entries.items()

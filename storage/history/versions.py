@@ -61,6 +61,7 @@ class Versions:
             return table.commit(bringing[0])  # every way leads to it
         hashes = frozenset([path_hash(path)])
         while True:
+            self._history.spend(1 / _STEPS_OF_ONE)
             rank = changes.back_to(bringing, rank)
             if not changes.may_change(rank, hashes):
                 rank = changes.parents(rank)[0]

@@ -110,6 +110,7 @@ class Prune(Job[Pruned]):
     """
 
     name = "prune"
+    has_long_result = True
     old: frozenset[bytes]
     retain: Retain
     upload: Path
@@ -192,6 +193,7 @@ class FindUnreachable(Job[tuple[int, frozenset[bytes]]]):
     `former` that are among them."""
 
     name = "find_unreachable"
+    has_long_result = True
     tips: Sequence[bytes]
     former: Sequence[bytes]
 

@@ -144,6 +144,7 @@ class LandPushes(Job[list[Landed | NotLanded]]):
     """
 
     name = "land"
+    has_long_result = True
     ref: bytes
     tip: bytes
     pushes: Sequence[Pushed]

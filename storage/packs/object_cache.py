@@ -17,11 +17,15 @@ class ObjectCache:
     """An LRU cache of inflated git objects by (pack number, offset), limited in bytes.
 
     The newest object is kept even when it alone exceeds the bound. Thread-safe.
+
+    With `needs_budget`, every read through this cache has a read budget (`read_budget.py`), even if
+    its caller has set none.
     """
 
-    __slots__ = ("_bytes", "_bytes_max", "_lock", "_objects")
+    __slots__ = ("_bytes", "_bytes_max", "_lock", "_objects", "needs_budget")
 
-    def __init__(self, bytes_max: int = CACHE_BYTES_MAX) -> None:
+    def __init__(self, bytes_max: int = CACHE_BYTES_MAX, *, needs_budget: bool = False) -> None:
+        self.needs_budget = needs_budget
         self._bytes_max = bytes_max
         self._bytes = 0
         self._objects: OrderedDict[tuple[int, int], tuple[int, bytes]] = OrderedDict()

@@ -1,39 +1,94 @@
-"""Limits how much the event loop reads from packs before it hands the work over.
+"""Limits what the edge and the fronts read from packs, because no memory limit protects them.
 
-The event loop answers small requests itself, because a thread would cost more than the answer. The
-size is not known in advance, so `at_once` runs a function and raises `TooMuchWork` when the
-function exceeds its budget.
+The size of a read is not known in advance. So it runs under a budget, and raises `TooMuchWork` when
+that is spent. Its caller then starts it again in a place that can afford more: the event loop
+passes it to a thread, and a thread to a worker. Workers have no budget.
+
+No budget allows an object above `OBJECT_BYTES_MAX`. `PackSet.get_at` enforces that.
 """
 
 from __future__ import annotations
 
 import contextvars
 from collections.abc import Callable
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 _Result = TypeVar("_Result")
 
+# A read may hold four times this: a base, a delta, and the result before and after it is joined.
+OBJECT_BYTES_MAX = 4 * 1024 * 1024
+
 # About a millisecond, which is what the event loop has for one request.
 _OBJECTS, _BYTES = 100, 256 * 1024
+_STEPS = 5000  # more than the queries' own budget lets them take
+
+
+class Allowance(NamedTuple):
+    """The objects, bytes and steps that a thread may spend on one read."""
+
+    objects: int
+    size: int
+    steps: int
+
+
+SHORT_READ = Allowance(10_000, 32 * 1024**2, 10_000)  # about a tenth of a second
+LONG_READ = Allowance(10_000_000, 8 * 1024**3, 10_000_000)  # a few million refs
 
 
 class TooMuchWork(Exception):
     """Raised when a read exceeds its work budget. Retry it in a thread or a worker process."""
 
 
+class ObjectTooLarge(TooMuchWork):
+    """Raised for an object that only a worker may hold, or whose delta base is such an object."""
+
+
 class ReadBudget:
-    """The numbers of objects and bytes that the event loop may still read from packs for a call."""
+    """What the event loop may still read from packs for a call."""
 
-    __slots__ = ("bytes_left", "objects_left")
+    __slots__ = ("bytes_left", "is_abandoned", "objects_left", "steps_left")
 
-    def __init__(self, objects: int = _OBJECTS, size: int = _BYTES) -> None:
-        """Allows `objects` objects with `size` bytes in total."""
-        self.objects_left, self.bytes_left = objects, size
+    def __init__(self, objects: int = _OBJECTS, size: int = _BYTES, steps: int = _STEPS) -> None:
+        """Allows `objects` objects with `size` bytes in total, and `steps` rounds of loops."""
+        self.objects_left = objects
+        self.bytes_left = size
+        self.steps_left: float = steps
+        self.is_abandoned = False  # the caller has left; another thread sets this
+
+    @property
+    def is_spent(self) -> bool:
+        """Whether a larger budget would have let the read continue."""
+        return min(self.objects_left, self.bytes_left, self.steps_left) < 0
+
+    def charge(self, size: int) -> None:
+        """Counts an object of `size` bytes before it is read. Raises TooMuchWork."""
+        if size > OBJECT_BYTES_MAX:
+            raise ObjectTooLarge
+        self.objects_left -= 1
+        self.bytes_left -= size
+        if self.bytes_left < 0 or self.objects_left < 0 or self.is_abandoned:
+            raise TooMuchWork
+
+
+class ThreadBudget(ReadBudget):
+    """The budget of a read that may block, with the excerpts that workers have read for it."""
+
+    __slots__ = ("excerpt_bytes", "excerpts")
+
+    def __init__(self) -> None:
+        super().__init__(*SHORT_READ)
+        self.excerpts: dict[bytes, object] = {}  # see storage/workers/excerpts.py
+        self.excerpt_bytes = 0
+
+    def extend(self) -> None:
+        """Allows a long read."""
+        self.objects_left, self.bytes_left, self.steps_left = LONG_READ
 
 
 _budget: contextvars.ContextVar[ReadBudget | None] = contextvars.ContextVar(
     "read_budget", default=None
 )
+current_budget: Callable[[], ReadBudget | None] = _budget.get
 
 
 def at_once(function: Callable[[], _Result], budget: ReadBudget) -> _Result:
@@ -46,21 +101,39 @@ def at_once(function: Callable[[], _Result], budget: ReadBudget) -> _Result:
 
 
 def is_limited() -> bool:
-    """Whether the caller runs under a read budget, inside `at_once`."""
-    return _budget.get() is not None
+    """Whether the caller runs under the event loop's budget, and so must not block."""
+    return type(_budget.get()) is ReadBudget
 
 
 def charge(size: int) -> None:
     """Charges the budget, if any, for reading or scanning `size` bytes. Raises TooMuchWork."""
-    budget = _budget.get()
-    if budget is not None:
-        budget.objects_left -= 1
-        budget.bytes_left -= size
-        if budget.bytes_left < 0 or budget.objects_left < 0:
+    if (budget := _budget.get()) is not None:
+        budget.charge(size)
+
+
+def spend(steps: float = 1) -> None:
+    """Charges the budget, if any, for rounds of a loop. A step is about ten microseconds.
+
+    Raises TooMuchWork, also if the read's caller has left.
+    """
+    if (budget := _budget.get()) is not None:
+        budget.steps_left -= steps
+        if budget.steps_left < 0 or budget.is_abandoned:
             raise TooMuchWork
 
 
+def take_long() -> None:
+    """Raises TooMuchWork unless a long read is allowed. Call it before a step that needs one."""
+    spend(SHORT_READ.steps + 1)
+
+
 def give_up() -> None:
-    """Raises TooMuchWork if a read budget applies. Call it before a step that always takes long."""
+    """Raises TooMuchWork on the event loop. Call it before a step that always takes long."""
+    if type(_budget.get()) is ReadBudget:
+        raise TooMuchWork
+
+
+def leave_to_worker() -> None:
+    """Raises TooMuchWork under any budget. Call it before a step that no budget could stop."""
     if _budget.get() is not None:
         raise TooMuchWork

@@ -24,9 +24,12 @@ from quorepo.storage.errors import CorruptPack, InvalidArgument, LimitExceeded, 
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.packs.pack_list import common_length
 from quorepo.storage.packs.pack_set import PackSetDescription
-from quorepo.storage.workers.job_frames import decode, result_type
+from quorepo.storage.workers.job_frames import FRAME_BYTES_MAX, decode, result_type
 
 _PACK_LISTS_MAX = 16  # that a worker remembers
+# The edge decodes a result at once, and no memory limit protects it.
+RESULT_BYTES_MAX = 16 * 1024 * 1024
+_RESULT_PER_REQUEST_BYTE = 4  # more, because many jobs answer for each ref that they were given
 
 EXIT_OUT_OF_MEMORY: Final = 77  # of a worker
 
@@ -53,6 +56,8 @@ class Job(Struct, Generic[_T], forbid_unknown_fields=True):
 
     name: ClassVar[str]  # for errors and log lines
     is_patient: ClassVar[bool] = False  # it leaves one spare worker to pushes and fetches
+    # It has an item for each commit, pack or LFS file of a repository, but no text of any length.
+    has_long_result: ClassVar[bool] = False
 
     def run(self, context: JobContext) -> _T:
         """Does the job in this process."""
@@ -66,6 +71,14 @@ class Job(Struct, Generic[_T], forbid_unknown_fields=True):
         """Returns a form of the job that is safe to kill before this job runs, or None. If that
         trial finishes, it replaces this job."""
         return self
+
+    def check_result(self, result_bytes: int, request_bytes: int) -> None:
+        """Raises LimitExceeded if an encoded result is too large for the process that asked."""
+        bytes_max = RESULT_BYTES_MAX + _RESULT_PER_REQUEST_BYTE * request_bytes
+        if self.has_long_result:
+            bytes_max = FRAME_BYTES_MAX - 1024  # the rest is for the envelope
+        if result_bytes > bytes_max:
+            raise result_too_large(result_bytes, bytes_max)
 
     def decode_result(self, body: bytes | Raw) -> _T:
         """Decodes a result of this kind of job. Raises msgspec.DecodeError."""
@@ -153,6 +166,15 @@ class Failed(Struct, tag=True):
 
 
 Report = Ready | Progressed | Finished | Failed
+
+
+def result_too_large(size: int, bytes_max: int) -> LimitExceeded:
+    """Returns the error for a result that a worker must not send."""
+    return LimitExceeded(
+        f"the result has {size} bytes, and at most {bytes_max} are allowed",
+        limit="size of a result",
+        next_step="ask for less, or use git",
+    )
 
 
 def out_of_memory(job: str) -> QuorepoError:

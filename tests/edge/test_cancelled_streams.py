@@ -27,9 +27,9 @@ from support.ssh import make_key, needs_openssh, ssh_command
 from support.waiting import PATIENCE_S, eventually
 
 from quorepo.rpc.edge.grpc import interceptor
-from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.slots import FairThreads
+from quorepo.storage.packs.packfile import PackFile
 
 PATH = "a/b"
 CONTENT = random.Random(0).randbytes(8_000_000)  # more than the sockets hold
@@ -211,12 +211,12 @@ def test_a_file_that_is_inflated_after_the_cancel_is_freed(api, running, monkeyp
         def __del__(self):
             freed.set()
 
-    def read_blob(*_arguments):
+    def pieces(*_arguments):
         began.set()
         cancelled.wait(PATIENCE_S)
-        return Content()
+        yield Content()
 
-    monkeypatch.setattr(objects, "read_blob", read_blob)
+    monkeypatch.setattr(PackFile, "pieces", pieces)
     call = start(api, "ReadBlob", [{"repository": PATH, "oid": BLOB}])
     assert began.wait(PATIENCE_S)
     call.cancel()

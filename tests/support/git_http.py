@@ -154,7 +154,7 @@ class StoredRepository:
         except QuorepoError as error:
             return error_packet(str(error))
         if isinstance(request, fetch_request.LsRefsRequest):
-            return upload_pack.ls_refs(request, self.view())
+            return b"".join(upload_pack.ls_refs(request, self.view()))
         if isinstance(request, fetch_request.ObjectInfoRequest):
             sizes = self.run_job(ObjectSizes(request.oids, self.view().tips()))
             return object_info.object_info_answer(request, sizes)

@@ -51,7 +51,7 @@ from quorepo.rpc.edge.reads.sources import Cache, NoSpace
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.phases import Phase, spent_s
-from quorepo.rpc.edge.request.reply import Liveness, Reply
+from quorepo.rpc.edge.request.reply import Liveness, Reply, write_answer
 from quorepo.rpc.edge.request.request_context import current_request, error_to_report, note_failure
 from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.rpc.edge.shared_calls import Notify
@@ -304,7 +304,7 @@ class Fetches:
 
         if not isinstance(result, FetchRequest):
             with Phase("send"):
-                await reply.write_last(result)
+                await write_answer(reply, result)
             return view
 
         if cache:
@@ -378,8 +378,8 @@ class Fetches:
         cache: Cache | None,
         has_url: bool,
         notify: Notify | None,
-    ) -> bytes | FetchRequest:
-        """Returns a command's answer, or for a fetch the request with its ref names resolved."""
+    ) -> list[bytes] | FetchRequest:
+        """Returns a command's answer in pieces, or a fetch with its ref names resolved."""
         in_thread = self.reads.states.in_thread
         if isinstance(request, LsRefsRequest):
             self.metrics.advertisements.labels("ls-refs").inc()
@@ -392,12 +392,12 @@ class Fetches:
                 view, _ = await cache.prepare(FetchRequest(2, request.oids))
             job = ObjectSizes(request.oids, await in_thread(lambda: view.git_view().tips()))
             sizes = await self.builds.run(job, view.describe())
-            return object_info_answer(request, sizes)
+            return [object_info_answer(request, sizes)]
         if isinstance(request, BundleUriRequest):
             if not self.git.bundle_uri:
                 raise InvalidArgument("invalid command 'bundle-uri'")
             uri = await self.bundles.uri(view) if has_url and not cache else None
-            return bundle_uri_answer(uri)
+            return [bundle_uri_answer(uri)]
         if cache and request.want_refs:
             refs = await _forge_refs(cache, request.want_refs, notify)
             return resolve_wanted_refs(request, refs.resolve)

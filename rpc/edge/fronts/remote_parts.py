@@ -230,7 +230,7 @@ class NoSources:
     async def refresh_revision(self, path: str, revision: bytes) -> None:
         await self.cache(path)
 
-    def corrected(self, path: str, listing: bytes) -> bytes:
+    def corrected(self, path: str, listing: list[bytes]) -> list[bytes]:
         return listing
 
     def warning(self, path: str) -> str:

@@ -5,6 +5,7 @@ Owns their order and what is put together. Must not know where the parts come fr
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 
@@ -14,8 +15,10 @@ from quorepo.storage.history.streams import BlameHeader, BlameHunk, Part
 from quorepo.v1 import commit_pb2, common_pb2
 
 _COMMITS_PER_READ = 100  # read at a time
+_PATH_BYTES_PER_READ = 1024 * 1024
 
 _Response = commit_pb2.BlameResponse
+# It returns at least the first commit.
 ReadCommits = Callable[[Sequence[bytes]], Awaitable[Sequence[commit_pb2.Commit]]]
 
 
@@ -37,20 +40,31 @@ async def blame_messages(
     stream = _Grouped(header) if grouped else _OneByOne(header)
     for message in stream.begin():
         yield message
+
     hunks = _Hunks(read_commits)
+    async with contextlib.aclosing(_batches(parts)) as batches:
+        async for batch in batches:
+            while batch:
+                made = await hunks.made_of(batch)
+                del batch[: len(made)]
+                for hunk in made:
+                    for message in stream.hunk(hunk):
+                        yield message
+    yield stream.end(_Response.Trailer(sha256=hunks.digest.digest()))
+
+
+async def _batches(parts: AsyncIterator[Part]) -> AsyncGenerator[list[BlamedLines], None]:
+    """Yields the hunks in groups whose commits are read together."""
     batch: list[BlamedLines] = []
+    path_bytes = 0
     async for part in parts:
         assert isinstance(part, BlameHunk)
         batch.append(part.lines)
-        if len(batch) == _COMMITS_PER_READ:
-            for hunk in await hunks.made_of(batch):
-                for message in stream.hunk(hunk):
-                    yield message
-            batch = []
-    for hunk in await hunks.made_of(batch):
-        for message in stream.hunk(hunk):
-            yield message
-    yield stream.end(_Response.Trailer(sha256=hunks.digest.digest()))
+        path_bytes += part.lines.path_bytes
+        if len(batch) == _COMMITS_PER_READ or path_bytes > _PATH_BYTES_PER_READ:
+            yield batch
+            batch, path_bytes = [], 0
+    yield batch
 
 
 class _Hunks:
@@ -62,13 +76,16 @@ class _Hunks:
         self._sent: set[bytes] = set()
 
     async def made_of(self, batch: Sequence[BlamedLines]) -> list[_Response.Hunk]:
+        """Converts the hunks, or only the first ones if their commits are very long."""
         oids = dict.fromkeys(part.commit for part in batch)
         new = [oid for oid in oids if oid not in self._sent]
-        commits = dict(zip(new, await self._read_commits(new), strict=True)) if new else {}
-        self._sent.update(new)
+        commits = dict(zip(new, await self._read_commits(new), strict=False)) if new else {}
+        self._sent.update(commits)
         hunks = []
         lines = []
         for part in batch:
+            if part.commit not in self._sent:
+                break
             commit, first, count = part.commit.hex(), part.first_line, part.line_count
             original = part.original_first_line
             lines.append(f"{commit} {first} {count} {original}\n")

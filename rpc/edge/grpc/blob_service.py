@@ -94,8 +94,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
     async def ReadBlob(
         self, request: blob_pb2.ReadBlobRequest, context: Context
     ) -> AsyncIterator[blob_pb2.ReadBlobResponse]:
-        """Streams a blob in chunks. It waits for a slow client, which therefore costs one blob of
-        memory."""
+        """Streams a blob in chunks. It waits for a slow client."""
         await self._guard.authorize("read", request.repository)
         view = await self._views.open(context, request.repository, request.consistency)
         oid = objects.parse_oid(view, request.oid, "oid")
@@ -245,6 +244,7 @@ class _Batch:
         self._root = b""
         if any(item.path for item in request.items):
             self._root = tree_of(history, view, request.commit, b"")[1]
+            history.expect({item.path.rpartition(b"/")[2] for item in request.items})
 
     def next_blobs(self) -> list[_Response.Blob]:
         """Reads the next batch of blobs; small ones come with their content."""
@@ -278,7 +278,7 @@ class _Batch:
         if self._bytes_max is not None and blob.size > self._bytes_max:
             blob.content_left_out = True
         elif blob.size <= INLINE_BYTES_MAX:
-            blob.data = packs.get_at(*located)[1]
+            blob.data = objects.read_blob(self._view, oid)
         return blob
 
 

@@ -26,6 +26,7 @@ from quorepo.rpc.edge.grpc.read_messages import (
     fitting,
     normal_paths,
     read_timeout_s,
+    short_commit_message,
     tag_message,
     tree_entry_message,
     tree_start,
@@ -37,6 +38,7 @@ from quorepo.rpc.edge.reads.forks import NeedsLongWalk
 from quorepo.rpc.edge.reads.history import HistoryReads, commit_named, resolve, tree_of
 from quorepo.rpc.edge.reads.preview_ends import AFTER, BEFORE, preview_ends
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.reads.states import ReadTooLarge
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
 from quorepo.storage.git.signatures.commit_signatures import split_commit, split_tag
 from quorepo.storage.history import queries, streams
@@ -46,7 +48,7 @@ from quorepo.storage.history.queries import Page
 from quorepo.storage.history.search import Match
 from quorepo.storage.history.trees import Listed
 from quorepo.storage.packs.packfile import BLOB, TAG, TREE, TYPE_NAMES
-from quorepo.storage.packs.read_budget import TooMuchWork
+from quorepo.storage.workers.excerpts import whole
 from quorepo.v1 import commit_pb2, commit_pb2_grpc, diff_pb2
 
 _PAGE_SIZE, _FILES_PAGE_SIZE = 100, 1000
@@ -124,7 +126,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
                     limit="api.unary_bytes_max",
                     next_step="fetch it and verify it with git",
                 )
-            return view.packs.get(oid)[1]
+            return whole(view.packs, oid)[1]
 
         def read(history: History) -> commit_pb2.GetSignedBytesResponse:
             if request.HasField("tag"):
@@ -490,7 +492,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         passed_max = _PASSED_BY_ONE + _PASSED_BY_EACH * at_most
         try:
             return await self._history.read(view, read, small=small, budget=passed_max)
-        except TooMuchWork:
+        except ReadTooLarge:
             raise LimitExceeded(
                 f"the revisions lead past more than {passed_max} commits, which is the most where "
                 f"api.batch_objects_max is {at_most}",
@@ -600,14 +602,13 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
     ) -> None:
         paths = [entry.path for entry in response.entries]
 
-        def finish(history: History, found: list[bytes | None]) -> list[Any]:
-            wanted = list(dict.fromkeys(oid for oid in found if oid))
-            by_oid = dict(zip(wanted, commit_messages(view, wanted), strict=True))
-            return [by_oid[oid] if oid else None for oid in found]
-
         query = queries.LastCommits(bytes.fromhex(commit), paths)
         commits = await self._history.ask(
-            view, queries.LastCommits, lambda history: query, finish, timeout_s
+            view,
+            queries.LastCommits,
+            lambda _: query,
+            lambda _, found: _last_commits(view, found),
+            timeout_s,
         )
         for entry, last in zip(response.entries, commits, strict=True):
             if last is not None:
@@ -624,6 +625,20 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         check_count(api, len(request.revisions), "revisions")
         check_count(api, len(request.exclusions), "exclusions")
         return normal_paths(api, request.paths)
+
+
+def _last_commits(
+    view: RepositoryView, oids: Sequence[bytes | None]
+) -> list[commit_pb2.Commit | None]:
+    """Returns a commit for each id, all of them truncated if they would not fit into an answer."""
+    wanted = list(dict.fromkeys(filter(None, oids)))
+    by_oid = dict(zip(wanted, commit_messages(view, wanted), strict=False))
+
+    sizes = (by_oid[oid].ByteSize() for oid in oids if oid)
+    if len(by_oid) < len(wanted) or sum(sizes) > ANSWER_BYTES_MAX:
+        limits = _LAST_MESSAGE_BYTES_MAX, _LAST_HEADER_BYTES_MAX
+        by_oid = {oid: short_commit_message(view, oid, *limits) for oid in wanted}
+    return [by_oid[oid] if oid else None for oid in oids]
 
 
 def _tag_named(history: History, view: RepositoryView, revision: bytes) -> bytes:

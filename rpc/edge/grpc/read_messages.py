@@ -6,7 +6,6 @@ Must not know any service.
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Sequence
 from typing import Any
 
@@ -20,16 +19,19 @@ from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.history import tree_of
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, LimitExceeded
-from quorepo.storage.git.signatures.commit_signatures import split_tag
 from quorepo.storage.history.changed_paths import Change
-from quorepo.storage.history.commit_text import commit_text, person_and_date, zone_minutes
+from quorepo.storage.history.commit_text import CommitText, person_and_date, zone_minutes
+from quorepo.storage.history.excerpts import PARENT_BYTES, ShortTag, name_and_email, tag_text
 from quorepo.storage.history.history_source import History
 from quorepo.storage.packs.packfile import COMMIT, TREE
+from quorepo.storage.packs.read_budget import ObjectTooLarge
+from quorepo.storage.workers.excerpts import excerpt
 from quorepo.v1 import commit_pb2, common_pb2, diff_pb2
 
 ANSWER_BYTES_MAX = 3 * 1024 * 1024  # a unary answer stays under gRPC's default of 4 MiB
 COMMIT_MESSAGE_BYTES_MAX = 1024 * 1024  # of a commit's message; its whole size is reported then
 _HEADER_BYTES_MAX = 256 * 1024  # of each thing that stands before the message
+_PAGE_BYTES_MAX = 2 * ANSWER_BYTES_MAX  # of stored commits, with the headers that no answer has
 _PERSON = ("name", "email")
 
 TYPES = {
@@ -46,8 +48,6 @@ _STATUSES = {
     "C": diff_pb2.CHANGE_STATUS_COPIED,
     "T": diff_pb2.CHANGE_STATUS_TYPE_CHANGED,
 }
-_TAG_NAME = re.compile(rb"\ntag (.*)")
-_TAGGER = re.compile(rb"\ntagger ([^>\n]*>?) *([0-9]{0,20}) *([+-][0-9]{4})?")
 # google.protobuf.Timestamp covers the years 1 to 9999.
 _SECONDS_MIN, _SECONDS_MAX = -62_135_596_800, 253_402_300_799
 
@@ -152,16 +152,32 @@ def fitting(rows: Sequence[Any], encoded_bytes: int | None = None) -> int:
     return len(rows)
 
 
-def commit_messages(view: RepositoryView, oids: Sequence[bytes]) -> list[commit_pb2.Commit]:
-    """Commits by their ids. Reads packs."""
-    return [commit_message(view, oid) for oid in oids]
-
-
 def commit_message(view: RepositoryView, oid: bytes) -> commit_pb2.Commit:
     """Returns a commit as an API message. Reads packs. Raises NotFound, InvalidArgument."""
     made = commit_pb2.Commit()
-    _fill_commit(made, oid, objects.commit_content(view, oid))
+    _read_into(made, view, oid)
     return made
+
+
+def short_commit_message(
+    view: RepositoryView, oid: bytes, message_bytes_max: int, header_bytes_max: int
+) -> commit_pb2.Commit:
+    """Like `commit_message`, but truncates the commit's fields to these sizes."""
+    text, message_size, _ = objects.commit_fields(view, oid, message_bytes_max, header_bytes_max)
+    made = commit_pb2.Commit()
+    _fill_truncated(made, oid, text, message_size, message_bytes_max, header_bytes_max)
+    return made
+
+
+def commit_messages(view: RepositoryView, oids: Sequence[bytes]) -> list[commit_pb2.Commit]:
+    """Returns these commits as API messages, or only the first ones if they are very long."""
+    commits, read_bytes = [], 0
+    for oid in oids:
+        commits.append(commit_pb2.Commit())
+        read_bytes += _read_into(commits[-1], view, oid)
+        if read_bytes > _PAGE_BYTES_MAX:
+            break
+    return commits
 
 
 def add_commits(
@@ -170,18 +186,46 @@ def add_commits(
     oids: Sequence[bytes],
 ) -> int:
     """Adds as many commits as fit to an answer's empty list, and returns their number."""
-    stored_bytes = 0
+    read_bytes = 0
     for oid in oids:
-        content = objects.commit_content(view, oid)
-        _fill_commit(commits.add(), oid, content)
-        stored_bytes += len(content)
+        read_bytes += _read_into(commits.add(), view, oid)
+        if read_bytes > _PAGE_BYTES_MAX:
+            break
+
     # No byte grows to more than three, and the id and the field tags take less than 256.
-    del commits[fitting(commits, 3 * stored_bytes + 256 * len(oids)) :]
+    del commits[fitting(commits, 3 * read_bytes + 256 * len(commits)) :]
     return len(commits)
 
 
-def _fill_commit(made: commit_pb2.Commit, oid: bytes, content: bytes) -> None:
-    tree, parents, author, committer, encoding, signature, message = commit_text(content, len(oid))
+def _read_into(made: commit_pb2.Commit, view: RepositoryView, oid: bytes) -> int:
+    """Fills an empty message with a commit, and returns the size of what it took from it."""
+    limits = COMMIT_MESSAGE_BYTES_MAX, _HEADER_BYTES_MAX
+    text, message_size, size = objects.commit_fields(view, oid, *limits)
+    if size <= COMMIT_MESSAGE_BYTES_MAX:
+        _fill_commit(made, oid, text)
+        return size
+
+    _fill_truncated(made, oid, text, message_size, *limits)
+    return made.ByteSize()
+
+
+def _fill_truncated(
+    made: commit_pb2.Commit,
+    oid: bytes,
+    text: CommitText,
+    message_size: int,
+    message_bytes_max: int,
+    header_bytes_max: int,
+) -> None:
+    # A message keeps the memory of all that it ever held, so the long fields go into another.
+    long = commit_pb2.Commit(message_size=message_size if message_size > message_bytes_max else 0)
+    _fill_commit(long, oid, text)
+    cut_commit(long, message_bytes_max, header_bytes_max)
+    made.CopyFrom(long)
+
+
+def _fill_commit(made: commit_pb2.Commit, oid: bytes, text: CommitText) -> None:
+    tree, parents, author, committer, encoding, signature, message = text
     made.oid = oid.hex()
     made.tree_oid = tree.decode()
     made.parent_oids.extend(map(bytes.decode, parents))
@@ -191,8 +235,6 @@ def _fill_commit(made: commit_pb2.Commit, oid: bytes, content: bytes) -> None:
     made.pgp_signature = signature
     _fill_signature(made.author, *person_and_date(author))
     _fill_signature(made.committer, *person_and_date(committer))
-    if len(content) > COMMIT_MESSAGE_BYTES_MAX:
-        cut_commit(made, COMMIT_MESSAGE_BYTES_MAX, _HEADER_BYTES_MAX)
 
 
 def cut_commit(commit: commit_pb2.Commit, message_bytes_max: int, header_bytes_max: int) -> None:
@@ -200,29 +242,33 @@ def cut_commit(commit: commit_pb2.Commit, message_bytes_max: int, header_bytes_m
     people = [(who, what) for who in (commit.author, commit.committer) for what in _PERSON]
     headers = [(commit, "pgp_signature"), (commit, "encoding"), *people]
     _cut(commit, message_bytes_max, headers, header_bytes_max)
-    if len(commit.parent_oids) > (parents_max := header_bytes_max // 64):
+    if len(commit.parent_oids) > (parents_max := header_bytes_max // PARENT_BYTES):
         del commit.parent_oids[parents_max:]
         commit.is_cut = True
 
 
 def tag_message(history: History, oid: bytes) -> commit_pb2.Tag:
-    """Returns an annotated tag as an API message. Reads packs. Like git, it accepts a tag whose
-    tagger or date is missing."""
-    payload, signature = split_tag(history.objects.get(oid)[1])
-    headers, _, message = payload.partition(b"\n\n")
+    """Returns an annotated tag as an API message. Reads packs."""
+    try:
+        text = tag_text(history.objects.get(oid)[1])
+        message_size = len(text.message)
+    except ObjectTooLarge:
+        job = ShortTag(oid, COMMIT_MESSAGE_BYTES_MAX, _HEADER_BYTES_MAX)
+        text, message_size = excerpt(history.objects, job)
+
     target = history.reader.tag_target(oid)
-    name = _TAG_NAME.search(headers)
     tag = commit_pb2.Tag(
         oid=oid.hex(),
-        name=name[1] if name else b"",
+        name=text.name,
         target_oid=target.hex(),
         target_type=TYPES[history.objects.object_type(target)],
-        message=message,
-        signature=signature,
+        message=text.message,
+        message_size=message_size if message_size > COMMIT_MESSAGE_BYTES_MAX else 0,
+        signature=text.signature,
     )
-    if tagger := _TAGGER.search(headers):
-        person, unix_s, zone = tagger.groups()
-        _fill_signature(tag.tagger, person, int(unix_s or 0), zone_minutes(zone or b"0"))
+    if text.tagger is not None:
+        _fill_signature(tag.tagger, text.tagger, text.unix_s, zone_minutes(text.zone))
+
     fields = [(tag, "name"), (tag, "signature"), *((tag.tagger, what) for what in _PERSON)]
     _cut(tag, COMMIT_MESSAGE_BYTES_MAX, fields, _HEADER_BYTES_MAX)
     return tag
@@ -269,9 +315,7 @@ def change_message(change: Change) -> diff_pb2.FileChange:
 def _fill_signature(
     message: commit_pb2.Signature, person: bytes, unix_s: int, utc_offset_minutes: int
 ) -> None:
-    name, _, rest = person.partition(b"<")
-    message.name = name.rstrip(b" ")
-    message.email = rest.rpartition(b">")[0]
+    message.name, message.email = name_and_email(person)
     if not _SECONDS_MIN <= unix_s <= _SECONDS_MAX:
         unix_s = _SECONDS_MIN if unix_s < 0 else _SECONDS_MAX
     message.time.seconds = unix_s

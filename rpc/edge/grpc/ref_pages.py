@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import heapq
+import itertools
 import struct
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -13,7 +15,6 @@ from quorepo.cluster.state.reader import StateReader
 from quorepo.rpc.edge.grpc.read_messages import fitting
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.git.protocol.ref_table import Block
-from quorepo.storage.git.tables.commit_graph import parse_commit
 from quorepo.storage.history.history_source import History
 from quorepo.storage.packs.packfile import COMMIT
 from quorepo.v1 import ref_pb2
@@ -38,23 +39,23 @@ class Page(NamedTuple):
     revisions: bytes = b""  # see `left_by_date`
 
 
-def rows_under(view: RepositoryView, prefix: bytes) -> list[_Row]:
-    """Returns the refs that begin with `prefix`, sorted by name."""
-    return list(view.refs_view().table.starting_with(prefix))
+def rows_under(view: RepositoryView, prefix: bytes, descending: bool = False) -> Iterator[_Row]:
+    """Yields the refs that begin with `prefix`, sorted by name. Raises TooMuchWork."""
+    blocks = view.refs_view().table.starting_with(prefix).blocks
+    for block in reversed(blocks) if descending else blocks:
+        rows = block.counted_rows()
+        yield from reversed(rows) if descending else rows
 
 
-def matching_rows(
-    view: RepositoryView, prefix: bytes, tips: set[bytes] | None, target: bytes
-) -> list[_Row]:
-    """Returns the refs under `prefix` that peel to one of `tips`, and point or peel to `target`.
+def matching_rows(rows: Iterator[_Row], tips: set[bytes] | None, target: bytes) -> Iterator[_Row]:
+    """Yields the refs that peel to one of `tips`, and point or peel to `target`.
 
     None for `tips` and an empty `target` match every ref.
     """
-    rows = rows_under(view, prefix)
     if tips is not None:
-        rows = [row for row in rows if (row[2] or row[1]) in tips]
+        rows = (row for row in rows if (row[2] or row[1]) in tips)
     if target:
-        rows = [row for row in rows if target in row[1:]]
+        rows = (row for row in rows if target in row[1:])
     return rows
 
 
@@ -95,22 +96,25 @@ def _encoded_refs(block: Block) -> bytes:
     return encoded
 
 
-def left_by_name(rows: Sequence[_Row], after: bytes, descending: bool) -> list[tuple[bytes, _Row]]:
-    """Returns the refs that follow the key `after` by name, each with its key."""
-    if descending:
-        return [(row[0], row) for row in reversed(rows) if not after or row[0] < after]
-    return [(row[0], row) for row in rows if row[0] > after]
+def left_by_name(
+    rows: Iterable[_Row], after: bytes, descending: bool, count: int
+) -> list[tuple[bytes, _Row]]:
+    """Returns `count` refs that follow the key `after`, each with its key. `rows` are in order."""
+    if after:
+        rows = (row for row in rows if (row[0] < after if descending else row[0] > after))
+    return [(row[0], row) for row in itertools.islice(rows, count)]
 
 
 def left_by_date(
     history: History,
     view: RepositoryView,
-    rows: Sequence[_Row],
+    rows: Iterable[_Row],
     after: bytes,
     revisions: bytes,
     descending: bool,
+    count: int,
 ) -> tuple[list[tuple[bytes, _Row]], bytes]:
-    """Returns the refs that follow `after` by date, and the `revisions` of the next page.
+    """Returns `count` refs that follow `after` by date, and the `revisions` of the next page.
 
     Refs that did not change since the first page come first, because their order is stable.
     Changed refs follow by name, because earlier pages may have skipped them. So the list omits no
@@ -119,17 +123,26 @@ def left_by_date(
     """
     now = view.row
     found = _moved_since(view, revisions) if after else (now.counter, {})
-    if found is None:
-        following, moved = b"", {row[0]: True for row in rows}
-    else:
-        following, moved = _REVISIONS.pack(now.incarnation, found[0], now.counter), found[1]
-    changed = [(_MOVED + row[0], row) for row in rows if moved.get(row[0])]
-    if after.startswith(_MOVED):
-        return [pair for pair in changed if pair[0] > after], following
-    dated = [(_date_key(history, row), row) for row in rows if row[0] not in moved]
-    if after:
-        dated = [pair for pair in dated if (pair[0] < after if descending else pair[0] > after)]
-    return sorted(dated, reverse=descending) + changed, following
+    if found is None or after.startswith(_MOVED):
+        following = _REVISIONS.pack(now.incarnation, found[0], now.counter) if found else b""
+        keyed = ((_MOVED + row[0], row) for row in rows if not found or found[1].get(row[0]))
+        return list(itertools.islice((p for p in keyed if p[0] > after), count)), following
+
+    first, moved = found
+    changed: list[tuple[bytes, _Row]] = []
+
+    def dated() -> Iterator[tuple[bytes, _Row]]:
+        for row in rows:
+            if row[0] not in moved:
+                key = _date_key(history, row)
+                if not after or (key < after if descending else key > after):
+                    yield key, row
+            elif moved[row[0]]:
+                changed.append((_MOVED + row[0], row))
+
+    # Only one page is in memory, however many refs there are.
+    unchanged = (heapq.nlargest if descending else heapq.nsmallest)(count, dated())
+    return (unchanged + changed)[:count], _REVISIONS.pack(now.incarnation, first, now.counter)
 
 
 def _moved_since(view: RepositoryView, revisions: bytes) -> tuple[int, dict[bytes, bool]] | None:
@@ -160,8 +173,7 @@ def _moved_since(view: RepositoryView, revisions: bytes) -> tuple[int, dict[byte
 
 def _date_key(history: History, row: _Row) -> bytes:
     oid = row[2] or row[1]
-    kind, content = history.objects.get(oid)
     date = -1
-    if kind == COMMIT:
-        date = min(parse_commit(content, oid, history.hash_bytes).date, 2**62)
+    if history.objects.object_type(oid) == COMMIT:
+        date = min(history.date_of(oid), 2**62)
     return _DATE.pack(date + 1) + row[0]

@@ -151,12 +151,14 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
         needs_scan = by_date or containing is not None or bool(target)
 
         def scan() -> Page:
-            rows = matching_rows(view, request.prefix, containing, target)
+            descending, count = request.descending, size + 1  # one more shows that a page follows
+            rows = rows_under(view, request.prefix, descending and not by_date)
+            rows = matching_rows(rows, containing, target)
             if not by_date:
-                return page_of(left_by_name(rows, after, request.descending), size)
+                return page_of(left_by_name(rows, after, descending, count), size)
 
             history = self._history.history(view)
-            left, revisions = left_by_date(history, view, rows, after, first, request.descending)
+            left, revisions = left_by_date(history, view, rows, after, first, descending, count)
             return page_of(left, size, revisions)
 
         def read() -> ref_pb2.ListRefsResponse:
@@ -271,11 +273,8 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
         containing = await self._containing(context, view, name, request.prefix)
 
         def read(history: History) -> ref_pb2.ListRefsContainingResponse:
-            rows = [
-                row
-                for row in rows_under(view, request.prefix)
-                if row[0] > after and (row[2] or row[1]) in containing
-            ]
+            matching = matching_rows(rows_under(view, request.prefix), containing, b"")
+            rows = [row for _, row in left_by_name(matching, after, False, size + 1)]
             refs = refs_message(rows[:size]).refs
             count = fitting(refs)
             more = len(rows) > count
@@ -412,6 +411,7 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
         def prepare(history: History) -> queries.Containing:
             target = commit_named(history, view, revision)
             ends = {row[2] or row[1] for row in rows_under(view, prefix)}
+            history.spend(len(ends))
             tips = [oid for oid in ends if history.objects.object_type(oid) == COMMIT]
             return queries.Containing(target=target, tips=tips)
 

@@ -105,6 +105,7 @@ class DownloadCalls:
         view = await self._views.open(context, request.path, request.consistency)
 
         def prepare(history: History) -> streams.Bundle:
+            view.charge_all_refs()
             refs = dict(view.refs)
             head = head_of(view)
             if head is not None:

@@ -147,6 +147,7 @@ class MaintenanceCalls:
 
         def prepare(history: History) -> queries.Fsck:
             fork = self._reads.forks.values(view)
+            view.charge_all_refs()
             return queries.Fsck(list(view.refs.items()), api.fsck_problems_max, fork)
 
         timeout_s = time_left_s(context, api.fsck_timeout_s)

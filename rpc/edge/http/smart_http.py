@@ -46,7 +46,13 @@ from quorepo.rpc.edge.request.http_body import COMPRESSIONS, Body
 from quorepo.rpc.edge.request.http_keys import RECORD
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.record import Change, current_change
-from quorepo.rpc.edge.request.reply import Bytes, FilePart, FileReply
+from quorepo.rpc.edge.request.reply import (
+    WRITTEN_AT_ONCE_BYTES_MAX,
+    Bytes,
+    FilePart,
+    FileReply,
+    write_answer,
+)
 from quorepo.rpc.edge.request.request_context import count_sent, current_request
 from quorepo.rpc.edge.request.rights import Action, Identity
 from quorepo.rpc.edge.request.uploads import Incoming
@@ -201,6 +207,9 @@ class SmartHttp:
             advertised = await self._pushes.advertise(path, version, preamble, client)
         if reply.has_only_keepalives:
             await reply.write(advertised.body)
+            return await reply.finish()
+        if len(advertised.body) > WRITTEN_AT_ONCE_BYTES_MAX:
+            await write_answer(reply, [advertised.body])
             return await reply.finish()
         self._metrics.bytes_sent.labels(service).inc(len(advertised.body))
         count_sent(len(advertised.body))

@@ -6,6 +6,7 @@ from quorepo.cluster.state.machine.lookups.lfs import lfs_files_among
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import States
+from quorepo.storage.history.history_source import History
 from quorepo.storage.history.lfs_jobs import AllPointers, FoundPointer
 
 
@@ -13,10 +14,15 @@ async def missing_files(
     history: HistoryReads, states: States, view: RepositoryView, timeout_s: float
 ) -> list[FoundPointer]:
     """Returns, by path, the pointers that have no file of their size. Raises as workers do."""
+
+    def prepare(_: History) -> AllPointers:
+        view.charge_all_refs()
+        return AllPointers(list({*view.refs.values(), *view.refs_view().tips()}))
+
     pointers = await history.ask(
         view,
         AllPointers,
-        lambda _: AllPointers(list({*view.refs.values(), *view.refs_view().tips()})),
+        prepare,
         lambda _, found: sorted(found, key=lambda one: (one.path, one.oid)),
         timeout_s,
         "fsck_timeout_s",

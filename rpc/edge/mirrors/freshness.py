@@ -107,16 +107,16 @@ class Freshness:
         mirror = self.folders.mirror_at(path) if self.directory.is_in_use else None
         return mirror is not None and mirror.state.is_partial
 
-    def corrected(self, path: str, listing: bytes) -> bytes:
+    def corrected(self, path: str, listing: list[bytes]) -> list[bytes]:
         """See `Sources`."""
         mirror = self._with_skipped_refs(path)
         if mirror is None or (behind := mirror.state.behind) is None or not behind.source_values:
             return listing
         if _refuses_stale(mirror):
-            return skipped_refs.with_source_values(listing, behind.source_values)
+            return [skipped_refs.with_source_values(b"".join(listing), behind.source_values)]
         # A clone of an unborn HEAD would succeed, and check nothing out.
-        if listing.startswith(b"unborn ", 4) and (head := behind.source_values.get(HEAD)):
-            return skipped_refs.with_source_values(listing, {HEAD: head})
+        if listing[0].startswith(b"unborn ", 4) and (head := behind.source_values.get(HEAD)):
+            return [skipped_refs.with_source_values(b"".join(listing), {HEAD: head})]
         return listing
 
     def _with_skipped_refs(self, path: str) -> Mirror | None:

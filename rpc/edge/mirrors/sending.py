@@ -10,6 +10,7 @@ import contextlib
 import dataclasses
 import logging
 from collections.abc import Callable, Mapping, Sequence
+from typing import TypeVar
 
 from quorepo.cluster.state.lookups.history import former_values
 from quorepo.rpc.config.git_settings import is_hidden
@@ -30,17 +31,18 @@ from quorepo.rpc.edge.imports.source_messages import (
 )
 from quorepo.rpc.edge.lfs.files import LfsFiles
 from quorepo.rpc.edge.mirrors.records import MirrorOutcome
-from quorepo.rpc.edge.mirrors.steps import PushSizes, refs_beyond, steps_to
+from quorepo.rpc.edge.mirrors.steps import PushSizes
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.git.builder.fetch_jobs import BuildPack, Negotiate
 from quorepo.storage.git.protocol.fetch_request import FetchRequest
-from quorepo.storage.history.history_source import History
 from quorepo.storage.history.lfs_jobs import FindPointers
-from quorepo.storage.history.merge_base import is_ancestor
+from quorepo.storage.history.mirror_jobs import StepsTo, TipsBeyond
+from quorepo.storage.history.queries import Forced
 from quorepo.storage.processes.logs import fields
+from quorepo.storage.workers.jobs import Job
 from quorepo.storage.workers.worker_pool import WorkerPool
 
 log = logging.getLogger(__name__)
@@ -54,7 +56,9 @@ _REMEDY = (
     "raise the remote's limit; for a merge or a tag, "
     "you can also mirror a branch at the merged parent or at the tag"
 )
-_COMMIT = 1  # the type of an object in a pack
+_TAGS = b"refs/tags/"
+
+_T = TypeVar("_T")
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -116,14 +120,14 @@ class _Transfer:
         self.diverged: set[bytes] = set()
 
     async def run(self, is_mirrored: Callable[[bytes], bool], overwrite: bool) -> None:
-        view, reads = self._view, self._parts.reads
+        view = self._view
         theirs = "sha256" if "object-format=sha256" in self._offers else "sha1"
         if theirs != view.object_format.value:
             raise SourceFailed(
                 f"the remote has {theirs} ids, and {view.path} has {view.object_format.value} ids",
                 next_step="mirror to a repository with the same object format",
             )
-        updates, extra = await reads.states.in_thread(lambda: self._compare(is_mirrored, overwrite))
+        updates, extra = await self._compare(is_mirrored, overwrite)
         self._updates = updates
         # Deletions go first, because `a` must make way for `a/b`.
         await self._send_all(await self._deletions(extra, overwrite))
@@ -142,32 +146,46 @@ class _Transfer:
         for start in range(0, len(names), _REFS_PER_PUSH):
             await self._send(names[start : start + _REFS_PER_PUSH])
 
-    def _compare(
+    async def _compare(
         self, is_mirrored: Callable[[bytes], bool], overwrite: bool
     ) -> tuple[list[bytes], set[bytes]]:
-        """The refs to send, and the refs that only the remote has."""
-        view, updates = self._view, []
-        self._theirs = dict(self._listing.refs)
-        for name, new in view.refs.items():
-            old = self._theirs.get(name)
-            if old == new or not is_mirrored(name):
-                continue
-            if old is None or overwrite or self._is_fast_forward(name, old, new):
-                updates.append(name)
-            else:
-                self.diverged.add(name)
-                self.left_alone[name] = f"diverged: the remote has {old.hex()}"
+        """Returns the refs to send, and the refs that only the remote has."""
+        view = self._view
+        changed, extra = await self._parts.reads.states.in_thread(
+            lambda: self._differences(is_mirrored)
+        )
+
+        moved = [] if overwrite else [name for name in changed if name in self._theirs]
+        for name in await self._forced(moved):
+            self.diverged.add(name)
+            self.left_alone[name] = f"diverged: the remote has {self._theirs[name].hex()}"
+
         # Some servers make the first branch that they get their default branch. Tags go last,
         # because they cannot go in steps.
-        updates.sort(key=lambda name: (name != view.head, name.startswith(b"refs/tags/")))
-        return updates, {n for n in self._theirs if n not in view.refs and is_mirrored(n)}
+        updates = [name for name in changed if name not in self.diverged]
+        updates.sort(key=lambda name: (name != view.head, name.startswith(_TAGS)))
+        return updates, extra
 
-    def _is_fast_forward(self, name: bytes, old: bytes, new: bytes) -> bool:
-        if name.startswith(b"refs/tags/"):
-            return False
-        packs = self._view.packs
-        are_commits = all(o in packs and packs.object_type(o) == _COMMIT for o in (old, new))
-        return are_commits and is_ancestor(History(packs), old, new)
+    def _differences(self, is_mirrored: Callable[[bytes], bool]) -> tuple[list[bytes], set[bytes]]:
+        """Returns our refs that differ on the remote, and the refs that only the remote has."""
+        refs = self._view.refs
+        self._view.charge_all_refs()
+        theirs = self._theirs = dict(self._listing.refs)
+        changed = [name for name, oid in refs.items() if theirs.get(name) != oid]
+        extra = {name for name in theirs if name not in refs and is_mirrored(name)}
+        return list(filter(is_mirrored, changed)), extra
+
+    async def _forced(self, names: Sequence[bytes]) -> list[bytes]:
+        """Returns those of the remote's refs whose update would be no fast-forward."""
+        others = [name for name in names if not name.startswith(_TAGS)]
+        moves = [(self._theirs[name], self._view.refs[name]) for name in others]
+        verdicts = await self._ask_worker(Forced(moves)) if moves else []
+        forwards = {name for name, forced in zip(others, verdicts, strict=True) if forced is False}
+        return [name for name in names if name not in forwards]
+
+    async def _ask_worker(self, job: Job[_T]) -> _T:
+        parts = self._parts
+        return await parts.workers.run(job, self._view.describe(), parts.config.timeout_s)
 
     async def _deletions(self, extra: set[bytes], overwrite: bool) -> list[bytes]:
         """Returns the refs to delete on the remote. A ref that we never had is the remote's own."""
@@ -215,8 +233,12 @@ class _Transfer:
 
     async def _send_in_steps(self, name: bytes) -> str:
         """Moves a ref to its value by several pushes. Returns why it did not get there."""
-        view, in_thread = self._view, self._parts.reads.states.in_thread
-        steps = await in_thread(lambda: steps_to(view, name, self._theirs))
+        refs, theirs = self._view.refs, self._theirs
+        steps = [refs[name]]
+        if not name.startswith(_TAGS):  # a client that has fetched a tag keeps that value
+            job = StepsTo(refs[name], theirs.get(name), list(set(theirs.values())))
+            steps = await self._ask_worker(job)
+
         done, count = 0, max(1, len(steps) // 2)
         while count := min(count, len(steps) - done):
             value = steps[done + count - 1]
@@ -235,9 +257,10 @@ class _Transfer:
         # The remote's words go last, because the status cuts a long reason.
         reason = f"{steps[done].hex()} does not fit into one push ({_REMEDY}): {self._sizes.reason}"
         self._unfit.add(name)
-        waiting = [n for n in self._updates if self._theirs.get(n) != view.refs[n]]
-        for other in await in_thread(lambda: refs_beyond(view, waiting, steps[done])):
-            if other not in self.left_alone:
+        waiting = {n: refs[n] for n in self._updates if theirs.get(n) != refs[n]}
+        beyond = await self._ask_worker(TipsBeyond(steps[done], list(set(waiting.values()))))
+        for other, tip in waiting.items():
+            if tip in beyond and other not in self.left_alone:
                 self.left_alone[other] = f"refused: {reason}"
                 self._unfit.add(other)
         return reason

@@ -7,15 +7,10 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Awaitable, Mapping, Sequence
+from collections.abc import Awaitable
 
 from quorepo.rpc.edge.imports.fetching import SourceFailed
-from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.storage.git.tables.walk import commits_between
-from quorepo.storage.history.history_source import History
-from quorepo.storage.history.revisions import peel
 from quorepo.storage.limits import MIB
-from quorepo.storage.packs.packfile import COMMIT
 
 _FIRST_BYTES_MAX = 2_000_000_000  # GitHub takes 2 GiB
 # git's protocol has no code for this refusal.
@@ -76,47 +71,3 @@ class PushSizes:
             self.reason, self.failure = reasons[0], None
         self._too_large, self._aim = size, min(self._aim, size // 2)
         return None
-
-
-def steps_to(view: RepositoryView, name: bytes, theirs: Mapping[bytes, bytes]) -> list[bytes]:
-    """The values that the remote's ref can take in turn; the last is ours. Blocks.
-
-    If the whole change is a fast-forward, each step is one too. A tag has one step, because a
-    client that has fetched a tag keeps that value.
-    """
-    history, steps = History(view.packs), [view.refs[name]]
-    if name.startswith(b"refs/tags/") or view.packs.object_type(steps[0]) != COMMIT:
-        return steps
-    held = _commits(history, theirs)
-    usable = set(commits_between(history.reader, steps, held.values()).new)
-    if name in held and steps[0] in (later := _descendants(history, steps, held[name])):
-        usable &= later
-    while parent := next((p for p in history.commit(steps[-1]).parents if p in usable), None):
-        steps.append(parent)
-    return steps[::-1]
-
-
-def refs_beyond(view: RepositoryView, names: Sequence[bytes], oid: bytes) -> list[bytes]:
-    """Those of the refs whose history has this commit, or the commit of this tag. Blocks."""
-    history = History(view.packs)
-    commit, kind = peel(history, oid)
-    if kind != COMMIT:
-        return []
-    tips = _commits(history, {name: view.refs[name] for name in names})
-    later = _descendants(history, list(tips.values()), commit)
-    return [name for name, tip in tips.items() if tip in later]
-
-
-def _commits(history: History, refs: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
-    """The commit of each ref that leads to one of ours."""
-    peeled = {name: peel(history, oid) for name, oid in refs.items() if oid in history.objects}
-    return {name: oid for name, (oid, kind) in peeled.items() if kind == COMMIT}
-
-
-def _descendants(history: History, tips: Sequence[bytes], commit: bytes) -> set[bytes]:
-    """A commit and its descendants in the history of the tips."""
-    found = {commit}
-    for oid in reversed(commits_between(history.reader, tips, [commit]).new):
-        if not found.isdisjoint(history.commit(oid).parents):
-            found.add(oid)
-    return found

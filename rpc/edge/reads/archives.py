@@ -18,13 +18,12 @@ from quorepo.storage.history import queries, streams
 from quorepo.storage.history.archive_files import Export, may_substitute
 from quorepo.storage.history.archive_lfs import LfsContents
 from quorepo.storage.history.commit_names import Refs
-from quorepo.storage.history.commit_text import commit_text, person_and_date
+from quorepo.storage.history.commit_text import person_and_date
 from quorepo.storage.history.history_source import History
 from quorepo.storage.packs.read_budget import TooMuchWork
 
 _FEW_REFS = 1000
 _SCANNED_TREES_MAX = 5000
-_ALL = 2**31
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -53,7 +52,7 @@ class Archive:
         paths = () if b"" in self.paths else self.paths  # the root includes all others
         moment = 0
         if commit:
-            text = commit_text(objects.commit_content(view, commit), len(commit))
+            text = objects.commit_fields(view, commit, 0, 0)[0]
             moment = person_and_date(text.committer)[1]
         comment = commit.hex() if commit else ""
         if view.is_preview:  # attributes would let a pusher hide files from a callback
@@ -73,9 +72,8 @@ async def lfs_contents(
 ) -> LfsContents:
     """The repository's LFS files that a tree points to, loaded for the running task. Raises as
     `HistoryReads.ask`."""
-    query = queries.Blobs(tree, folder=b"", after=b"", limit=_ALL, lfs_only=True)
-    found = await history.ask(view, queries.Blobs, lambda _: query, lambda _, page: page, timeout_s)
-    oids = {bytes.fromhex(blob.pointer[0]): blob.pointer[1] for blob in found.items if blob.pointer}
+    query = queries.LfsFilesOfTree(tree)
+    oids = await history.ask(view, type(query), lambda _: query, lambda _, it: dict(it), timeout_s)
     await bring_lfs_files(reads, view, oids)
     rows = await reads.states.in_group(
         view.group, lambda state: lfs_files_among(state, view.repository_id, oids)
@@ -103,5 +101,6 @@ def _refs(view: RepositoryView, tree: bytes) -> Refs:
         with contextlib.suppress(TooMuchWork):
             if not may_substitute(History(view.packs, budget=_SCANNED_TREES_MAX), tree):
                 return Refs()
+    view.charge_all_refs()
     seen = view.git_view()
     return Refs(list(seen.refs), seen.head, seen.detached_head)

@@ -197,7 +197,7 @@ class HistoryReads:
     ) -> _T:
         """Runs a read that needs no worker. With `small` it is tried on the event loop first, and
         moves to a reader thread if it is too large; part of `function` then runs twice. Raises
-        TooMuchWork when it looks at more than `budget` commits and trees there."""
+        ReadTooLarge when it looks at more than `budget` commits and trees there."""
         if small:
             with contextlib.suppress(TooMuchWork):
                 return self._at_once(view, function)

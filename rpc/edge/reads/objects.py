@@ -13,8 +13,12 @@ from dulwich.objects import parse_tree
 
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, NotFound, Rejected
+from quorepo.storage.history.commit_text import CommitText, commit_text
+from quorepo.storage.history.excerpts import ShortCommit
 from quorepo.storage.history.history_source import History, is_folder, mode_number
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE, TYPE_NAMES
+from quorepo.storage.packs.read_budget import ObjectTooLarge
+from quorepo.storage.workers.excerpts import excerpt, whole
 
 TREE_MODE = 0o040000
 GITLINK_MODE = 0o160000
@@ -83,7 +87,7 @@ def entry_at(history: History, root: bytes, path: bytes) -> Entry:
         if not is_folder(mode):
             folder = _shown(b"/".join(components[:depth]))
             raise NotFound(f"path {_shown(path)} does not exist: {folder} is no folder")
-        found = history.tree(oid).get(component)
+        found = history.child(oid, component)
         if found is None:
             _check_tree(history, oid)
             raise NotFound(f"path {_shown(path)} does not exist")
@@ -110,8 +114,11 @@ def blob_size(view: RepositoryView, oid: bytes) -> int:
     return view.packs.object_size(oid)
 
 
-def commit_content(view: RepositoryView, oid: bytes) -> bytes:
-    """A commit as it is stored.
+def commit_fields(
+    view: RepositoryView, oid: bytes, message_bytes_max: int, header_bytes_max: int
+) -> tuple[CommitText, int, int]:
+    """Returns a commit's fields, the size of its message, and its own size. A field that exceeds
+    its limit may be incomplete, but still exceeds it.
 
     Raises:
         NotFound: no such object.
@@ -121,21 +128,39 @@ def commit_content(view: RepositoryView, oid: bytes) -> bytes:
     located = packs.locate(oid)
     if located is None:
         raise NotFound(f"object {oid.hex()} is not in {view.path!r}")
-    kind, content = packs.get_at(*located)
+
+    try:
+        kind, content = packs.get_at(*located)
+    except ObjectTooLarge:
+        _require_commit(oid, packs.type_at(*located))
+        job = ShortCommit(oid, message_bytes_max, header_bytes_max)
+        return *excerpt(packs, job), packs.size_at(*located)
+
+    if kind != COMMIT:
+        _require_commit(oid, kind)
+    text = commit_text(content, len(oid))
+    return text, len(text.message), len(content)
+
+
+def _require_commit(oid: bytes, kind: int) -> None:
     if kind != COMMIT:
         raise InvalidArgument(f"object {oid.hex()} is a {_type_name(kind)}, not a commit")
-    return content
 
 
 def read_blob(view: RepositoryView, oid: bytes) -> bytes:
     """The content of a blob; check `blob_size` first."""
-    return view.packs.get(oid)[1]
+    return whole(view.packs, oid)[1]
 
 
 def _check_tree(history: History, tree: bytes) -> None:
     """Raises MalformedObject for a tree of which `History.tree` read only a part."""
+    if history.is_wide(tree):
+        return
+
+    content = history.read(tree)[1]
+    history.hold(len(content))
     try:
-        list(parse_tree(history.objects.get(tree)[1], history.hash_bytes))
+        list(parse_tree(content, history.hash_bytes))
     except (ObjectFormatException, ValueError) as error:
         raise MalformedObject(f"tree {tree.hex()} is malformed: {error}") from error
 

@@ -16,6 +16,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from typing import Literal
 
 from quorepo.cluster.state.lookups.paths import counter_at_rename
+from quorepo.cluster.state.lookups.ref_counts import has_more_refs
 from quorepo.cluster.state.machine.schema.paths import is_temporary
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import PackRow, PathRow, RepositoryRow, RepositorySnapshot
@@ -47,6 +48,7 @@ from quorepo.storage.moments import Moment, split_address
 from quorepo.storage.names import AT, invisible_part
 from quorepo.storage.packs.open_packs import open_newest
 from quorepo.storage.packs.pack_set import REMOVED_PACKS_S, PackCache
+from quorepo.storage.packs.read_budget import ThreadBudget, TooMuchWork, at_once, take_long
 from quorepo.storage.processes.tasks import shielded
 
 Consistency = Literal["linearizable", "local"]
@@ -59,6 +61,7 @@ _APART_CACHE_BYTES_MAX = 8 * 1024 * 1024
 # were replaced does it read all their rows.
 _RENEWED_AT_ONCE_MAX = 500  # refs, and revisions
 _PATCHED_AT_ONCE_MAX = 64  # changes of refs
+_SHORT_REFS_MAX = 20_000  # reading more is a long read
 _PACKS_AT_ONCE_MAX = 2000
 _NEW_PACKS_AT_ONCE_MAX = 64  # that the event loop adds to an open set
 
@@ -137,17 +140,26 @@ class Reads:
             return False
         if len(view.pack_rows) - view.held_packs <= _NEW_PACKS_AT_ONCE_MAX:
             sizes = [row.pack_bytes + row.index_bytes for row in view.pack_rows]
+            open_packs = open_graph if with_graph else open_newest
             try:
-                if (open_graph if with_graph else open_newest)(view.packs, sizes):
+                # A thread's budget, because the loop's would not let it open anything.
+                if at_once(lambda: open_packs(view.packs, sizes), ThreadBudget()):
                     return True
+            except TooMuchWork:
+                return False  # a small pack has large commits, which are for the workers
             except AbsentPack as error:
                 if not self.loads.is_on:
                     raise
                 self.loads.evicted(error)  # the thread loads it
         if not view.is_being_opened:
             view.is_being_opened = True
-            self._tasks.spawn(self.states.in_thread(lambda: _open_packs(view)), "open packs")
+            self._tasks.spawn(self._open_packs(view), "open packs")
         return False
+
+    async def _open_packs(self, view: RepositoryView) -> None:
+        # A reader of a damaged pack gets the error, and a worker reads what is too large.
+        with contextlib.suppress(QuorepoError):
+            await self.states.in_thread(lambda: open_graph(view.packs))
 
     def stored_here(self, view: RepositoryView, oids: Collection[bytes]) -> list[bytes]:
         """The objects among `oids` that the view has, without a load or a lease; none if its packs
@@ -192,7 +204,8 @@ class Reads:
         self, path: PathRow, snapshot: RepositorySnapshot, layout: GroupLayout
     ) -> RepositoryView:
         """A view of files outside the store, which shares no cache with other views."""
-        packs, peeled = PackCache(cache_bytes_max=_APART_CACHE_BYTES_MAX), PeeledCache(_PEELED_MAX)
+        packs = PackCache(cache_bytes_max=_APART_CACHE_BYTES_MAX, needs_budget=True)
+        peeled = PeeledCache(_PEELED_MAX)
         tables = RefTables(self._readers[path.group], layout, packs, peeled)
         view = RepositoryView(path, snapshot, layout, packs, self.loads, tables, self._hidden)
         view.is_apart = True
@@ -421,10 +434,15 @@ class Reads:
         found: RepositorySnapshot | tuple[RepositoryRow, list[PackRow], StoredTable] | None
         found = tables.brought_up_to_date(row.repository_id, known, packs)
         if found is None:
+            is_long = reader.read(lambda db: has_more_refs(db, row.repository_id, _SHORT_REFS_MAX))
+            if is_long:
+                take_long()
             try:
                 found = reader.snapshot(row.repository_id, packs)
             except NotFound:
                 return None  # deleted since the row was read
+            if is_long:  # a table takes a third of the memory, and other requests may come first
+                found = tables.built(found) or found
         return self._made(path_row, found)
 
     def _made(
@@ -446,8 +464,3 @@ class Reads:
         self._views.put(view)
         self.on_new_view(view)
         return view
-
-
-def _open_packs(view: RepositoryView) -> None:
-    with contextlib.suppress(QuorepoError):  # a reader of the damaged pack gets the error
-        open_graph(view.packs)

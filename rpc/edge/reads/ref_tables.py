@@ -9,13 +9,19 @@ from __future__ import annotations
 
 import dataclasses
 import threading
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 
 from cachetools import LRUCache
 
 from quorepo.cluster.state.reader import StateReader
-from quorepo.cluster.state.rows import KnownPacks, PackRow, RepositoryChanges, RepositoryRow
+from quorepo.cluster.state.rows import (
+    KnownPacks,
+    PackRow,
+    RepositoryChanges,
+    RepositoryRow,
+    RepositorySnapshot,
+)
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.git.protocol.peeled_file import BRANCHES, Peeled, peel_without_load
 from quorepo.storage.git.protocol.ref_table import RefTable
@@ -61,6 +67,14 @@ def to_peel(found: RepositoryChanges) -> set[bytes]:
     return {oid for name, oid in found.refs.items() if oid and not name.startswith(BRANCHES)}
 
 
+def may_be_tags(refs: Collection[tuple[bytes, bytes | None]]) -> set[bytes]:
+    """Returns the values of these refs (name, id) that no branch has."""
+    oids = {oid for name, oid in refs if oid and not name.startswith(BRANCHES)}
+    if oids:
+        oids -= {oid for name, oid in refs if name.startswith(BRANCHES)}
+    return oids
+
+
 class RefTables:
     """Updates and saves the ref tables of one Raft group's repositories. Thread-safe."""
 
@@ -90,13 +104,37 @@ class RefTables:
         )
         if found is None:
             return None
-        if (peeled := self._peel_new(found)) is None:
+        if (peeled := self._peel_all(found, to_peel(found))) is None:
             return None
         return found.repository, found.packs, self.saved(known.patched(found, peeled))
 
-    def _peel_new(self, found: RepositoryChanges) -> Peeled | None:
-        """Peels the new values; None if that needs a load, as the caller is not authorized yet."""
-        if not (oids := to_peel(found)):
+    def built(
+        self, snapshot: RepositorySnapshot
+    ) -> tuple[RepositoryRow, list[PackRow], StoredTable] | None:
+        """Like `brought_up_to_date`, from all refs. None if a tag cannot be peeled yet."""
+        peeled = self._peel_all(snapshot, may_be_tags(snapshot.refs))
+        if peeled is None:
+            return None
+        row = snapshot.repository
+        return row, snapshot.packs, self.made(row, snapshot.generation, snapshot.refs, peeled)
+
+    def made(
+        self,
+        row: RepositoryRow,
+        generation: int,
+        refs: Iterable[tuple[bytes, bytes]],
+        peeled: Peeled,
+    ) -> StoredTable:
+        """Builds and saves the table of all refs, which are (name, id) in the order of names."""
+        table = RefTable.of([(name, oid, peeled.get(oid)) for name, oid in refs], row.object_format)
+        origin = RefsOrigin(row.repository_id, row.incarnation, row.counter, generation)
+        return self.saved(StoredTable(origin, table, len(table)))
+
+    def _peel_all(
+        self, found: RepositoryChanges | RepositorySnapshot, oids: set[bytes]
+    ) -> Peeled | None:
+        """Peels values; None if that needs a load or a worker: the caller is not authorized yet."""
+        if not oids:
             return {}
         row, digests = found.repository, [pack.digest for pack in found.packs]
         repository = describe(self._layout, row.repository_id, digests, row.object_format)

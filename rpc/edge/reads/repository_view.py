@@ -24,10 +24,10 @@ from quorepo.cluster.state.rows import (
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.edge.reads.loads import Loads, NeedsLoad
-from quorepo.rpc.edge.reads.ref_tables import RefTables, StoredTable
+from quorepo.rpc.edge.reads.ref_tables import RefTables, StoredTable, may_be_tags
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.git.protocol.advertise import RefsView
-from quorepo.storage.git.protocol.peeled_file import BRANCHES, Peeled, peel
+from quorepo.storage.git.protocol.peeled_file import Peeled, peel
 from quorepo.storage.git.protocol.ref_table import RefMap, RefRow, RefTable
 from quorepo.storage.git.protocol.ref_table_file import RefsOrigin
 from quorepo.storage.moments import Moment
@@ -41,7 +41,9 @@ from quorepo.storage.packs.pack_set import (
     healed_ns,
 )
 from quorepo.storage.packs.packfile import PackFile
-from quorepo.storage.packs.read_budget import give_up
+from quorepo.storage.packs.read_budget import give_up, spend
+
+_REFS_PER_STEP = 2
 
 
 class Foreign(NamedTuple):
@@ -227,6 +229,10 @@ class RepositoryView:
             )
         return self._refs_view
 
+    def charge_all_refs(self) -> None:
+        """Counts a copy of all refs as work, so that many make a long read. Raises TooMuchWork."""
+        spend(len(self.refs) / _REFS_PER_STEP)
+
     @property
     def knows_refs(self) -> bool:
         """Whether `refs_view` is cached, so that a call reads nothing."""
@@ -257,21 +263,14 @@ class RepositoryView:
         peeled = self._peel(self.refs)
         with self._lock:
             if self.stored is None:
-                row = self.row
-                rows = [(name, oid, peeled.get(oid)) for name, oid in self.refs.items()]
-                table = RefTable.of(rows, self.object_format)
-                origin = RefsOrigin(
-                    row.repository_id, row.incarnation, row.counter, self._generation
-                )
-                self.stored = self._tables.saved(StoredTable(origin, table, len(table)))
-                self.refs = RefMap(table)
+                refs = self.refs.items()
+                self.stored = self._tables.made(self.row, self._generation, refs, peeled)
+                self.refs = RefMap(self.stored.table)
             return self.stored.table
 
     def _peel(self, refs: Mapping[bytes, bytes | None]) -> Peeled:
         """Peels the values that may be tags. Needs the packs only if nothing on this node tells."""
-        oids = {oid for name, oid in refs.items() if oid and not name.startswith(BRANCHES)}
-        if oids:
-            oids -= {oid for name, oid in refs.items() if name.startswith(BRANCHES)}
+        oids = may_be_tags(refs.items())
         found = self._tables.peel_without_load(self._own_packs, oids, self.row.forked_from)
         return found | {oid: peel(self.packs, oid) for oid in oids - found.keys()}
 

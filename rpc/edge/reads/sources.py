@@ -75,8 +75,9 @@ class Sources(Protocol):
         """Creates or updates the mirror at a path for a read of `revision`, which begins with the
         name of a ref or with a full object id."""
 
-    def corrected(self, path: str, listing: bytes) -> bytes:
-        """An answer to `ls-refs` without the old values that the folder must not serve."""
+    def corrected(self, path: str, listing: list[bytes]) -> list[bytes]:
+        """The pieces of an answer to `ls-refs`, without the old values that the folder must not
+        serve."""
 
     def warning(self, path: str) -> str:
         """A line to show if the last check of the source failed or none will come; else empty."""

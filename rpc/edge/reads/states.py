@@ -15,15 +15,16 @@ from quorepo.cluster.state.machine.lookups.tier import tier_of
 from quorepo.cluster.state.nonblocking_reader import NonblockingReader
 from quorepo.cluster.state.reader import StateReader
 from quorepo.rpc.edge.core_client.client import Core
+from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S, Confirmations
 from quorepo.rpc.edge.reads.loads import Loads, NeedsLoad
 from quorepo.rpc.edge.reads.nonblocking_reads import NonblockingReads
+from quorepo.rpc.edge.reads.query_workers import Queries
 from quorepo.rpc.edge.request.slots import FairThreads
 from quorepo.storage.disk.layout import GroupLayout
-from quorepo.storage.errors import (
-    AbsentPack,
-    Unavailable,
-)
+from quorepo.storage.errors import AbsentPack, LimitExceeded, Unavailable
+from quorepo.storage.packs.read_budget import ThreadBudget, TooMuchWork, at_once
+from quorepo.storage.workers.excerpts import NeedsExcerpt, keep_excerpt
 
 GROUP_DIRECTORY = 0
 GROUP_STORAGE = 1
@@ -34,14 +35,33 @@ _LOADS_MAX = 5  # for one read, which may open two repositories
 _T = TypeVar("_T")
 
 
+class ReadTooLarge(LimitExceeded):
+    """Raised when a read needs more than the edge may spend, and no worker can take it over."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "this request would read too much of the repository",
+            limit="size of a read",
+            next_step="ask for less, or use git",
+        )
+
+
 class States:
     """Reads each Raft group's SQLite state in a thread pool, and waits for the read index."""
 
+    queries: Queries  # the workers are made later, because they need the packs to be loaded
+
     def __init__(
-        self, core: Core, loads: Loads, layouts: Mapping[int, GroupLayout], changes: Changes | None
+        self,
+        core: Core,
+        loads: Loads,
+        metrics: EdgeMetrics,
+        layouts: Mapping[int, GroupLayout],
+        changes: Changes | None,
     ) -> None:
         """`layouts` is by group id. `changes` is the core's counter of changes, if it has one."""
         self._loads = loads
+        self._metrics = metrics
         self._layouts = layouts
         self.changes = changes
         self.groups = sorted(layouts)
@@ -50,12 +70,14 @@ class States:
         self.nonblocking = NonblockingReads(nonblocking, GROUP_DIRECTORY, changes)
         self.confirmations = Confirmations(core, self.groups)
         self._threads = FairThreads(_READER_THREADS, "reads")
+        self._long_threads = FairThreads(1, "long reads")
         self._without_tier_at: int | None = None  # a `change_number`
 
     def close(self) -> None:
         """Ends the reader threads, and closes the state files."""
         self.confirmations.close()
         self._threads.close(wait=True)
+        self._long_threads.close(wait=True)
         self.nonblocking.close()
         for reader in self.readers.values():
             reader.close()
@@ -88,12 +110,44 @@ class States:
         await self.confirmations.ask(timeout_s)
 
     async def in_thread(self, function: Callable[[], _T]) -> _T:
-        """Runs a blocking read of SQLite or of packs off the event loop. If `function` asks a view
-        for packs that have no lease, or a pack is evicted under it, the packs are loaded and it
-        runs again. Raises Unavailable then."""
+        """Runs a blocking read of SQLite or of packs off the event loop, under a read budget.
+
+        `function` must be safe to run again, because it restarts when it needs packs that have no
+        lease or were evicted, an excerpt from a worker, or the budget of a long read. Long reads
+        take turns in a thread of their own, so they delay no short read. A read whose caller has
+        left ends at its next step.
+
+        Raises:
+            ReadTooLarge: it exceeds the largest budget, or one of its own.
+            Unavailable: its packs cannot be loaded, or too many jobs wait for a worker.
+        """
+        budget, threads = ThreadBudget(), self._threads
+        while True:
+            try:
+                return await self._with_packs(threads, lambda: at_once(function, budget))
+            except NeedsExcerpt as need:
+                job, repository = need.job, need.repository
+            except TooMuchWork:
+                if not budget.is_spent or threads is self._long_threads:
+                    raise ReadTooLarge from None
+                budget.extend()
+                threads = self._long_threads
+                self._metrics.queries.labels("long_read", "edge").inc()
+                continue
+            except asyncio.CancelledError:
+                budget.is_abandoned = True
+                raise
+
+            self._metrics.queries.labels(job.name, "worker").inc()
+            found = await self.queries.run(job, repository, query_on=repository.repository_id)
+            if not keep_excerpt(budget, job, found):
+                raise ReadTooLarge
+
+    async def _with_packs(self, threads: FairThreads, function: Callable[[], _T]) -> _T:
+        """Runs `function` in a thread, and again after loading the packs that it needs."""
         for loads_left in reversed(range(_LOADS_MAX)):
             try:
-                return await self._threads.run(function)
+                return await threads.run(function)
             except NeedsLoad as need:
                 repository = need.repository
             except AbsentPack as error:

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import logging
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from io import FileIO
 from typing import NamedTuple, Protocol
 
@@ -21,6 +21,8 @@ Bytes = bytes | bytearray | memoryview
 log = logging.getLogger(__name__)
 
 KEEPALIVE_INTERVAL_S = 5.0
+WRITTEN_AT_ONCE_BYTES_MAX = 1024 * 1024
+_PART_BYTES = 256 * 1024
 _PROGRESS_DELAY_S = 0.8  # nobody wants to read about work that was over at once
 _PENDING_MAX = 16  # progress texts waiting for a slow client; older ones are dropped
 
@@ -49,6 +51,25 @@ class Reply(Protocol):
 
     def abort(self) -> None:
         """Breaks the connection, for an incomplete answer whose format cannot carry an error."""
+
+
+async def write_answer(reply: Reply, pieces: Sequence[bytes]) -> None:
+    """Sends a complete answer. A large one goes in parts, so that no client holds a copy of it."""
+    size = sum(map(len, pieces))
+    if size <= WRITTEN_AT_ONCE_BYTES_MAX:
+        await reply.write_last(b"".join(pieces))
+        return
+
+    reply.announce(size)
+    pending = bytearray()
+    for piece in pieces:
+        for start in range(0, len(piece), _PART_BYTES):
+            pending += piece[start : start + _PART_BYTES]
+            if len(pending) >= _PART_BYTES:
+                await reply.write(bytes(pending))
+                await asyncio.sleep(0)  # `write` waits only for a client that is behind
+                pending.clear()
+    await reply.write(bytes(pending))
 
 
 class FilePart(NamedTuple):

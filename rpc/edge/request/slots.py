@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import math
+import sys
 import time
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -25,8 +27,9 @@ from quorepo.rpc.edge.request.request_context import (
 )
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.processes.external_calls import DaemonThreads
-from quorepo.storage.workers.shares import LineHooks, Shares, Slots, Waiter, admitted
+from quorepo.storage.workers.shares import FairSemaphore, LineHooks, Shares, Slots, Waiter, admitted
 
+_TURN_PATIENCE_S = 30.0
 _REVIEW_INTERVAL_S = 1.0  # so soon a waiting push notices a stop or a lost grant
 _TRY_LATER = "try again later, or try another node"
 
@@ -201,6 +204,20 @@ class PushSlots(RequestSlots):
 
     _drained_at = math.inf  # by `time.perf_counter`
     problem = ""  # why this node can take none, for people; empty: it can
+
+    @functools.cached_property
+    def _turns(self) -> FairSemaphore:
+        # The slots of pushes bound the waiters.
+        return FairSemaphore(1, sys.maxsize, "pushes wait", 1, _TURN_PATIENCE_S)
+
+    @contextlib.asynccontextmanager
+    async def turn_for_many_refs(self) -> AsyncIterator[None]:
+        """Lets one push of very many refs run at a time, because each holds them all in memory.
+        Another user's push gets an extra turn after a while, so a slow client blocks nobody."""
+        async with contextlib.AsyncExitStack() as stack:
+            with Phase("queue"):
+                await stack.enter_async_context(self._turns.slot(user_served()))
+            yield
 
     @property
     def drained(self) -> bool:

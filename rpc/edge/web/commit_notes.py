@@ -50,12 +50,11 @@ def _files(history: History, tree: bytes, name: bytes) -> Iterator[tuple[bytes, 
     """Yields the path and id of each file whose path, without its slashes, is `name`."""
     folder = b""
     while name:
-        entries = history.tree(tree)
-        mode, oid = entries.get(name, (b"", b""))
+        mode, oid = history.child(tree, name) or (b"", b"")
         if mode.startswith(b"100"):
             yield folder + name, oid
 
-        mode, tree = entries.get(name[:2], (b"", b""))
+        mode, tree = history.child(tree, name[:2]) or (b"", b"")
         if not (mode and is_folder(mode)):
             return
         folder += name[:2] + b"/"

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from quorepo.storage.history.commit_fields import fields_of
 from quorepo.storage.history.history_source import History
+from quorepo.storage.workers.excerpts import start_of
 
 _READ_BYTES_MAX = 64 * 1024
 _NAME_BYTES_MAX = 200
@@ -51,7 +52,7 @@ class TagSummary(NamedTuple):
 
 def summary_of(history: History, oid: bytes) -> Summary:
     """Returns a commit's message, people and parents, cut for display. Reads packs."""
-    content = history.objects.get(oid)[1]
+    content = start_of(history.objects, oid, _READ_BYTES_MAX + 1)[1]
     fields = fields_of(content[:_READ_BYTES_MAX], b"")
 
     def person(role: bytes) -> Person:
@@ -64,9 +65,15 @@ def summary_of(history: History, oid: bytes) -> Summary:
     return Summary(oid, subject, body, person(b"a"), person(b"c"), history.parents_of(oid), is_cut)
 
 
+def listed_summary_of(history: History, oid: bytes) -> Summary:
+    """Like `summary_of`, but with at most two parents, which show that it is a merge."""
+    summary = summary_of(history, oid)
+    return summary._replace(parents=summary.parents[:2]) if len(summary.parents) > 2 else summary
+
+
 def tag_summary_of(history: History, oid: bytes) -> TagSummary:
     """Returns an annotated tag's message and tagger, cut for display. Reads packs."""
-    content = history.objects.get(oid)[1][:_READ_BYTES_MAX]
+    content = start_of(history.objects, oid, _READ_BYTES_MAX)[1]
     header, gap, message = content.partition(b"\n\n")
     # `fields_of` reads commits, whose author has the format of a tagger.
     header = header.replace(b"\ntagger ", b"\nauthor ")

@@ -29,6 +29,7 @@ from quorepo.rpc.edge.reads.archives import Archive, bring_lfs_files, lfs_conten
 from quorepo.rpc.edge.reads.blob_chunks import BlobChunks
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.states import ReadTooLarge
 from quorepo.rpc.edge.reads.visible_commits import VisibleCommits, is_ref
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.read_slots import ReadSlots
@@ -43,7 +44,6 @@ from quorepo.storage.history import streams
 from quorepo.storage.history.archive_files import may_substitute
 from quorepo.storage.history.archive_lfs import damaged_lfs_file
 from quorepo.storage.packs.packfile import BLOB
-from quorepo.storage.packs.read_budget import TooMuchWork
 
 _ARCHIVE = re.compile(rb"(.+)\.(tar\.gz|zip|tar)", re.DOTALL)
 _ARCHIVE_TYPES = {
@@ -144,6 +144,16 @@ class Downloads:
                 first = await anext(chunks)
             return await _sent(page, response, first, chunks)
 
+    async def raw_commit(self, page: RepositoryPage, oid: bytes) -> web.StreamResponse:
+        """Sends a commit as it is stored."""
+        size = await self.history.read(page.view, lambda history: history.size(oid), small=True)
+        async with contextlib.aclosing(self.blob_chunks.of(page.view, oid, size)) as chunks:
+            first = await anext(chunks)
+            media = _text_type(charset_of(first, is_whole=len(first) == size))
+            response = web.StreamResponse(headers={"Content-Type": media})
+            response.content_length = size
+            return await _sent(page, response, first, chunks)
+
     async def patch(self, page: RepositoryPage) -> web.StreamResponse:
         view, api = page.view, self.api
         is_comparison, last = page.name == "compare", compared(page.rest, b"")[1][1]
@@ -235,7 +245,7 @@ class Downloads:
                     lambda history: may_substitute(history, history.root_of(commit)[1]),
                     budget=_SCANNED_TREES_MAX,
                 )
-            except TooMuchWork:
+            except ReadTooLarge:
                 found = True
             self._substituting.keep(commit, found, 0)
         return found
@@ -266,12 +276,16 @@ def _asked_part(page: RepositoryPage, tag: str, size: int) -> range | None:
 
 
 async def _cut(first: bytes, rest: AsyncIterator[bytes], part: range) -> AsyncIterator[bytes]:
-    chunk, offset = first, 0
-    while chunk and offset < part.stop:
-        if piece := chunk[max(0, part.start - offset) : part.stop - offset]:
-            yield piece
+    """Yields a range of a blob. Its last piece waits for the blob's end, where damage shows."""
+    chunk, offset, held = first, 0, b""
+    while chunk:
+        if piece := chunk[max(0, part.start - offset) : max(0, part.stop - offset)]:
+            if held:
+                yield held
+            held = piece
         offset += len(chunk)
         chunk = await anext(rest, b"")
+    yield held
 
 
 def _text_type(charset: str | None) -> str:

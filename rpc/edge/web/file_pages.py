@@ -12,6 +12,7 @@ from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.memory_caches import MemoryCaches
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.states import ReadTooLarge
 from quorepo.rpc.edge.web.commit_summaries import Summary
 from quorepo.rpc.edge.web.file_texts import FileTexts, Text, is_markdown
 from quorepo.rpc.edge.web.ignored_commits import IGNORE_FILE, ignored_commits
@@ -27,6 +28,7 @@ from quorepo.storage.packs.packfile import BLOB, TREE
 _PICTURE_BYTES_MAX = 32 * 1024 * 1024
 _KEPT_BYTES = 8 * 1024 * 1024
 _HUNK_BYTES = 700
+_PATH_BYTES_MAX = 12 * 1024 * 1024  # of all hunks together: 300 bytes for each path
 
 _Hunks = list[tuple[BlamedLines, Summary]]
 
@@ -127,13 +129,20 @@ class FilePages:
             spot.commit, entry.oid, entry.path, 1, line_count, *limits, ignored=ignored
         )
         parts = self.history.stream(view, streams.Blame, lambda _: asked, api.read_timeout_s)
+        found, path_bytes = [], 0
         async with contextlib.aclosing(parts):
-            found = [part.lines async for part in parts if isinstance(part, streams.BlameHunk)]
+            async for part in parts:
+                if isinstance(part, streams.BlameHunk):
+                    found.append(part.lines)
+                    path_bytes += part.lines.path_bytes
+                if path_bytes > _PATH_BYTES_MAX:
+                    raise ReadTooLarge
+
         commits = await self.history.read(
             view, lambda history: summaries(history, (lines.commit for lines in found))
         )
         hunks = [(lines, commits[lines.commit]) for lines in found]
-        self._blames.keep(key, hunks, _HUNK_BYTES * len(hunks))
+        self._blames.keep(key, hunks, _HUNK_BYTES * len(hunks) + path_bytes)
         return hunks
 
 

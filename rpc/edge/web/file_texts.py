@@ -14,7 +14,6 @@ from markupsafe import Markup
 
 from quorepo.rpc.edge.lfs.files import LfsFiles
 from quorepo.rpc.edge.memory_caches import MemoryCaches
-from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import States
@@ -33,8 +32,9 @@ from quorepo.storage.markup.markup_jobs import (
     HighlightExcerpts,
     RenderMarkdown,
 )
+from quorepo.storage.workers.excerpts import start_of
 
-_READ_BYTES_MAX = 8 * 1024 * 1024  # a blob is inflated as a whole
+_READ_BYTES_MAX = 8 * 1024 * 1024
 _SHOWN_BYTES_MAX = 512 * 1024
 _SHOWN_LINES_MAX = 20_000
 _LINE_LENGTH_MAX = 5000
@@ -113,7 +113,7 @@ class FileTexts:
             if spot.size > _READ_BYTES_MAX:
                 return Text("large")
             return await self._states.in_thread(
-                lambda: _text_of(objects.read_blob(view, spot.entry.oid))
+                lambda: _text_of(start_of(view.packs, spot.entry.oid, _SHOWN_BYTES_MAX + 1)[1])
             )
         if not pointer.size:  # git-lfs uploads no empty file
             return Text()

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import dataclasses
 import posixpath
-import re
 from typing import Any, NamedTuple
 from urllib.parse import quote_from_bytes
 
 from aiohttp import web
 
+from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.reads.history import HistoryReads, head_of
-from quorepo.rpc.edge.reads.objects import GITLINK_MODE
+from quorepo.rpc.edge.reads.objects import GITLINK_MODE, TREE_MODE
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.web.file_texts import FileTexts
 from quorepo.rpc.edge.web.last_commits import LastCommits
@@ -19,13 +19,12 @@ from quorepo.rpc.edge.web.page import RepositoryPage, Route
 from quorepo.rpc.edge.web.ref_choices import ref_choices
 from quorepo.rpc.edge.web.spots import LINK_MODE, Spot, Spots, link_target
 from quorepo.rpc.edge.web.submodules import submodules
-from quorepo.storage.history.history_source import History, is_folder, mode_number
-from quorepo.storage.markup.links import MARKDOWN_ENDINGS
+from quorepo.storage.history.history_source import History, mode_number
+from quorepo.storage.history.queries import FolderPage, PageOfFolder
+from quorepo.storage.markup.readmes import readme_names
 from quorepo.storage.packs.packfile import BLOB, TREE
 
 _PAGE_ENTRIES = 1000
-_README = re.compile(rb"readme(\.[a-z]{1,8})?", re.IGNORECASE)
-_TEXT_ENDINGS = (b"readme", b".rst", b".txt", b".text", b".adoc", b".asciidoc", b".org", b".rdoc")
 
 
 class _Row(NamedTuple):
@@ -55,6 +54,7 @@ class FolderPages:
     reads: Reads
     spots: Spots
     texts: FileTexts
+    api: ApiSection
 
     def routes(self) -> list[Route]:
         return [Route("", self.tree), Route("tree", self.tree)]
@@ -73,8 +73,12 @@ class FolderPages:
 
         number = max(1, page.number("page", 1, 1_000_000))
         start = (number - 1) * _PAGE_ENTRIES
-        rows, count, readme = await self.history.read(
-            page.view, lambda history: _listing(history, spot, start)
+        rows, count, readme = await self.history.ask(
+            page.view,
+            PageOfFolder,
+            lambda _: PageOfFolder(spot.entry.oid, start, _PAGE_ENTRIES),
+            lambda history, found: _listing(history, spot, found),
+            self.api.read_timeout_s,
         )
         names = [row.name for row in rows]
         shown_readme = await self._readme(readme) if readme and number == 1 else None
@@ -101,17 +105,14 @@ class FolderPages:
         return {"spot": readme.file, "text": text, "document": document}
 
 
-def _listing(history: History, spot: Spot, start: int) -> _Listing:
-    """Returns a page of a folder's entries, folders first, and its README."""
-    entries = history.tree(spot.entry.oid)
-    names = sorted(entries, key=lambda name: not is_folder(entries[name][0]))
-    shown = names[start : start + _PAGE_ENTRIES]
-    modes = [mode_number(entries[name][0]) for name in shown]
+def _listing(history: History, spot: Spot, found: FolderPage) -> _Listing:
+    """Returns the rows for a page of a folder's entries, and the folder's README."""
+    modes = [mode_number(mode) for _, mode, _ in found.entries]
     modules = submodules(history, spot.page, spot.root) if GITLINK_MODE in modes else {}
     tree_url, blob_url = spot.url("tree"), spot.url("blob")
     rows = []
-    for name, mode in zip(shown, modes, strict=True):
-        oid, end = entries[name][1], "/" + quote_from_bytes(name)
+    for (name, _, oid), mode in zip(found.entries, modes, strict=True):
+        end = "/" + quote_from_bytes(name)
         if mode == GITLINK_MODE:
             module = modules.get(posixpath.join(spot.entry.path, name))
             url = module.url if module else ""
@@ -119,11 +120,11 @@ def _listing(history: History, spot: Spot, start: int) -> _Listing:
         elif mode == LINK_MODE:
             target = link_target(history, oid)[:200]
             rows.append(_Row(name, "link", blob_url + end, "→ ".encode() + target))
-        elif is_folder(entries[name][0]):
+        elif mode == TREE_MODE:
             rows.append(_Row(name, "folder", tree_url + end))
         else:
             rows.append(_Row(name, "file", blob_url + end))
-    return _Listing(rows, len(names), _readme_for(history, spot))
+    return _Listing(rows, found.total, _readme_for(history, spot))
 
 
 def _readme_for(history: History, spot: Spot) -> _Readme | None:
@@ -137,16 +138,8 @@ def _readme_for(history: History, spot: Spot) -> _Readme | None:
 
 def _readme_in(history: History, folder: Spot) -> _Readme | None:
     """Finds a folder's best README."""
-    names = history.tree(folder.entry.oid)
-    candidates = sorted(filter(_README.fullmatch, names), key=_readme_rank)
-    for name in candidates[:5]:
+    for name in readme_names(history, folder.entry.oid):
         named = folder.at(history, posixpath.join(folder.entry.path, name))
         if (found := named.followed(history)) and found.entry.type == BLOB:
             return _Readme(named, found)
     return None
-
-
-def _readme_rank(name: bytes) -> tuple[bool, bool]:
-    """Sorts Markdown first, then other text, then the rest, such as `README.Debian`."""
-    lower = name.lower()
-    return not lower.endswith(MARKDOWN_ENDINGS), not lower.endswith(_TEXT_ENDINGS)

@@ -11,16 +11,16 @@ from aiohttp import web
 
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.reads.history import HistoryReads, head_of
-from quorepo.rpc.edge.reads.objects import commit_content, normal_path
+from quorepo.rpc.edge.reads.objects import normal_path
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.visible_commits import VisibleCommits, default_name
 from quorepo.rpc.edge.web.changed_words import ChangedWords
-from quorepo.rpc.edge.web.charsets import charset_of
 from quorepo.rpc.edge.web.commit_notes import NOTES_REF, notes_of
-from quorepo.rpc.edge.web.commit_summaries import Summary, summary_of
+from quorepo.rpc.edge.web.commit_summaries import Summary, listed_summary_of, summary_of
 from quorepo.rpc.edge.web.compared_heads import ComparedHeads, compared
 from quorepo.rpc.edge.web.diff_rows import diff_rows
+from quorepo.rpc.edge.web.downloads import Downloads
 from quorepo.rpc.edge.web.file_texts import FileTexts
 from quorepo.rpc.edge.web.page import RepositoryPage, Route
 from quorepo.rpc.edge.web.ref_choices import ref_choices
@@ -49,12 +49,14 @@ class HistoryPages:
 
     def __init__(
         self,
+        downloads: Downloads,
         heads: ComparedHeads,
         history: HistoryReads,
         reads: Reads,
         texts: FileTexts,
         api: ApiSection,
     ) -> None:
+        self._downloads = downloads
         self._heads = heads
         self._history = history
         self._reads = reads
@@ -88,14 +90,13 @@ class HistoryPages:
             **log,
         )
 
-    async def commit(self, page: RepositoryPage) -> web.Response:
+    async def commit(self, page: RepositoryPage) -> web.StreamResponse:
         """Serves the page of one commit, with its diff against one of its parents."""
         view = page.view
         oid = (await self._commits.named(view, page.rest, may_write=page.may_write)).commit
         if page.param("format") == "raw":
-            content = await self._history.read(view, lambda _: commit_content(view, oid))
-            charset = charset_of(content, is_whole=True) or None
-            return web.Response(body=content, content_type="text/plain", charset=charset)
+            return await self._downloads.raw_commit(page, oid)
+
         commit = await self._history.read(view, lambda it: summary_of(it, oid), small=True)
         parent = max(1, page.number("parent", 1, max(1, len(commit.parents))))
         notes = await self._history.read(view, lambda it: notes_of(it, view, oid), small=True)
@@ -159,7 +160,7 @@ class HistoryPages:
         job = Log(query, (number - 1) * _COMMITS, _COMMITS)
 
         def finish(history: History, found: Page[bytes]) -> Page[Summary]:
-            return Page([summary_of(history, oid) for oid in found.items], found.more)
+            return Page([listed_summary_of(history, oid) for oid in found.items], found.more)
 
         timeout_s = self._api.read_timeout_s
         found = await self._history.ask(view, Log, lambda _: job, finish, timeout_s)

@@ -19,7 +19,7 @@ def ignored_commits(history: History, spot: Spot) -> list[bytes]:
 
     Lines without a full id are skipped. Reads packs.
     """
-    if IGNORE_FILE not in history.tree(spot.root):
+    if not history.child(spot.root, IGNORE_FILE):
         return []
     file = spot.at(history, IGNORE_FILE).followed(history)
     if file is None or file.entry.type != BLOB or file.size > _FILE_BYTES_MAX:

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 from quorepo.rpc.edge.memory_caches import MemoryCaches
 from quorepo.rpc.edge.reads.history import HistoryReads
-from quorepo.rpc.edge.web.commit_summaries import Summary, summary_of
+from quorepo.rpc.edge.web.commit_summaries import Summary, listed_summary_of
 from quorepo.rpc.edge.web.kept_answers import KeptAnswers
 from quorepo.rpc.edge.web.optional_answers import optional_answer
 from quorepo.rpc.edge.web.spots import Spot
@@ -23,7 +23,7 @@ _NAME_BYTES = 700  # about what a name and its commit take in memory
 
 def summaries(history: History, oids: Iterable[bytes]) -> dict[bytes, Summary]:
     """Summarizes commits, without their bodies because the results are cached. Reads packs."""
-    return {oid: summary_of(history, oid)._replace(body=b"") for oid in set(oids)}
+    return {oid: listed_summary_of(history, oid)._replace(body=b"") for oid in set(oids)}
 
 
 class LastCommits:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import heapq
 import itertools
 from collections.abc import Iterable, Iterator
 from sqlite3 import Connection
@@ -18,7 +19,12 @@ from quorepo.rpc.edge.reads.ref_changes import LoggedChange, Start, are_forced, 
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.reads.visible_commits import spelling
-from quorepo.rpc.edge.web.commit_summaries import Summary, TagSummary, summary_of, tag_summary_of
+from quorepo.rpc.edge.web.commit_summaries import (
+    Summary,
+    TagSummary,
+    listed_summary_of,
+    tag_summary_of,
+)
 from quorepo.rpc.edge.web.page import RepositoryPage, Route
 from quorepo.rpc.edge.web.ref_choices import version_key
 from quorepo.storage.git.protocol.ref_table import RefRow, RefTable
@@ -73,7 +79,8 @@ class RefLists:
             table = view.refs_view().table.starting_with(prefix)
             rows = _matching(table, prefix, wanted.lower(), view.head)
             if sort:
-                rows = iter(sorted(rows, key=lambda row: -history.commit(row[1]).date))
+                count = number * _ROWS + 1
+                rows = iter(heapq.nsmallest(count, rows, key=lambda row: -history.date_of(row[1])))
             shown = itertools.islice(rows, (number - 1) * _ROWS, number * _ROWS + 1)
             return len(table), [_listed(history, view, prefix, row) for row in shown]
 
@@ -119,7 +126,7 @@ def _matching(table: RefTable, prefix: bytes, wanted: bytes, head: bytes) -> Ite
     """The default branch and then the others by name; or the tags, the highest version first."""
     blocks = table.blocks[::-1] if prefix == _TAGS else table.blocks
     # Only a block that has the text somewhere is parsed.
-    lists = (block.rows() for block in blocks if wanted in block.stored.lower())
+    lists = (block.counted_rows() for block in blocks if wanted in block.stored.lower())
     if prefix == _TAGS:
         rows: Iterable[RefRow] = (row for some in lists for row in reversed(some))
         if len(table) <= _SORTED_MAX:
@@ -137,6 +144,6 @@ def _listed(history: History, view: RepositoryView, prefix: bytes, row: RefRow) 
         name,
         name.removeprefix(prefix),
         spelling(view, name),
-        summary_of(history, peeled or oid) if is_commit else None,
+        listed_summary_of(history, peeled or oid) if is_commit else None,
         tag_summary_of(history, oid) if peeled else None,
     )

@@ -86,7 +86,7 @@ class Spot:
     def towards(self, history: History, path: bytes) -> tuple[Spot, bytes]:
         """Walks a path as far as it exists. Returns the last entry found, and the rest."""
         names, tree, depth = path.split(b"/"), self.root, 0
-        while depth < len(names) and (found := history.tree(tree).get(names[depth])):
+        while depth < len(names) and (found := history.child(tree, names[depth])):
             mode, tree = found
             depth += 1
             if not is_folder(mode):

@@ -31,7 +31,7 @@ class Submodule(NamedTuple):
 
 def submodules(history: History, page: RepositoryPage, root: bytes) -> dict[bytes, Submodule]:
     """The submodules of a commit's tree that a browser can reach, by their paths."""
-    mode, oid = history.tree(root).get(b".gitmodules", (b"", b""))
+    mode, oid = history.child(root, b".gitmodules") or (b"", b"")
     if not mode.startswith(b"100") or (size := history.size(oid)) > _MODULES_BYTES_MAX:
         return {}
     history.spend(size // 100)

@@ -9,18 +9,17 @@ import json
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
+from msgspec.structs import asdict
+
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.config.listener_config import AdvertiseSection
+from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.webhooks.pushed_commits import commit_entry, listed_commits
-from quorepo.storage.errors import NotFound
-from quorepo.storage.history.history_source import History
-from quorepo.storage.history.revisions import peel
-from quorepo.storage.packs.packfile import COMMIT
+from quorepo.storage.errors import LimitExceeded
+from quorepo.storage.history.pushed_commits import DescribePush, Pushed
 from quorepo.v1.event_pb2 import Event
 
-_BUDGET = 8000  # for the lists of files: about 5,000 commits and trees, and their changed paths
 _ID_DIGITS = 13  # receivers parse `id` as an integer, and JavaScript's have 53 bits
 _ACTIONS = {
     Event.KIND_REPOSITORY_CREATED: "created",
@@ -44,8 +43,13 @@ class GithubEvents:
     """Builds webhook payloads in GitHub's format. Lives in the edge's event loop."""
 
     def __init__(
-        self, history: HistoryReads, advertise: AdvertiseSection, hidden: tuple[bytes, ...]
+        self,
+        history: HistoryReads,
+        advertise: AdvertiseSection,
+        api: ApiSection,
+        hidden: tuple[bytes, ...],
     ) -> None:
+        self._timeout_s = api.read_timeout_s
         self._hidden = hidden
         self._history = history
         self._advertise = advertise
@@ -74,7 +78,7 @@ class GithubEvents:
         }
         if view is not None and change.new_oid:
             old, new = bytes.fromhex(change.old_oid), bytes.fromhex(change.new_oid)
-            body |= await self._history.read(view, lambda one: self._commits(view, one, old, new))
+            body |= asdict(await self._pushed(view, old, new))
 
         pages_url = self._advertise.clone_url(event.path)
         for commit in filter(None, [*body["commits"], body["head_commit"]]):
@@ -104,26 +108,16 @@ class GithubEvents:
             body["repository"] = self._repository(None, path, scope)
         return _message("ping", body)
 
-    def _commits(
-        self, view: RepositoryView, history: History, old: bytes, new: bytes
-    ) -> dict[str, Any]:
-        found: dict[str, Any] = {}
+    async def _pushed(self, view: RepositoryView, old: bytes, new: bytes) -> Pushed:
+        async def ask(query: DescribePush) -> Pushed:
+            return await self._history.ask(
+                view, DescribePush, lambda _: query, lambda _, found: found, self._timeout_s
+            )
+
         try:
-            tip, kind = peel(history, new)
-            if kind != COMMIT:
-                return found
-            found["head_commit"] = commit_entry(history, tip)
-            if old:
-                base, kind = peel(history, old)
-                found["forced"] = kind != COMMIT or not history.leads_to(tip, base)
-                bounded = self._history.history(view, _BUDGET)
-                if not found["forced"] and (commits := listed_commits(bounded, base, tip)):
-                    found |= {"commits": commits, "head_commit": commits[-1]}
-        except NotFound:
-            # A prune took a tip while the receiver was down. If the new tip is here, it would
-            # have kept an ancestor.
-            found["forced"] = "head_commit" in found
-        return found
+            return await ask(DescribePush(old, new))
+        except LimitExceeded:  # the list took more time or memory than a worker has
+            return await ask(DescribePush(old, new, lists_commits=False))
 
     def _repository(
         self, view: RepositoryView | None, path: str, repository_id: str

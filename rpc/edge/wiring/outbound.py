@@ -163,7 +163,9 @@ class Outbound(WritePath):
             hidden=config.git.hidden_prefixes,
         )
         self.deliverer = Deliverer(
-            bodies=GithubEvents(self.history, config.advertise, config.git.hidden_prefixes),
+            bodies=GithubEvents(
+                self.history, config.advertise, config.api, config.git.hidden_prefixes
+            ),
             directory=self.directory,
             guard=self.guard,
             owners=self.owners,

@@ -70,11 +70,11 @@ def _repository_routes(parts: ReadPath) -> list[Route]:
         api=api,
     )
     return [
-        *FolderPages(history, last_commits, parts.reads, spots, texts).routes(),
+        *FolderPages(history, last_commits, parts.reads, spots, texts, api).routes(),
         *FilePages(history, last_commits, parts.memory, parts.reads, spots, texts, api).routes(),
         *downloads.routes(),
         *LfsPage(history, parts.lfs_files, parts.states, spots, api).routes(),
-        *HistoryPages(heads, history, parts.reads, texts, api).routes(),
+        *HistoryPages(downloads, heads, history, parts.reads, texts, api).routes(),
         *RefLists(history, parts.states, parts.visible_refs, api).routes(),
         *SearchPage(history, parts.reads, api).routes(),
     ]

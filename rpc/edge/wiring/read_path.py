@@ -165,9 +165,9 @@ class ReadPath:
         self.job_runner = JobRunner(core, self.metrics, on_fatal, changes)
         layouts = {group: GroupLayout(config.node.data_dir, group) for group in GROUPS}
         self.pack_cache = PackCache(
-            config.limits.open_packs_max, self.memory.limit(CACHE_BYTES_MAX)
+            config.limits.open_packs_max, self.memory.limit(CACHE_BYTES_MAX), needs_budget=True
         )
-        self.states = States(self.core, self.loads, layouts, changes)
+        self.states = States(self.core, self.loads, self.metrics, layouts, changes)
         self.reads = Reads(
             loads=self.loads,
             memory=self.memory,
@@ -211,6 +211,7 @@ class ReadPath:
         Bodies.counts = counts
 
     def _wire_reads(self, config: NodeConfig, queries: Queries) -> None:
+        self.states.queries = queries
         self.fork_walks = ForkWalks(queries, self.reads, self.metrics)
         self.history = HistoryReads(
             fork_walks=self.fork_walks,
@@ -221,7 +222,7 @@ class ReadPath:
             api=config.api,
             node=config.node,
         )
-        self.blob_chunks = BlobChunks(self.states, self.read_slots)
+        self.blob_chunks = BlobChunks(self.history, self.states, self.read_slots, config.api)
         self.views = Views(self.reads, self.stale_reads, self.visible_refs)
         self.visible_commits = VisibleCommits(self.history, config.api)
         self.foreign = ForeignRevisions(self.visible_commits, self.guard, self.views)

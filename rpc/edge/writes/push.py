@@ -106,6 +106,8 @@ from quorepo.storage.verify.fsck_policy import HARMLESS
 
 log = logging.getLogger(__name__)
 
+_REFS_WITHOUT_TURN_MAX = 20_000  # about 20 MiB
+
 _UNPACKER_ERROR = "unpacker error"  # git's words for refs whose pack was refused
 _SHALLOW = "shallow update not allowed"  # git's words, receive-pack.c update()
 _DELETED = (
@@ -442,8 +444,14 @@ class _Push:
             push_options_max=limits.push_options_max,
             push_options_bytes_max=limits.push_options_bytes_max,
         )
+        has_turn = False
         try:
             while not parser.finished:
+                if not has_turn and len(parser.commands) > _REFS_WITHOUT_TURN_MAX:
+                    has_turn = True
+                    await self._slot.enter_async_context(
+                        self._pushes.push_slots.turn_for_many_refs()
+                    )
                 piece = await self._incoming.read()
                 if not piece:
                     parser.close()

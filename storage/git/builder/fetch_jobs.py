@@ -90,6 +90,7 @@ class BuildPack(Job[BuiltPack]):
     """
 
     name = "build_pack"
+    has_long_result = True
     request: FetchRequest
     negotiation: Negotiation
     tips: list[bytes]

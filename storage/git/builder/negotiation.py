@@ -16,6 +16,7 @@ from quorepo.storage.git.tables.commit_graph import has_commit_graphs
 from quorepo.storage.git.tables.commit_reader import CommitReader, existing
 from quorepo.storage.git.tables.walk import ancestors, wants_reach_common
 from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.read_budget import TooMuchWork, give_up
 
 # What is looked for in how many packs: beyond it a worker does it.
 _LOOKUPS_MAX = 20_000
@@ -101,5 +102,9 @@ def _are_just_behind(objects: PackSet, commits: set[bytes], tips: Sequence[bytes
     if len(tips) > _TIPS_MAX or not has_commit_graphs(objects):
         return False
     reader = CommitReader(objects)
-    walk = islice(ancestors(reader, reader.roots(tips).commits), _STEPS_BEHIND_MAX)
-    return any(not commits for _ in map(commits.discard, walk))
+    try:
+        walk = islice(ancestors(reader, reader.roots(tips).commits), _STEPS_BEHIND_MAX)
+        return any(not commits for _ in map(commits.discard, walk))
+    except TooMuchWork:
+        give_up()  # a thread may afford it
+        return False

@@ -16,6 +16,8 @@ from quorepo.storage.disk.layout import write_unsynced
 from quorepo.storage.errors import DamagedPack, NotFound
 from quorepo.storage.packs.pack_set import PackCache, PackSet, PackSetDescription
 from quorepo.storage.packs.packfile import TAG
+from quorepo.storage.packs.read_budget import TooMuchWork, spend
+from quorepo.storage.workers.excerpts import start_of
 
 BRANCHES = b"refs/heads/"  # verification lets a branch point only to a commit
 
@@ -24,15 +26,17 @@ Peeled = dict[bytes, bytes | None]
 
 _DEPTH_MAX = 64
 _DIGEST_BYTES = 32
+_TAG_START_BYTES = 128  # the lines `object` and `type`
 _CACHE_BYTES_MAX = 1024 * 1024
 
 
 def peel(packs: PackSet, oid: bytes) -> bytes | None:
     """Follows tags of tags to the end, as git does. None: `oid` is no tag. Raises NotFound."""
+    spend()
     if packs.object_type(oid) != TAG:
         return None
     for _depth in range(_DEPTH_MAX - 1):
-        target, kind, _rest = packs.get(oid)[1].split(b"\n", 2)
+        target, kind, _rest = start_of(packs, oid, _TAG_START_BYTES)[1].split(b"\n", 2)
         oid = bytes.fromhex(target.removeprefix(b"object ").decode("ascii"))
         if kind != b"type tag":  # verification has compared this with the object
             return oid
@@ -43,16 +47,17 @@ def peel_without_load(
     repository: PackSetDescription, oids: set[bytes], cache: PackCache, source_id: str = ""
 ) -> Peeled:
     """Peels `oids` without loading evicted packs. Reads the local packs, then the peeled files of
-    the repository and of a fork's source. Ids that none of these knows are left out."""
+    the repository and of a fork's source. Ids that none of these knows are left out, and so are
+    those that exceed the read budget."""
     layout, repository_id = repository.layout, repository.repository_id
     here = [each for each in repository.packs if layout.pack_paths(repository_id, each)[0].exists()]
     if len(here) < len(repository.packs):  # the shared cache knows only whole lists of packs
-        cache = PackCache(cache_bytes_max=_CACHE_BYTES_MAX)
+        cache = _own_cache()
     packs = cache.open(layout, repository_id, here, repository.object_format)
     found: Peeled = {}
     with contextlib.suppress(DamagedPack):  # evicted just now; a reader of real damage reports it
         for oid in oids:
-            with contextlib.suppress(NotFound):
+            with contextlib.suppress(NotFound, TooMuchWork):
                 found[oid] = peel(packs, oid)
     for owner in filter(None, (repository_id, source_id)):
         if len(found) < len(oids):
@@ -64,12 +69,16 @@ def peel_without_load(
 def keep_peeled(repository: PackSetDescription, refs: Iterable[tuple[bytes, bytes]]) -> None:
     """Stores the peeled values of refs (name, id) before the packs are evicted. Raises OSError."""
     oids = {oid for name, oid in refs if not name.startswith(BRANCHES)}
-    found = peel_without_load(repository, oids, PackCache(cache_bytes_max=_CACHE_BYTES_MAX))
+    found = peel_without_load(repository, oids, _own_cache())
     if not found:
         return
     body = b"".join(oid + (peeled or oid) for oid, peeled in found.items())
     path = _path(repository, repository.repository_id)
     write_unsynced(path, hashlib.sha256(body).digest() + body)  # the digest reveals damage
+
+
+def _own_cache() -> PackCache:
+    return PackCache(cache_bytes_max=_CACHE_BYTES_MAX, needs_budget=True)
 
 
 def _path(repository: PackSetDescription, repository_id: str) -> Path:

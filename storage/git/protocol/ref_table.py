@@ -19,6 +19,7 @@ from itertools import accumulate, chain
 from typing import overload
 
 from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.packs.read_budget import spend
 
 # (full name, object id, peeled object id or None when it is no tag object).
 RefRow = tuple[bytes, bytes, bytes | None]
@@ -28,6 +29,7 @@ _Changes = Mapping[bytes, tuple[bytes, bytes | None] | None]
 _Location = tuple[int, int]
 
 _BLOCK_ROWS = 256
+_ROWS_PER_STEP = 10  # of a read budget
 _PEELED = b" peeled:"
 _SEARCHES_MAX = 16  # for a name in a block; parsing the block costs about twice as much
 
@@ -106,6 +108,11 @@ class Block:
             name, _, peeled = line[middle + 1 :].partition(_PEELED)
             rows.append((name, unhexlify(line[4:middle]), unhexlify(peeled) if peeled else None))
         return rows
+
+    def counted_rows(self) -> list[RefRow]:
+        """Like `rows`, but charges the read budget, for a scan of any length."""
+        spend(self.count / _ROWS_PER_STEP)
+        return self.rows()
 
     def place(self, name: bytes) -> int:
         """Returns the offset in `stored` of the first line with a name >= `name`, or the end.

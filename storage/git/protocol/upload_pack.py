@@ -29,15 +29,15 @@ _REF_RULES = (
 )
 
 
-def ls_refs(request: LsRefsRequest, view: RefsView) -> bytes:
-    """The whole answer to `ls-refs`."""
+def ls_refs(request: LsRefsRequest, view: RefsView) -> list[bytes]:
+    """Returns the answer to `ls-refs` in pieces, most of which the table of refs already holds."""
     prefixes = request.prefixes
     packets: list[bytes] = []
     if not prefixes or b"HEAD".startswith(prefixes):
         packets += _head_line(request, view)
     packets += view.table.lines(Form.PEELED if request.peel else Form.PLAIN, prefixes)
     packets.append(FLUSH)
-    return b"".join(packets)
+    return packets
 
 
 def included_tags(request: FetchRequest, view: RefsView) -> list[tuple[bytes, bytes]]:

@@ -29,13 +29,14 @@ from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 from quorepo.storage.disk.layout import COMMITS_KIND
-from quorepo.storage.errors import CorruptPack
+from quorepo.storage.errors import CorruptPack, LimitExceeded
 from quorepo.storage.git.tables.derived import has_derived, read_verified, write_derived
 from quorepo.storage.git.tables.entry_types import entry_types
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import COMMIT, PackFile
-from quorepo.storage.packs.read_budget import give_up
+from quorepo.storage.packs.read_budget import ObjectTooLarge, give_up, leave_to_worker, spend
 from quorepo.storage.packs.shared_pack import SharedPack
+from quorepo.storage.workers.excerpts import Excerpt, excerpt, start_of
 
 _MAGIC = b"QUOCOM\0\1"
 _HEADER = struct.Struct(">8sH32sLL32s")
@@ -45,6 +46,10 @@ GRAPH_OBJECTS_MIN = 2000
 _SCANNED_AT_ONCE_MAX = 100
 _SCANNED_IDS_MAX = 128  # a search in so many bytes takes as long as one step of a bisection
 _GENERATION_MAX = (1 << 64) - 1
+# A step of a walk looks at all parents of a commit, so only workers walk past one that has more.
+_WALKED_PARENTS_MAX = 100
+_PARENTS_MAX = 50_000  # of a commit above `OBJECT_BYTES_MAX`, outside the workers
+_HEADERS_BYTES = 16 * 1024  # of nearly every commit, with its signature
 
 
 class Commit(NamedTuple):
@@ -156,6 +161,8 @@ class _MappedCommits:
         tree, date, generation, first, end = self._record.unpack_from(
             self._contents, self._records + position * self._record.size
         )
+        if end - first > _WALKED_PARENTS_MAX:
+            leave_to_worker()
         width, start = self._width, self._parents
         parents = [
             self._contents[start + number * width : start + (number + 1) * width]
@@ -228,9 +235,6 @@ def _provide(objects: PackSet, missing: Sequence[PackFile]) -> None:
 
     found = {pack: _commits_of(objects, pack) for pack in unread}
     _assign_generations(list(found.values()), known)
-    for pack, commits in found.items():
-        if pack.object_count < GRAPH_OBJECTS_MIN:  # later forks map the file of a larger one
-            _scanned.setdefault(pack.shared, commits)
 
     width = objects.object_format.hash_bytes
     large = [pack for pack in found if pack.object_count >= GRAPH_OBJECTS_MIN]
@@ -242,8 +246,16 @@ def _provide(objects: PackSet, missing: Sequence[PackFile]) -> None:
 
 def _commits_of(objects: PackSet, pack: PackFile) -> dict[bytes, Commit]:
     """Returns a new table of a pack's commits, whose generations are still to be assigned."""
-    scanned = _scanned.get(pack.shared)
-    return scan_commits(objects, pack) if scanned is None else dict(scanned)
+    if (scanned := _scanned.get(pack.shared)) is not None:
+        return dict(scanned)
+
+    if pack.object_count >= GRAPH_OBJECTS_MIN:  # later forks map its file
+        spend(pack.object_count)
+        return scan_commits(objects, pack)
+
+    # Kept at once, so that a read whose budget ends at a later pack has still made progress.
+    commits = _scanned[pack.shared] = scan_commits(objects, pack)
+    return commits
 
 
 def are_sources_sound(objects: PackSet, packs: Sequence[PackFile]) -> bool:
@@ -262,8 +274,51 @@ def scan_commits(objects: PackSet, pack: PackFile) -> dict[bytes, Commit]:
     for offset, kind in zip(pack.iter_offsets(), entry_types(objects, pack), strict=True):
         if kind == COMMIT:
             oid = pack.oid_at(offset)
-            commits[oid] = parse_commit(objects.get_at(pack, offset)[1], oid, width)
+            try:
+                commit = parse_commit(objects.get_at(pack, offset)[1], oid, width)
+            except ObjectTooLarge:
+                commit = _read_large(objects, oid)
+            if len(commit.parents) > _WALKED_PARENTS_MAX:
+                leave_to_worker()
+            commits[oid] = commit
     return commits
+
+
+def read_commit(objects: PackSet, oid: bytes) -> Commit:
+    """Reads one commit of any size without the graph, so its generation is 0.
+
+    Raises NotFound, CorruptPack, TooMuchWork.
+    """
+    try:
+        content = objects.get(oid)[1]
+    except ObjectTooLarge:
+        return _read_large(objects, oid)
+
+    commit = parse_commit(content, oid, len(oid))
+    if len(commit.parents) > _WALKED_PARENTS_MAX:
+        spend(len(commit.parents) // 10)
+    return commit
+
+
+def _read_large(objects: PackSet, oid: bytes) -> Commit:
+    start = start_of(objects, oid, _HEADERS_BYTES)[1]
+    if b"\n\n" in start:
+        return parse_commit(start, oid, len(oid))
+    return excerpt(objects, ParseCommit(oid))
+
+
+class ParseCommit(Excerpt[Commit]):
+    """The job that parses a commit whose headers are too long for the edge."""
+
+    def of(self, kind: int, content: bytes) -> Commit:
+        commit = parse_commit(content, self.oid, len(self.oid))
+        if len(commit.parents) > _PARENTS_MAX:
+            raise LimitExceeded(
+                f"commit {self.oid.hex()} has more than {_PARENTS_MAX} parents",
+                limit="parents of a commit",
+                next_step="read it with git",
+            )
+        return commit
 
 
 def _assign_generations(

@@ -18,6 +18,8 @@ from quorepo.storage.git.objects.tree_deltas import TreeEnds
 from quorepo.storage.git.tables.commit_graph import Commit, CommitGraph, commit_graphs
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TAG, TREE
+from quorepo.storage.packs.read_budget import spend
+from quorepo.storage.workers.excerpts import start_of
 
 # About 400 bytes each.
 COMMITS_CACHED_MAX = 250_000
@@ -97,6 +99,7 @@ class CommitReader:
         seen: set[bytes] = set()
         pending = list(oids)
         pending.reverse()
+        spend(len(pending))
         while pending:
             oid = pending.pop()
             if oid in seen:
@@ -110,6 +113,7 @@ class CommitReader:
                 kinds[oid] = kind
             lists[kind].append(oid)
             if kind == TAG:
+                spend()
                 pending.append(self.tag_target(oid))
         return found
 
@@ -124,12 +128,13 @@ class CommitReader:
         return target
 
     def _read_tag(self, oid: bytes) -> bytes:
-        kind, content = self.objects.get(oid)
+        kind, content = start_of(self.objects, oid, 7 + self._hex_bytes)
         if kind != TAG or not content.startswith(b"object "):
             raise CorruptPack(f"object {oid.hex()} is not a tag")
-        return self._unhex(content[7 : 7 + self._hex_bytes], oid)
+        return self._unhex(content[7:], oid)
 
     def _find(self, oid: bytes) -> Commit:
+        spend()
         if self._graphs is None:
             self._graphs = commit_graphs(self.objects)
         for graph in self._graphs:

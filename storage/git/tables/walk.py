@@ -38,8 +38,12 @@ def commits_between(
     haves: Iterable[bytes],
     grafts: Container[bytes] = frozenset(),
     tick: Tick | None = None,
+    step: Callable[[], None] | None = None,
 ) -> CommitRange:
-    """The commits that `wants` reach and `haves` do not. `tick` gets the number found so far."""
+    """The commits that `wants` reach and `haves` do not.
+
+    `tick` gets the number found so far. `step` is called for every commit that the walk passes.
+    """
     get = reader.get
     marks = dict.fromkeys(wants, _WANTED) | dict.fromkeys(haves, _CLIENT_HAS)
     queue = [(-get(oid).generation, oid) for oid in marks]
@@ -48,6 +52,8 @@ def commits_between(
     found: list[bytes] = []
     reached: list[bytes] = []  # the parents of those
     while wanted_queued:
+        if step is not None:
+            step()
         _, oid = heapq.heappop(queue)
         flag = marks[oid]
         parents = () if oid in grafts else get(oid).parents

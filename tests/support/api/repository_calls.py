@@ -20,62 +20,70 @@ PAGES = (
     "tree/main", "tree/main/new", f"blob/main/{FILE}", f"blame/main/{FILE}", f"raw/main/{FILE}",
     "commits/main", f"commits/main/{FILE}", "commit/main", "compare/main~1...main", "tags",
     "branches", "ref-log", "lfs", "search?q=7", "", "archive/main.zip", "commit/main.patch",
-    "compare/main~1...main.diff",
+    "compare/main~1...main.diff", "commit/main?format=raw", "branches?sort=date",
 )  # fmt: skip
 ADA = Signature("Ada", "ada@example.org")
 PATCH = b"--- /dev/null\n+++ b/new/patched\n@@ -0,0 +1 @@\n+text\n"
 
 
-def reads(client, browser, path):
-    """Returns the reads by name. A name starts with the page or the call."""
+class PageRefused(Exception):
+    """Raised for a page whose status is not 200."""
+
+
+def reads(client, browser, path, take=list):
+    """Returns the reads by name. A name starts with the page or the call. `take` gets each list or
+    stream, and `take([body])` each page."""
 
     def page(url):
-        status = browser.get(f"/{path}.git/{url}").status
+        shown = browser.get(f"/{path}.git/{url}")
         is_bounded = url.endswith((".patch", ".diff")) and path.endswith(f"-{SIZES[1]}")
-        assert status == 200 or (is_bounded and status == 413), url
+        if shown.status != 200 and not (is_bounded and shown.status == 413):
+            raise PageRefused(shown.status, url)
+        return take([shown.body])
 
     ends, renames = (path, "main~1", "main"), DiffOptions(renames=True)
     return {f"/{url}": lambda url=url: page(url) for url in PAGES} | {
         "ListChangedPaths": lambda: next(client.diffs.changes(*ends, options=renames).pages()),
-        "Diff": lambda: list(islice(client.diffs.patches(*ends, options=renames), 3000)),
+        "Diff": lambda: take(islice(client.diffs.patches(*ends, options=renames), 3000)),
         "GetCommitStats": lambda: client.commits.stats(path, "main"),
-        "ListTree": lambda: list(client.commits.tree(path, "main", "new")),
+        "ListTree": lambda: take(client.commits.tree(path, "main", "new")),
         "ListTree with last commits": lambda: next(
             client.commits.tree(path, "main", "new", with_last_commit=True).pages()
         ),
-        "ListFiles": lambda: list(client.commits.files(path, "main")),
-        "ListBlobs": lambda: list(client.blobs.list(path, "main")),
-        "Blame": lambda: list(client.commits.blame(path, FILE, "main")),
+        "ListFiles": lambda: take(client.commits.files(path, "main")),
+        "ListBlobs": lambda: take(client.blobs.list(path, "main")),
+        "Blame": lambda: take(client.commits.blame(path, FILE, "main")),
         "SearchContent": lambda: client.commits.search(path, "absent", "main"),
-        "ListRefs": lambda: list(client.refs.list(path)),
-        "ListRefsContaining": lambda: list(client.refs.containing(path, "main~1")),
+        "ListRefs": lambda: take(client.refs.list(path)),
+        "ListRefsContaining": lambda: take(client.refs.containing(path, "main~1")),
         "ListRefLog": lambda: next(client.refs.log(path).pages()),
         "GetRepositoryChecksum": lambda: client.repositories.checksum(path),
-        "GetArchive": lambda: list(client.repositories.archive(path, "main")),
+        "GetArchive": lambda: take(client.repositories.archive(path, "main")),
         "MergeCheck": lambda: client.operations.merge_check(*ends),
         "GetDiffStats": lambda: client.diffs.stats(*ends, options=renames),
         "GetBlob": lambda: client.blobs.file(path, FILE),
-        "ReadBlob": lambda: list(client.blobs.read(path, client.commits.entry(path, FILE).oid)),
-        "BatchGetBlobs": lambda: list(client.blobs.batch(path, [FILE.encode()], "main")),
+        "ReadBlob": lambda: take(client.blobs.read(path, client.commits.entry(path, FILE).oid)),
+        "BatchGetBlobs": lambda: take(client.blobs.batch(path, [FILE.encode()], "main")),
         "GetCommit": lambda: client.commits.get(path, "main"),
         "GetSignedBytes": lambda: client.commits.signed_bytes(path, "main"),
         "GetTreeEntry": lambda: client.commits.entry(path, FILE),
-        "ListCommits": lambda: list(client.commits.list(path, "main", paths=[FILE], follow=True)),
+        "ListCommits": lambda: take(client.commits.list(path, "main", paths=[FILE], follow=True)),
+        "ListCommits without a filter": lambda: take(client.commits.list(path, page_size=1000)),
         "CountCommits": lambda: client.commits.count(path, "main", paths=[FILE]),
         "CountDivergingCommits": lambda: client.commits.count_diverging(*ends),
         "IsAncestor": lambda: client.commits.is_ancestor(*ends),
         "GetLastCommitForPath": lambda: client.commits.last_for_path(path, FILE),
         "CheckObjectsExist": lambda: client.commits.check_objects(path, ["main"]),
-        "ListRefs by date": lambda: list(client.refs.list(path, order="date")),
+        "ListRefs by date": lambda: take(client.refs.list(path, order="date")),
         "GetRef": lambda: client.refs.get(path, "refs/heads/main"),
         "CheckRefExists": lambda: client.refs.exists(path, "refs/heads/main"),
         "GetDefaultBranch": lambda: client.refs.default_branch(path),
         "FindMergeBase": lambda: client.refs.merge_bases(path, ["main", "main~1"]),
-        "ListLfsFiles": lambda: list(client.lfs.files(path)),
+        "ListLfsFiles": lambda: take(client.lfs.files(path)),
         "GetRepository": lambda: client.repositories.get(path),
         "GetRepositorySize": lambda: client.repositories.size(path),
-        "UploadPack": lambda: list(client.transfers.upload_pack_refs(path)),
-        "ReceivePack": lambda: list(client.transfers.receive_pack_refs(path)),
+        "UploadPack": lambda: take(client.transfers.upload_pack_refs(path)),
+        "ReceivePack": lambda: take(client.transfers.receive_pack_refs(path)),
     }
 
 
@@ -88,7 +96,7 @@ def push_copies_of_refs(client, path):
     client.refs.get(path, f"refs/tags/copy{len(refs) - 1}")
 
 
-def steps(client, work, url, path, done):
+def steps(client, work, url, path, done, token=TOKEN):
     """Returns the calls that run once and in order. `done` has the results of the earlier ones."""
     do, refs, repositories = client.operations, client.refs, client.repositories
     fork, by = f"{path}-fork", {"message": "m", "author": ADA}
@@ -99,7 +107,7 @@ def steps(client, work, url, path, done):
         return path, name
 
     source, mirror = re.sub("//.*@", "//", url), f"{path}-mirror"
-    login = {"authorization": f"Bearer {TOKEN}"}
+    login = {"authorization": f"Bearer {token}"}
 
     def imported():
         client.imports.wait(client.imports.start(f"{path}-import", source, **login).name)

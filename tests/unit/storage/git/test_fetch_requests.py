@@ -348,7 +348,7 @@ def test_ls_refs() -> None:
     def ask(*arguments: bytes, **changes: object) -> list[Packet]:
         request = fetch_parser.parse_v2_request(v2(b"ls-refs", *arguments))
         assert isinstance(request, fetch_request.LsRefsRequest)
-        return list(read_all(upload_pack.ls_refs(request, view(**changes))))
+        return list(read_all(b"".join(upload_pack.ls_refs(request, view(**changes)))))
 
     assert ask() == [
         AX + b" HEAD\n",

@@ -97,7 +97,8 @@ def test_patched_tables_say_what_a_look_at_every_ref_says(
         assert list(table.without(hidden)) == left
         for peel in (False, True):
             request = LsRefsRequest(tuple(prefixes), peel=peel)
-            answer = ls_refs(request, RefsView(b"refs/none", None, table, ObjectFormat.SHA1))
+            view = RefsView(b"refs/none", None, table, ObjectFormat.SHA1)
+            answer = b"".join(ls_refs(request, view))
             assert answer == b"".join([*lines_of(rows, peel, prefixes), FLUSH])
 
 

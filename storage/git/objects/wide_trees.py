@@ -1,0 +1,32 @@
+"""Looks up names in a tree that is too large for the edge to parse."""
+
+from __future__ import annotations
+
+from quorepo.storage.git.objects.tree_entries import named_entry, named_entry_pattern
+from quorepo.storage.workers.excerpts import Excerpt
+
+_SEARCHES_MAX = 16  # so many searches through a tree's bytes take as long as parsing it
+
+
+class FindEntries(Excerpt[list[tuple[bytes, bytes] | None]]):
+    """The job that returns (mode, id) for each of `names` in a tree, or None for a missing one."""
+
+    names: list[bytes]
+
+    def of(self, kind: int, content: bytes) -> list[tuple[bytes, bytes] | None]:
+        found: dict[bytes, tuple[bytes, bytes] | None] = {}
+        wanted = set(self.names)
+        if len(wanted) <= _SEARCHES_MAX:
+            found = {name: named_entry(content, name, len(self.oid)) for name in wanted}
+            wanted = {name for name in wanted if not found[name] and may_have(content, name)}
+
+        if wanted:
+            for entry in named_entry_pattern(len(self.oid)).finditer(content):
+                if entry[2] in wanted:
+                    found[entry[2]] = entry[1], entry[3]
+        return [found.get(name) for name in self.names]
+
+
+def may_have(content: bytes, name: bytes) -> bool:
+    """Whether a tree's bytes may hold an entry of this name. False is certain."""
+    return b" %b\0" % name in content

@@ -1,0 +1,102 @@
+"""Lets a read in the edge use an object that only a worker may hold.
+
+The read needs only an excerpt of such an object: its start, one entry of a tree, or the fields of a
+commit. `excerpt` raises `NeedsExcerpt` with the job that computes it. The read's runner has a
+worker do that job, puts the result into the read's budget, and starts the read again.
+"""
+
+from __future__ import annotations
+
+from typing import Any, TypeVar, cast
+
+from quorepo.storage.packs.pack_set import PackSet, PackSetDescription
+from quorepo.storage.packs.read_budget import (
+    ObjectTooLarge,
+    ThreadBudget,
+    TooMuchWork,
+    charge,
+    current_budget,
+)
+from quorepo.storage.workers.job_frames import encode
+from quorepo.storage.workers.jobs import Job, JobContext
+
+_EXCERPTS_BYTES_MAX = 24 * 1024 * 1024  # of one read, as workers encode them
+_EXCERPT_BYTES_MIN = 16 * 1024  # this limits their number, because each restarts the read
+
+_T = TypeVar("_T")
+
+
+class Excerpt(Job[_T]):
+    """The base class of jobs that return a small part of one object."""
+
+    name = "excerpt"
+    is_patient = True
+    oid: bytes
+
+    def of(self, kind: int, content: bytes) -> _T:
+        """Computes the excerpt from the object's type number and whole content."""
+        raise NotImplementedError
+
+    def run(self, context: JobContext) -> _T:
+        return self.of(*context.repository.open().get(self.oid))
+
+    def key(self) -> bytes:
+        """Returns what identifies the job's result."""
+        return type(self).__name__.encode() + encode(self)
+
+
+class NeedsExcerpt(TooMuchWork):
+    """Raised when a read cannot continue until a worker has run `job` on `repository`."""
+
+    def __init__(self, job: Excerpt[Any], repository: PackSetDescription) -> None:
+        super().__init__()
+        self.job = job
+        self.repository = repository
+
+
+def excerpt(objects: PackSet, job: Excerpt[_T]) -> _T:
+    """Returns a worker's result of `job`. Raises NeedsExcerpt if this read has none yet."""
+    budget = current_budget()
+    if isinstance(budget, ThreadBudget) and (key := job.key()) in budget.excerpts:
+        return cast(_T, budget.excerpts[key])
+    if objects.description is None:
+        raise ObjectTooLarge
+    raise NeedsExcerpt(job, objects.description)
+
+
+def keep_excerpt(budget: ThreadBudget, job: Excerpt[_T], found: _T) -> bool:
+    """Gives a read the result of its job. Returns False if it then holds too much."""
+    budget.excerpts[job.key()] = found
+    budget.excerpt_bytes += max(_EXCERPT_BYTES_MIN, len(encode(found)))
+    return budget.excerpt_bytes <= _EXCERPTS_BYTES_MAX
+
+
+class ObjectStart(Excerpt[tuple[int, bytes]]):
+    """The job that returns an object's type number and its first `size` bytes."""
+
+    size: int
+
+    def of(self, kind: int, content: bytes) -> tuple[int, bytes]:
+        return kind, content[: self.size]
+
+
+def start_of(objects: PackSet, oid: bytes, size: int) -> tuple[int, bytes]:
+    """Returns the type number and the first `size` bytes of an object of any size.
+
+    Raises NotFound, DamagedPack, TooMuchWork.
+    """
+    try:
+        return objects.start(oid, size)
+    except ObjectTooLarge:
+        return excerpt(objects, ObjectStart(oid, size))
+
+
+def whole(objects: PackSet, oid: bytes) -> tuple[int, bytes]:
+    """Like `PackSet.get`, but also reads a small object that is a delta of a large one."""
+    try:
+        return objects.get(oid)
+    except ObjectTooLarge:
+        size = objects.object_size(oid)
+
+    charge(size)  # refuses it if it is large itself
+    return excerpt(objects, ObjectStart(oid, size))
