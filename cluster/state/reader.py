@@ -154,11 +154,17 @@ class StateReader:
 
     def snapshot(self, repository_id: str, known: KnownPacks | None = None) -> RepositorySnapshot:
         """Row, refs and packs of one moment. Raises NotFound: unknown or deleted repository."""
-        with self._reading() as (generation, connection):
-            found = snapshot_in(connection, repository_id, generation, known=known)
+        found = self.snapshot_within(repository_id, None, known)
         if found is not None:
             return found
         raise NotFound(f"repository {repository_id!r} not found")
+
+    def snapshot_within(
+        self, repository_id: str, refs_max: int | None, known: KnownPacks | None
+    ) -> RepositorySnapshot | None:
+        """Like `snapshot`; None if the repository is gone, or has more than `refs_max` refs."""
+        with self._reading() as (generation, connection):
+            return snapshot_in(connection, repository_id, generation, refs_max, known)
 
     def changes_since(
         self,

@@ -16,7 +16,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from typing import Literal
 
 from quorepo.cluster.state.lookups.paths import counter_at_rename
-from quorepo.cluster.state.lookups.ref_counts import has_more_refs
 from quorepo.cluster.state.machine.schema.paths import is_temporary
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import PackRow, PathRow, RepositoryRow, RepositorySnapshot
@@ -434,15 +433,15 @@ class Reads:
         found: RepositorySnapshot | tuple[RepositoryRow, list[PackRow], StoredTable] | None
         found = tables.brought_up_to_date(row.repository_id, known, packs)
         if found is None:
-            is_long = reader.read(lambda db: has_more_refs(db, row.repository_id, _SHORT_REFS_MAX))
-            if is_long:
-                take_long()
+            found = reader.snapshot_within(row.repository_id, _SHORT_REFS_MAX, packs)
+        if found is None:
+            take_long()
             try:
                 found = reader.snapshot(row.repository_id, packs)
             except NotFound:
                 return None  # deleted since the row was read
-            if is_long:  # a table takes a third of the memory, and other requests may come first
-                found = tables.built(found) or found
+            # A table takes a third of the memory, and other requests may come before its first use.
+            found = tables.built(found) or found
         return self._made(path_row, found)
 
     def _made(
