@@ -111,8 +111,12 @@ def test_the_files_of_a_purges_later_entries_go_at_once_too(replica, monkeypatch
         adding(FILE, b"second"),
         log_pb2.DeleteRepository(repository_id=REPOSITORY),
         log_pb2.PurgeRepository(repository_id=REPOSITORY, part=log_pb2.PURGE_PART_FIRST),
-        *[log_pb2.PurgeRepository(repository_id=REPOSITORY, part=log_pb2.PURGE_PART_NEXT)] * 3,
     )
+
+    later = log_pb2.PurgeRepository(repository_id=REPOSITORY, part=log_pb2.PURGE_PART_NEXT)
+    for _ in range(3):  # these stay in the log
+        replica.write(COMMAND, entry := replica.log.command(later))
+        replica.store.apply_batch([entry], DiskActions(replica.layout))
     assert (replica.keeps(), replica.keeps(b"second")) == (False, False)
 
 
