@@ -10,6 +10,7 @@ a callback verifies it again. Must not know HTTP, gRPC or how a pack is verified
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import functools
 import itertools
@@ -27,6 +28,7 @@ from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import RepositoryDeleted, Reverify
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.log_turns import CHEAP_US
 from quorepo.rpc.edge.request.origin import Origin, Step
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.record import RefChange, current_change
@@ -62,6 +64,7 @@ from quorepo.storage.git.protocol.refnames import check_new_name
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.workers.shares import Slots
 
+_CHECKS_MAX = 3  # of a large transaction, each followed by a wait for its turn
 _CHECKED_AT_ONCE_MAX = 1000  # names, before other requests get the event loop
 _ATTEMPTS_MAX = 4  # of prunes or deletions that come between verifying and applying
 # Failed copies of a pack are retried as long as the wait for a leader, plus a second per MiB.
@@ -82,6 +85,10 @@ class Series:
 
 
 Verify = Callable[[Target], Awaitable[Verified]]
+
+
+class _OutdatedVerdict(Exception):
+    """Raised when rules, callbacks or quotas changed while a transaction waited for its turn."""
 
 
 class Transactions:
@@ -354,13 +361,10 @@ class Transactions:
         self, proposal: Proposal, extras: log_pb2.Transaction, timeout_s: float
     ) -> log_pb2.TransactionResult:
         """Passes the gate and proposes; again if only a value that the gate pinned was stale."""
-        group, changes, origin = proposal.reservation.group, proposal.changes, proposal.origin
+        changes, origin = proposal.changes, proposal.origin
         ends = time.monotonic() + timeout_s
         for attempt in itertools.count(1):
-            verdict = await self._gate.check(proposal)
-            send = functools.partial(self._send, proposal, verdict, extras, timeout_s)
-            applied = await self._large_entries.run(group, apply_cost_us(changes), send)
-            result = applied.transaction
+            verdict, result = await self._check_and_send(proposal, extras, timeout_s)
             if not _missed_a_pin(changes, result):
                 break
             if (timeout_s := ends - time.monotonic()) <= 0:
@@ -389,6 +393,20 @@ class Transactions:
         if ctx is not None and not (is_filled or proposal.verified.is_for_cache):
             await self._portable_names.warn_of_new(ctx, reservation, created)
 
+    async def _check_and_send(
+        self, proposal: Proposal, extras: log_pb2.Transaction, timeout_s: float
+    ) -> tuple[Verdict, log_pb2.TransactionResult]:
+        """Passes the gate and proposes in its turn; again if the rules changed during the wait."""
+        group, cost_us = proposal.reservation.group, apply_cost_us(proposal.changes)
+        for _ in range(_CHECKS_MAX):
+            verdict = await self._gate.check(proposal)
+            send = functools.partial(
+                self._send, proposal, verdict, extras, timeout_s, may_wait=cost_us > CHEAP_US
+            )
+            with contextlib.suppress(_OutdatedVerdict):
+                return verdict, (await self._large_entries.run(group, cost_us, send)).transaction
+        raise Unavailable("the rules change faster than they are checked", next_step="try again")
+
     async def _send(
         self,
         proposal: Proposal,
@@ -396,7 +414,12 @@ class Transactions:
         extras: log_pb2.Transaction,
         timeout_s: float,
         after_large_entry: int | None,
+        *,
+        may_wait: bool,
     ) -> log_pb2.Result:
+        if may_wait and verdict.terms and not await self._gate.still_holds(proposal, verdict):
+            raise _OutdatedVerdict
+
         command = transaction_command(proposal, verdict)
         command.transaction.MergeFrom(extras)
         if after_large_entry is not None:

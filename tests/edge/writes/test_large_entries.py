@@ -1,6 +1,7 @@
 """Large forks and transactions reach the log one at a time, and oversized ones are refused."""
 
 import asyncio
+import contextlib
 import random
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
@@ -11,6 +12,7 @@ from support.edge import TOKEN
 from support.grpc_api import serving_api
 from support.levels import raise_level
 from support.load.operators import ADA
+from support.waiting import eventually
 
 import quorepo
 from quorepo import errors
@@ -96,6 +98,24 @@ def test_large_transactions_wait_for_each_other(api, client, path, monkeypatch):
 
     assert most_at_once(api, monkeypatch, "transaction", update) == 1
     assert level_of(api.under_test.core.commands[-1]) == 16
+
+
+def test_a_rule_that_is_set_during_the_wait_applies(api, client, path, tip, monkeypatch):
+    node, turn = api.under_test, contextlib.AsyncExitStack()
+    monkeypatch.setattr(ref_parts, "_LEVEL_US", SHARED_US)
+
+    with ThreadPoolExecutor(1) as threads:
+        node.do(turn.enter_async_context(node.edge.log_turns.take(2 * SHARED_US)))
+        try:
+            deletion = threads.submit(client.refs.delete, path, ["refs/heads/other"])
+            eventually(lambda: node.edge.log_turns._turn._line.length, what="the deletion waits")
+            client.rules.set(path, "refs/heads/other", no_delete=True)
+        finally:
+            node.do(turn.aclose())
+
+        with pytest.raises(errors.PermissionDenied):
+            deletion.result()
+    assert client.refs.get(path, "refs/heads/other").oid == tip
 
 
 def test_a_push_that_lost_its_turn_keeps_its_pack(api, work, path, monkeypatch):
