@@ -27,7 +27,7 @@ from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin, Step
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.request.request_context import RequestContext, current_request
-from quorepo.rpc.edge.request.rights import Resource
+from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.rpc.edge.writes.fork_refs import ForkRefs
 from quorepo.rpc.edge.writes.rule_checks import RefsRefused, RuleChecker, RuleChecks
 from quorepo.storage.errors import NotFound, PermissionDenied, Unavailable
@@ -202,13 +202,39 @@ class RepositoryRules:
             counter = await self._check_arrival(origin, view, new_path, is_fork=True, only=only)
             chosen = only.message() if only else None
             checked = log_pb2.ForkRepository(judged_counter=counter, only=chosen)
-            return lambda command: command.MergeFrom(checked)
+            return self._last_check(view, new_path, checked)
         except (RefsRefused, NotFound) as error:
             refusal = error
         taken = await self._reads.find(new_path, consistency="local")
         if taken is None:
             raise refusal
         return _only_id(taken.repository_id, refusal)
+
+    def _last_check(
+        self, view: RepositoryView, new_path: str, checked: log_pb2.ForkRepository
+    ) -> Callable[[log_pb2.ForkRepository], None]:
+        """Returns the check that a fork's rules and callbacks are still those of now. A large fork
+        may wait a long time for its turn."""
+        identity, source = _request_context().identity, Resource(view.path, view.repository_id)
+
+        def terms() -> object:
+            rules = self._new_rules(identity, source, new_path)
+            return rules, self._callbacks_at_arrival(source, new_path, True)
+
+        checked_terms = terms()
+
+        def check(command: log_pb2.ForkRepository) -> None:
+            if terms() != checked_terms:
+                problem = f"the rules of {new_path!r} changed after the fork was checked"
+                raise Unavailable(problem, next_step="try again")
+            command.MergeFrom(checked)
+
+        return check
+
+    def _new_rules(self, identity: Identity, source: Resource, new_path: str) -> list[RefRule]:
+        """Returns the rules of a path that did not apply to the source's refs."""
+        rules = rules_for(self._directory, identity, Resource(new_path))
+        return [r for r in rules if r.is_minted or (r.scope and r.scope not in source.scopes)]
 
     async def _check_arrival(
         self,
@@ -222,12 +248,7 @@ class RepositoryRules:
         """Checks all refs as if they were pushed, against the rules that are new to them and with
         callbacks. Returns the checked revision counter; None if there is nothing to check."""
         ctx, source = _request_context(), Resource(view.path, view.repository_id)
-
-        def new_rules() -> list[RefRule]:
-            rules = rules_for(self._directory, ctx.identity, Resource(new_path))
-            return [r for r in rules if r.is_minted or (r.scope and r.scope not in source.scopes)]
-
-        rules = new_rules()
+        rules = self._new_rules(ctx.identity, source, new_path)
         for _round in range(_ROUNDS_MAX):
             callbacks = self._callbacks_at_arrival(source, new_path, is_fork)
             if not (rules or callbacks):
@@ -241,7 +262,7 @@ class RepositoryRules:
                 break
             ctx.require("read" if is_fork else "admin", source)
             ctx.require("create", Resource(new_path))
-            rules = new_rules()
+            rules = self._new_rules(ctx.identity, source, new_path)
             callbacks = self._callbacks_at_arrival(source, new_path, is_fork)
             if (rules, callbacks, view.row.counter) == examined:
                 return view.row.counter

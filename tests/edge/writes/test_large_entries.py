@@ -100,22 +100,39 @@ def test_large_transactions_wait_for_each_other(api, client, path, monkeypatch):
     assert level_of(api.under_test.core.commands[-1]) == 16
 
 
-def test_a_rule_that_is_set_during_the_wait_applies(api, client, path, tip, monkeypatch):
+@contextlib.contextmanager
+def queued(api, write, *arguments):
+    """Gives the future of a write that waits for its turn until the block ends."""
     node, turn = api.under_test, contextlib.AsyncExitStack()
-    monkeypatch.setattr(ref_parts, "_LEVEL_US", SHARED_US)
-
     with ThreadPoolExecutor(1) as threads:
         node.do(turn.enter_async_context(node.edge.log_turns.take(2 * SHARED_US)))
         try:
-            deletion = threads.submit(client.refs.delete, path, ["refs/heads/other"])
-            eventually(lambda: node.edge.log_turns._turn._line.length, what="the deletion waits")
-            client.rules.set(path, "refs/heads/other", no_delete=True)
+            written = threads.submit(write, *arguments)
+            eventually(lambda: node.edge.log_turns._turn._line.length, what="the write waits")
+            yield written
         finally:
             node.do(turn.aclose())
 
-        with pytest.raises(errors.PermissionDenied):
-            deletion.result()
+
+def test_a_rule_that_is_set_while_a_transaction_waits_applies(api, client, path, tip, monkeypatch):
+    monkeypatch.setattr(ref_parts, "_LEVEL_US", SHARED_US)
+
+    with queued(api, client.refs.delete, path, ["refs/heads/other"]) as deletion:
+        client.rules.set(path, "refs/heads/other", no_delete=True)
+
+    assert isinstance(deletion.exception(), errors.PermissionDenied)
     assert client.refs.get(path, "refs/heads/other").oid == tip
+
+
+@pytest.mark.usefixtures("tip")
+def test_a_rule_that_is_set_while_a_fork_waits_applies(api, client, path):
+    target = f"{path}-forks/one"
+
+    with queued(api, client.repositories.fork, path, target) as fork:
+        client.rules.set(f"{path}-forks/", "refs/heads/*", require_signatures=True)
+
+    assert isinstance(fork.exception(), errors.PermissionDenied)
+    assert not client.repositories.exists(target)
 
 
 def test_a_push_that_lost_its_turn_keeps_its_pack(api, work, path, monkeypatch):
