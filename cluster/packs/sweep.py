@@ -66,6 +66,7 @@ from quorepo.cluster.state.machine.lookups.pack_table import (
     pack_holders,
 )
 from quorepo.cluster.state.machine.lookups.tier import stored_among
+from quorepo.cluster.state.machine.purging import unfinished_purges
 from quorepo.cluster.state.machine.schema.recovery import retention_horizon_ms
 from quorepo.cluster.state.machine.tombstones import deleted_before
 from quorepo.cluster.state.store import StateStore
@@ -173,22 +174,27 @@ class Sweeper:
 
     async def run_after_purges(self, is_disk_low: Callable[[], bool]) -> None:
         """Sweeps soon after each purge while the disk is low, because pushes wait for that."""
-        seen = dict.fromkeys(self._layouts, 0)
+        seen = dict.fromkeys(self._layouts, (0, 0))
         swept = seen.copy()
         while True:
             await asyncio.sleep(_PURGE_POLL_S)
             for group in self._layouts if is_disk_low() else ():
-                index = await self._last_erasure_index(group)
+                progress = await self._purge_progress(group)
                 # One poll later, so that the other replicas have the entries that the sweep drops.
-                if index == seen[group] != swept[group]:
+                if progress == seen[group] != swept[group]:
                     await self.sweep(group)
-                    swept[group] = index
-                seen[group] = index
+                    swept[group] = progress
+                seen[group] = progress
 
-    async def _last_erasure_index(self, group: int) -> int:
+    async def _purge_progress(self, group: int) -> tuple[int, int]:
+        """Returns the last erasure's index and the number of unfinished purges. A purge frees the
+        repository's folder with its first entry, and its other files only with its last."""
+
+        def query(connection: sqlite3.Connection) -> tuple[int, int]:
+            return last_erasure_index(connection), len(unfinished_purges(connection))
+
         async with self._locks[group]:
-            read = self._stores[group].read
-            return await asyncio.to_thread(read, "reading purges of", last_erasure_index)
+            return await asyncio.to_thread(self._stores[group].read, "reading purges of", query)
 
     async def _sweep_all(self) -> None:
         for group in sorted(self._layouts):

@@ -3,6 +3,7 @@
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from support.state.lfs_files import adding, oid_of
@@ -10,6 +11,7 @@ from support.state.state_log import REPOSITORY
 from support.state.swept_replica import GROUP, QUARANTINE_S, RETIRED_S, SweptReplica
 
 from quorepo.cluster.apply import DiskActions
+from quorepo.cluster.packs import sweep
 from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.raft.entries import COMMAND, NO_OP
 from quorepo.cluster.state.machine import purging
@@ -118,6 +120,29 @@ def test_the_files_of_a_purges_later_entries_go_at_once_too(replica, monkeypatch
         replica.write(COMMAND, entry := replica.log.command(later))
         replica.store.apply_batch([entry], DiskActions(replica.layout))
     assert (replica.keeps(), replica.keeps(b"second")) == (False, False)
+
+
+async def test_a_low_disk_is_swept_again_when_a_long_purge_ends(replica, monkeypatch):
+    monkeypatch.setattr(purging, "_ROWS_MAX", 1)
+    monkeypatch.setattr(sweep, "_PURGE_POLL_S", 0)
+    first, later = (
+        log_pb2.PurgeRepository(repository_id=REPOSITORY, part=part)
+        for part in (log_pb2.PURGE_PART_FIRST, log_pb2.PURGE_PART_NEXT)
+    )
+    replica.commit(adding(FILE), log_pb2.DeleteRepository(repository_id=REPOSITORY), first)
+    sweeper, polls = replica.new_sweeper(), iter(range(10))
+    sweeper.sweep = mock.AsyncMock()
+
+    def is_disk_low():
+        if (poll := next(polls, None)) is None:
+            raise EOFError
+        if poll == 5:
+            replica.commit(later)
+        return True
+
+    with pytest.raises(EOFError):
+        await sweeper.run_after_purges(is_disk_low)
+    assert sweeper.sweep.await_count == 2
 
 
 def test_emptying_a_tombstone_starts_no_second_retention_and_spares_a_fork(replica):
