@@ -444,18 +444,8 @@ class _Push:
             push_options_max=limits.push_options_max,
             push_options_bytes_max=limits.push_options_bytes_max,
         )
-        has_turn = False
         try:
-            while not parser.finished:
-                if not has_turn and len(parser.commands) > _REFS_WITHOUT_TURN_MAX:
-                    has_turn = True
-                    await self._slot.enter_async_context(
-                        self._pushes.push_slots.turn_for_many_refs()
-                    )
-                piece = await self._incoming.read()
-                if not piece:
-                    parser.close()
-                self._incoming.push_back(parser.feed(piece))
+            await self._read_commands(parser)
         except InvalidArgument as error:
             _advise_on_format(error, target)
             raise
@@ -492,6 +482,19 @@ class _Push:
         if self._capabilities.atomic:
             self._parts.check_atomic()
         return dataclasses.replace(target, object_format=parser.object_format)
+
+    async def _read_commands(self, parser: ReceivePackParser) -> None:
+        """Feeds the parser until the pack begins. A push of very many refs waits for its turn."""
+        has_turn = False
+        while not parser.finished:
+            if not has_turn and len(parser.commands) > _REFS_WITHOUT_TURN_MAX:
+                await self._slot.enter_async_context(self._pushes.push_slots.turn_for_many_refs())
+                has_turn = True
+
+            piece = await self._incoming.read()
+            if not piece:
+                parser.close()
+            self._incoming.push_back(parser.feed(piece))
 
     async def _handle(self, target: Target, problem: QuorepoError | None) -> None:
         """Checks and commits the push, and records the outcome.

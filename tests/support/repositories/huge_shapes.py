@@ -36,6 +36,8 @@ HUGE_SHAPES = {
     "files": Shape(file_bytes=200 * MB),
     "messages": Shape(message_bytes=50 * MB, commits=6),
     "squashes": Shape(message_bytes=MB, commits=1000),
+    # The edge reads each of these objects itself.
+    "just below": Shape(files=80_000, file_bytes=4 * MB, message_bytes=4 * MB, commits=60),
     "deep": Shape(depth=2000),
     "repeated": Shape(repeats=10),
     "octopus": Shape(parents=10_000),

@@ -46,6 +46,7 @@ SHORT_TIMEOUTS = {"QUOREPO_API__READ_TIMEOUT_S": "2", "QUOREPO_LIMITS__WORKER_TI
 OVER_A_LIMIT = {
     "wide": {"/commit/main.patch"},
     "files": {"/blame/main/new/file", "/commit/main.patch", "/compare/main~1...main.diff", "Blame"},
+    "just below": {"/commit/main.patch", "/compare/main~1...main.diff", "Blame", "GetSignedBytes"},
     "messages": {"GetSignedBytes"},
 }
 
