@@ -34,7 +34,8 @@ ADDED_MIB_MAX = 250
 REF_CACHES_MIB = 350
 WAITED_CPU_S_MAX = 1.0
 KILLED_AT_MIB = 1500  # to protect the machine
-REFUSALS = errors.LimitExceeded, errors.Unavailable, PageRefused
+# A download that fails after its start is reset.
+REFUSALS = errors.LimitExceeded, errors.Unavailable, PageRefused, ConnectionResetError
 SETTINGS = {
     "QUOREPO_PUSH__LAND_PREFIX": "refs/land",
     **{f"QUOREPO_{section}__ALLOW_{what}": "true"
