@@ -23,6 +23,7 @@ AFTER_SNAPSHOTS = (
     "If all machines were restored from snapshots, a refused disk may have the newest pushes: stop "
     'all nodes, and follow "Machines restored from snapshots" in docs/recovery.md'
 )
+OTHER_LOG = "its disk has acknowledged writes that the leader lacks"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -40,9 +41,9 @@ class WrongDisk:
 
     @property
     def is_older_copy(self) -> bool:
-        """Whether the disk only went back in time. A recovery may use it, unlike a disk with a
-        wrong state, or a second copy of one that runs."""
-        return self.reason in ("older-start", "other-history", "forgotten")
+        """Whether the disk is a sound copy from another time than the others. A recovery may use
+        it, unlike a disk with a wrong state, or a second copy of one that runs."""
+        return self.reason in ("older-start", "other-history", "forgotten", "other-log")
 
     def text(self, node: str) -> str:
         """Returns a message that says what happened and what to do."""

@@ -28,6 +28,19 @@ from quorepo.cluster.raft.reconfiguration import Membership
 from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import failpoint
 
+
+class OtherLog(FatalError):
+    """Raised when a leader contradicts an entry that is committed here.
+
+    Raft rules that out unless a majority of the disks went back in time. This disk may then be the
+    only one with acknowledged entries.
+    """
+
+    def __init__(self, message: str, leader: str) -> None:
+        super().__init__(message, exit_code=FatalError.EXIT_WRONG_DISK)
+        self.leader = leader
+
+
 # A fetch that failed is started again this often, for as long as the entry waits.
 _FETCH_RETRY_S = 0.2
 # Packs of later entries that are fetched while one entry waits.
@@ -95,7 +108,7 @@ class Appending:
         if engine.installing:
             self._reply(node, message, success=False, next_index=engine.log.last_index + 1)
             return
-        prev, prev_term, entries = self._beyond_commit(message)
+        prev, prev_term, entries = self._beyond_commit(node, message)
         last_index = engine.log.last_index
         if prev > last_index:
             self._reply(node, message, success=False, next_index=last_index + 1)
@@ -123,7 +136,7 @@ class Appending:
             engine.leader = node
         self._elections.note_contact(node)
 
-    def _beyond_commit(self, message: AppendEntries) -> tuple[int, int, list[LogEntry]]:
+    def _beyond_commit(self, node: Node, message: AppendEntries) -> tuple[int, int, list[LogEntry]]:
         """The append without the entries that are committed here. Every later leader has the same
         entries (Raft 5.4.3), and our log may have dropped them."""
         engine = self._engine
@@ -138,10 +151,11 @@ class Appending:
         known = entries[: commit_index - prev]
         committed_term = engine.log.term_at(commit_index)
         if len(known) == commit_index - prev and term_of(known[-1]) != committed_term:
-            raise FatalError(
-                f"group {engine.group}: entry {commit_index} is committed with term "
+            raise OtherLog(
+                f"entry {commit_index} of group {engine.group} is committed with term "
                 f"{committed_term}, but the leader of "
-                f"term {message['term']} has it with term {term_of(known[-1])}"
+                f"term {message['term']} has it with term {term_of(known[-1])}",
+                node.id,
             )
         return commit_index, committed_term, entries[len(known) :]
 

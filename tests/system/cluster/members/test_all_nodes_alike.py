@@ -116,3 +116,44 @@ def test_machines_from_snapshots_lose_no_push_of_either_history(own_cluster, wor
     assert branches(url) == {"first", "restored"}
     git(f"--git-dir={tmp_path}/out/{PATH}.git", "push", url, "during:refs/heads/saved")
     assert "saved" in branches(url)
+
+
+@pytest.mark.slow
+@pytest.mark.expects_traceback("is committed with term")
+def test_a_node_with_pushes_that_a_restored_majority_lacks_keeps_them(own_cluster, work, tmp_path):
+    demo = own_cluster
+    push(demo, work, "n1", "first")
+    kill_all(demo)
+    for name in ("n1", "n2"):
+        shutil.copytree(demo.nodes[name].data_dir, tmp_path / name)
+    for name in demo.nodes:
+        demo.restart(name)
+    for name in demo.nodes:
+        demo.wait_until_serving(name)
+    for _ in range(5):
+        push(demo, work, "n3", "during")
+    term = demo.status("n3")["groups"][1]["term"]
+    kill_all(demo)
+
+    # Like a follower that has not heard of the others' later starts.
+    (demo.nodes["n3"].data_dir / "known-disks.json").unlink()
+    for name in ("n1", "n2"):
+        shutil.rmtree(demo.nodes[name].data_dir)
+        shutil.copytree(tmp_path / name, demo.nodes[name].data_dir)
+    while True:  # Raft tells two entries apart only by their terms
+        for name in ("n1", "n2"):
+            demo.restart(name)
+        demo.wait_until_serving("n1")
+        if demo.status("n1")["groups"][1]["term"] > term:
+            break
+        kill_all(demo)
+    for _ in range(10):
+        push(demo, work, "n1", "restored")
+    demo.restart("n3")
+
+    eventually((demo.nodes["n3"].data_dir / "wrong-disk").exists, what="n3 goes out of service")
+    advice = "keep every disk, and do not replace n3"
+    eventually(lambda: advice in demo.cli("cluster", "health", node="n1", check=False).stdout)
+    kill_all(demo)
+    assert offline(demo, "n3", "node", "export", tmp_path / "out").returncode == 0
+    assert branches(str(tmp_path / f"out/{PATH}.git")) == {"first", "during"}
