@@ -45,7 +45,9 @@ _SQLITE_MAYBE_FULL = ("SQLITE_CANTOPEN", "SQLITE_IOERR_SHMOPEN", "SQLITE_IOERR_S
 _TRIAL_BYTES = 1024 * 1024
 _TRIAL_FILES = 3  # SQLite may have deleted its two helper files again
 _POLL_INTERVAL_S = 0.25
-_RECOVERY_MARGIN = 1.05  # of the mark: what is freed and used again must not switch it to and fro
+RECOVERY_PERCENT = 5  # above the mark: what is freed and used again must not switch it to and fro
+_RECOVERY_MARGIN = 1 + RECOVERY_PERCENT / 100
+_AFTER_A_REFUSAL = f", and {RECOVERY_PERCENT} % more once the disk was full"
 
 
 class _Spare:
@@ -280,7 +282,7 @@ class DiskReserve:
         share = "" if mark == self._reserve_bytes else " / 2"
         return StorageFull(
             f"the disk of this node is full: {self._free_bytes} bytes are free, and "
-            f"{RESERVE_KEY}{share} = {mark} are kept in reserve",
+            f"{RESERVE_KEY}{share} = {mark} are kept in reserve{_AFTER_A_REFUSAL}",
             next_step=f"free space below its data directory, or lower {RESERVE_KEY}",
         )
 
@@ -288,7 +290,7 @@ class DiskReserve:
         share = "" if mark == self._reserve_inodes else " / 2"
         return StorageFull(
             f"the disk of this node has too few free inodes: {self._free_inodes}, and "
-            f"{INODES_KEY}{share} = {mark} are kept in reserve",
+            f"{INODES_KEY}{share} = {mark} are kept in reserve{_AFTER_A_REFUSAL}",
             next_step="remove small files from its file system (df -i), or lower " + INODES_KEY,
         )
 

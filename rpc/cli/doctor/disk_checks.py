@@ -25,6 +25,7 @@ from quorepo.cluster.wrong_disk import next_step, read_wrong_disk
 from quorepo.rpc.cli.doctor.findings import Finding, Machine, Severity
 from quorepo.rpc.node.requirements import file_system, machine_problems
 from quorepo.storage.disk import disk_error
+from quorepo.storage.disk.disk_space import RECOVERY_PERCENT
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.ownership import node_user, service_account, user_name
 from quorepo.storage.empty_disk_advice import advice_to_empty
@@ -303,7 +304,8 @@ def check_free_space(machine: Machine) -> Iterator[Finding]:
     status = os.statvfs(folder)
     free, whole = status.f_bavail * status.f_frsize, status.f_blocks * status.f_frsize
     numbers = f"{_gib(free)} of {_gib(whole)} free, reserve {_gib(reserve)}"
-    step = f"free up space or enlarge the disk of {folder}; then writes resume automatically"
+    resumes = f"writes resume automatically at {RECOVERY_PERCENT} % above the reserve"
+    step = f"free up space or enlarge the disk of {folder}; {resumes}"
     # A disk that is a cache fills up to the space that the operator chose.
     is_chosen = machine.config.tier.url and machine.config.tier.free_bytes_min is not None
     if free < reserve:
@@ -319,8 +321,7 @@ def check_free_space(machine: Machine) -> Iterator[Finding]:
             "error",
             f"{status.f_favail} of {status.f_files} inodes free, reserve {inodes}: this node "
             "refuses pushes and leads no group",
-            f"remove small files from the file system of {folder} (df -i); then writes resume "
-            "automatically",
+            f"remove small files from the file system of {folder} (df -i); {resumes}",
         )
     elif status.f_files and status.f_favail * 20 < status.f_files:
         yield Finding(

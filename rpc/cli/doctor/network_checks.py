@@ -277,7 +277,8 @@ def check_heard(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]:
                 12,
                 "warning",
                 f"{other.name} does not count {own} as a member",
-                "this node may have been removed, or belong to another cluster; run quorepo status",
+                f"{other.name} may have an empty or wrong disk, or this node may have been removed "
+                "or belong to another cluster; keep every disk, and run quorepo cluster health",
             )
         if not all(replica.connected for replica in replicas):
             return Finding(

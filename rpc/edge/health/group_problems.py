@@ -28,6 +28,7 @@ from quorepo.rpc.edge.members.state_problems import blocks_catching_up
 from quorepo.v1 import cluster_pb2
 
 LAG_ENTRIES_MAX = 1000
+_BEFORE_STARTING = "If machines were restored from snapshots, first read docs/recovery.md"
 # The phases of a member that has started without its data.
 EMPTY_DISK_PHASES = (
     NodePhase.WAITS_FOR_REPLACE,
@@ -301,7 +302,8 @@ def _to_a_majority(votes: _Votes, status: cluster_pb2.GetStatusResponse) -> str:
     steps = []
     if wrong or empty:
         nodes = ", ".join(sorted([*wrong, *empty]))
-        steps.append(f"check the mounts on {nodes}, and restart each on its own data volume")
+        each = "each" if len(wrong) + len(empty) > 1 else "it"
+        steps.append(f"check the mounts on {nodes}, and restart {each} on its own data volume")
     if unexplained:
         steps.append(f"run quorepo doctor --config FILE on {', '.join(unexplained)}")
     if full:
@@ -310,13 +312,16 @@ def _to_a_majority(votes: _Votes, status: cluster_pb2.GetStatusResponse) -> str:
         steps.append(f"fix the disk of {', '.join(hung)}")
     if votes.silent:
         count = min(votes.majority - votes.working, len(votes.silent))
-        steps.append(f"start {count} of {', '.join(votes.silent)}")
+        some = f"{count} of " if count < len(votes.silent) else ""
+        steps.append(f"start {some}{', '.join(votes.silent)}")
     step = f"keep every disk; {', or '.join(steps)}"
 
     # A refused disk may have pushes that the survivor lacks, so no recovery may begin without it.
     if wrong:
         return f"{step}. {AFTER_SNAPSHOTS}"
     step += "; waiting loses no acknowledged push"
+    if votes.silent:
+        step += f". {_BEFORE_STARTING}"
     if full:
         return f"{step}. See {FULL_DISKS_GUIDE}"
     if len(votes.voters) - len(votes.silent) - len(empty) - len(hung) >= votes.majority:

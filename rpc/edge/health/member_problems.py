@@ -11,6 +11,7 @@ from quorepo.cluster.members.fitness import Sign
 from quorepo.cluster.members.lag import LAG_MS_MAX
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.problem_kinds import Kind
+from quorepo.cluster.wrong_disk import AFTER_SNAPSHOTS, OTHER_LOG
 from quorepo.cluster.wrong_disk import next_step as wrong_disk_step
 from quorepo.rpc.common.loopback import stays_here
 from quorepo.rpc.edge.health.fitness_problems import RESTART_ADVICE, fitness_problems
@@ -19,6 +20,7 @@ from quorepo.rpc.edge.health.link_problems import is_cut_off
 from quorepo.rpc.edge.health.problem import Problem, Severity, is_member
 from quorepo.rpc.edge.health.procedures import come_back, leave_old_cluster
 from quorepo.rpc.edge.health.services import service_of, why_not_ready
+from quorepo.storage.disk.disk_space import RECOVERY_PERCENT
 from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.processes.external_calls import DNS
 from quorepo.v1 import cluster_pb2
@@ -288,8 +290,8 @@ def _of_disk(
             Kind.DISK_FULL,
             "warning",
             f"the disk of {name} is full ({left} free, less than "
-            f"storage.reserve_{condition.disk_lacks}): {name} refuses pushes"
-            + (", and does not count toward the majority" if condition.disk_full else ""),
+            f"storage.reserve_{condition.disk_lacks} plus {RECOVERY_PERCENT} %): {name} refuses "
+            "pushes" + (", and does not count toward the majority" if condition.disk_full else ""),
             f"on {name}: {'df -i' if inodes else 'df'}; free up space on its data disk, or enlarge "
             "the disk; the node resumes automatically" + (_WHAT_A_CACHE_KEEPS if is_cache else ""),
         )
@@ -336,7 +338,9 @@ def _wrong_disk(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusRespo
     finding = re.match(r".*?\(said by [^)]*\)|[^;]*", node.problem)
     assert finding is not None
 
-    if has_working_majority(status):
+    if OTHER_LOG in node.problem:  # here the majority is what lacks pushes
+        step = f"keep every disk, and do not replace {name}. {AFTER_SNAPSHOTS}"
+    elif has_working_majority(status):
         step = (
             f"check the mounts on {name}; if its own data volume is lost: "
             f"{_replacement(name, on='that disk')}"

@@ -19,6 +19,10 @@ from quorepo.rpc.edge.health.services import CUT_OFF, Service
 from quorepo.v1.cluster_pb2 import GetStatusResponse
 
 _AFTER_THE_FIRST = "no action until the first problem is solved"
+_START_WHEN_FIXED = (
+    "start it once it has a release without the bug, because a node needs a majority to try the "
+    "entry again"
+)
 
 # Their steps are commands that need a majority.
 _NEED_A_MAJORITY = frozenset({
@@ -97,9 +101,13 @@ def with_safe_advice(problems: Sequence[Problem], status: GetStatusResponse) -> 
     if problems and problems[0].kind in causes and problems[0].severity == "critical":
         postponed |= _SYMPTOMS
 
+    steps = dict.fromkeys(postponed, _AFTER_THE_FIRST)
+    if Kind.NODE_SILENT in steps and problems[0].kind == Kind.ENTRY_FAILS:
+        steps[Kind.NODE_SILENT] = _START_WHEN_FIXED
+
     return [
-        dataclasses.replace(one, next_step=_AFTER_THE_FIRST)
-        if position and one.kind in postponed
+        dataclasses.replace(one, next_step=steps[one.kind])
+        if position and one.kind in steps
         else one
         for position, one in enumerate(problems)
     ]

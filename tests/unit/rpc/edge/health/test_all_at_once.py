@@ -151,6 +151,12 @@ def test_a_shared_cause_comes_first_with_one_step(states, kind, cause, step):
     assert not re.search(r"restart|election|firewall|port|quorepo \w", other_steps)
 
 
+def test_a_node_that_was_stopped_for_a_fixed_release_is_to_be_started():
+    status = status_of({"n1": "core restarting", "n2": "stopped", "n3": "stopped"})
+    steps = [one.next_step for one in assess(status).problems if one.kind == "node_silent"]
+    assert [step.startswith("start it once") for step in steps] == [True, True]
+
+
 @pytest.mark.parametrize("state", ["wrong", "wrong, 0.13", "empty", "hung"])
 def test_with_a_working_majority_one_bad_disk_is_still_replaced(state):
     problems = assess(status_of({"n1": "sound", "n2": "sound", "n3": state})).problems

@@ -10,6 +10,7 @@ from support.cli import Run
 
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.problem_kinds import Kind
+from quorepo.cluster.wrong_disk import OTHER_LOG
 from quorepo.rpc.edge.health.assessment import assess
 from quorepo.rpc.edge.health.group_problems import group_problems
 from quorepo.v1 import cluster_pb2
@@ -216,11 +217,16 @@ SITUATIONS = {
         "pushes and clones at n1, n2; nothing at n3 (it is out of service)", NONE_MAY_FAIL,
         ["n3 is out of service: its disk is an old copy"],
     ),
+    "a disk with pushes that the majority lacks": (
+        node(2, problem=f"{OTHER_LOG}: entry 9 (said by n1); keep it", ready=False), "degraded",
+        {"out_of_service", "next_failure"}, None, NONE_MAY_FAIL,
+        ["keep every disk, and do not replace n3", "Machines restored from snapshots"],
+    ),
     "a disk below its reserve": (
         condition(2, disk_lacks="bytes", disk_free_bytes=50 * 2**20), "degraded", {"disk_full"},
         "pushes and clones at n1, n2; clones only at n3 (its disk is full: fewer free bytes than "
         "its reserve)",
-        ONE_MAY_FAIL, ["n3 is full (50 MiB free, less than storage.reserve_bytes)", "df;"],
+        ONE_MAY_FAIL, ["n3 is full (50 MiB free, less than storage.reserve_bytes plus 5 %)"],
     ),
     "all disks below their reserve": (
         all_of(*(condition(position, disk_lacks="bytes") for position in range(3))), "unavailable",
@@ -256,7 +262,7 @@ SITUATIONS = {
     "one down, one that stores nothing": (
         all_of(down(1), condition(2, disk_lacks="bytes", disk_full=True)), "unavailable",
         {"node_silent", "disk_full", "no_majority"}, None, STOPPED,
-        ["enlarge the data disk of n3, or free up space on it, or start 1 of n2"],
+        ["enlarge the data disk of n3, or free up space on it, or start n2"],
     ),
     "a clock that is hours behind": (
         condition(2, clock_offset_ms=-3 * HOUR_MS), "degraded", {"clock_off"},
