@@ -250,6 +250,7 @@ class RepositoryServiceServicer:
 
     def GetRepositoryChecksum(self, request, context):
         """A digest of all refs, kept by the replicated log: equal on all replicas at one revision.
+        It depends on the history of the refs too, so it cannot compare two repositories.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -80,7 +80,9 @@ class RepositoryServiceStub:
     """Whether a path has a repository that the caller may read, without an error when it has none."""
     GetRepositorySize: _grpc.UnaryUnaryMultiCallable[_repository_pb2.GetRepositorySizeRequest, _repository_pb2.GetRepositorySizeResponse]
     GetRepositoryChecksum: _grpc.UnaryUnaryMultiCallable[_repository_pb2.GetRepositoryChecksumRequest, _repository_pb2.GetRepositoryChecksumResponse]
-    """A digest of all refs, kept by the replicated log: equal on all replicas at one revision."""
+    """A digest of all refs, kept by the replicated log: equal on all replicas at one revision.
+    It depends on the history of the refs too, so it cannot compare two repositories.
+    """
     FsckRepository: _grpc.UnaryUnaryMultiCallable[_repository_pb2.FsckRepositoryRequest, _repository_pb2.FsckRepositoryResponse]
     """Reads every object of the repository on the node that receives the call, checks it as `git fsck` does,
     and checks that everything it refers to exists. Takes minutes for large repositories.
@@ -142,7 +144,9 @@ class RepositoryServiceAsyncStub(RepositoryServiceStub):
     """Whether a path has a repository that the caller may read, without an error when it has none."""
     GetRepositorySize: _aio.UnaryUnaryMultiCallable[_repository_pb2.GetRepositorySizeRequest, _repository_pb2.GetRepositorySizeResponse]  # type: ignore[assignment]
     GetRepositoryChecksum: _aio.UnaryUnaryMultiCallable[_repository_pb2.GetRepositoryChecksumRequest, _repository_pb2.GetRepositoryChecksumResponse]  # type: ignore[assignment]
-    """A digest of all refs, kept by the replicated log: equal on all replicas at one revision."""
+    """A digest of all refs, kept by the replicated log: equal on all replicas at one revision.
+    It depends on the history of the refs too, so it cannot compare two repositories.
+    """
     FsckRepository: _aio.UnaryUnaryMultiCallable[_repository_pb2.FsckRepositoryRequest, _repository_pb2.FsckRepositoryResponse]  # type: ignore[assignment]
     """Reads every object of the repository on the node that receives the call, checks it as `git fsck` does,
     and checks that everything it refers to exists. Takes minutes for large repositories.
@@ -297,7 +301,9 @@ class RepositoryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _repository_pb2.GetRepositoryChecksumRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_repository_pb2.GetRepositoryChecksumResponse, _abc.Awaitable[_repository_pb2.GetRepositoryChecksumResponse]]:
-        """A digest of all refs, kept by the replicated log: equal on all replicas at one revision."""
+        """A digest of all refs, kept by the replicated log: equal on all replicas at one revision.
+        It depends on the history of the refs too, so it cannot compare two repositories.
+        """
 
     @_abc_1.abstractmethod
     def FsckRepository(
