@@ -41,6 +41,7 @@ _EMPTY: Tree = {}
 # These apply only outside the workers.
 _HELD_BYTES_PER_STEP = 16 * 1024
 _WIDE_BYTES = 1024 * 1024  # a larger tree is searched for a path, not parsed: about 25,000 entries
+_SEARCHES_MAX = 64  # of one wide tree; they take as long as a worker needs to find all names
 _LINES_MAX = 50_000  # of a file in a query: libgit2 compares them in one call that holds the GIL
 # What `hold` counts for each of these, in bytes of memory or in as much time.
 _PARSED_FACTOR = 5
@@ -103,6 +104,7 @@ class History:
             budget = budget or read_budget.SHORT_READ.steps
         self._left: float | None = budget
         self._expected: Collection[bytes] = ()
+        self._searches: dict[bytes, int] = {}
         self._wide: dict[bytes, dict[bytes, tuple[bytes, bytes] | None]] = {}
         self._findall = named_entry_pattern(self.hash_bytes).findall
 
@@ -206,11 +208,20 @@ class History:
         known = self._caches.trees.get(tree)
         if known is not None:
             return known.get(name)
-        return self.named(tree, name) if self.is_wide(tree) else self.tree(tree).get(name)
+        if tree in self._wide:
+            return self._named_by_worker(tree, name)
+        if not self.is_wide(tree):
+            return self.tree(tree).get(name)
 
-    def expect(self, names: Collection[bytes]) -> None:
-        """Announces names that will be looked up, so that a worker finds them all in one job."""
-        self._expected = names
+        self._searches[tree] = searches = self._searches.get(tree, 0) + 1
+        if searches > _SEARCHES_MAX and self._expected:
+            return self._named_by_worker(tree, name)
+        return self.named(tree, name)
+
+    def expect(self, paths: Collection[bytes]) -> None:
+        """Announces paths that will be looked up, so that a worker finds all their names in a wide
+        tree in one job."""
+        self._expected = paths
 
     def named(self, tree: bytes, name: bytes) -> tuple[bytes, bytes] | None:
         """(mode, id) of the entry of that name in one tree. Raises NotFound, InvalidArgument.
@@ -237,7 +248,7 @@ class History:
         if name not in known:
             if (kind := self.objects.object_type(tree)) != TREE:
                 raise self.wrong_kind(tree, kind, TREE)
-            names = sorted({name, *self._expected})
+            names = sorted({name, *b"/".join(self._expected).split(b"/")})
             found = excerpt(self.objects, FindEntries(tree, names))
             known.update(zip(names, found, strict=True))
         return known[name]

@@ -244,7 +244,7 @@ class _Batch:
         self._root = b""
         if any(item.path for item in request.items):
             self._root = tree_of(history, view, request.commit, b"")[1]
-            history.expect({item.path.rpartition(b"/")[2] for item in request.items})
+            history.expect([item.path for item in request.items])
 
     def next_blobs(self) -> list[_Response.Blob]:
         """Reads the next batch of blobs; small ones come with their content."""

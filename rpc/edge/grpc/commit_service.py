@@ -56,6 +56,7 @@ _LAST_COMMITS_MAX = 100
 # Each last commit is cut to these sizes when the answer would be too large.
 _LAST_MESSAGE_BYTES_MAX, _LAST_HEADER_BYTES_MAX = 16 * 1024, 2048
 _MATCHES = 100
+_BLAMED_BYTES_MAX = 512 * 1024  # of the commits that a blame holds until they are sent
 _COMMITS_AT_ONCE_MAX = 40  # more would use up the budget of the event loop, and be read twice
 _CHECKED_AT_ONCE_MAX = 50  # names; more are looked up in a thread
 # Commits that the names of one request may walk past (`~N`, `^`): enough for any single name,
@@ -419,7 +420,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         async def read_commits(oids: Sequence[bytes]) -> Sequence[commit_pb2.Commit]:
             is_small = len(oids) <= _COMMITS_AT_ONCE_MAX
             return await self._history.read(
-                view, lambda history: commit_messages(view, oids), small=is_small
+                view, lambda history: commit_messages(view, oids, _BLAMED_BYTES_MAX), small=is_small
             )
 
         async with contextlib.aclosing(

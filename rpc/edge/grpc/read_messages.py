@@ -169,13 +169,16 @@ def short_commit_message(
     return made
 
 
-def commit_messages(view: RepositoryView, oids: Sequence[bytes]) -> list[commit_pb2.Commit]:
-    """Returns these commits as API messages, or only the first ones if they are very long."""
+def commit_messages(
+    view: RepositoryView, oids: Sequence[bytes], bytes_max: int | None = None
+) -> list[commit_pb2.Commit]:
+    """Returns these commits as API messages, up to the first with which they pass `bytes_max`. By
+    default that is more than an answer holds."""
     commits, read_bytes = [], 0
     for oid in oids:
         commits.append(commit_pb2.Commit())
         read_bytes += _read_into(commits[-1], view, oid)
-        if read_bytes > _PAGE_BYTES_MAX:
+        if read_bytes > (bytes_max or _PAGE_BYTES_MAX):
             break
     return commits
 

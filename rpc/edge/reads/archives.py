@@ -47,6 +47,7 @@ class Archive:
     def stream(self, history: History, view: RepositoryView, bytes_max: int) -> streams.Archive:
         """Resolves the revision and returns the archive's job. Raises NotFound, InvalidArgument."""
         commit, tree = tree_of(history, view, self.revision, self.folder)
+        history.expect(self.paths)
         for path in self.paths:
             objects.entry_at(history, tree, path)
         paths = () if b"" in self.paths else self.paths  # the root includes all others

@@ -324,6 +324,22 @@ def test_a_batch_in_a_wide_folder_needs_one_job(api, client, tmp_path, monkeypat
     assert [blob.data for blob in blobs] == [b"small\n"] * 200 + [None] * 100
     assert jobs.get() == before + 1
 
+    list(client.blobs.batch("batch", [path + b"/below" for path in paths], "main"))
+    assert jobs.get() == before + 2
+
+
+def test_a_batch_does_not_search_a_wide_folder_for_each_path(client, tmp_path, monkeypatch):
+    monkeypatch.setattr(history_source, "_WIDE_BYTES", LOWERED_BYTES)  # the edge may read it
+    pushed(client, tmp_path, "searched", Shape(files=3000))
+    searches, search = [], history_source.named_entry
+    monkeypatch.setattr(history_source, "named_entry", lambda *a: searches.append(1) or search(*a))
+    paths = [b"new/sample-%08d.json" % n for n in range(2000, 3100)]
+
+    blobs = list(client.blobs.batch("searched", paths, "main"))
+
+    assert [blob.data for blob in blobs] == [b"small\n"] * 1000 + [None] * 100
+    assert 0 < len(searches) < 200
+
 
 def test_a_page_of_long_messages_reads_little_more_than_it_returns(client, tmp_path, inflated):
     pushed(client, tmp_path, "squashes", Shape(message_bytes=MB, commits=80))
