@@ -96,8 +96,11 @@ def push_copies_of_refs(client, path):
     client.refs.get(path, f"refs/tags/copy{len(refs) - 1}")
 
 
-def steps(client, work, url, path, done, token=TOKEN):
-    """Returns the calls that run once and in order. `done` has the results of the earlier ones."""
+def steps(client, work, url, path, done, token=TOKEN, sent_refs=()):
+    """Returns the calls that run once and in order. `done` has the results of the earlier ones.
+
+    `sent_refs` limits the push mirror, which takes a push for every 900 refs.
+    """
     do, refs, repositories = client.operations, client.refs, client.repositories
     fork, by = f"{path}-fork", {"message": "m", "author": ADA}
 
@@ -116,9 +119,9 @@ def steps(client, work, url, path, done, token=TOKEN):
     def synced(path):
         assert not client.mirrors.sync(path)[0].status.is_failing
 
-    def mirrored(path, url, direction, target):
+    def mirrored(path, url, direction, target, patterns=()):
         repositories.create(target)
-        client.mirrors.add(path, url, direction, **login)
+        client.mirrors.add(path, url, direction, refs=patterns, **login)
         synced(path)
         refs.get(target, "refs/heads/main")
 
@@ -159,9 +162,11 @@ def steps(client, work, url, path, done, token=TOKEN):
         "ResumeMirror": lambda: client.mirrors.resume(mirror),
         "SyncMirrors": lambda: synced(mirror),
         "AddMirror push": lambda: mirrored(
-            f"{path}-copy", f"{source}-sent", "push", f"{path}-sent"
+            f"{path}-copy", f"{source}-sent", "push", f"{path}-sent", sent_refs
         ),
-        "ReceivePack of many refs": lambda: push_copies_of_refs(client, f"{path}-sent"),
+        "ReceivePack of many refs": lambda: push_copies_of_refs(
+            client, f"{path}-copy" if sent_refs else f"{path}-sent"
+        ),
         "Watch": lambda: next(client.events.watch(f"{path}-import", from_beginning=True)),
         "PurgeRepository": lambda: repositories.purge(
             repositories.delete(f"{path}-import").repository_id

@@ -186,7 +186,8 @@ def test_eight_callers_add_little_memory_and_delay_nobody(tmp_path, name):
                 client.webhooks.remove("huge", hook.id)
 
             done = {"GetRepository": client.repositories.get("huge")}
-            for call_name, call in steps(client, work, url, "huge", done, demo.token).items():
+            sent = ("refs/heads/main", "refs/heads/pull/9*") if shape.refs else ()
+            for call_name, call in steps(client, work, url, "huge", done, demo.token, sent).items():
                 watch.begin(call_name)
                 # A hostile shape's later steps lack what the refused ones would have made.
                 done[call_name] = attempt(call_name, call, Exception if shape.is_hostile else ())
