@@ -105,7 +105,7 @@ class NodeIdentity:
                 f"{data_dir} belongs to node {identity.node!r}, but the configuration says "
                 f"{node!r}",
                 unchanged=True,
-                next_step="correct node.name or node.data_dir",
+                next_step="check the mounts, or correct node.name or node.data_dir",
                 exit_code=FatalError.EXIT_CONFIG,
             )
         if not start:

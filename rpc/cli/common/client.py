@@ -121,7 +121,10 @@ def failure_of(error: ApiError, settings: Settings, *, done: str = "") -> Failur
     elif isinstance(error, errors.Unavailable):
         exit_code = EXIT_UNAVAILABLE
         if not next_step:
-            next_step = "try another node with --endpoint HOST:PORT, or look at the nodes' logs"
+            next_step = (
+                "try another node with --endpoint HOST:PORT, or look at the nodes' logs; "
+                "quorepo doctor --config FILE on a node says why it stopped"
+            )
         if settings.ca_file:
             next_step = ca_file_warning(settings, days=0) or next_step
     elif isinstance(error, errors.Unauthenticated):

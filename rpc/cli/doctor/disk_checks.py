@@ -229,7 +229,7 @@ def _identity_problem(path: Path, name: str) -> Finding | None:
             2,
             "error",
             f"{path} belongs to node {owner!r}, but the configuration says {name!r}",
-            "correct node.name or node.data_dir",
+            "check the mounts, or correct node.name or node.data_dir",
         )
     return None
 
