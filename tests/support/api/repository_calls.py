@@ -99,7 +99,7 @@ def push_copies_of_refs(client, path):
 def steps(client, work, url, path, done, token=TOKEN, sent_refs=()):
     """Returns the calls that run once and in order. `done` has the results of the earlier ones.
 
-    `sent_refs` limits the push mirror, which takes a push for every 900 refs.
+    `sent_refs` limits the push mirror, which takes a push for every 1,000 refs.
     """
     do, refs, repositories = client.operations, client.refs, client.repositories
     fork, by = f"{path}-fork", {"message": "m", "author": ADA}

@@ -31,6 +31,7 @@ from quorepo.cluster.replica_maintenance import ReplicaMaintenance
 from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.state.sums.head import drop_sums
 from quorepo.internal.v1 import core_pb2, log_pb2
+from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.schedules import Schedule
 
@@ -221,7 +222,7 @@ async def test_a_node_tells_of_a_page_and_compares_what_differed_when_it_applied
     apply, nothing = SimpleNamespace(), cast("Any", None)
     node = Node(tmp_path / "n1")
     disk: Any = SimpleNamespace(
-        layouts={GROUP: node.layout}, stores={}, held=DurablePacks(), space=nothing
+        layouts={GROUP: node.layout}, stores={}, held=DurablePacks(), space=DiskReserve(tmp_path, 0)
     )
     maintenance = ReplicaMaintenance(
         replica_id="n1@d1", founding=log_pb2.Configuration(), disk=disk,

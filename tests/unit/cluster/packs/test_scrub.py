@@ -38,6 +38,7 @@ from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.rpc.config import node_config
 from quorepo.rpc.node import core_main
+from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout, ensure_repository, retire_repository
 from quorepo.storage.disk.lfs_files import lfs_name, lfs_oid, store_lfs_files
 from quorepo.storage.disk.schedules import Schedule
@@ -207,7 +208,7 @@ def configured(
         core_main._run()
         nothing: Any = None
         disk: Any = SimpleNamespace(
-            layouts={GROUP: node.layout}, stores={}, held=node.held, space=nothing
+            layouts={GROUP: node.layout}, stores={}, held=node.held, space=DiskReserve(tmp_path, 0)
         )
         host: Any = Host()
         packs: Any = node.others
