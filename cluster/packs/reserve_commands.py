@@ -11,7 +11,7 @@ from quorepo.cluster.state.machine.schema.policy_kinds import RULE
 from quorepo.internal.v1 import access_pb2, log_pb2
 
 # The free space is measured only a few times a second, and a record's size is the user's choice.
-_ACCESS_BYTES_MAX = 16 * 1024
+ACCESS_BYTES_MAX = 16 * 1024
 
 _ALWAYS = frozenset({
     "delete_repository", "bury_repository", "release_path", "purge_repository",
@@ -26,7 +26,7 @@ def may_use_reserve(command: log_pb2.Command) -> bool:
     """Returns whether a command revokes access, stops growth, or leads to free space."""
     match kind := command.WhichOneof("kind"):
         case "change_access":
-            return command.ByteSize() <= _ACCESS_BYTES_MAX and _restricts(command.change_access)
+            return command.ByteSize() <= ACCESS_BYTES_MAX and _restricts(command.change_access)
         case "update_repository":
             # Without any field it advances log time, by which retentions end.
             update = command.update_repository

@@ -14,6 +14,7 @@ import os
 import time
 from sqlite3 import Connection
 
+from quorepo.cluster.packs.reserve_commands import ACCESS_BYTES_MAX
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.lookups.access import CredentialRow, grant_after, grants_below
 from quorepo.cluster.state.machine.schema.access import (
@@ -79,6 +80,8 @@ _STATUS_TIMEOUT_S = 4.0
 _USE_INTERVAL_S = 5.0
 _USES_PER_ENTRY_MAX = 2000
 _REVOKED_MAX = 1000  # grants in one entry
+# Such an entry must be accepted on full disks. The rest is for its subject, folder and actor.
+_REVOKED_BYTES_MAX = ACCESS_BYTES_MAX * 3 // 4
 _REVOKE_BELOW_LEVEL = 7
 _RENAME_CALLBACK_LEVEL = 7
 
@@ -150,9 +153,7 @@ class AccessChanges:
         if removal.scope.endswith("/"):
             await self._reads.states.confirm(timeout_s)
             scopes = await self._directory.many_rows(_granted_scopes, removal) or scopes
-        *earlier, last = (
-            scopes[start : start + _REVOKED_MAX] for start in range(0, len(scopes), _REVOKED_MAX)
-        )
+        *earlier, last = _parts(scopes)
 
         revoked = 0
 
@@ -296,6 +297,20 @@ def _granted_scopes(connection: Connection, removal: RevokeBelow) -> list[str]:
     """Returns the scopes of the subject's grants below a folder, each folder before its content."""
     rows = grants_below(connection, removal.scope, removal.subject, ("", ""), -1)
     return [grant.scope for grant, _ in sorted(rows, key=lambda row: (row[1] != "/", row[1]))]
+
+
+def _parts(scopes: list[str]) -> list[list[str]]:
+    """Splits scopes, in their order, into lists that each fit into one entry."""
+    parts: list[list[str]] = [[]]
+    part_bytes = 0
+    for scope in scopes:
+        scope_bytes = len(scope.encode()) + 3  # with protobuf's tag and length
+        if len(parts[-1]) == _REVOKED_MAX or part_bytes + scope_bytes > _REVOKED_BYTES_MAX:
+            parts.append([])
+            part_bytes = 0
+        parts[-1].append(scope)
+        part_bytes += scope_bytes
+    return parts
 
 
 def _level_of(change: ChangeAccess) -> int:

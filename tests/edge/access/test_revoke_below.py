@@ -10,6 +10,7 @@ from support.levels import raise_level
 
 import quorepo
 from quorepo import errors
+from quorepo.cluster.packs.reserve_commands import may_use_reserve
 from quorepo.rpc.edge.access import access_changes
 from quorepo.rpc.edge.request.rights import ROLES
 from quorepo.rpc.request_ids import new_request_uuid
@@ -137,6 +138,20 @@ def test_an_interrupted_revocation_is_uncertain_and_a_finished_one_is_not_repeat
         grant(api, name, "read", folder)
     assert admin.call(request).revoked_count == 3
     assert len(list(admin.access.list(subject=name))) == len(folders)
+
+
+@pytest.mark.usefixtures("in_parts")
+def test_every_entry_of_a_large_revocation_is_accepted_on_full_disks(api, admin, team, monkeypatch):
+    monkeypatch.setattr(access_changes, "_REVOKED_MAX", 20)
+    name, top = f"@{team}", f"{team}/" + f"{'x' * 240}/" * 4
+    for number in range(21):
+        grant(api, name, "read", f"{top}{number}/")
+
+    commands = api.under_test.core.commands
+    commands.clear()
+    assert admin.access.revoke(name, top, all_below=True).revoked_count == 21
+    parts = [one for one in commands if one.change_access.HasField("revoke_below")]
+    assert [may_use_reserve(one) for one in parts] == [True, True]
 
 
 def test_a_repository_is_not_taken_for_the_folder_of_its_name(api, admin, team):
