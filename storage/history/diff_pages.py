@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from quorepo.storage.history.changed_paths import Change, changed_paths
 from quorepo.storage.history.history_jobs import Query
-from quorepo.storage.history.history_source import History
+from quorepo.storage.history.history_source import History, UnstoredTree, is_folder
 from quorepo.storage.history.patches import file_patch
 from quorepo.storage.history.renames import RenameOptions, find_renames
 
@@ -35,6 +35,7 @@ class FileDiff(Struct):
     lines: list[Line] = []
     is_cut: bool = False  # more lines follow
     has_cut_lines: bool = False
+    in_commit: bytes = b""  # the blob that the commit `new` has at this path; a merge's may differ
 
 
 class DiffPage(Struct):
@@ -46,7 +47,8 @@ class DiffPage(Struct):
 
 class PageOfDiff(Query[DiffPage]):
     """The query for one page of a diff: the files from `start` on, until the page has `files_max`
-    files or `lines_max` lines. `old` and `new` are commits; an empty `old` stands for no files."""
+    files or `lines_max` lines. `old` and `new` are commits; an empty `old` stands for no files.
+    The tree `merged`, if given, takes the place of `new`."""
 
     label = "diff_page"
     old: bytes
@@ -58,10 +60,13 @@ class PageOfDiff(Query[DiffPage]):
     diff_file_bytes_max: int
     context_lines: int
     ignores_space: bool  # as `git diff -w`
+    merged: UnstoredTree | None = None
 
     def answer(self, history: History) -> DiffPage:
         old = history.root_of(self.old)[1] if self.old else None
-        changes = changed_paths(history, old, history.root_of(self.new)[1])
+        new = history.root_of(self.new)[1]
+        history = history.including(self.merged)
+        changes = changed_paths(history, old, self.merged.oid if self.merged else new)
         bytes_max = self.diff_file_bytes_max
         options = RenameOptions(pairs_max=_RENAME_PAIRS_MAX, blob_bytes_max=bytes_max)
         changes, _ = find_renames(history, changes, options)
@@ -81,6 +86,8 @@ class PageOfDiff(Query[DiffPage]):
             file = FileDiff(
                 number, change, patch.additions, patch.deletions, patch.is_binary, patch.is_left_out
             )
+            entry = history.entry(new, change.path.split(b"/"))
+            file.in_commit = entry[1] if entry and not is_folder(entry[0]) else b""
             used = _fill(file, patch.text or b"", self.file_lines_max)
             history.spend(used // 10)
             left -= used

@@ -10,6 +10,8 @@ import functools
 from collections.abc import Callable, Collection, Hashable, Mapping
 from typing import Any, TypeVar
 
+from msgspec import Struct
+
 from quorepo.storage.errors import InvalidArgument, NotFound
 from quorepo.storage.git.objects.tree_entries import named_entry, named_entry_pattern
 from quorepo.storage.git.objects.tree_modes import KIND_OF
@@ -50,6 +52,13 @@ _LINE_BYTES = 20
 _LOOKUP_BYTES = 400
 
 _T = TypeVar("_T")
+
+
+class UnstoredTree(Struct):
+    """A tree, with the type and content of those of its objects that the repository lacks."""
+
+    oid: bytes
+    objects: dict[bytes, tuple[int, bytes]]
 
 
 class VersionCache(dict[Hashable, list[Any]]):
@@ -115,6 +124,12 @@ class History:
     def size(self, oid: bytes) -> int:
         """The bytes of a tree or a blob. Raises NotFound, CorruptPack."""
         return 0 if oid == self.empty_tree else self.objects.object_size(oid)
+
+    def including(self, tree: UnstoredTree | None) -> History:
+        """Returns a reader that also has the objects of `tree`, and what is left of the budget."""
+        if tree is None:
+            return self
+        return _Including(self.objects, tree, None if self._left is None else int(self._left))
 
     def need_graph(self) -> None:
         """Raises TooMuchWork when the commit graph would have to be made first."""
@@ -365,6 +380,23 @@ class History:
             and not self.reached([oid])
         ):
             raise NotFound(f"object {oid.hex()} does not exist")
+
+
+class _Including(History):
+    """Has its own caches, because other requests must not find the unstored objects."""
+
+    def __init__(self, objects: PackSet, tree: UnstoredTree, budget: int | None) -> None:
+        super().__init__(objects, budget=budget)
+        self._unstored = tree.objects
+
+    def read(self, oid: bytes) -> tuple[int, bytes]:
+        if (found := self._unstored.get(oid)) is None:
+            return super().read(oid)
+        self.hold(len(found[1]))
+        return found
+
+    def size(self, oid: bytes) -> int:
+        return len(self._unstored[oid][1]) if oid in self._unstored else super().size(oid)
 
 
 def is_folder(mode: bytes) -> bool:

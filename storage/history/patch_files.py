@@ -9,13 +9,15 @@ import zlib
 from collections.abc import Iterator
 
 from quorepo.storage.errors import LimitExceeded
-from quorepo.storage.history.changed_paths import Change, Side
+from quorepo.storage.history.changed_paths import Change, Side, changed_paths
 from quorepo.storage.history.commit_fields import fields_of
-from quorepo.storage.history.history_source import History
-from quorepo.storage.history.log_walk import LogQuery
+from quorepo.storage.history.history_source import History, UnstoredTree
+from quorepo.storage.history.log_walk import LogQuery, commits_of
+from quorepo.storage.history.merge_base import merge_bases
 from quorepo.storage.history.patches import file_patch, quoted
 from quorepo.storage.history.queries import Comparison, Log
 
+MAILS_WARNING = b"# A merge may change more than these patches show. Review the .diff instead.\n\n"
 _MAILS_MAX = 250
 _CONTEXT_LINES = 3
 # A line of a binary patch begins with a letter for its number of bytes.
@@ -42,6 +44,27 @@ def series(history: History, base: bytes, head: bytes) -> list[bytes]:
     if found.more:
         raise too_large("the comparison", f"{_MAILS_MAX} commits")
     return found.items[::-1]
+
+
+def mails_omit_changes(
+    history: History, base: bytes, head: bytes, merged: UnstoredTree | None
+) -> bool:
+    """Whether a merge of `head` into `base` may make changes that the mails of `series` lack.
+
+    The mails omit merge commits. Without those there is one merge base, and only a rename in `base`
+    can take a change to another path of the result `merged`.
+    """
+    commits = commits_of(history, LogQuery((head,), (base,)))
+    if any(len(history.parents_of(commit)) > 1 for commit in commits):
+        return True
+    if merged is None:
+        return False
+
+    start = merge_bases(history, base, [head])[0]
+    start_tree, base_tree, head_tree = (history.root_of(oid)[1] for oid in (start, base, head))
+    in_mails = {change.path for change in changed_paths(history, start_tree, head_tree)}
+    in_merge = changed_paths(history.including(merged), base_tree, merged.oid)
+    return any(change.path not in in_mails for change in in_merge)
 
 
 def mail_head(history: History, commit: bytes, number: int, count: int) -> bytes:

@@ -52,11 +52,7 @@ def file_patch(
         return FilePatch(_head(change) if with_text else None)  # there is nothing to compare
 
     for side in (change.old, change.new):
-        if (
-            side is not None
-            and _is_blob(side)
-            and history.objects.object_size(side.oid) > bytes_max
-        ):
+        if side is not None and _is_blob(side) and history.size(side.oid) > bytes_max:
             return FilePatch(None, is_left_out=True)
         history.spend()
 

@@ -22,14 +22,17 @@ from quorepo.storage.history.blame import BlamedLines, BlameState, blame, count_
 from quorepo.storage.history.bundle import write_bundle
 from quorepo.storage.history.changed_paths import Change
 from quorepo.storage.history.history_jobs import cached_history
-from quorepo.storage.history.history_source import History
-from quorepo.storage.history.patch_files import mail_head, series, too_large, whole_diff
-from quorepo.storage.history.patches import FilePatch, file_patch
-from quorepo.storage.history.queries import (
-    Comparison,
-    DiffTotals,
-    MergeBases,
+from quorepo.storage.history.history_source import History, UnstoredTree
+from quorepo.storage.history.patch_files import (
+    MAILS_WARNING,
+    mail_head,
+    mails_omit_changes,
+    series,
+    too_large,
+    whole_diff,
 )
+from quorepo.storage.history.patches import FilePatch, file_patch
+from quorepo.storage.history.queries import Comparison, DiffTotals
 from quorepo.storage.packs.read_budget import TooMuchWork
 from quorepo.storage.workers.job_frames import decode, encode_in_child
 from quorepo.storage.workers.jobs import Job, JobContext, result_too_large
@@ -197,17 +200,21 @@ class Diff(Struct, tag=True):
 class PatchFile(Struct, tag=True):
     """Streams the changes from `base` to `head` as one diff, or as one mail per commit.
 
-    If `base` is empty, it streams only the changes of the commit `head`.
+    If `base` is empty, it streams only the changes of the commit `head`. Warnings stand where
+    `git apply`, `git am` and patch(1) skip them.
     """
 
     label: ClassVar[str] = "diff"
     base: bytes
     head: bytes
-    is_direct: bool  # the diff begins at `base`, and not at the merge base
     as_mails: bool
     diff_files_max: int
     diff_file_bytes_max: int
     diff_bytes_max: int
+    merged: UnstoredTree | None = (
+        None  # the result of merging `head` into `base`: a diff ends there
+    )
+    warning: str = ""  # why that result is unknown
 
     def write(self, history: History, out: PartWriter) -> None:
         pieces, size = [], 0  # held back, so that a refusal comes before the first byte
@@ -220,19 +227,30 @@ class PatchFile(Struct, tag=True):
 
     def _pieces(self, history: History) -> Iterator[bytes]:
         if self.base and not self.as_mails:
-            bases = [] if self.is_direct else MergeBases([self.base, self.head]).answer(history)
-            yield from self._diff(history, bases[0] if bases else self.base, self.head)
+            if self.warning:
+                yield f"# {self.warning}\n".encode()
+            tree = self.merged.oid if self.merged else history.root_of(self.head)[1]
+            yield from self._diff(history.including(self.merged), self.base, tree)
             return
+
         commits = series(history, self.base, self.head) if self.base else [self.head]
+        warns = self.base and (
+            self.warning or mails_omit_changes(history, self.base, self.head, self.merged)
+        )
+        if warns and not commits:
+            yield MAILS_WARNING
         for number, commit in enumerate(commits, 1):
             if self.as_mails:
                 yield mail_head(history, commit, number, len(commits))
-            yield from self._diff(history, next(iter(history.parents_of(commit)), b""), commit)
+            if warns and number == 1:
+                yield MAILS_WARNING
+            parent = next(iter(history.parents_of(commit)), b"")
+            yield from self._diff(history, parent, history.root_of(commit)[1])
 
-    def _diff(self, history: History, old: bytes, new: bytes) -> Iterator[bytes]:
+    def _diff(self, history: History, old: bytes, tree: bytes) -> Iterator[bytes]:
         comparison = Comparison(
             old and history.root_of(old)[1],
-            history.root_of(new)[1],
+            tree,
             paths=(),
             renames=True,
             similarity=50,

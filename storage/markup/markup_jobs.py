@@ -10,7 +10,7 @@ import contextlib
 from msgspec import Struct
 
 from quorepo.storage.history.history_jobs import Query
-from quorepo.storage.history.history_source import History
+from quorepo.storage.history.history_source import History, UnstoredTree
 from quorepo.storage.markup.escaping import HTML_LENGTH_MAX, code_html
 from quorepo.storage.markup.links import Links
 from quorepo.storage.workers.cpu_time import CpuBudget, CpuTimeSpent
@@ -58,8 +58,10 @@ class HighlightExcerpts(Query[list[dict[int, str]]]):
     excerpts: list[Excerpt]
     file_bytes_max: int
     cpu_s: float
+    merged: UnstoredTree | None = None
 
     def answer(self, history: History) -> list[dict[int, str]]:
+        history = history.including(self.merged)
         found, length = [], 0
         with CpuBudget(self.cpu_s) as budget, contextlib.suppress(CpuTimeSpent):
             for excerpt in self.excerpts:

@@ -42,6 +42,11 @@ class NewObjects:
         """The repository's stored objects, without the new ones."""
         return self._packs
 
+    @property
+    def made(self) -> Mapping[bytes, tuple[int, bytes]]:
+        """The type and content of each new object."""
+        return self._new
+
     @functools.cached_property
     def history(self) -> History:
         """Reads the trees and blobs, the new ones too."""

@@ -37,6 +37,7 @@ from quorepo.rpc.edge.request.request_context import count_sent
 from quorepo.rpc.edge.web.charsets import charset_of
 from quorepo.rpc.edge.web.compared_heads import ComparedHeads, compared
 from quorepo.rpc.edge.web.kept_answers import KeptAnswers
+from quorepo.rpc.edge.web.merge_previews import MergePreviews, Preview
 from quorepo.rpc.edge.web.page import RepositoryPage, Route
 from quorepo.rpc.edge.web.spots import Spot, Spots, picture_type_of
 from quorepo.storage.errors import NotFound
@@ -68,6 +69,7 @@ class Downloads:
     history: HistoryReads
     lfs_files: LfsFiles
     memory: MemoryCaches
+    previews: MergePreviews
     reads: Reads
     slots: ReadSlots
     spots: Spots
@@ -168,8 +170,18 @@ class Downloads:
             head, _, _, view = await self.heads.named(page, names[1])
         else:
             base, head = b"", (await named(names[1])).commit
-        limits = api.diff_files_max, api.diff_file_bytes_max, api.diff_bytes_max
-        stream = streams.PatchFile(base, head, dots == b"..", kind == b"patch", *limits)
+
+        preview = await self.previews.of(view, base, head, dots) if base else Preview(base)
+        stream = streams.PatchFile(
+            base if kind == b"patch" else preview.old,
+            head,
+            as_mails=kind == b"patch",
+            diff_files_max=api.diff_files_max,
+            diff_file_bytes_max=api.diff_file_bytes_max,
+            diff_bytes_max=api.diff_bytes_max,
+            merged=preview.merged,
+            warning=preview.warning,
+        )
         parts = self.history.stream(view, streams.PatchFile, lambda _: stream, api.read_timeout_s)
         async with self.slots.take("archives"), contextlib.aclosing(parts):
             chunks = (part async for part in parts if isinstance(part, bytes))

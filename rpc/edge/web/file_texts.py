@@ -23,6 +23,7 @@ from quorepo.rpc.edge.web.kept_answers import KeptAnswers
 from quorepo.rpc.edge.web.optional_answers import optional_answer
 from quorepo.rpc.edge.web.spots import LINK_MODE, Spot
 from quorepo.storage.history.diff_pages import FileDiff
+from quorepo.storage.history.history_source import UnstoredTree
 from quorepo.storage.markup.escaping import HTML_LENGTH_MAX, code_html
 from quorepo.storage.markup.invisible import has_invisible
 from quorepo.storage.markup.links import MARKDOWN_ENDINGS, Links
@@ -141,14 +142,20 @@ class FileTexts:
             self._code.keep(key, code, sum(map(len, marked)) + 60 * len(marked))
         return code
 
-    async def colours(self, view: RepositoryView, key: Hashable, files: list[FileDiff]) -> Colours:
+    async def colours(
+        self,
+        view: RepositoryView,
+        key: Hashable,
+        files: list[FileDiff],
+        merged: UnstoredTree | None,
+    ) -> Colours:
         """Highlights the page of a diff that `key` identifies, in the time that one file gets."""
         if (kept := self._colours.get(key)) is not None:
             return kept
         excerpts = await self._states.in_thread(lambda: excerpts_of(files))
         if not excerpts or time.monotonic() < (self._paused_until.get(key) or 0):
             return {}
-        query = HighlightExcerpts(list(excerpts.values()), _SHOWN_BYTES_MAX, _CPU_S)
+        query = HighlightExcerpts(list(excerpts.values()), _SHOWN_BYTES_MAX, _CPU_S, merged)
         if (answer := await optional_answer(self._history, view, query)) is None:
             self._paused_until.keep(key, time.monotonic() + _PAUSE_S, 0)
             return {}

@@ -22,13 +22,14 @@ from quorepo.rpc.edge.web.compared_heads import ComparedHeads, compared
 from quorepo.rpc.edge.web.diff_rows import diff_rows
 from quorepo.rpc.edge.web.downloads import Downloads
 from quorepo.rpc.edge.web.file_texts import FileTexts
+from quorepo.rpc.edge.web.merge_previews import MergePreviews
 from quorepo.rpc.edge.web.page import RepositoryPage, Route
 from quorepo.rpc.edge.web.ref_choices import ref_choices
 from quorepo.storage.history.diff_pages import PageOfDiff
 from quorepo.storage.history.history_jobs import Query
-from quorepo.storage.history.history_source import History
+from quorepo.storage.history.history_source import History, UnstoredTree
 from quorepo.storage.history.log_walk import LogQuery
-from quorepo.storage.history.queries import Diverging, Log, MergeBases, Page
+from quorepo.storage.history.queries import Diverging, Log, Page
 
 _COMMITS = 40  # of a page
 _NUMBER_MAX = 10**7  # of a page, and of a file in a diff
@@ -52,6 +53,7 @@ class HistoryPages:
         downloads: Downloads,
         heads: ComparedHeads,
         history: HistoryReads,
+        previews: MergePreviews,
         reads: Reads,
         texts: FileTexts,
         api: ApiSection,
@@ -59,6 +61,7 @@ class HistoryPages:
         self._downloads = downloads
         self._heads = heads
         self._history = history
+        self._previews = previews
         self._reads = reads
         self._texts = texts
         self._api = api
@@ -116,7 +119,7 @@ class HistoryPages:
     async def compare(self, page: RepositoryPage) -> web.Response:
         """Serves the compare page.
 
-        Three dots show what HEAD changed since it left BASE; two dots compare directly.
+        Three dots show what a merge of HEAD would change in BASE; two dots compare directly.
         HEAD may be in another repository, which then has the pages of its commits and files.
         """
         view = page.view
@@ -133,10 +136,9 @@ class HistoryPages:
         head_url = functools.partial(page.urls.repository, head.path)
         base_from_head = names[0] if head.view is view else page.path.encode() + b":" + names[0]
 
-        bases = await self._ask(head.view, MergeBases([base, head.commit]))
+        preview = await self._previews.of(head.view, base, head.commit, dots)
         ahead, behind = await self._ask(head.view, Diverging(head.commit, base, 0))
         here = functools.partial(page.url, "compare", dots.join(names))
-        is_direct = dots == b".." or not bases
         return await page.render(
             "compare.html",
             choices=choices,
@@ -144,12 +146,12 @@ class HistoryPages:
             ends=(base, head.commit),
             ahead=ahead,
             behind=behind,
-            is_related=bool(bases),
-            is_direct=is_direct,
+            preview=preview,
+            is_direct=dots == b".." or not preview.is_related,
             head_url=head_url,
             reversed_url=head_url("compare", head.revision + b"..." + base_from_head),
             **await self._log(page, head.view, LogQuery((head.commit,), (base,))),
-            **await self._diff(page, head.view, base if is_direct else bases[0], head.commit, here),
+            **await self._diff(page, head.view, preview.old, head.commit, here, preview.merged),
         )
 
     async def _log(
@@ -173,6 +175,7 @@ class HistoryPages:
         old: bytes,
         new: bytes,
         here: Callable[..., str],
+        merged: UnstoredTree | None = None,
     ) -> dict[str, Any]:
         """The values for `diff.html`. `?file=N` shows more of one file; `?start=N` pages.
 
@@ -192,10 +195,11 @@ class HistoryPages:
             diff_file_bytes_max=self._api.diff_file_bytes_max,
             context_lines=context,
             ignores_space=ignores_space,
+            merged=merged,
         )
         diff = await self._ask(view, job)
-        key = old, new, start, is_alone, context, ignores_space
-        colours = await self._texts.colours(view, key, diff.files)
+        key = old, merged.oid if merged else new, start, is_alone, context, ignores_space
+        colours = await self._texts.colours(view, key, diff.files, merged)
 
         here = functools.partial(
             here, w=1 if ignores_space else "", context="" if context == _CONTEXT_LINES else context

@@ -1,4 +1,4 @@
-"""Asks workers for the parts that a page can do without: highlighting, Markdown, last commits."""
+"""Asks workers for the parts that a page can do without: highlighting, Markdown, trial merges."""
 
 from __future__ import annotations
 
@@ -21,16 +21,17 @@ _T = TypeVar("_T")
 
 
 async def optional_answer(
-    history: HistoryReads, view: RepositoryView, query: Query[_T]
+    history: HistoryReads, view: RepositoryView, query: Query[_T], wait_s: float | None = None
 ) -> tuple[_T] | None:
     """Returns a worker's answer in a tuple, or logs a failure or timeout and returns None."""
+    wait_s = wait_s or _WAIT_S
     try:
-        async with asyncio.timeout(_WAIT_S):
+        async with asyncio.timeout(wait_s):
             return await history.ask(
-                view, type(query), lambda _: query, lambda _, found: (found,), 2 * _WAIT_S
+                view, type(query), lambda _: query, lambda _, found: (found,), 2 * wait_s
             )
     except (TimeoutError, QuorepoError) as error:
-        cause = str(error) or f"no answer within {_WAIT_S:g} s"
+        cause = str(error) or f"no answer within {wait_s:g} s"
         about = fields(part=query.label, repository=view.path, error=cause)
         is_ours = isinstance(error, WorkerBug) or getattr(error, "http_status", 0) == 500
         log.log(

@@ -11,6 +11,7 @@ from quorepo.rpc.edge.web.folder_pages import FolderPages
 from quorepo.rpc.edge.web.history_pages import HistoryPages
 from quorepo.rpc.edge.web.last_commits import LastCommits
 from quorepo.rpc.edge.web.lfs_page import LfsPage
+from quorepo.rpc.edge.web.merge_previews import MergePreviews
 from quorepo.rpc.edge.web.page import Route, SiteRoute
 from quorepo.rpc.edge.web.ref_lists import RefLists
 from quorepo.rpc.edge.web.repository_list import RepositoryList
@@ -57,6 +58,7 @@ def _repository_routes(parts: ReadPath) -> list[Route]:
     spots = Spots(parts.visible_commits, history)
     texts = FileTexts(history, parts.lfs_files, parts.memory, parts.states)
     heads = ComparedHeads(parts.visible_commits, parts.guard, parts.stale_reads, parts.visible_refs)
+    previews = MergePreviews(history, api, parts.config.node)
     downloads = Downloads(
         blob_chunks=parts.blob_chunks,
         commits=parts.visible_commits,
@@ -64,6 +66,7 @@ def _repository_routes(parts: ReadPath) -> list[Route]:
         history=history,
         lfs_files=parts.lfs_files,
         memory=parts.memory,
+        previews=previews,
         reads=parts.reads,
         slots=parts.read_slots,
         spots=spots,
@@ -74,7 +77,7 @@ def _repository_routes(parts: ReadPath) -> list[Route]:
         *FilePages(history, last_commits, parts.memory, parts.reads, spots, texts, api).routes(),
         *downloads.routes(),
         *LfsPage(history, parts.lfs_files, parts.states, spots, api).routes(),
-        *HistoryPages(downloads, heads, history, parts.reads, texts, api).routes(),
+        *HistoryPages(downloads, heads, history, previews, parts.reads, texts, api).routes(),
         *RefLists(history, parts.states, parts.visible_refs, api).routes(),
         *SearchPage(history, parts.reads, api).routes(),
     ]

@@ -1,0 +1,64 @@
+"""Finds what `BASE...HEAD` shows: the changes that a merge of HEAD would make to BASE.
+
+Nothing is stored or cached. The merge reads only the two commits and their ancestors, so its result
+tells a visitor who may read both nothing new.
+"""
+
+from __future__ import annotations
+
+import uuid
+from typing import NamedTuple
+
+from quorepo.rpc.config.sections import ApiSection, NodeSection
+from quorepo.rpc.edge.reads.history import HistoryReads
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.web.optional_answers import optional_answer
+from quorepo.storage.history.history_source import UnstoredTree
+from quorepo.storage.history.queries import MergeBases
+from quorepo.storage.operations.trial_merges import Trial, TryMerge
+
+_WAIT_S = 10.0
+
+
+class Preview(NamedTuple):
+    """The sides of a comparison's diff: from `old` to `merged`, or else to the head."""
+
+    old: bytes
+    is_related: bool = True
+    merged: UnstoredTree | None = None
+    warning: str = ""  # why the diff may lack changes of a merge
+
+
+class MergePreviews:
+    """Runs the trial merges of the compare page and its downloads."""
+
+    def __init__(self, history: HistoryReads, api: ApiSection, node: NodeSection) -> None:
+        self._history = history
+        self._api = api
+        self._folder = node.data_dir / "tmp"
+
+    async def of(self, view: RepositoryView, base: bytes, head: bytes, dots: bytes) -> Preview:
+        """Returns the sides to compare. Two dots and unrelated commits are compared directly."""
+        query = MergeBases([base, head])
+        bases = await self._history.ask(
+            view, MergeBases, lambda _: query, lambda _, found: found, self._api.read_timeout_s
+        )
+        if dots == b".." or not bases:
+            return Preview(base, is_related=bool(bases))
+        if base in bases or head in bases:  # one contains the other, so there is nothing to merge
+            return Preview(bases[0])
+
+        job = TryMerge(base, head, self._folder / f"merge-{uuid.uuid4().hex}")
+        (trial,) = await optional_answer(self._history, view, job, _WAIT_S) or (Trial(),)
+        if trial.merged:
+            return Preview(base, merged=trial.merged)
+        return Preview(bases[0], warning=_warning(trial.conflict_count, len(bases)))
+
+
+def _warning(conflict_count: int, base_count: int) -> str:
+    cause = "the server could not try the merge within its limits"
+    if conflict_count:
+        cause = f"the merge has {conflict_count:,} conflict{'s' * (conflict_count > 1)}"
+    if base_count > 1:
+        cause += f", and the diff uses only one of {base_count:,} merge bases"
+    return f"This diff may be incomplete: {cause}. Merge the base into the head, and compare again."

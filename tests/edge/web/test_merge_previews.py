@@ -1,0 +1,169 @@
+"""A comparison shows all that a clean merge would change, or says that it may not."""
+
+from __future__ import annotations
+
+import html
+import re
+from types import SimpleNamespace
+
+import pytest
+from support.access import fork
+from support.edge import TOKEN
+from support.git import WorkTree
+from support.grpc_api import serving_api
+from support.levels import raise_level
+from support.pages import Browser
+from support.waiting import PATIENCE_S
+
+from quorepo.rpc.edge.web import merge_previews, optional_answers
+
+STEPS = "".join(f"step_{number} = {number}\n" for number in range(20))
+LARGE = ("x" * 999 + "\n") * 9000
+INCOMPLETE = "This diff may be incomplete"
+MAILS_WARN = "A merge may change more"
+
+
+def _build(work: WorkTree) -> None:
+    """`main`, and branches whose merge differs from their diff against a merge base."""
+
+    def branch(name: str, start: str, files: dict[str, str]) -> str:
+        work.git("checkout", "-B", name, start)
+        return work.commit(name, files)
+
+    files = {"auth.py": "allowed = True\n", "README": "Helo\n", "notes.py": STEPS}
+    root = work.commit("root", files)
+    fix = branch("fix", root, {"auth.py": "allowed = is_admin\n"})
+    news = branch("main", root, {"NEWS": "News\n"})
+    work.git("merge", "fix")
+    work.git("mv", "notes.py", "ci.py")
+    work.commit("move", {"ci.py": "first = 1\n" + STEPS})
+
+    # Whichever base a diff takes, the merge also undoes the change of the other.
+    work.git("checkout", "-B", "crossed", news)
+    work.git("merge", "-s", "ours", fix)
+    work.git("rm", "NEWS")
+    work.commit("typo", {"README": "Hello\n"})
+    branch("conflicting", "crossed", {"ci.py": "other\n", "notes.py": "other\n"})
+    branch("renamed", root, {"notes.py": STEPS + "smuggled = True\n"})
+    branch("plain", root, {"README": "Hello\n"})
+    branch("same", root, {"NEWS": "News\n"})
+
+    large = branch("large", root, {"large": LARGE})
+    branch("large-end", large, {"large": LARGE + "end\n"})
+    branch("large", large, {"large": "start\n" + LARGE})
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("previews")
+    with serving_api(folder / "data") as api:
+        edge, work = api.under_test, WorkTree(folder / "work")
+        raise_level(edge)
+        _build(work)
+        work.git("push", edge.url("whole"), "refs/heads/*:refs/heads/*")
+        work.git("push", edge.url("app"), "fix:refs/heads/main")
+        fork(api, "app", "fork")
+        work.git("push", edge.url("app"), "main")
+        work.git("push", edge.url("fork"), "crossed", "renamed")
+        browser = Browser(edge.address).sign_in(TOKEN)
+
+        def get(url: str):
+            shown = browser.get(url if url[0] == "/" else f"/whole.git/compare/{url}")
+            assert shown.status == 200, (url, shown.text)
+            return shown
+
+        yield SimpleNamespace(get=get, work=work, browser=browser, data=folder / "data")
+
+
+@pytest.fixture(autouse=True)
+def _patience(monkeypatch):
+    monkeypatch.setattr(merge_previews, "_WAIT_S", PATIENCE_S)
+    monkeypatch.setattr(optional_answers, "_WAIT_S", PATIENCE_S)
+
+
+def words(shown) -> str:
+    return " ".join(html.unescape(re.sub(r"<[^>]*>", "", shown.text)).split())
+
+
+def files_of(shown) -> list[str]:
+    return re.findall(r'<h3 class="mono">(.*?)</h3>', shown.text)
+
+
+@pytest.mark.parametrize("is_in_worker", [False, True])
+@pytest.mark.parametrize("start", ["/whole.git/compare/main...", "/app.git/compare/main...fork:"])
+@pytest.mark.parametrize("branch", ["crossed", "renamed"])
+def test_a_comparison_shows_what_gits_merge_changes(site, monkeypatch, branch, start, is_in_worker):
+    if is_in_worker:
+        monkeypatch.setattr("quorepo.rpc.edge.reads.history._BUDGET", -1)
+    merged = site.work.git("merge-tree", "--write-tree", "main", branch).stdout.strip()
+    paths = site.work.git("diff", "--name-only", "main", merged).stdout.split()
+    assert paths != site.work.git("diff", "--name-only", f"main...{branch}").stdout.split()
+
+    shown = site.get(start + branch)
+    assert files_of(shown) == paths
+    assert INCOMPLETE not in shown.text
+    by_git = site.work.git("diff", "--full-index", "main", merged).stdout
+    assert site.get(f"{start}{branch}.diff").text == by_git
+    assert MAILS_WARN in site.get(f"{start}{branch}.patch").text
+    for url in {url.partition("#")[0] for url in shown.links() if "/blob/" in url}:
+        site.get(url)
+
+
+def test_a_merged_file_has_colours_and_its_own_page_of_the_diff(site):
+    for query in ("", "?file=0", "?w=1&context=20"):
+        shown = site.get(f"main...renamed{query}")
+        added = re.search('id="f0-R22".*', shown.text)[0]
+        assert re.search('smuggled.*<span class="[^"]+">True', added)
+
+
+def test_viewing_stores_nothing(site):
+    def stored() -> set:
+        return {*site.data.rglob("*.pack"), *site.data.glob("tmp/merge-*")}
+
+    before = stored()
+    blob = re.search(r"index \w+\.\.(\w+)", site.get("main...renamed.diff").text)[1]
+    assert "smuggled" in site.get("main...renamed").text
+    assert stored() == before
+    assert not any(bytes.fromhex(blob) in path.read_bytes() for path in site.data.rglob("*.idx"))
+
+
+def test_an_ordinary_branch_gets_no_warning(site):
+    shown = site.get("main...plain")
+    assert files_of(shown) == ["README"]
+    assert "View file" in shown.text
+    assert INCOMPLETE not in shown.text
+    assert MAILS_WARN not in site.get("main...plain.patch").text
+    assert "A merge would change no file" in site.get("main...same").text
+
+
+def test_conflicts_and_several_bases_are_named(site):
+    shown = site.get("main...conflicting")
+    assert re.search(rf"{INCOMPLETE}: the merge has \d conflicts?, .* 2 merge bases", words(shown))
+    assert "README" in files_of(shown)
+    assert site.get("main...conflicting.diff").text.startswith(f"# {INCOMPLETE}")
+    assert INCOMPLETE not in site.get("main..conflicting").text
+
+
+def test_a_merge_over_its_budget_is_announced(site, monkeypatch):
+    shown = site.get("large...large-end")
+    assert files_of(shown) == ["large"]
+    assert "within its limits" in shown.text
+
+    monkeypatch.setattr(merge_previews, "_WAIT_S", 1e-9)
+    shown = site.get("main...renamed")
+    assert files_of(shown) == ["notes.py"]
+    assert "within its limits" in shown.text
+    assert MAILS_WARN in site.get("main...plain.patch").text
+
+
+def test_git_skips_the_warnings_of_downloads(site, tmp_path):
+    work, file = site.work, tmp_path / "download"
+    work.git("checkout", "--detach", work.git("merge-base", "main", "conflicting").stdout.strip())
+    file.write_bytes(site.get("main...conflicting.diff").body)
+    assert "README" in work.git("apply", "--numstat", str(file)).stdout
+
+    work.git("checkout", "--detach", "renamed~")
+    file.write_bytes(site.get("main...renamed.patch").body)
+    work.git("am", str(file))
+    assert not work.git("diff", "renamed").stdout
+    assert work.git("log", "-1", "--format=%B").stdout.strip() == "renamed"
