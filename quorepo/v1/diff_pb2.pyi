@@ -94,7 +94,9 @@ class DiffRange(_message.Message):
     head: _builtins.bytes
     """a revision"""
     from_merge_base: _builtins.bool
-    """compare with the merge base of both, as `git diff BASE...HEAD`"""
+    """Compare with the merge base of both, as `git diff BASE...HEAD`. A merge can change more: it follows renames,
+    and uses all merge bases. If there are several, the response has a warning.
+    """
     def __init__(
         self,
         *,
@@ -277,6 +279,7 @@ class DiffResponse(_message.Message):
         HEAD_TREE_OID_FIELD_NUMBER: _builtins.int
         REVISION_FIELD_NUMBER: _builtins.int
         ATTRIBUTES_APPLIED_FIELD_NUMBER: _builtins.int
+        WARNINGS_FIELD_NUMBER: _builtins.int
         base_oid: _builtins.str
         """the commit compared with; empty: nothing"""
         head_oid: _builtins.str
@@ -286,6 +289,10 @@ class DiffResponse(_message.Message):
         """Answers apply_attributes. False: a callback's preview. Not set: the node is too old for it."""
         @_builtins.property
         def revision(self) -> _common_pb2.Revision: ...
+        @_builtins.property
+        def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+            """such as of several merge bases"""
+
         def __init__(
             self,
             *,
@@ -295,10 +302,11 @@ class DiffResponse(_message.Message):
             head_tree_oid: _builtins.str = ...,
             revision: _common_pb2.Revision | None = ...,
             attributes_applied: _builtins.bool | None = ...,
+            warnings: _abc.Iterable[_builtins.str] | None = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["_attributes_applied", b"_attributes_applied", "attributes_applied", b"attributes_applied", "revision", b"revision"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["_attributes_applied", b"_attributes_applied", "attributes_applied", b"attributes_applied", "base_oid", b"base_oid", "base_tree_oid", b"base_tree_oid", "head_oid", b"head_oid", "head_tree_oid", b"head_tree_oid", "revision", b"revision"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["_attributes_applied", b"_attributes_applied", "attributes_applied", b"attributes_applied", "base_oid", b"base_oid", "base_tree_oid", b"base_tree_oid", "head_oid", b"head_oid", "head_tree_oid", b"head_tree_oid", "revision", b"revision", "warnings", b"warnings"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         _WhichOneofReturnType__attributes_applied: _TypeAlias = _typing.Literal["attributes_applied"]  # noqa: Y015
         _WhichOneofArgType__attributes_applied: _TypeAlias = _typing.Literal["_attributes_applied", b"_attributes_applied"]  # noqa: Y015
@@ -455,6 +463,7 @@ class ListChangedPathsResponse(_message.Message):
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     TRUNCATED_BY_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
     """empty at the end"""
     truncated_by: _builtins.str
@@ -465,6 +474,10 @@ class ListChangedPathsResponse(_message.Message):
 
     @_builtins.property
     def revision(self) -> _common_pb2.Revision: ...
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """on the first page; as in DiffResponse.Header"""
+
     def __init__(
         self,
         *,
@@ -472,10 +485,11 @@ class ListChangedPathsResponse(_message.Message):
         next_page_token: _builtins.str = ...,
         truncated_by: _builtins.str = ...,
         revision: _common_pb2.Revision | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "next_page_token", b"next_page_token", "revision", b"revision", "truncated_by", b"truncated_by"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "next_page_token", b"next_page_token", "revision", b"revision", "truncated_by", b"truncated_by", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -530,6 +544,7 @@ class GetDiffStatsResponse(_message.Message):
     TRUNCATED_BY_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
     ATTRIBUTES_APPLIED_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     base_oid: _builtins.str
     head_oid: _builtins.str
     files: _builtins.int
@@ -541,6 +556,10 @@ class GetDiffStatsResponse(_message.Message):
     """as in DiffResponse.Header"""
     @_builtins.property
     def revision(self) -> _common_pb2.Revision: ...
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """as in DiffResponse.Header"""
+
     def __init__(
         self,
         *,
@@ -552,10 +571,11 @@ class GetDiffStatsResponse(_message.Message):
         truncated_by: _builtins.str = ...,
         revision: _common_pb2.Revision | None = ...,
         attributes_applied: _builtins.bool | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_attributes_applied", b"_attributes_applied", "attributes_applied", b"attributes_applied", "revision", b"revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_attributes_applied", b"_attributes_applied", "additions", b"additions", "attributes_applied", b"attributes_applied", "base_oid", b"base_oid", "deletions", b"deletions", "files", b"files", "head_oid", b"head_oid", "revision", b"revision", "truncated_by", b"truncated_by"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_attributes_applied", b"_attributes_applied", "additions", b"additions", "attributes_applied", b"attributes_applied", "base_oid", b"base_oid", "deletions", b"deletions", "files", b"files", "head_oid", b"head_oid", "revision", b"revision", "truncated_by", b"truncated_by", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__attributes_applied: _TypeAlias = _typing.Literal["attributes_applied"]  # noqa: Y015
     _WhichOneofArgType__attributes_applied: _TypeAlias = _typing.Literal["_attributes_applied", b"_attributes_applied"]  # noqa: Y015

@@ -11,7 +11,7 @@ from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.completers import complete_repository
 from quorepo.rpc.cli.common.failures import EXIT_FAILED, Failure, ReadCommand
 from quorepo.rpc.cli.common.options import Settings, common_options
-from quorepo.rpc.cli.common.output import emit, print_table, text
+from quorepo.rpc.cli.common.output import emit, print_table, text, warn
 
 
 @click.command("diff", cls=ReadCommand)
@@ -55,7 +55,13 @@ def command(
     with api_client(settings) as client:
         try:
             for file in client.diffs.patches(
-                repository, base, head, paths=paths, options=options, from_merge_base=merge_base
+                repository,
+                base,
+                head,
+                paths=paths,
+                options=options,
+                from_merge_base=merge_base,
+                on_warning=warn,
             ):
                 if as_patch:
                     sys.stdout.buffer.write(file.patch)

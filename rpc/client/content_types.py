@@ -6,7 +6,7 @@ import dataclasses
 from datetime import datetime
 from typing import Literal
 
-from quorepo.rpc.client.added_fields import with_added_fields
+from quorepo.rpc.client.added_fields import added, with_added_fields
 from quorepo.rpc.client.literals import ChangeStatus, ObjectType
 
 __all__ = [
@@ -288,6 +288,7 @@ class FilePatch:
     patch_left_out: bool
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class DiffStats:
     """The numbers of changed files, added lines and deleted lines of a diff.
@@ -301,3 +302,4 @@ class DiffStats:
     additions: int
     deletions: int
     truncated_by: str
+    warnings: tuple[str, ...] = added(())  # such as of several merge bases

@@ -169,6 +169,7 @@ class Reads:
         offset: NonNegativeInt = 0,
     ) -> Answer:
         """Shows the patch from base to head. If head is in a fork, name it as source_repository."""
+        warnings: list[str] = []
 
         def chunks() -> Iterator[bytes]:
             for file in self.client.diffs.patches(
@@ -178,12 +179,15 @@ class Reads:
                 paths=paths,
                 source_repository=source_repository,
                 from_merge_base=from_merge_base,
+                on_warning=warnings.append,
             ):
                 yield file.patch
                 if file.patch_left_out:
                     yield _LEFT_OUT % (file.change.new_path or file.change.old_path)
 
         answer = _text_page(chunks(), offset)
+        if warnings:
+            answer["warnings"] = warnings
         if answer["text"] or offset:
             return answer
         return answer | self._missing(paths, source_repository or repository, head)

@@ -4,7 +4,8 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Sequence
+import logging
+from collections.abc import Iterable, Iterator, Sequence
 
 from quorepo.rpc.client import codecs
 from quorepo.rpc.client.errors import CutStream, node_too_old
@@ -12,7 +13,10 @@ from quorepo.rpc.client.literals import Consistency
 from quorepo.rpc.client.synchronous.calls import Calls
 from quorepo.rpc.client.synchronous.listing import Listing, PagedCall
 from quorepo.rpc.client.types import DiffOptions, DiffStats, FileChange, FilePatch
+from quorepo.rpc.client.warning_header import OnWarning
 from quorepo.v1 import diff_pb2 as pb
+
+log = logging.getLogger(__name__)
 
 
 class Diffs:
@@ -22,6 +26,7 @@ class Diffs:
 
     `base` empty: the first parent of `head`, or nothing for a root commit. `from_merge_base`
     compares as `git diff BASE...HEAD`. `source_repository`: another repository, which has `head`.
+    `on_warning` gets each warning, such as of several merge bases; by default it is logged.
     """
 
     def __init__(self, calls: Calls) -> None:
@@ -38,6 +43,7 @@ class Diffs:
         from_merge_base: bool = False,
         source_repository: str = "",
         consistency: Consistency | None = None,
+        on_warning: OnWarning | None = None,
     ) -> Iterator[FilePatch]:
         """Yields each changed file with its patch; together what `git diff` prints.
 
@@ -61,7 +67,7 @@ class Diffs:
         for message in self._calls.stream(request, consistency=consistency):
             part = message.WhichOneof("part")
             if part == "header":
-                _check_options(request.options, message.header)
+                _read_header(request.options, message.header, on_warning)
             elif part == "chunk":
                 digest.update(message.chunk)
                 chunks.append(message.chunk)
@@ -69,7 +75,7 @@ class Diffs:
             elif part == "trailer":
                 trailer = message.trailer
             elif part == "group":
-                trailer = _ends_of(request.options, message.group)
+                trailer = _ends_of(request.options, message.group, on_warning)
 
             # Any message other than a chunk ends the previous file's patch.
             if change is not None:
@@ -97,6 +103,7 @@ class Diffs:
         from_merge_base: bool = False,
         source_repository: str = "",
         consistency: Consistency | None = None,
+        on_warning: OnWarning | None = None,
     ) -> Iterator[FileChange]:
         """Each changed file with its added and deleted lines, as `git diff --numstat` counts them.
 
@@ -116,11 +123,11 @@ class Diffs:
         for message in self._calls.stream(request, consistency=consistency):
             part = message.WhichOneof("part")
             if part == "header":
-                _check_options(request.options, message.header)
+                _read_header(request.options, message.header, on_warning)
             elif part == "trailer":
                 trailer = message.trailer
             elif part == "group":
-                trailer = _ends_of(request.options, message.group)
+                trailer = _ends_of(request.options, message.group, on_warning)
             for change in [message.change] if part == "change" else message.group.changes:
                 yield codecs.file_change(change)
         if trailer is None:
@@ -140,8 +147,14 @@ class Diffs:
         source_repository: str = "",
         page_size: int = 0,
         consistency: Consistency | None = None,
+        on_warning: OnWarning | None = None,
     ) -> Listing[FileChange]:
         """The changed paths, page by page; lines are not counted."""
+
+        def rows(answer: pb.ListChangedPathsResponse) -> Iterable[FileChange]:
+            _pass_on(answer.warnings, on_warning)
+            return map(codecs.file_change, answer.changes)
+
         call = PagedCall(
             self._calls,
             pb.ListChangedPathsResponse,
@@ -152,7 +165,7 @@ class Diffs:
                 options=codecs.diff_options(options, paths),
                 page_size=page_size,
             ),
-            lambda answer: map(codecs.file_change, answer.changes),
+            rows,
             consistency,
         )
         return Listing(call)
@@ -185,16 +198,29 @@ class Diffs:
             additions=answer.additions,
             deletions=answer.deletions,
             truncated_by=answer.truncated_by,
+            warnings=tuple(answer.warnings),
         )
 
 
 def _ends_of(
-    options: pb.DiffOptions, group: pb.DiffResponse.ChangeGroup
+    options: pb.DiffOptions, group: pb.DiffResponse.ChangeGroup, on_warning: OnWarning | None
 ) -> pb.DiffResponse.Trailer | None:
     """Checks the header of a group and returns its trailer, if the group has them."""
     if group.HasField("header"):
-        _check_options(options, group.header)
+        _read_header(options, group.header, on_warning)
     return group.trailer if group.HasField("trailer") else None
+
+
+def _read_header(
+    options: pb.DiffOptions, header: pb.DiffResponse.Header, on_warning: OnWarning | None
+) -> None:
+    _check_options(options, header)
+    _pass_on(header.warnings, on_warning)
+
+
+def _pass_on(warnings: Iterable[str], on_warning: OnWarning | None) -> None:
+    for warning in warnings:
+        (on_warning or log.warning)(warning)
 
 
 def _check_options(

@@ -101,8 +101,8 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
         api = self._api
         view = await self._views.open(context, request.repository, request.consistency)
         view = await self._foreign.join(context, view, request)
-        diff_range = await self._plain(context, view, request.range)
-        header = diff_pb2.DiffResponse.Header(revision=revision_message(view))
+        diff_range, warnings = await self._plain(context, view, request.range)
+        header = diff_pb2.DiffResponse.Header(revision=revision_message(view), warnings=warnings)
 
         def prepare(history: History) -> streams.Diff:
             ends, comparison = comparison_of(history, view, api, diff_range, request.options)
@@ -141,8 +141,9 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
         view = await self._views.open_page(context, request.repository, request.consistency, token)
         view = await self._foreign.join(context, view, request, token)
         diff_range = request.range
+        warnings: list[str] = []
         if token is None:
-            diff_range = await self._plain(context, view, request.range)
+            diff_range, warnings = await self._plain(context, view, request.range)
         start = page_start(view)
 
         def prepare(history: History) -> queries.Changes:
@@ -166,6 +167,7 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
                 next_page_token=encoded_page(key, following, view) if more else "",
                 truncated_by=found.truncated_by,
                 revision=revision_message(view),
+                warnings=warnings,
             )
 
         timeout_s = read_timeout_s(self._api, context)
@@ -176,7 +178,12 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
     ) -> diff_pb2.GetDiffStatsResponse:
         """Counts the changed files and the added and deleted lines."""
         await self._guard.authorize("read", request.repository)
-        view, ends, comparison = await self._start(context, request, request.range, request.options)
+        view = await self._views.open(context, request.repository, request.consistency)
+        view = await self._foreign.join(context, view, request)
+        diff_range, warnings = await self._plain(context, view, request.range)
+        ends, comparison = await self._history.read(
+            view, lambda it: comparison_of(it, view, self._api, diff_range, request.options)
+        )
         applied = comparison.applies_attributes if request.options.apply_attributes else None
 
         def finish(history: History, found: queries.DiffTotals) -> diff_pb2.GetDiffStatsResponse:
@@ -189,6 +196,7 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
                 attributes_applied=applied,
                 truncated_by=found.truncated_by,
                 revision=revision_message(view),
+                warnings=warnings,
             )
 
         timeout_s = read_timeout_s(self._api, context)
@@ -196,27 +204,12 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
             view, queries.Stats, lambda history: queries.Stats(comparison), finish, timeout_s
         )
 
-    async def _start(
-        self,
-        context: Context,
-        request: diff_pb2.GetDiffStatsRequest,
-        diff_range: diff_pb2.DiffRange,
-        options: diff_pb2.DiffOptions,
-    ) -> tuple[RepositoryView, Ends, queries.Comparison]:
-        view = await self._views.open(context, request.repository, request.consistency)
-        view = await self._foreign.join(context, view, request)
-        diff_range = await self._plain(context, view, diff_range)
-        ends, comparison = await self._history.read(
-            view, lambda history: comparison_of(history, view, self._api, diff_range, options)
-        )
-        return view, ends, comparison
-
     async def _plain(
         self, context: Context, view: RepositoryView, diff_range: diff_pb2.DiffRange
-    ) -> diff_pb2.DiffRange:
-        """Replaces the range's base with the merge base if `from_merge_base` is set."""
+    ) -> tuple[diff_pb2.DiffRange, list[str]]:
+        """Returns the range, from the merge base if `from_merge_base` is set, and its warnings."""
         if not diff_range.from_merge_base:
-            return diff_range
+            return diff_range, []
         if not diff_range.base:
             raise InvalidArgument("from_merge_base needs a base")
 
@@ -226,13 +219,20 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
                 raise InvalidArgument("from_merge_base needs two commits, not trees")
             return queries.MergeBases(commits=sides)
 
-        def finish(history: History, found: list[bytes]) -> diff_pb2.DiffRange:
-            if not found:
-                raise InvalidArgument("base and head have no common history")
-            return diff_pb2.DiffRange(base=found[0].hex().encode(), head=diff_range.head)
-
         timeout_s = read_timeout_s(self._api, context)
-        return await self._history.ask(view, queries.MergeBases, prepare, finish, timeout_s)
+        bases = await self._history.ask(
+            view, queries.MergeBases, prepare, lambda _, found: found, timeout_s
+        )
+        if not bases:
+            raise InvalidArgument("base and head have no common history")
+
+        used = bases[0].hex()
+        warning = (
+            f"there are {len(bases)} merge bases, and this diff uses only {used}; a merge may "
+            "change more, so review the merge's result"
+        )
+        plain = diff_pb2.DiffRange(base=used.encode(), head=diff_range.head)
+        return plain, [warning] if len(bases) > 1 else []
 
 
 def _ends(history: History, view: RepositoryView, diff_range: diff_pb2.DiffRange) -> Ends:
