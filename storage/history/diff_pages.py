@@ -14,6 +14,8 @@ from quorepo.storage.history.patches import file_patch
 from quorepo.storage.history.renames import RenameOptions, find_renames
 
 _LINE_BYTES_MAX = 2000
+_LISTED_MAX = 3000
+_LISTED_BYTES_MAX = 1024 * 1024  # of the listed paths
 _BYTES_PER_LINE = 100  # a longer line counts as several lines
 _RENAME_PAIRS_MAX = 100 * 100  # beyond it, only equal files and equal names are renames
 _HUNK = re.compile(rb"@@ -(\d+)\S* \+(\d+)")
@@ -39,10 +41,14 @@ class FileDiff(Struct):
 
 
 class DiffPage(Struct):
-    """One page of a diff. `count` is the number of changed files in the whole diff."""
+    """One page of a diff. `count` is the number of changed files in the whole diff.
+
+    `later` has the changes after this page, if the query asked for them.
+    """
 
     files: list[FileDiff]
     count: int
+    later: list[Change] = []
 
 
 class PageOfDiff(Query[DiffPage]):
@@ -61,6 +67,7 @@ class PageOfDiff(Query[DiffPage]):
     context_lines: int
     ignores_space: bool  # as `git diff -w`
     merged: UnstoredTree | None = None
+    lists_later: bool = False
 
     def answer(self, history: History) -> DiffPage:
         old = history.root_of(self.old)[1] if self.old else None
@@ -92,7 +99,19 @@ class PageOfDiff(Query[DiffPage]):
             history.spend(used // 10)
             left -= used
             files.append(file)
-        return DiffPage(files, len(changes))
+
+        later = changes[self.start + len(files) : _LISTED_MAX] if self.lists_later else []
+        return DiffPage(files, len(changes), list(_listed(later)))
+
+
+def _listed(changes: list[Change]) -> Iterator[Change]:
+    """Yields the changes until their paths are too long together."""
+    left = _LISTED_BYTES_MAX
+    for change in changes:
+        left -= sum(map(len, {side.path for side in (change.old, change.new) if side}))
+        if left < 0:
+            return
+        yield change
 
 
 def _fill(file: FileDiff, patch: bytes, lines_max: int) -> int:

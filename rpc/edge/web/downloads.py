@@ -171,24 +171,27 @@ class Downloads:
         else:
             base, head = b"", (await named(names[1])).commit
 
-        preview = await self.previews.of(view, base, head, dots) if base else Preview(base)
-        stream = streams.PatchFile(
-            base if kind == b"patch" else preview.old,
-            head,
-            as_mails=kind == b"patch",
-            diff_files_max=api.diff_files_max,
-            diff_file_bytes_max=api.diff_file_bytes_max,
-            diff_bytes_max=api.diff_bytes_max,
-            merged=preview.merged,
-            warning=preview.warning,
-        )
-        parts = self.history.stream(view, streams.PatchFile, lambda _: stream, api.read_timeout_s)
-        async with self.slots.take("archives"), contextlib.aclosing(parts):
-            chunks = (part async for part in parts if isinstance(part, bytes))
-            first = await anext(chunks, b"")
-            media = _text_type(charset_of(first, is_whole=False))
-            response = web.StreamResponse(headers={"Content-Type": media})
-            return await _sent(page, response, first, chunks)
+        async with self.slots.take("archives"):
+            preview = await self.previews.of(view, base, head, dots) if base else Preview(base)
+            stream = streams.PatchFile(
+                base if kind == b"patch" else preview.old,
+                head,
+                as_mails=kind == b"patch",
+                diff_files_max=api.diff_files_max,
+                diff_file_bytes_max=api.diff_file_bytes_max,
+                diff_bytes_max=api.diff_bytes_max,
+                merged=preview.merged,
+                warning=preview.warning,
+            )
+            parts = self.history.stream(
+                view, streams.PatchFile, lambda _: stream, api.read_timeout_s
+            )
+            async with contextlib.aclosing(parts):
+                chunks = (part async for part in parts if isinstance(part, bytes))
+                first = await anext(chunks, b"")
+                media = _text_type(charset_of(first, is_whole=False))
+                response = web.StreamResponse(headers={"Content-Type": media})
+                return await _sent(page, response, first, chunks)
 
     async def _checked(
         self, page: RepositoryPage, pieces: AsyncIterator[bytes], oid: bytes

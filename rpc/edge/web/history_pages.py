@@ -196,6 +196,7 @@ class HistoryPages:
             context_lines=context,
             ignores_space=ignores_space,
             merged=merged,
+            lists_later=not (start or is_alone),
         )
         diff = await self._ask(view, job)
         key = old, merged.oid if merged else new, start, is_alone, context, ignores_space

@@ -56,7 +56,7 @@ class MergePreviews:
 
 
 def _warning(conflict_count: int, base_count: int) -> str:
-    cause = "the server could not try the merge within its limits"
+    cause = "the trial merge failed or exceeded its limits"
     if conflict_count:
         cause = f"the merge has {conflict_count:,} conflict{'s' * (conflict_count > 1)}"
     if base_count > 1:

@@ -232,7 +232,9 @@ def test_a_huge_commit_is_cut_and_links_to_the_rest(site):
         assert note in words(shown)
     assert site.get(link(shown, "format=raw")).body.endswith(b"m" * 200_000)
     assert 'id="f0-R19000"' in site.get(link(shown, "file=0")).text
-    assert "Files 101 to 153 of 153" in words(site.get(link(shown, "start=")))
+    assert "Files 101 to 153 of 153" in words(
+        site.get(link(shown, "/commit/" + site.git("rev-parse", "huge")[0] + "?start="))
+    )
 
 
 def test_a_comparison_begins_at_the_merge_base_unless_it_has_two_dots(site):

@@ -147,12 +147,12 @@ def test_conflicts_and_several_bases_are_named(site):
 def test_a_merge_over_its_budget_is_announced(site, monkeypatch):
     shown = site.get("large...large-end")
     assert files_of(shown) == ["large"]
-    assert "within its limits" in shown.text
+    assert "exceeded its limits" in shown.text
 
     monkeypatch.setattr(merge_previews, "_WAIT_S", 1e-9)
     shown = site.get("main...renamed")
     assert files_of(shown) == ["notes.py"]
-    assert "within its limits" in shown.text
+    assert "exceeded its limits" in shown.text
     assert MAILS_WARN in site.get("main...plain.patch").text
 
 

@@ -8,7 +8,8 @@ from support.edge import TOKEN
 from support.pages import Browser
 from support.waiting import PATIENCE_S
 
-from quorepo.rpc.edge.web import last_commits, optional_answers
+from quorepo.rpc.edge.web import history_pages, last_commits, optional_answers
+from quorepo.storage.history import diff_pages
 
 HIDDEN = "\U000e0041"
 IGNORE_FILE = ".git-blame-ignore-revs"
@@ -145,3 +146,42 @@ def test_blame_links_to_the_version_before_a_change_across_a_rename(get, push, w
     [link] = re.findall('class="before"[^>]* href="([^"]*)"', get("blame/main/new").text)
     assert html.unescape(link) == f"/{path}.git/blame/{first}/old%20name#L10"
     assert blamed(get(link.partition("#")[0])) == [first] * 10
+
+
+def listed_files(page) -> dict[str, str]:
+    """The link of each file in a diff's list."""
+    files = page.text.partition("changed-files")[2].partition("</details>")[0]
+    found = re.findall(r'<li><a [^>]*href="([^"]*)">(.*?)</a>', files)
+    return {re.sub("<[^>]*>", "", name): html.unescape(url) for url, name in found}
+
+
+@pytest.mark.parametrize("target", ["commit/main", "compare/main~...main"])
+def test_the_first_page_of_a_diff_lists_all_files(get, push, work, target):
+    files = {f"f{number:03}": "line\n" * 200 for number in range(160)}
+    work.commit("one", {"y": "moved\n"})
+    work.git("mv", "y", "z")
+    work.commit("two", files)
+    push()
+
+    page = get(f"{target}?w=1")
+    links = listed_files(page)
+    assert list(links) == [*files, "y → z"]
+    assert "161 files changed" in page.text
+    assert "This list ends" not in page.text
+    url, _, anchor = links["f100"].partition("#")
+    later = get(target + url).text
+    assert re.search(rf'id="{anchor}">\s*<div[^>]*>\s*<h3[^>]*>f100<', later)
+    assert "Show white space" in later
+
+
+@pytest.mark.parametrize(("limit", "value"), [("_LISTED_MAX", 3), ("_LISTED_BYTES_MAX", 2)])
+def test_a_list_of_files_says_where_it_ends(get, push, work, monkeypatch, limit, value):
+    monkeypatch.setattr(history_pages, "_FILES_MAX", 1)
+    monkeypatch.setattr(diff_pages, limit, value)
+    work.commit("one", dict.fromkeys("abcde", "text\n"))
+    push()
+
+    page = get("commit/main")
+    assert list(listed_files(page)) == ["a", "b", "c"]
+    rest = re.search('ends after 3 files. <a [^>]*href="([^"#]*)[^>]*>Continue', page.text)[1]
+    assert list(listed_files(get(rest))) == ["d"]
