@@ -94,7 +94,7 @@ class Rule(_message.Message):
     @_builtins.property
     def protected_files(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """See "Protect files" in docs/rules.md. These two need all nodes at level 15.
-        patterns as in .gitignore, in order: `.github/`, `*.env`, `!example.env`
+        patterns as in .gitignore, in order: `/.github/`, `*.env`, `!example.env`
         """
 
     @_builtins.property

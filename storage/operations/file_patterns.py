@@ -108,6 +108,11 @@ class FilePatterns:
         split = self._step(folder, last, kind)
         return Place(whole.is_protected or split.is_protected, whole.pending | split.pending)
 
+    def may_protect_below(self, folder: Place) -> bool:
+        """Returns whether a pattern protects a folder, or can still match something in it."""
+        patterns = (self._patterns[number] for number, _ in folder.pending)
+        return folder.is_protected or not all(pattern.is_exception for pattern in patterns)
+
     def protects(self, path: bytes, kind: Kind = "file") -> bool:
         """Returns whether a path is protected."""
         *folders, last = path.split(b"/")

@@ -2,7 +2,7 @@
 
 It makes two checks. No commit that is new to the rule's refs may change a protected file. And a ref
 may not lose a change to one, which it could by moving to commits that other refs already have.
-Both read only the trees that differ.
+Both read only the trees that differ, and in which a pattern can match.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ class RefMove(Struct):
     old: bytes
     new: bytes
     is_default_branch: bool
+    may_follow: bytes = b""  # a commit whose versions the ref may take in place of its own
 
 
 class FileChange(Struct):
@@ -43,6 +44,7 @@ class FileChange(Struct):
 
     path: bytes
     commit: bytes = b""
+    is_outside_history: bool = False  # the ref's new value is a tree or a blob
 
 
 class FindProtectedChanges(Job[list[FileChange | None]]):
@@ -110,8 +112,13 @@ class _Search:
             return None
 
         is_strict = move.is_default_branch or not (old and new)
-        for path, _ in self._differences(new_tree, old_tree):
-            if is_strict or self._versions.has_own_change(old, new, path):
+        followed, _ = self.peeled(move.may_follow)
+        for path, version in self._differences(new_tree, old_tree):
+            if is_strict:
+                return FileChange(path[-_PATH_BYTES_MAX:], is_outside_history=not new)
+            if followed and version == self._versions.in_commit(followed, path):
+                continue
+            if self._versions.has_own_change(old, new, path):
                 return FileChange(path[-_PATH_BYTES_MAX:])
         return None
 
@@ -133,7 +140,7 @@ class _Search:
 
             for name, kind, own, other in _paired(added, removed):
                 place = self._patterns.step(folder, name, kind)
-                if kind == "folder":
+                if kind == "folder" and self._patterns.may_protect_below(place):
                     below = own[1] if own else None, other[1] if other else None
                     pending.append((prefix + name + b"/", place, *below))
                 elif place.is_protected:

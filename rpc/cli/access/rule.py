@@ -122,7 +122,7 @@ def set_(
     Examples:
       quorepo access rule set team/app main --no-force --pusher @maintainers
       quorepo access rule set team/ 'refs/tags/*' --no-force
-      quorepo access rule set agents/ '*' --protect-file .github/ --file-editor platform
+      quorepo access rule set agents/ '*' --protect-file /.github/ --file-editor platform
       quorepo access rule set / '*' --max-file-bytes 10000000
       quorepo access rule set agents/ '*' --max-total-bytes 50GB --max-repositories 1000
       quorepo access rule set tenants/ '*' --no-callbacks --no-webhooks --no-mirrors

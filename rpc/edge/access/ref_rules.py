@@ -68,6 +68,12 @@ class RefRule:
         """Whether the rule limits more than sizes."""
         return self.has(Trait.PROTECTS) or not self.may_push
 
+    @property
+    def protects_only_files(self) -> bool:
+        """Whether the rule protects files, and leaves its refs free otherwise."""
+        protections = [name for name in fields_with(Trait.PROTECTS) if getattr(self, name)]
+        return protections == ["protected_files"]
+
     def has(self, traits: Trait) -> bool:
         """Whether the rule has a restriction with any of these traits, which must be of refs."""
         return has_trait(self, traits)

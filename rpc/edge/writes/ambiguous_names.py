@@ -23,25 +23,40 @@ _AFFIXES = (  # what git puts before and after a name
 
 
 def ambiguous(
-    names: Iterable[bytes], exists: Callable[[bytes], bool], head: bytes, rules: Sequence[RefRule]
+    names: Iterable[bytes],
+    exists: Callable[[bytes], bool],
+    head: bytes,
+    rules: Sequence[RefRule],
+    coming_head: bytes = b"",
 ) -> Iterator[tuple[bytes, bytes, RefRule]]:
     """Yields (new name, rival, the rule that protects either). All `rules` protect refs.
 
     A rival that does not exist counts only where it is sure to come. Otherwise a rule for all tags
-    would forbid every branch.
+    would forbid every branch. A rule that protects only files allows rivals if it covers both and
+    neither is the default branch: whichever the name means, only editors have changed its files.
     """
     taken = {_HEAD, head}
     named = {name: rule for rule in rules for name in rule.literal_names}
 
-    def rule_of(name: bytes) -> RefRule | None:
+    lenient = [rule for rule in rules if rule.protects_only_files]
+    default_names = {_HEAD, head, coming_head}
+
+    def rule_of(name: bytes, exempt: Sequence[RefRule] = ()) -> RefRule | None:
         meant = (name, head) if name == _HEAD else (name,)
-        return next((rule for rule in rules if any(map(rule.matches, meant))), None)
+        matching = (rule for rule in rules if any(map(rule.matches, meant)))
+        return next((rule for rule in matching if rule not in exempt), None)
+
+    def allowing(*pair: bytes) -> list[RefRule]:
+        if not default_names.isdisjoint(pair):
+            return []
+        return [rule for rule in lenient if all(map(rule.matches, pair))]
 
     def against(name: bytes, rival: bytes, is_spelled_out: bool) -> RefRule | None:
         if rival in taken or exists(rival):
-            return rule_of(rival) or rule_of(name)
+            exempt = allowing(name, rival)
+            return rule_of(rival, exempt) or rule_of(name, exempt)
         if is_spelled_out:
-            return rule_of(rival)
+            return rule_of(rival, allowing(name, rival))
         return None if name in named else named.get(rival)
 
     # Of two new rivals, the protected ref gets the name; of two protected refs, the branch.

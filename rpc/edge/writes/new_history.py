@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from typing import TypeVar
 
 from quorepo.storage.errors import LimitExceeded
 from quorepo.storage.history.rule_jobs import COMMITS_LIMIT
 
-# Takes the accepted tips and `commits_max` of `new_commits`. Returns a fault or "" for each tip.
-Find = Callable[[list[bytes], int], Awaitable[list[str]]]
+_Fault = TypeVar("_Fault")  # false for a tip that has none
+# Takes the accepted tips and `commits_max` of `new_commits`. Returns the fault of each tip.
+Find = Callable[[list[bytes], int], Awaitable[list[_Fault]]]
 
 _NEAR_COMMITS_MIN = 50
 _REFS_PER_COMMIT = 10  # to look up so many refs costs about as much as to check one commit
 
 
 async def find_faults(
-    find: Find, near: set[bytes], all_accepted: Callable[[], Awaitable[set[bytes]]], ref_count: int
-) -> list[str]:
+    find: Find[_Fault],
+    near: set[bytes],
+    all_accepted: Callable[[], Awaitable[set[bytes]]],
+    ref_count: int,
+) -> list[_Fault]:
     """Returns the faults beyond all accepted tips, or none if there is none beyond those in `near`.
 
     There may be very many refs, so `near` is tried first. That walk gives up when it would cost
@@ -37,6 +42,6 @@ async def find_faults(
     every = await all_accepted()
     faults = await find([*every], 0)
     # The commits where a walk stops excuse their files, so the longer walk can find fewer faults.
-    if any(faults) and every != near and not any(await find([*near], 0)):
-        return [""] * len(faults)
+    if any(faults) and every != near and not any(beyond_near := await find([*near], 0)):
+        return beyond_near
     return faults

@@ -10,7 +10,7 @@ import dataclasses
 import itertools
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import cached_property, partial
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from quorepo.cluster.state.lookups.usage import counted_bytes
 from quorepo.cluster.state.machine.lookups.lfs import lfs_totals
@@ -40,9 +40,17 @@ from quorepo.storage.packs.pack_set import describe
 from quorepo.storage.workers.jobs import Job
 from quorepo.storage.workers.worker_pool import WorkerPool
 
+
+class _Fault(NamedTuple):
+    """The parts of a refusal before and after the rule's name."""
+
+    what: str
+    advice: str = ""
+
+
 _T = TypeVar("_T")
 # Takes a rule, its changes, and the arguments of `new_history.Find`.
-_Find = Callable[[RefRule, Sequence[RefChange], list[bytes], int], Awaitable[list[str]]]
+_Find = Callable[[RefRule, Sequence[RefChange], list[bytes], int], Awaitable[list[_Fault | None]]]
 
 _NON_FAST_FORWARD = "non-fast-forward"  # git's words, receive-pack.c update()
 _DELETION = "deletion"  # git says "deletion prohibited"
@@ -197,10 +205,12 @@ class RuleChecks:
         head: bytes,
         *,
         is_new: bool,
+        coming_head: bytes = b"",
     ) -> None:
         """Checks what these changes would do to protected refs of other names.
 
         `is_new`: the request brings the repository's first history, so it rewrites none.
+        `coming_head`: the branch that the changes make the default, if they decide that.
         """
         rules = self.protecting
         if not rules:
@@ -217,7 +227,7 @@ class RuleChecks:
         def exists(name: bytes) -> bool:
             return name in refs and self._is_visible(name)
 
-        for name, rival, rule in ambiguous(created, exists, head, rules):
+        for name, rival, rule in ambiguous(created, exists, head, rules, coming_head):
             what = f"a name that is ambiguous with {_shown(rival)}"
             self._refuse(created[name], rule, "ambiguous", what)
 
@@ -330,9 +340,20 @@ class RuleChecks:
             if change.name == default_branch and change.expected and change.new is None:
                 self._refuse(change, rule, "files", _DELETION, advice)
 
-        find = partial(self._changed_files, default_branch)
-        advice += "; leave the change out of your history, or ask an editor to bring it"
-        await self._check_history(rule, [rule], changes, view, "files", find, advice)
+        # Anybody could choose the files of a default branch that the rule does not cover.
+        is_covered = rule.matches(default_branch)
+        default_tip = view.refs.get(default_branch, b"") if view and is_covered else b""
+        find = partial(self._changed_files, default_branch, default_tip)
+        await self._check_history(rule, [rule], changes, view, "files", find)
+
+    def _may_be_rebased(self, name: bytes) -> bool:
+        """Returns whether a ref may drop a change in favour of the default branch's version.
+
+        That grants nothing new where the caller could delete the ref and create it again. A tag is
+        never rebased.
+        """
+        is_kept = any((r.no_delete or r.no_force) and r.matches(name) for r in self._rules)
+        return not (is_kept or name.startswith(b"refs/tags/"))
 
     async def _check_history(
         self,
@@ -342,7 +363,6 @@ class RuleChecks:
         view: RepositoryView | None,
         check: str,
         find: _Find,
-        advice: str = "",
     ) -> None:
         """Refuses the changes in whose new commits `find` reports a fault.
 
@@ -366,7 +386,7 @@ class RuleChecks:
         faults = await find_faults(partial(find, rule, changes), near, all_accepted, len(refs))
         for change, fault in zip(changes, faults, strict=True):
             if fault:
-                self._refuse(change, rule, check, fault, advice)
+                self._refuse(change, rule, check, fault.what, fault.advice)
 
     def _needs_walk(self, change: RefChange) -> bool:
         """Returns whether a change may add commits to its ref, and is not refused yet."""
@@ -375,29 +395,43 @@ class RuleChecks:
 
     async def _large_files(
         self, rule: RefRule, changes: Sequence[RefChange], accepted: list[bytes], commits_max: int
-    ) -> list[str]:
+    ) -> list[_Fault | None]:
         tips = [change.new or b"" for change in changes]
         limit = rule.max_file_bytes
         files = await self._run(FindLargeFiles(self._packs, tips, accepted, limit, commits_max))
-        return [_over(f"file {_shown(f.path)}", f.size, limit) if f else "" for f in files]
+        return [
+            _Fault(_over(f"file {_shown(f.path)}", f.size, limit)) if f else None for f in files
+        ]
 
     async def _changed_files(
         self,
         default_branch: bytes,
+        default_tip: bytes,
         rule: RefRule,
         changes: Sequence[RefChange],
         accepted: list[bytes],
         commits_max: int,
-    ) -> list[str]:
+    ) -> list[_Fault | None]:
         moves = [
-            RefMove(c.expected or b"", c.new or b"", c.name == default_branch) for c in changes
+            RefMove(
+                change.expected or b"",
+                change.new or b"",
+                is_default_branch=change.name == default_branch,
+                may_follow=default_tip if self._may_be_rebased(change.name) else b"",
+            )
+            for change in changes
         ]
         job = FindProtectedChanges(self._packs, moves, accepted, rule.protected_files, commits_max)
-        return [_file_fault(found) if found else "" for found in await self._run(job)]
+        return [
+            _Fault(_file_fault(found), f"{who_can_edit(rule)}; {_way_out(found, move)}")
+            if found
+            else None
+            for move, found in zip(moves, await self._run(job), strict=True)
+        ]
 
     async def _unsigned(
         self, rule: RefRule, changes: Sequence[RefChange], accepted: list[bytes], commits_max: int
-    ) -> list[str]:
+    ) -> list[_Fault | None]:
         tips = [change.new or b"" for change in changes]
         keys = self._checker.commit_keys
         job = ListSigners(self._packs, tips, accepted, commits_max=commits_max)
@@ -408,7 +442,8 @@ class RuleChecks:
             if rule.pushers.intersection(pusher_names(keys.directory, caller))
         }
         keyring = await keys.keyring(key_ids)
-        return await self._run(FindUnsigned(self._packs, tips, accepted, keyring, named))
+        faults = await self._run(FindUnsigned(self._packs, tips, accepted, keyring, named))
+        return [_Fault(what) if what else None for what in faults]
 
     async def _run(self, job: Job[_T]) -> _T:
         timeout_s = self._checker.limits.worker_timeout_s
@@ -459,6 +494,22 @@ def _file_fault(change: FileChange) -> str:
     how = f"in commit {change.commit.hex()[:12]}" if change.commit else "by moving the ref"
     alias = " (a short name, which may be any file on Windows)" * has_short_name(change.path)
     return f"change of {_shown(change.path)}{alias} {how}"
+
+
+def _way_out(change: FileChange, move: RefMove) -> str:
+    """Returns advice on a refused change. It never says to delete a ref, which may be final."""
+    if change.commit:
+        return "leave the change out of your history, or ask an editor to bring it"
+    if change.is_outside_history:
+        return "point the ref at a commit, or ask an editor to push it"
+    if move.is_default_branch:
+        return "put only your own commits on its tip, or ask an editor to move it"
+    if move.may_follow:
+        return (
+            "this would drop an editor's change: rebase your own commits onto the newest default "
+            "branch, or push under a new name"
+        )
+    return "this would drop an editor's change: push under a new name instead"
 
 
 def _over(what: str, size: int, limit: int) -> str:

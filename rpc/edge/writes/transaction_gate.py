@@ -21,6 +21,7 @@ from quorepo.cluster.state.lookups.by_key import refs_in
 from quorepo.cluster.state.lookups.usage import counted_bytes
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.schema.paths import is_temporary
+from quorepo.cluster.state.machine.transactions import first_head
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.ref_rules import RefRule, rules_for
 from quorepo.rpc.edge.callbacks.previews import Previews
@@ -51,6 +52,7 @@ from quorepo.storage.errors import RepositoryNotFound, Unavailable
 from quorepo.storage.history.misnamed_refs import other_id
 from quorepo.storage.workers.shares import Slots, admitted
 
+_BRANCHES = b"refs/heads/"
 REFUSED_BEFORE = "refused when this request was first made"
 _ROUNDS_MAX = 5
 
@@ -72,6 +74,7 @@ class Proposal:
     # had the expected value already, which apply compares.
     ahead: Sequence[log_pb2.PackAddition] | None = None
     began_empty: bool = False  # the repository had no refs just before the request's first part
+    head: bytes = b""  # the default branch that the request gives a new repository
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -348,7 +351,9 @@ class Gate:
                 rows = refs_in(state, reservation.repository_id, prefix, limit=1)
                 return rows[0].name if rows else None
 
-            checks.by_names(changes, refs, head, is_new=_is_first(proposal, view))
+            is_new = _is_first(proposal, view)
+            coming = _coming_head(proposal, view, checks.refused)
+            checks.by_names(changes, refs, head, is_new=is_new, coming_head=coming)
             if not _keeps_names(ctx, proposal):
                 checks.by_case(changes, refs, head, first_ref)
 
@@ -489,6 +494,18 @@ def _is_first(proposal: Proposal, view: RepositoryView | None) -> bool:
     # The request's own view is not enough. `UpdateRefs` reads no refs, and another push may have
     # created or filled the repository since.
     return is_empty(proposal.verified.target.view) and is_empty(view)
+
+
+def _coming_head(
+    proposal: Proposal, view: RepositoryView | None, refused: Mapping[bytes, str]
+) -> bytes:
+    """Returns the branch that the proposal makes the default; empty if it does not decide that."""
+    if view and (view.head in view.refs or any(name.startswith(_BRANCHES) for name in view.refs)):
+        return b""
+
+    names = (change.name for change in _not_refused(proposal.changes, refused) if change.new)
+    branches = [name for name in names if name.startswith(_BRANCHES)]
+    return proposal.head or (first_head(branches) if branches else b"")
 
 
 def is_empty(view: RepositoryView | None) -> bool:

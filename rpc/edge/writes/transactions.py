@@ -267,6 +267,7 @@ class Transactions:
                 final_path=final_path,
                 walks=walks,
                 began_empty=series is not None and series.began_empty,
+                head=head,
             )
 
             try:

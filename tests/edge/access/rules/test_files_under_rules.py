@@ -3,6 +3,7 @@
 import json
 import re
 import shlex
+from pathlib import Path
 
 import pytest
 from support import importing
@@ -19,6 +20,7 @@ from quorepo.rpc.edge.writes.rule_checks import RuleChecks
 from quorepo.types import FileAction, RefTransaction, RefUpdate
 from quorepo.v1 import rule_pb2
 
+MANUAL = Path(__file__).parents[4] / "docs/rules.md"
 CI, MAIN = ".github/ci.yml", "refs/heads/main"
 PATCH = f"--- a/{CI}\n+++ b/{CI}\n@@ -1 +1 @@\n-second\n+evil\n"
 
@@ -105,14 +107,15 @@ def test_no_push_changes_a_protected_file(api, admin, user, team, app, evil, pus
         via = {"url": f"ssh://git@{address}/{app}", "environment": with_key(tmp_path / "key")}
     rule = f"prohibited by rule '*' on {team!r}: only admin can change it"
     rule += ", and not with a minted or CI token"
-    rule += "; leave the change out of your history, or ask an editor to bring it"
     new_commit = f"change of {CI!r} in commit {evil[:12]} {rule}"
+    new_commit += "; leave the change out of your history, or ask an editor to bring it"
 
     assert push("evil:main", "evil:new", "evil:refs/tags/t", "main:fine", **via) == dict.fromkeys(
         ("main", "new", "t"), new_commit
     )
     assert push("evil:refs/land/main", **via) == {"main": new_commit}
-    assert push("+main~:main", **via) == {"main": f"change of {CI!r} by moving the ref {rule}"}
+    [why] = push("+main~:main", **via).values()
+    assert why.startswith(f"change of {CI!r} by moving the ref {rule}; ")
     [why] = push(f"main~:refs/replace/{evil}", **via).values()
     assert why.startswith("replacing objects prohibited")
 
@@ -170,6 +173,82 @@ def test_ordinary_work_passes(writer, user, app, evil, work, push):
     assert push("topic", ":other", token=user.token) == {}
     assert push("topic~:refs/land/main", token=user.token) == {}
     writer.operations.merge(app, "main", "topic", author=ADA)
+
+
+@pytest.fixture
+def rebased(user, evil, work, push):
+    """Moves `topic` from an editor's branch onto `main`, but only in the clone.
+
+    The branch `topic`, the tag `t` and `refs/reviews/r` have the old commit.
+    """
+    work.git("switch", "--quiet", "--create", "topic", "evil")
+    work.commit("work", {"code": "1"})
+    assert push("evil") == {}
+    assert push("topic", "topic:refs/tags/t", "topic:refs/reviews/r", token=user.token) == {}
+    work.git("rebase", "--quiet", "--onto", "main", "evil")
+
+
+def test_a_branch_can_be_rebased_onto_the_default_branchs_files(user, rebased, push):
+    assert push("+topic", "+topic:refs/reviews/r", token=user.token) == {}
+
+
+def test_a_rebase_through_the_api_may_drop_an_editors_change_too(writer, app, rebased):
+    writer.operations.rebase(app, "topic", "main", upstream="evil", committer=ADA)
+
+
+@pytest.mark.parametrize("obstacle", ["no deletion", "a tag", "an unprotected default branch"])
+def test_any_other_ref_that_would_lose_a_change_needs_a_new_name(
+    admin, user, team, app, rebased, push, obstacle
+):
+    name = "refs/tags/t" if obstacle == "a tag" else "refs/heads/topic"
+    if obstacle == "no deletion":
+        admin.rules.set(app, "topic", no_delete=True)
+    if obstacle == "an unprotected default branch":
+        admin.rules.remove(team, "*")
+        admin.rules.set(team, "t*", protected_files=".github/")
+
+    [why] = push(f"+topic:{name}", token=user.token).values()
+    assert why.endswith("; this would drop an editor's change: push under a new name instead")
+    assert push(f"topic:{name}2", token=user.token) == {}
+
+
+def test_a_branch_that_goes_back_to_older_files_is_told_both_ways_out(user, rebased, work, push):
+    work.git("rebase", "--quiet", "--onto", "main~", "main")
+    [why] = push("+topic", token=user.token).values()
+    assert why.endswith("your own commits onto the newest default branch, or push under a new name")
+
+    assert push("topic:topic2", token=user.token) == {}
+    work.git("rebase", "--quiet", "main")
+    assert push("+topic", token=user.token) == {}
+
+
+def test_the_default_branch_is_told_to_take_only_the_pushers_commits(user, rebased, push):
+    for refused in ("topic@{1}:main", "+main~:main"):
+        [why] = push(refused, token=user.token).values()
+        assert why.endswith("put only your own commits on its tip, or ask an editor to move it")
+    assert push("topic:main", token=user.token) == {}
+
+
+def test_a_tag_of_a_protected_folder_is_not_told_to_try_another_name(user, evil, push):
+    [why] = push("main^{tree}:refs/tags/files", token=user.token).values()
+    assert why.endswith("; point the ref at a commit, or ask an editor to push it")
+    assert push("main:refs/tags/files", token=user.token) == {}
+
+
+def test_the_manuals_rule_for_docs_allows_notes(api, writer, user, team, app, work, push, tmp_path):
+    [command] = re.findall(r"quorepo (access rule set .*'!/docs/'.*)", MANUAL.read_text())
+    run = runner(tmp_path, api.under_test.edge.config.listen.grpc)
+    run(*shlex.split(command.replace("site/", team)))
+
+    work.git("switch", "--quiet", "main")
+    work.commit("words", {"docs/a.md": "a"})
+    work.git("notes", "add", "-m", "passed")
+    assert push("main", "main:refs/tags/t", "refs/notes/commits", token=user.token) == {}
+    work.commit("code", {"code": "1"})
+    refused = push("main", "main:new", "main:refs/tags/u", token=user.token)
+    assert set(refused) == {"main", "new", "u"}
+    with denied("can change it"):
+        writer.refs.set_default_branch(app, "other")
 
 
 def test_only_an_editor_brings_a_change_to_the_default_branch(admin, user, team, app, evil, push):

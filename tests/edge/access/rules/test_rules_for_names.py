@@ -1,8 +1,11 @@
 """A ref of another name cannot hide a protected ref, or change what it shows."""
 
+import functools
+
 import pytest
 from support.git import refs_of
 from support.issuers import Platform
+from support.levels import raise_level
 
 from quorepo.errors import PermissionDenied
 from quorepo.types import RefUpdate
@@ -48,6 +51,56 @@ def test_no_new_ref_shares_a_name_with_a_protected_ref(admin, writer, team, app,
 def test_a_rule_for_all_refs_leaves_ordinary_names_free(admin, app, create):
     admin.rules.set(app, "*", no_force=True)
     assert create(*HARMLESS, "tags/other") == HARMLESS
+
+
+@pytest.fixture
+def protect_files(api, admin):
+    raise_level(api.under_test)
+    return functools.partial(admin.rules.set, protected_files="/ci/", file_editors="admin")
+
+
+def test_a_rule_for_files_lets_its_own_refs_share_a_name(admin, team, app, create, protect_files):
+    protect_files(f"{team}tasks/", "*")
+    assert create("heads/v1") == ["heads/v1"]
+    admin.repositories.fork(app, f"{team}tasks/1")
+
+    for names in (["heads/2.0.0"], ["tags/2.0.0"], ["heads/3", "tags/3"]):
+        assert create(*names, path=f"{team}tasks/1") == names
+
+
+def test_a_rule_for_files_guards_the_default_branch_and_its_reach(
+    admin, team, app, create, protect_files
+):
+    protect_files(team, "*")
+    for name in RIVALS_OF_MAIN:
+        assert create(name) == []
+
+    for options in ({"no_delete": True}, {"pushers": "admin"}, {"require_signatures": True}):
+        protect_files(team, "*", **options)
+        with ambiguous_with("refs/heads/other"):
+            admin.operations.create_tag(app, "other", "main")
+
+    protect_files(team, "*")
+    protect_files(app, "heads/*")
+    assert create("tags/other", "heads/v1") == []
+
+
+@pytest.mark.parametrize("branches", [0, 25], ids=["at once", "in parts"])
+def test_a_rule_for_files_guards_the_coming_default_branch(
+    admin, team, work, create, protect_files, tmp_path, branches
+):
+    protect_files(team, "*")
+    more = [f"heads/b{n}" for n in range(branches)]
+    names = ["heads/master", "heads/v1", "tags/v1", *more]
+    assert create("tags/master", *names, path=f"{team}pushed") != ["tags/master", *names]
+    assert create(*names, path=f"{team}plain") == names
+
+    work.git("switch", "--quiet", "--create", "trunk")
+    work.commit("only on trunk")
+    work.git("push", ".", *(f"refs/heads/other:refs/{name}" for name in ["tags/trunk", *more]))
+    work.git("bundle", "create", str(tmp_path / "bundle"), "--all")
+    with pytest.raises(PermissionDenied, match="ambiguous"):
+        admin.imports.from_bundle(f"{team}imported", tmp_path / "bundle")
 
 
 def test_a_name_cannot_be_taken_before_its_protected_ref(admin, app, create):

@@ -147,6 +147,18 @@ def test_a_ref_may_gain_an_accepted_change_but_not_lose_one(commits):
     assert found(commits, [main], *gains, (main, rebased), is_default=True) == [moved] * 3 + [None]
 
 
+def test_a_ref_may_lose_a_change_only_for_the_version_of_the_allowed_commit(commits):
+    base = commits.add(FIRST)
+    main = commits.add(FIRST | {CI: TOP}, base)
+    editors = commits.add(FIRST | {CI: END, "ci/jobs/extra": b""}, base)
+    rebased = commits.add({CI: TOP, "code": b"2"}, main)
+    tips = rebased, base, commits.add({"code": b""}), commits.tree({CI: TOP})
+
+    moves = [RefMove(editors, tip, False, may_follow=main) for tip in tips]
+    faults = commits.run(FindProtectedChanges([], moves, [main, editors], ["/ci/jobs/"]))
+    assert [bool(fault) for fault in faults] == [False, True, True, True]
+
+
 def test_a_second_entry_of_the_same_name_does_not_hide_in_a_merge(commits):
     base = commits.add(FIRST)
     sides = [commits.add({CI: TEXT, "code": code}, base) for code in (b"2", b"3")]
@@ -158,10 +170,17 @@ def test_a_second_entry_of_the_same_name_does_not_hide_in_a_merge(commits):
     assert (fault.path.decode(), fault.commit) == (CI, merge)
 
 
-def test_a_commit_with_too_many_paths_is_refused(commits, monkeypatch):
+def test_a_commit_with_too_many_paths_is_refused_only_where_a_pattern_can_match(
+    commits, monkeypatch
+):
     monkeypatch.setattr(protected_files, "_ENTRIES_MAX", 1000)
     folder = commits.tree({"file": b""})
     for _ in range(40):
         folder = commits.keep(TREE, tree(("40000", b"a", folder), ("40000", b"b", folder)))
-    with pytest.raises(Rejected, match="cannot be checked"):
-        found(commits, [], commits.keep(COMMIT, commit(folder)))
+    moves = [RefMove(b"", commits.keep(COMMIT, commit(folder)), False)]
+
+    for patterns in ["/ci/"], ["/a/a/ci", "!example"], ["/*", "!/a/", "!/b/"]:
+        assert commits.run(FindProtectedChanges([], moves, [], patterns)) == [None]
+    for patterns in ["ci/"], ["/a/**/ci"]:
+        with pytest.raises(Rejected, match="cannot be checked"):
+            commits.run(FindProtectedChanges([], moves, [], patterns))
