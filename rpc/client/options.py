@@ -21,7 +21,6 @@ CHANNEL_OPTIONS: list[tuple[str, int]] = [
     ("grpc.max_receive_message_length", 16 * 1024 * 1024),
     ("grpc.use_local_subchannel_pool", 1),  # what one client knows of a node is its own
     ("grpc.initial_reconnect_backoff_ms", 100),
-    ("grpc.min_reconnect_backoff_ms", 1000),
     ("grpc.max_reconnect_backoff_ms", 1000),
     ("grpc.dns_min_time_between_resolutions_ms", 1000),  # a restarted pod has a new address
     ("grpc.keepalive_time_ms", 30_000),
@@ -56,8 +55,8 @@ class ClientOptions:
     token: str | None = dataclasses.field(default=None, repr=False)
     token_file: Path | None = None
     # Only quorepo's own commands set the rest, through `Client.with_options`.
-    # Each call asks the first endpoint that serves, or else that answers, and fails after 5 s if
-    # none has ever answered.
+    # Each call asks the first endpoint that serves, or else that answers, and fails after about
+    # 5 s if none has ever answered.
     one_node: bool = False
     sticky: bool = False  # calls stay with one endpoint until it fails, in place of round robin
     always_tls: bool = False  # without `ca_pem`, the system's CAs are trusted

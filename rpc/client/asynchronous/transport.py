@@ -37,7 +37,9 @@ from quorepo.rpc.common.endpoints import NO_ANSWER, ConnectFailure, connect_fail
 from quorepo.rpc.common.methods import WARNING_HEADER, Method
 from quorepo.storage.certainty import with_conclusion
 
-_HEALTH_TIMEOUT_S = 1.0
+_HEALTH_TIMEOUT_S = 1.0  # also for a connection, so that a call soon leaves a dead node
+_SLOW_LINK_S = 4.0  # in its place if no node answers; a first probe takes four round trips
+_QUICK_ANSWER_S = 0.2  # a probe that takes less shows that the link is not slow
 _HEALTH_INTERVAL_S = 5.0  # a node that serves is asked again after this
 _DOWN_S = 1.0  # a node that does not serve is left alone for this long
 _RECONNECT_AFTER_S = 1.5  # of not serving; longer than an election
@@ -75,6 +77,7 @@ class _Endpoint:
     nothing_there: bool = False  # for certain
     wrong_port: tuple[str, str] | None = None  # message and next step
     failure: ConnectFailure = NO_ANSWER  # while it does not answer
+    patience_s: float = _HEALTH_TIMEOUT_S  # for a probe, and for the connections of new channels
     probes: int = 0  # that have ended
     probing: asyncio.Lock = dataclasses.field(default_factory=asyncio.Lock)
 
@@ -123,11 +126,12 @@ class Transport:
 
     async def serves(self) -> bool:
         """Asks the endpoints for their health, until one serves."""
-        for endpoint in self._in_turn():
-            await self._check(endpoint, _HEALTH_TIMEOUT_S)
+        endpoints = self._in_turn()
+        for endpoint in endpoints:
+            await self._check(endpoint, math.inf)
             if endpoint.serves:
                 return True
-        return False
+        return await self._allow_for_slow_links(endpoints) and await self.serves()
 
     async def unary(self, method: Method, request: Message, attempts: Attempts) -> Any:
         """Makes a unary call, and retries it as `attempts` allows.
@@ -377,6 +381,10 @@ class Transport:
             if endpoint is not None:
                 return endpoint
 
+            has_time = attempts.time_left_s() > _NOBODY_DELAY_S
+            if has_time and await self._allow_for_slow_links(candidates):
+                continue
+
             waited_s = time.monotonic() - began
             time_left_s = min(attempts.time_left_s(), self._wait_limit_s(candidates) - waited_s)
             if time_left_s <= _NOBODY_DELAY_S:
@@ -402,6 +410,30 @@ class Transport:
             return next((endpoint for endpoint in candidates if endpoint.answers), None)
         return None
 
+    async def _allow_for_slow_links(self, endpoints: list[_Endpoint]) -> bool:
+        """Gives the endpoints more time if none answers, and returns whether any has got more.
+
+        While one answers, the others are probably dead, and more time would delay the failover.
+        """
+        if any(endpoint.answers for endpoint in endpoints):
+            return False
+
+        hurried = [
+            endpoint
+            for endpoint in endpoints
+            if endpoint.patience_s < _SLOW_LINK_S and not endpoint.nothing_there
+        ]
+        for endpoint in hurried:
+            with self._lock:
+                if endpoint.patience_s == _SLOW_LINK_S or endpoint not in self._endpoints:
+                    continue  # another call was first, or the client is closed
+                endpoint.patience_s = _SLOW_LINK_S
+                self._replaced.add(endpoint.channels)
+                endpoint.channels = self._connect(endpoint.address, _SLOW_LINK_S)
+            await self._probe(endpoint, 0)  # all begin to connect, so their times do not add up
+            endpoint.known_until = 0.0
+        return any(endpoint in self._endpoints for endpoint in hurried)
+
     def _wait_limit_s(self, candidates: list[_Endpoint]) -> float:
         """Returns how long a call may wait in all for one of these endpoints to become usable."""
         if any(endpoint.answered for endpoint in candidates):  # it will probably come back
@@ -416,7 +448,7 @@ class Transport:
         with self._lock:
             if not self._endpoints:
                 self._endpoints = [
-                    _Endpoint(address, self._connect(address))
+                    _Endpoint(address, self._connect(address, _HEALTH_TIMEOUT_S))
                     for address in self._options.endpoints
                 ]
             turn = self._turn
@@ -438,7 +470,7 @@ class Transport:
             # gRPC itself retries channels that never connected, and a slow DNS lookup must finish.
             if endpoint.channels is old and old.has_answered and endpoint in self._endpoints:
                 self._replaced.add(old)
-                endpoint.channels = self._connect(endpoint.address)
+                endpoint.channels = self._connect(endpoint.address, endpoint.patience_s)
 
     async def _renew_channels(self, endpoint: _Endpoint) -> None:
         """Reconnects, with backoff, to an endpoint that does not serve. Closes unused channels."""
@@ -453,9 +485,12 @@ class Transport:
         for channels in unused:
             await channels.close()
 
-    def _connect(self, address: str) -> _Channels:
+    def _connect(self, address: str, timeout_s: float) -> _Channels:
+        # Despite its name, this is the time for one attempt to connect.
+        timeout = ("grpc.min_reconnect_backoff_ms", round(1000 * timeout_s))
         return _Channels(
-            self._open(address, CHANNEL_OPTIONS), self._open(address, WORK_CHANNEL_OPTIONS)
+            self._open(address, [*CHANNEL_OPTIONS, timeout]),
+            self._open(address, [*WORK_CHANNEL_OPTIONS, timeout]),
         )
 
     def _open(self, address: str, options: list[tuple[str, int]]) -> grpc.aio.Channel:
@@ -476,19 +511,20 @@ class Transport:
     async def _check(self, endpoint: _Endpoint, time_left_s: float) -> None:
         """Updates an endpoint's health. Concurrent calls share one probe, because a thousand
         probes time out in the node's queue, and make it look dead."""
-        if time_left_s < _HEALTH_TIMEOUT_S:  # a running probe may outlast this call
+        if time_left_s < endpoint.patience_s:  # a running probe may outlast this call
             await self._probe(endpoint, time_left_s)
             return
         probes = endpoint.probes
         async with endpoint.probing:
             if endpoint.probes == probes:
-                await self._probe(endpoint, _HEALTH_TIMEOUT_S)
+                await self._probe(endpoint, endpoint.patience_s)
 
     async def _probe(self, endpoint: _Endpoint, timeout_s: float) -> None:
         await self._renew_channels(endpoint)
         channels, release = self._hold(endpoint)
         stub: Any = health_pb2_grpc.HealthStub(channels.main)
         request = health_pb2.HealthCheckRequest(service="readiness")
+        began = time.monotonic()
         try:
             answer = await stub.Check(request, timeout=max(0.01, timeout_s))
         except grpc.RpcError as raised:
@@ -504,6 +540,8 @@ class Transport:
             return
         finally:
             release()
+        if time.monotonic() - began < _QUICK_ANSWER_S:
+            endpoint.patience_s = _HEALTH_TIMEOUT_S
         channels.has_answered = True
         endpoint.nothing_there = False
         endpoint.failure = NO_ANSWER

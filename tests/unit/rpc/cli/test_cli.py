@@ -223,6 +223,7 @@ def test_nobody_there_is_certain(run: Run) -> None:
 @pytest.mark.parametrize("command", ["status", "node list", "cluster health"])
 def test_a_silent_machine_does_not_cost_a_probe_its_whole_timeout(run, monkeypatch, command):
     monkeypatch.setattr("quorepo.rpc.client.synchronous.transport._SILENCE_S", 0.1)
+    monkeypatch.setattr("quorepo.rpc.client.synchronous.transport._SLOW_LINK_S", 1)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         endpoint = f"127.0.0.1:{silent.getsockname()[1]}"
         result = run(*command.split(), "--endpoint", endpoint, "--timeout", "1h")
