@@ -6,7 +6,7 @@ All are in one repository, as branches ours<n> and theirs<n>: git and ours are t
 from __future__ import annotations
 
 import random
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 _FOLDERS = ["", "app/", "app/web/", "lib/", "lib/web/", "old/"]
 _NAMES = ["main", "util", "index", "setup"]
@@ -91,3 +91,13 @@ def commit_of(branch: str, mark: int, parent: int, files: Mapping[str, bytes]) -
     for path, content in files.items():
         lines += [f"M 644 inline {path}".encode(), b"data %d\n%s" % (len(content), content)]
     return lines
+
+
+def dated_commit(
+    branch: str, mark: int, parents: Sequence[int], files: Mapping[str, bytes]
+) -> list[bytes]:
+    """Like `commit_of`, with any number of parents. A higher mark has a later date."""
+    head, _, message, *content = commit_of(branch, mark, 0, files)
+    committer = b"committer C <c@example.com> %d +0000" % (1_700_000_000 + mark)
+    links = [b"%b :%d" % (b"merge" if at else b"from", one) for at, one in enumerate(parents)]
+    return [f"reset refs/heads/{branch}".encode(), head, committer, message, *links, *content]

@@ -314,7 +314,8 @@ def test_content_from_the_api_counts_only_for_named_pushers(
         lambda: operations.apply_patch(app, "main", PATCH, message="m", author=ADA),
         lambda: operations.merge(app, "main", "free", author=ADA, mode="squash"),
     )
-    for change in changes:
+    pick = functools.partial(operations.cherry_pick, committer=ADA, resolved=resolved)
+    for change in (*changes, lambda: pick(app, "main", "conflict")):
         with denied(f"signed it for '{user.user}', who is no named pusher"):
             change()
     admin.rules.set(app, "main", require_signatures=True, pushers=user.user)

@@ -14,7 +14,7 @@ from unittest import mock
 import pytest
 from support.git import git
 from support.jobs import merge_operation
-from support.repositories.moved_files import commit_of, moved_files
+from support.repositories.moved_files import commit_of, dated_commit, moved_files
 from support.repositories.packing import PackStore, git_bytes
 
 from quorepo.storage.errors import InvalidArgument, Rejected
@@ -436,3 +436,28 @@ def test_commit_that_is_not_utf8_is_made_again_readable(
     else:
         assert ("J\u00f6rg <".encode() in head, message.decode()) == (True, "Gr\u00fc\u00dfe\n")
         assert b"\nencoding " not in head
+
+
+def test_a_move_does_not_replace_a_file_that_the_other_side_added(tmp_path: Path) -> None:
+    made = Merging(tmp_path, three({"a": TEXT}, {"b": TEXT}, {"a": EDITED, "b": MAKE}))
+    assert made.merge() == made.merge_of_git() == CONFLICT
+
+
+def test_a_third_merge_base_is_merged_against_both_earlier_ones(tmp_path: Path) -> None:
+    """Only the second base shares the edit with the third, and it has undone that edit."""
+    others = {"one": MAKE, "three": b"3"}
+    history = (
+        ("base", [], {"f": TEXT}),
+        ("edit", [1], {"f": EDITED}),
+        ("first", [1], {"f": TEXT, "one": MAKE}),
+        ("second", [2], {"f": TEXT}),
+        ("third", [2], {"f": EDITED, "three": b"3"}),
+        ("ours", [3, 4, 5], {"f": TEXT} | others),
+        ("theirs", [3, 4, 5], {"f": EDITED} | others),
+    )
+    lines = []
+    for mark, (name, parents, files) in enumerate(history, 1):
+        lines += dated_commit(name, mark, parents, files)
+
+    made = Merging(tmp_path, b"\n".join(lines))
+    assert made.merge() == made.merge_of_git() != CONFLICT
