@@ -15,7 +15,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from quorepo.storage.errors import CorruptPack, LimitExceeded, Rejected
+from quorepo.storage.errors import CorruptPack, LimitExceeded, PermissionDenied, Rejected
 from quorepo.storage.git.objects.pack_entries import deflate, encode_header
 from quorepo.storage.git.objects.tree_modes import KIND_OF
 from quorepo.storage.git.tables.commit_reader import CommitReader, tree_entry_pattern
@@ -25,6 +25,7 @@ from quorepo.storage.history.merge_base import merge_bases
 from quorepo.storage.history.revisions import shown
 from quorepo.storage.history.rule_jobs import NewPack, with_new
 from quorepo.storage.history.signed_commits import Signer, signature_problem
+from quorepo.storage.operations.carried_edits import FileRule
 from quorepo.storage.operations.conflicts import Conflict, first_warnings
 from quorepo.storage.operations.content_merges import Contents
 from quorepo.storage.operations.merging import Conflicts, Merge, combine
@@ -95,6 +96,9 @@ class _Conflicted(Rejected):
         super().__init__(f"commit {_short(commit)} conflicts in {names}{more}", next_step=_REBASE)
 
 
+_OF_ONE_PUSH = (Rejected, _Conflicted, CorruptPack, LimitExceeded, PermissionDenied)
+
+
 class _Branch:
     """The set of commits that a branch contains. One walk serves all pushes of a job."""
 
@@ -156,6 +160,7 @@ class LandPushes(Job[list[Landed | NotLanded]]):
     folder: Path
     fsck: Mapping[str, str] | None = None
     signer: Signer | None = None
+    file_rules: Sequence[FileRule] = ()  # of `ref`
 
     def run(self, context: JobContext) -> list[Landed | NotLanded]:
         chain = _Chain(self, context)
@@ -165,9 +170,8 @@ class LandPushes(Job[list[Landed | NotLanded]]):
                 try:
                     results.append(made := chain.add(push, listed))
                 except Rejected as error:
-                    of_one_push = (Rejected, _Conflicted, CorruptPack, LimitExceeded)
                     # The other pushes may need no signature.
-                    if type(error) not in of_one_push and "signing_key" not in error.metadata:
+                    if type(error) not in _OF_ONE_PUSH and "signing_key" not in error.metadata:
                         raise  # it says something about this node, not about the push
                     results.append(NotLanded(str(error), isinstance(error, _Conflicted)))
                     continue
@@ -323,7 +327,7 @@ class _Chain:
         replay = Replay(objects, self._contents, todo, tip, known, self._growths)
         warnings: list[str] = []
         for index, oid in enumerate(todo):
-            trees = ThreeWay(objects, self._contents)
+            trees = ThreeWay(objects, self._contents, self._job.file_rules)
             tree = replay.apply(trees, index, objects.tree_of(tip))
             if isinstance(tree, list):
                 raise _Conflicted(oid, tree, len(tree))
@@ -361,15 +365,17 @@ class _Chain:
         if bases[1:]:
             self._job.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             spec = Merge(self._tip, theirs, "commit", who, who, message)
-            merged = combine(objects, spec, self._job.folder / "crossed")
+            merged = combine(objects, spec, self._job.folder / "crossed", self._job.file_rules)
             if isinstance(merged, Conflicts):
                 raise _Conflicted(theirs, merged.first, merged.count)
             tree, warnings = objects.tree_of(merged[0]), merged[1].get("warnings", [])
         else:
-            trees, tree_of = ThreeWay(objects, self._contents), objects.tree_of
+            trees = ThreeWay(objects, self._contents, self._job.file_rules)
+            tree_of = objects.tree_of
             made = trees.merge(tree_of(bases[0]), tree_of(self._tip), tree_of(theirs))
             if not isinstance(made, bytes):
                 raise _Conflicted(theirs, made, len(made))
+            trees.check_carried()
             tree, warnings = made, first_warnings(trees.warnings)
         parents = [self._tip, theirs]
         tip = objects.add_commit(

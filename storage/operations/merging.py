@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TypedDict
 
@@ -23,6 +23,7 @@ from quorepo.storage.history.history_source import Caches, History
 from quorepo.storage.history.log_walk import LogQuery, commits_of
 from quorepo.storage.history.merge_base import merge_bases
 from quorepo.storage.history.signed_commits import is_by_server
+from quorepo.storage.operations.carried_edits import FileRule
 from quorepo.storage.operations.clones import check_checkout, dirty_files
 from quorepo.storage.operations.conflicts import Conflict, Resolved, Texts, first_warnings
 from quorepo.storage.operations.content_merges import Contents
@@ -123,12 +124,14 @@ class _Conflicted(Exception):
 
 
 class _Merger:
-    def __init__(self, objects: NewObjects, folder: Path, texts: Texts | None) -> None:
+    def __init__(
+        self, objects: NewObjects, folder: Path, texts: Texts | None, file_rules: Sequence[FileRule]
+    ) -> None:
         self.objects = objects
         self._texts = texts
         self._history = History(objects.packs, Caches())
         self.contents = Contents(folder)
-        self.trees = ThreeWay(objects, self.contents)
+        self.trees = ThreeWay(objects, self.contents, file_rules)
         self._bases: dict[tuple[bytes, ...], list[bytes]] = {}
         self._base_merges_left = _BASE_MERGES_MAX
 
@@ -168,9 +171,10 @@ class _Merger:
     ) -> bytes:  # fmt: skip
         """Merges the trees `ours` and `theirs` with the base `ancestor`. Raises _Conflicted."""
         made = self.trees.merge(ancestor, ours, theirs, resolved, self._texts)
-        if isinstance(made, bytes):
-            return made
-        raise _Conflicted(commit, made)
+        if not isinstance(made, bytes):
+            raise _Conflicted(commit, made)
+        self.trees.check_carried()
+        return made
 
     def parent_tree(self, commit: bytes, mainline: int) -> bytes:
         """The tree to compare a commit with. Raises InvalidArgument."""
@@ -336,9 +340,17 @@ def _rebase(merger: _Merger, spec: Rebase, conflict: _Conflicted | None = None) 
     return tip, {"commit": tip.hex(), "replayed": replayed, "dropped": dropped}
 
 
-def combine(objects: NewObjects, spec: Merge | Pick | Rebase, folder: Path) -> _Made | Conflicts:
-    """Adds the new commits to `objects`; returns the new tip and the answer."""
-    with _merger(objects, folder) as merger:
+def combine(
+    objects: NewObjects,
+    spec: Merge | Pick | Rebase,
+    folder: Path,
+    file_rules: Sequence[FileRule] = (),
+) -> _Made | Conflicts:
+    """Adds the new commits to `objects`; returns the new tip and the answer.
+
+    Raises PermissionDenied if a rename carries an edit into the files of one of `file_rules`.
+    """
+    with _merger(objects, folder, file_rules=file_rules) as merger:
         return _combine(merger, spec)
 
 
@@ -386,12 +398,17 @@ def _combine(merger: _Merger, spec: Merge | Pick | Rebase) -> _Made | Conflicts:
 
 
 @contextlib.contextmanager
-def _merger(objects: NewObjects, folder: Path, texts: Texts | None = None) -> Iterator[_Merger]:
+def _merger(
+    objects: NewObjects,
+    folder: Path,
+    texts: Texts | None = None,
+    file_rules: Sequence[FileRule] = (),
+) -> Iterator[_Merger]:
     """Yields a merger whose scratch `folder` is removed after the block."""
     folder.parent.mkdir(mode=0o700, exist_ok=True)
     folder.mkdir(mode=0o700)
     try:
-        yield _Merger(objects, folder, texts)
+        yield _Merger(objects, folder, texts, file_rules)
         failpoint("operations.merge.before_keep")
     finally:
         shutil.rmtree(folder, ignore_errors=True)

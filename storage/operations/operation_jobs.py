@@ -18,6 +18,7 @@ from quorepo.storage.history.merge_base import merge_bases
 from quorepo.storage.history.signed_commits import Signer
 from quorepo.storage.lfs_pointer import Pointer
 from quorepo.storage.limits import StorageLimits
+from quorepo.storage.operations.carried_edits import FileRule
 from quorepo.storage.operations.conflicts import Texts
 from quorepo.storage.operations.files import Action, edit, message_warnings
 from quorepo.storage.operations.foreign_objects import write_needed
@@ -169,6 +170,7 @@ class Operate(Job[Made | Conflicts]):
     fork: RefValues | None = None  # of a fork that gets objects of a source
     reserve_bytes: int = 0  # of the disk, which the objects of a source must leave free
     signer: Signer | None = None
+    file_rules: Sequence[FileRule] = ()  # of `ref`
 
     def run(self, context: JobContext) -> Made | Conflicts:
         objects = NewObjects(context.repository.open(), self.signer)
@@ -176,9 +178,10 @@ class Operate(Job[Made | Conflicts]):
             made = self.operation.make(objects)
         elif isinstance(self.operation, Fetch | ApplyPatch):
             made = Made(*self.operation.make(objects))
-        elif isinstance(combined := combine(objects, self.operation, self.folder), Conflicts):
-            return combined
         else:
+            combined = combine(objects, self.operation, self.folder, self.file_rules)
+            if isinstance(combined, Conflicts):
+                return combined
             made = Made(*combined)
         # The pack is verified against the repository alone, so it never depends on the source.
         own = dataclasses.replace(context, repository=replace(context.repository, source=None))

@@ -58,7 +58,10 @@ class Replay:
         self._merges_left = _SEARCH_MERGES_MAX
 
     def apply(self, trees: ThreeWay, index: int, tree: bytes) -> bytes | list[Conflict] | None:
-        """Returns `tree` with the change of commit `index`; None if it has that change already."""
+        """Returns `tree` with the change of commit `index`; None if it has that change already.
+
+        Raises as `ThreeWay.check_carried`.
+        """
         commit = self._commits[index]
         before, after = self._before(commit), self._objects.tree_of(commit)
         if before == after:
@@ -90,6 +93,7 @@ class Replay:
         self._has_applied = True
         self._replayed_paths.update(self._growth(commit))
         if isinstance(made, bytes):
+            trees.check_carried()
             self._warn_of_revert(commit)
         return made
 
@@ -250,7 +254,7 @@ class Replay:
                 files[moved[change.path]] = change.new.mode, change.new.oid
             renamed, in_the_way = rewritten(self._objects, after, files)
             after = after if in_the_way else renamed
-        return trees.merge(before, tree, after, known=self._moves)
+        return trees.merge(before, tree, after, known=self._moves, moved=moved)
 
     def _has(self, tree: bytes, before: bytes, after: bytes) -> bool:
         return self._merge(self._trials, before, tree, after) == tree

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TypeVar
 
 from quorepo.storage.errors import InvalidArgument, Rejected
 from quorepo.storage.history.attributes import Attributes
 from quorepo.storage.history.changed_paths import Side, changed_paths
 from quorepo.storage.history.revisions import shown
+from quorepo.storage.operations.carried_edits import CarriedEdit, FileRule, prohibited, refusal
 from quorepo.storage.operations.conflicts import (
     TEXT_BYTES_MAX,
     Conflict,
@@ -53,11 +54,16 @@ _T = TypeVar("_T")
 class ThreeWay:
     """Merges trees three-way, path by path. One instance does all merges of an operation."""
 
-    def __init__(self, objects: NewObjects, contents: Contents) -> None:
+    def __init__(
+        self, objects: NewObjects, contents: Contents, file_rules: Sequence[FileRule] = ()
+    ) -> None:
         self.warnings: list[str] = []  # of all calls of `merge`
         self._objects = objects
         self._contents = contents
         self._budget = RenameBudget()
+        self._file_rules = file_rules
+        self._carried: dict[CarriedEdit, str] = {}  # the last merge's prohibited edits
+        self._carried_in_bases: list[CarriedEdit] = []
 
     def merge(
         self,
@@ -67,17 +73,27 @@ class ThreeWay:
         resolved: Resolved | None = None,
         texts: Texts | None = None,
         known: TargetMoves | None = None,
+        moved: Mapping[bytes, bytes] | None = None,
     ) -> bytes | list[Conflict]:
         """The id of the merged tree, or what conflicts, in the order of the paths.
 
-        The attributes of `ours` hold, because git reads them from the work tree.
-        Raises InvalidArgument or Rejected if `resolved` does not settle the conflicts.
+        The attributes of `ours` hold, because git reads them from the work tree. `moved` has the
+        new paths of files that the caller has moved in `theirs`. Call `check_carried` before the
+        tree goes into a commit. Raises InvalidArgument or Rejected if `resolved` does not settle
+        the conflicts.
         """
         merge = _Merge(self._objects, self._contents, ours, ours, is_base=False)
         tree = merge.run(ancestor, theirs, self._budget, known)
         self.warnings += merge.warnings
+
+        edits = merge.carried_edits(moved or {}) + self._deciding(ours, theirs)
+        self._carried = prohibited(self._file_rules, edits)
         if resolved is not None:
-            return merge.completed(resolved)
+            tree = merge.completed(resolved, {edit.new for edit in self._carried})
+            chosen = {resolution.path for resolution in resolved.resolutions}
+            self._carried = {e: rule for e, rule in self._carried.items() if e.new not in chosen}
+            return tree
+
         self.warnings += [
             f"{named(olds)} may have moved to {named(news)}; a resolution can give content for "
             "the new path"
@@ -90,7 +106,27 @@ class ThreeWay:
         """Merges two merge bases into the ancestor tree of an outer merge. As in git, a conflict
         gets content that neither side of the outer merge has. `work_tree` is ours of that merge."""
         merge = _Merge(self._objects, self._contents, ours, work_tree, is_base=True)
-        return merge.run(ancestor, theirs, self._budget)
+        tree = merge.run(ancestor, theirs, self._budget)
+        self._carried_in_bases += merge.carried_edits({})
+        return tree
+
+    def check_carried(self) -> None:
+        """Raises PermissionDenied if the last `merge` carried an edit into a protected file."""
+        if self._carried:
+            raise refusal(self._carried)
+
+    def _deciding(self, ours: bytes, theirs: bytes) -> list[CarriedEdit]:
+        """Returns the edits in the merged bases that can decide between the sides' versions.
+
+        An ancestor that was edited to equal the newer version makes the older one win.
+        """
+
+        def agree(path: bytes) -> bool:
+            entry, names = self._objects.history.entry, path.split(b"/")
+            own = entry(ours, names)
+            return own is not None and own == entry(theirs, names)
+
+        return [edit for edit in self._carried_in_bases if not agree(edit.new)]
 
 
 class _Merge:
@@ -174,10 +210,25 @@ class _Merge:
                 found[id(move)][0].append(path)
         return [group for group in found.values() if group[1]]
 
-    def completed(self, resolved: Resolved) -> bytes:
-        """The tree with the resolutions in place of the conflicts, after `run`."""
+    def carried_edits(self, moved: Mapping[bytes, bytes]) -> list[CarriedEdit]:
+        """Returns the edits that have changed a file at its new path, after `run`."""
+        old_paths = self._old_paths | {(new, _THEIRS): old for old, new in moved.items()}
+        found = []
+        for (new, edited_side), old in old_paths.items():
+            _, ours, theirs = self._paths.get(new, [None] * 3)
+            unedited = ours if edited_side == _THEIRS else theirs
+            if self._results.get(new) != unedited:
+                found.append(CarriedEdit(old, new, "file" if _file(unedited) else "link"))
+        return found
+
+    def completed(self, resolved: Resolved, carried: set[bytes]) -> bytes:
+        """The tree with the resolutions in place of the conflicts, after `run`.
+
+        The `carried` paths may have a resolution too, as if they conflicted.
+        """
         new_paths = {path for _, news in self.ambiguous_moves() for path in news}
-        resolved.check_paths(self.conflicts, new_paths)
+        optional = carried.intersection(one.path for one in resolved.resolutions)
+        resolved.check_paths(self.conflicts.keys() | optional, new_paths)
         for resolution in resolved.resolutions:
             self._results[resolution.path] = self._chosen(resolution, resolved.allow_markers)
         tree, in_the_way = self._written()

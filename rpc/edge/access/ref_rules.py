@@ -18,6 +18,7 @@ from quorepo.rpc.edge.access.ref_patterns import compile_patterns, is_literal, s
 from quorepo.rpc.edge.access.rule_fields import RESTRICTIONS, Trait, fields_with, has_trait
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import ANYONE, Identity, Resource
+from quorepo.storage.operations.carried_edits import FileRule
 from quorepo.v1 import rule_pb2
 
 NOBODY = "~"  # the `caller_name` of a caller whom no rule can name
@@ -120,6 +121,16 @@ def _signed_refs(directory: Directory, resource: Resource) -> list[re.Pattern[by
         compile_patterns(row.name, with_tags=True)
         for row in directory.rows(access.policies_on, RULE, resource.scopes)
         if rule_pb2.Rule.FromString(row.record).sign_commits
+    ]
+
+
+def file_rules(directory: Directory, resource: Resource, ref: bytes) -> list[FileRule]:
+    """Returns the rules that protect files on a ref, whoever the caller is."""
+    rules = (
+        directory.remembered(_stored, directory, (), (), resource) if directory.is_in_use else ()
+    )
+    return [
+        FileRule(r.name, r.protected_files) for r in rules if r.protected_files and r.matches(ref)
     ]
 
 

@@ -70,6 +70,7 @@ def _operation_service(parts: MaintenanceParts) -> OperationService:
     config = parts.config
     operations = Operations(
         commit_keys=parts.commit_keys,
+        directory=parts.directory,
         fsck=parts.fsck,
         push_slots=parts.push_slots,
         queries=parts.queries,

@@ -232,6 +232,7 @@ class WritePath(ReadPath):
         self.landings = Landings(
             commit_keys=self.commit_keys,
             core=self.core,
+            directory=self.directory,
             entry_sharing=self.entry_sharing,
             fsck=self.fsck,
             gate=self.gate,

@@ -27,17 +27,19 @@ from quorepo.cluster.state.machine.schema.work import WORK_LEVEL
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.sections import ApiSection, NodeSection
 from quorepo.rpc.edge.access.commit_keys import CommitKeys
-from quorepo.rpc.edge.access.ref_rules import NOBODY
+from quorepo.rpc.edge.access.ref_rules import NOBODY, file_rules
 from quorepo.rpc.edge.config_watch import FsckRules
 from quorepo.rpc.edge.core_client.batches import beside_the_log
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import Reverify, check_result, with_paths
 from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Clock, Origin, Origins, Step
 from quorepo.rpc.edge.request.phases import Phase, current_phases
 from quorepo.rpc.edge.request.record import RefChange
+from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.writes.batching import PATIENCE_S
 from quorepo.rpc.edge.writes.entry_sharing import EntrySharing
@@ -163,6 +165,7 @@ class Landings:
 
     commit_keys: CommitKeys
     core: Core
+    directory: Directory
     entry_sharing: EntrySharing
     fsck: FsckRules
     gate: Gate
@@ -325,6 +328,7 @@ class Landings:
             view.layout.new_upload(), self.node.data_dir / "tmp" / f"merge-{uuid.uuid4().hex}",
             self.fsck.policy(view.path).overrides,
         )  # fmt: skip
+        job.file_rules = file_rules(self.directory, Resource(view.path, view.repository_id), branch)
         with _shared_by(batch, "build"), admitted():
             if self.commit_keys.signs(view, branch):
                 packs = {pack.digest: pack for push in pushes for pack in push.packs}

@@ -20,19 +20,20 @@ from pathlib import Path
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.sections import ApiSection, NodeSection, WorkersSection
 from quorepo.rpc.edge.access.commit_keys import CommitKeys
-from quorepo.rpc.edge.access.ref_rules import caller_name
+from quorepo.rpc.edge.access.ref_rules import caller_name, file_rules
 from quorepo.rpc.edge.config_watch import FsckRules
 from quorepo.rpc.edge.core_client.batches import beside_the_log
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
+from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.query_workers import QueryWorkers, took_too_long
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.record import RefChange
-from quorepo.rpc.edge.request.rights import Identity
+from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.rpc.edge.request.slots import PushSlots, line_hooks, walk_slots
 from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.writes.branch_backoff import BranchBackoff
@@ -43,6 +44,7 @@ from quorepo.rpc.edge.writes.verification import Target, Verified
 from quorepo.storage.errors import LimitExceeded, Unavailable
 from quorepo.storage.history.signed_commits import ListSigners
 from quorepo.storage.limits import StorageLimits
+from quorepo.storage.operations.carried_edits import FileRule
 from quorepo.storage.operations.conflicts import Texts
 from quorepo.storage.operations.merging import Answer, CleanMerge, Conflicts, Merge, Pick, Rebase
 from quorepo.storage.operations.operation_jobs import (
@@ -98,10 +100,13 @@ class _Early:
     """A new commit or tag, made from local refs before the leader confirmed them as current."""
 
     view: RepositoryView
+    file_rules: list[FileRule]
     built: Built | Exception
 
-    def still_holds(self, now: RepositoryView) -> bool:
-        """Whether the view that the attempt used is still current, as far as is known."""
+    def still_holds(self, now: RepositoryView, file_rules: list[FileRule]) -> bool:
+        """Whether the view and rules that the attempt used are current, as far as is known."""
+        if file_rules != self.file_rules:
+            return False
         before = self.view.row
         return (before.repository_id, before.incarnation, before.counter) == (
             now.row.repository_id,
@@ -152,6 +157,7 @@ class Operations:
     def __init__(
         self,
         commit_keys: CommitKeys,
+        directory: Directory,
         fsck: FsckRules,
         push_slots: PushSlots,
         queries: QueryWorkers,
@@ -166,6 +172,7 @@ class Operations:
         workers_config: WorkersSection,
     ) -> None:
         self._commit_keys = commit_keys
+        self._directory = directory
         self._fsck = fsck
         self._push_slots = push_slots
         self._queries = queries
@@ -235,7 +242,7 @@ class Operations:
         confirmed: asyncio.Task[None], left_s: LeftS, is_long: bool,
     ) -> Done:  # fmt: skip
         """Retries until an attempt wins the race or the caller's time is over."""
-        early = None if is_long else await self._begin(path, origin, build)
+        early = None if is_long else await self._begin(path, ref, origin, build)
         attempt = 0
         while True:
             with Phase("look", self._metrics.operation_phase("look")):
@@ -244,7 +251,7 @@ class Operations:
                 attempt, result = await self._recorded(origin, attempt, view, again)
             change = RefChange(ref, None, None)
             if result is None:
-                if early is not None and early.still_holds(view):
+                if early is not None and early.still_holds(view, self._file_rules(view, ref)):
                     view, built = early.view, early.outcome()
                 else:
                     built = await build(view)
@@ -287,15 +294,19 @@ class Operations:
                 return attempt, result
             attempt += 1
 
-    async def _begin(self, path: str, origin: Origin, build: Build) -> _Early | None:
+    async def _begin(self, path: str, ref: bytes, origin: Origin, build: Build) -> _Early | None:
         """Builds on this node's state while it checks whether that state is current."""
         view = await self._reads.find(path, consistency="local")
         if view is None or await self._kept(origin, view) is not None:
             return None
+        rules = self._file_rules(view, ref)
         try:
-            return _Early(view, await build(view))
+            return _Early(view, rules, await build(view))
         except Exception as error:  # it may be of a view that is too old  # noqa: BLE001
-            return _Early(view, error)
+            return _Early(view, rules, error)
+
+    def _file_rules(self, view: RepositoryView, ref: bytes) -> list[FileRule]:
+        return file_rules(self._directory, Resource(view.path, view.repository_id), ref)
 
     async def _kept(self, step: Origin, view: RepositoryView) -> log_pb2.TransactionResult | None:
         kept = await self._reads.results.of(step, view.repository_id)
@@ -350,6 +361,7 @@ class Operations:
                 fsck = self._fsck.policy(view.path).overrides
                 job = Operate(operation, ref, view.layout.new_upload(), self._merge_folder(), fsck)
                 job.reserve_bytes = reserve_bytes
+                job.file_rules = self._file_rules(view, ref)
                 if signs:
                     job.signer = await keys.signer(view, caller_name(caller), _copied(operation))
                 if (foreign := view.foreign) and view.row.forked_from:

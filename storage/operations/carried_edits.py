@@ -1,0 +1,56 @@
+"""Refuses an edit that rename detection carries from an unprotected path into a protected one.
+
+Whoever writes an unprotected file can make it look like a protected file's old name. The caller of
+the merge has not chosen to change that file, so this holds for a rule's editors too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from msgspec import Struct
+
+from quorepo.storage.errors import PermissionDenied
+from quorepo.storage.history.revisions import shown
+from quorepo.storage.operations.conflicts import named
+from quorepo.storage.operations.file_patterns import FilePatterns, Kind
+
+
+class FileRule(Struct, frozen=True):
+    """The patterns of a rule's protected files, and its name for refusals."""
+
+    name: str
+    patterns: tuple[str, ...]
+
+
+class CarriedEdit(NamedTuple):
+    """An edit of the path `old` that a merge has applied to the path `new`."""
+
+    old: bytes
+    new: bytes
+    kind: Kind
+
+
+def prohibited(rules: Sequence[FileRule], edits: Sequence[CarriedEdit]) -> dict[CarriedEdit, str]:
+    """Returns the edits that enter a rule's protected files from outside, with the rule's name."""
+    found: dict[CarriedEdit, str] = {}
+    for rule in rules:
+        protects = FilePatterns(rule.patterns).protects
+        for edit in edits:
+            if protects(edit.new, edit.kind) and not protects(edit.old, edit.kind):
+                found.setdefault(edit, rule.name)
+    return found
+
+
+def refusal(edits: Mapping[CarriedEdit, str]) -> PermissionDenied:
+    """Returns the error for `prohibited` edits. It explains one, and lists the paths to resolve."""
+    edit, rule = min(edits.items())
+    paths = named(list({one.new for one in edits}))
+    return PermissionDenied(
+        f"carrying an edit of {shown(edit.old)} into {shown(edit.new)}, which looks like its new "
+        f"name, is prohibited by {rule}",
+        unchanged=True,
+        next_step="leave the edit out, or have a file editor review it, and merge with a "
+        f"resolution for {paths}",
+    )
