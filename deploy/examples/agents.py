@@ -4,14 +4,16 @@
 
 COMMAND is the agent. It runs in a clone of the fork, commits, and calls `git push`. A real platform
 runs it in a sandbox. The platform itself holds no clone: quorepo compares and merges. Its token is
-in QUOREPO_TOKEN, and needs `write` on REPOSITORY and on agents/, or `admin` on agents/ if a rule
-protects that whole folder. See docs/forge.md.
+in QUOREPO_TOKEN. It needs `admin` on REPOSITORY, or `write` once the files of CI are protected
+there. It also needs `write` on agents/, or `admin` if a rule protects that whole folder.
+See docs/forge.md.
 """
 
 # ruff: noqa: T201 - this program reports on standard output
 
 from __future__ import annotations
 
+import contextlib
 import os
 import subprocess
 import sys
@@ -25,11 +27,26 @@ PLATFORM = Signature("Agent platform", "agents@example.org")
 WORK_S = 3600
 KEPT_S = 600  # after a merge
 KEPT_FOR_PEOPLE_S = 7 * 24 * 3600  # after a refusal
+MERGES_MAX = 10  # of one task, while others keep changing the branch
+ALL_REFS = "refs/*"  # unlike "*", it rarely names an existing rule, which `set` would replace
 PROTECTED = ("/.ci/", "/.github/")  # agents must not change their own checks
 
 
 class Refused(Exception):
     """The work needs a person."""
+
+
+def protect(client: quorepo.Client, repository: str) -> None:
+    """Protects the files of CI in the repository, with the platform as their editor."""
+    rules = [rule for rule in client.rules.list(repository) if rule.ref_pattern in ("*", ALL_REFS)]
+    if any(set(PROTECTED) <= set(rule.protected_files) for rule in rules):
+        return
+    if any((rule.path, rule.ref_pattern) == (repository, ALL_REFS) for rule in rules):
+        raise Refused(f"add {' and '.join(PROTECTED)} to the files of the rule {ALL_REFS!r}")
+
+    editor = client.access.caller().actor
+    client.rules.set(repository, ALL_REFS, protected_files=PROTECTED, file_editors=editor)
+    print(f"from now on, only {editor} can change {' and '.join(PROTECTED)} in {repository}")
 
 
 def run_agent(command: list[str], branch: str, minted: MintedToken) -> None:
@@ -50,16 +67,40 @@ def run_agent(command: list[str], branch: str, minted: MintedToken) -> None:
                 raise Refused(f"{step[0]} ended with the status {done.returncode}")
 
 
-def review(client: quorepo.Client, repository: str, main: bytes, fork: str, tip: str) -> None:
-    """Compares the fork's commit with the repository. This writes nothing."""
-    for commit in client.commits.list(repository, tip, exclusions=[main], source_repository=fork):
-        print(commit.oid[:8], commit.message.decode(errors="replace").partition("\n")[0])
-    changes = client.diffs.counted_changes(
-        repository, main, tip, from_merge_base=True, source_repository=fork
-    )
-    for change in changes:
-        path = (change.new_path or change.old_path).decode(errors="replace")
-        print(f"  {path} +{change.additions} -{change.deletions}")
+def shown(name: bytes) -> str:
+    """Escapes the agent's text where it could hide or forge a line of the review."""
+    text = name.decode(errors="backslashreplace")
+    return text if text.isprintable() else ascii(text)
+
+
+def review(client: quorepo.Client, repository: str, base: str, result: str) -> None:
+    """Prints all that a merge changes. A real platform raises Refused unless a reviewer agrees."""
+    for commit in client.commits.list(repository, result, exclusions=[base]):
+        print(commit.oid[:8], shown(commit.message.partition(b"\n")[0]))
+    for change in client.diffs.counted_changes(repository, base, result):
+        paths = dict.fromkeys(filter(None, (change.old_path, change.new_path)))
+        print(f"  {' -> '.join(map(shown, paths))} +{change.additions} -{change.deletions}")
+
+
+def merge(client: quorepo.Client, repository: str, main: bytes, task: str, tip: str) -> str:
+    """Merges a fork's commit to a ref, reviews the result, and moves the branch to exactly that."""
+    fork, trial = f"agents/{task}", f"refs/merges/{task}"
+    do = client.operations
+    options = {"source_repository": fork, "author": PLATFORM, "message": f"Merge {task}"}
+    try:
+        for _ in range(MERGES_MAX):
+            base = client.refs.get(repository, main).oid
+            result = do.merge(repository, base, tip, to_ref=trial, **options).commit_oid
+            review(client, repository, base, result)
+            with contextlib.suppress(errors.ReferenceMismatch):  # the review is out of date
+                do.merge(repository, main, result, mode="fast-forward-only", expected_oid=base)
+                return result
+        raise Refused("the branch changed during each review")
+    finally:
+        try:
+            client.refs.delete(repository, [trial])
+        except errors.ApiError as error:  # it must not hide the merge's outcome
+            print(f"{trial} may remain: {error}", file=sys.stderr)
 
 
 def run_task(client: quorepo.Client, repository: str, task: str, command: list[str]) -> int:
@@ -84,17 +125,17 @@ def run_task(client: quorepo.Client, repository: str, task: str, command: list[s
             raise Refused("the agent pushed nothing")
         # The token still works, so the merge names the reviewed commit and not the branch.
         tip = client.refs.get(fork, f"refs/heads/{branch}").oid
-        review(client, repository, main, fork, tip)
-        merged = client.operations.merge(
-            repository, main, tip, source_repository=fork, author=PLATFORM, message=f"Merge {task}"
-        )
+        # A minted token is no file editor, so the rule checks the agent's commits and the merge.
+        merging = client.access.mint_token(repository, write=True, as_name=task, also_read=fork)
+        with quorepo.Client(token=merging.token) as merger:
+            merged = merge(merger, repository, main, task, tip)
     except (Refused, OSError, subprocess.TimeoutExpired, errors.ApiError) as why:
         end = client.repositories.expire(fork, KEPT_FOR_PEOPLE_S)
         outcome = "perhaps merged" if isinstance(why, errors.OutcomeUnknown) else "not merged"
         print(f"{outcome}: {why}\nthe work stays at {minted.url} until {end:%F %R} UTC")
         return 1
     client.repositories.expire(fork, KEPT_S)
-    print(f"merged as {merged.commit_oid}")
+    print(f"merged as {merged}")
     return 0
 
 
@@ -103,6 +144,7 @@ if __name__ == "__main__":
         sys.exit(__doc__)
     with quorepo.Client() as platform:
         try:
+            protect(platform, sys.argv[1])
             sys.exit(run_task(platform, sys.argv[1], sys.argv[2], sys.argv[3:]))
-        except errors.ApiError as error:
+        except (Refused, errors.ApiError) as error:
             sys.exit(str(error))
