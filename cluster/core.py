@@ -68,10 +68,10 @@ from quorepo.cluster.peer.peer_server import PeerServer
 from quorepo.cluster.peer.raft_transport import PeerTransport
 from quorepo.cluster.peer.roster import Roster, node_of_replica
 from quorepo.cluster.proposals import ProposalDriver
-from quorepo.cluster.raft.appending import OtherLog
 from quorepo.cluster.raft.durable import DirectoryLock
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import Outcome
+from quorepo.cluster.raft.reverts import Reverted, WrongLog
 from quorepo.cluster.repair.peers import Peers
 from quorepo.cluster.repair.replica import Replica
 from quorepo.cluster.repair.switch import finish_repair
@@ -86,7 +86,7 @@ from quorepo.cluster.tier.eviction import Evictor
 from quorepo.cluster.tier.loading import Loader
 from quorepo.cluster.tier.storing import Storer
 from quorepo.cluster.tier.tier_state import TierState
-from quorepo.cluster.wrong_disk import OTHER_LOG, read_wrong_disk, record_wrong_disk
+from quorepo.cluster.wrong_disk import OTHER_LOG, REVERTED, read_wrong_disk, record_wrong_disk
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.disk.disk_space import DiskReserve, keep_spare
 from quorepo.storage.disk.layout import GroupLayout
@@ -279,10 +279,12 @@ class _Core:
             signal.alarm(_RECORD_S_MAX)  # ends the other threads if the disk hangs
             self._failures.record(error)
             signal.alarm(0)
-        elif isinstance(error, OtherLog):  # a restart would fail again, or take a snapshot
+        elif isinstance(error, WrongLog):  # a restart would forget the proof, or take a snapshot
+            is_reverted = isinstance(error, Reverted)
+            reason, what = ("reverted", REVERTED) if is_reverted else ("other-log", OTHER_LOG)
+            peer = node_of_replica(error.peer)
             signal.alarm(_RECORD_S_MAX)
-            leader = node_of_replica(error.leader)
-            record_wrong_disk(self._settings.data_dir, "other-log", f"{OTHER_LOG}: {error}", leader)
+            record_wrong_disk(self._settings.data_dir, reason, f"{what}: {error}", peer)
             signal.alarm(0)
 
     async def run(self) -> None:

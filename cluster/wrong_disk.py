@@ -24,6 +24,7 @@ AFTER_SNAPSHOTS = (
     'all nodes, and follow "Machines restored from snapshots" in docs/recovery.md'
 )
 OTHER_LOG = "its disk has acknowledged writes that the leader lacks"
+REVERTED = "its machine went back in time, as after a revert to a snapshot"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -43,7 +44,7 @@ class WrongDisk:
     def is_older_copy(self) -> bool:
         """Whether the disk is a sound copy from another time than the others. A recovery may use
         it, unlike a disk with a wrong state, or a second copy of one that runs."""
-        return self.reason in ("older-start", "other-history", "forgotten", "other-log")
+        return self.reason in ("older-start", "other-history", "forgotten", "other-log", "reverted")
 
     def text(self, node: str) -> str:
         """Returns a message that says what happened and what to do."""

@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from quorepo.cluster.raft.elections import Elections
 from quorepo.cluster.raft.engine import CANDIDATE, FOLLOWER, Engine, Node
 from quorepo.cluster.raft.entries import (
+    EntryId,
     decode_configuration,
     is_command,
     is_configuration,
@@ -25,21 +26,9 @@ from quorepo.cluster.raft.interface import PackNeed
 from quorepo.cluster.raft.journal import LogEntry, term_of
 from quorepo.cluster.raft.messages import AppendEntries, AppendReply
 from quorepo.cluster.raft.reconfiguration import Membership
+from quorepo.cluster.raft.reverts import OtherLog, Reverts, previous_entry
 from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import failpoint
-
-
-class OtherLog(FatalError):
-    """Raised when a leader contradicts an entry that is committed here.
-
-    Raft rules that out unless a majority of the disks went back in time. This disk may then be the
-    only one with acknowledged entries.
-    """
-
-    def __init__(self, message: str, leader: str) -> None:
-        super().__init__(message, exit_code=FatalError.EXIT_WRONG_DISK)
-        self.leader = leader
-
 
 # A fetch that failed is started again this often, for as long as the entry waits.
 _FETCH_RETRY_S = 0.2
@@ -60,8 +49,11 @@ class HeldBack:
 class Appending:
     """The follower's side of Raft's AppendEntries: it appends and acknowledges entries."""
 
-    def __init__(self, engine: Engine, elections: Elections, membership: Membership) -> None:
+    def __init__(
+        self, engine: Engine, reverts: Reverts, elections: Elections, membership: Membership
+    ) -> None:
         self._engine = engine
+        self._reverts = reverts
         self._elections = elections
         self._membership = membership
         self._replies: list[tuple[Node, AppendReply]] = []  # wait for the sync
@@ -84,6 +76,7 @@ class Appending:
             or message["commit_index"] != engine.commit_index
             or not index == engine.log.last_index == engine.log.durable_index
             or message["prev_log_term"] != engine.log.last_term
+            or engine.log.has_another(previous_entry(message))
             or engine.leader != node
             or engine.state != FOLLOWER
             or engine.installing
@@ -108,6 +101,10 @@ class Appending:
         if engine.installing:
             self._reply(node, message, success=False, next_index=engine.log.last_index + 1)
             return
+        if (entry := self._reverts.first_difference(node, message)) is not None:
+            self._refuse_other_history(node, message, entry)
+            return
+
         prev, prev_term, entries = self._beyond_commit(node, message)
         last_index = engine.log.last_index
         if prev > last_index:
@@ -135,6 +132,21 @@ class Appending:
             self._held_back = None
             engine.leader = node
         self._elections.note_contact(node)
+
+    def _refuse_other_history(self, node: Node, message: AppendEntries, entry: EntryId) -> None:
+        """Refuses an append whose `entry` has other content here. Either may have been
+        acknowledged, so ours is never removed. Raises OtherLog if the cluster has gone on."""
+        engine = self._engine
+        if message["term"] > entry.term and message["commit_index"] >= entry.index:
+            raise OtherLog(
+                f"the leader of term {message['term']} has committed another entry {entry.index} "
+                f"of term {entry.term} in group {engine.group}",
+                node.id,
+            )
+
+        # This names our last entry, which stops a leader that wrote both. After a rejection, it
+        # would probe further back, and at last replace this log by a snapshot.
+        engine.send(node, {"type": "term_notice", "term": engine.current_term})
 
     def _beyond_commit(self, node: Node, message: AppendEntries) -> tuple[int, int, list[LogEntry]]:
         """The append without the entries that are committed here. Every later leader has the same

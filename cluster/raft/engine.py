@@ -280,11 +280,13 @@ class Engine(SyncObj):  # type: ignore[misc]
     # ---- sending
 
     def send(self, node: Node, message: Message) -> bool:
-        """Adds this node's clock to a message and sends it; False if `node` is not connected."""
+        """Completes a message's header and sends it; False if `node` is not connected."""
         if node not in self.connected:
             return False
         header: Header = message
         header["clock_ms"] = self.clock_ms()
+        if message["type"] != "append_entries":
+            header["last_entry"] = self.log.last_entry
         return self._carry(node.id, self.group, message)
 
     # ---- the clock

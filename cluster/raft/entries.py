@@ -9,6 +9,8 @@ Nothing is pickled (defect X2): type 3, pysyncobj's VERSION, and everything unkn
 from __future__ import annotations
 
 import struct
+import zlib
+from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
@@ -24,6 +26,19 @@ FIRST_ENTRY = bytes([NO_OP])
 
 _HEADER = struct.Struct(">BQ")
 _KINDS: dict[int, EntryKind] = {COMMAND: "command", NO_OP: "noop", CONFIGURATION: "configuration"}
+
+
+class EntryId(NamedTuple):
+    """What identifies a log entry, also if its leader was reverted (cluster/raft/reverts.py)."""
+
+    index: int  # type: ignore[assignment]
+    term: int
+    checksum: int  # 0: unknown
+
+
+def checksum_of(data: bytes) -> int:
+    """Returns the checksum of an entry for its EntryId, which is never 0."""
+    return zlib.crc32(data) or 1
 
 
 def encode_entry(kind: int, time_ms: int, payload: bytes) -> bytes:

@@ -8,11 +8,12 @@ of its constructor, so it can call only parts that stand above it in this table.
     engine       pysyncobj, sending, and the shared state:
                  term, role, log, indexes, configurations
     promises     what other replicas' disks must hold
+    reverts      proof that this replica went back in time  promises
     log_time     other replicas' clocks, an entry's time
     elections    election deadline, votes, stepping down    promises
-    replication  leader: each follower's progress           elections
+    replication  leader: each follower's progress           reverts, elections
     membership   voters, learners, replicas that leave      replication
-    appending    follower: taking entries, its replies      elections, membership
+    appending    follower: taking entries, its replies      reverts, elections, membership
     reads        linearizable reads that wait               elections, replication
     commands     proposals, handing entries to apply        log_time, replication, membership,
                                                             reads
@@ -64,6 +65,7 @@ from quorepo.cluster.raft.proposing import Commands
 from quorepo.cluster.raft.read_index import Read, ReadIndex
 from quorepo.cluster.raft.reconfiguration import Membership
 from quorepo.cluster.raft.replication import Flow, Replication
+from quorepo.cluster.raft.reverts import Reverts
 from quorepo.cluster.raft.snapshots import Snapshots
 from quorepo.storage.errors import FatalError
 
@@ -142,11 +144,12 @@ class RaftGroup:
                 exit_code=FatalError.EXIT_IO_ERROR,
             )
         self.promises = Promises(engine)
+        self.reverts = Reverts(engine, self.promises)
         self.log_time = LogTime(engine)
         self.elections = Elections(engine, self.promises)
-        self.replication = Replication(engine, self.elections)
+        self.replication = Replication(engine, self.reverts, self.elections)
         self.membership = Membership(engine, self.replication)
-        self.appending = Appending(engine, self.elections, self.membership)
+        self.appending = Appending(engine, self.reverts, self.elections, self.membership)
         self.reads = ReadIndex(engine, self.elections, self.replication)
         self.commands = Commands(
             engine, self.log_time, self.replication, self.membership, self.reads, sink
@@ -182,8 +185,16 @@ class RaftGroup:
     def receive(self, node: Node, message: Message, now: float) -> bool:
         """Handles a peer's decoded message. Returns whether a turn has to follow."""
         self.engine.now = now
-        # Remove the clock, so that `handle_unchanged_reply` can compare whole replies.
+        # Without these fields, `handle_unchanged_reply` can compare whole replies.
         self.log_time.note_clock(node, message.pop("clock_ms", 0))
+        last_entry = message.pop("last_entry", None)
+
+        # Votes and reads mean nothing between two histories. A reply to an append has compared the
+        # logs, and lets the leader probe on until the follower sees the difference.
+        is_foreign = last_entry is not None and not self.reverts.agrees(node, last_entry)
+        if is_foreign and message["type"] != "append_reply":
+            return False
+
         if message["type"] == "append_reply" and self.replication.handle_unchanged_reply(
             node, message
         ):
@@ -229,6 +240,8 @@ class RaftGroup:
                 self.elections.on_vote_granted(node, message)
             case "term_notice":
                 self.elections.on_term_notice(node, message)
+            case "reminder":
+                self.reverts.on_reminder(node, message)
             case "timeout_now":
                 self.elections.on_timeout_now(node, message)
             case _:
@@ -244,6 +257,7 @@ class RaftGroup:
         self.engine.connected.add(node)
         self._connection_changes += 1
         self.elections.note_peer_met()
+        self.reverts.remind(node)  # a revert breaks the connection, so this comes first afterwards
         self.replication.reprobe(node)
 
     def peer_disconnected(self, node: Node, now: float) -> None:
@@ -384,6 +398,7 @@ class RaftGroup:
                 extra={"fields": {"group": self.group, "term": self.engine.current_term}},
             )
             self.promises.note_acknowledged()
+            self.reverts.note_leadership_lost()
             self.elections.leadership_lost()
             self.reads.reads_of_lost_leadership()
             self.commands.leaving = False

@@ -9,7 +9,7 @@ overrides or refuses every method by which its tick would read or change entries
 
 from __future__ import annotations
 
-from quorepo.cluster.raft.entries import FIRST_ENTRY, NO_OP, encode_entry
+from quorepo.cluster.raft.entries import FIRST_ENTRY, NO_OP, EntryId, checksum_of, encode_entry
 from quorepo.cluster.raft.journal import Journal, LogEntry
 from quorepo.cluster.raft.votes import VoteFile
 from quorepo.storage.empty_disk_advice import advice_to_empty
@@ -19,6 +19,7 @@ from quorepo.storage.errors import FatalError
 FOUNDING_ENTRY: LogEntry = (FIRST_ENTRY, 1, 0)
 
 _JOURNAL_LOGS = 8  # the journal is too long above this many times the size of a compacted log
+_CHECKSUMS_KEPT = 1024
 
 
 class GroupLog:
@@ -34,6 +35,8 @@ class GroupLog:
         self._journal = journal
         self._group = group
         self._votes = votes
+        self._last_entry: EntryId | None = None
+        self._checksums: dict[int, int] = {}  # by index; most messages name a recent entry
         if journal.last_index(group) == 0:
             self.append(*FOUNDING_ENTRY)
             journal.sync()
@@ -86,6 +89,32 @@ class GroupLog:
             )
         return term
 
+    @property
+    def last_entry(self) -> EntryId:
+        """The last entry's id, synced or not."""
+        if self._last_entry is None:
+            index = self.last_index
+            self._last_entry = EntryId(index, self.term_at(index), self.checksum_at(index))
+        return self._last_entry
+
+    def checksum_at(self, index: int) -> int:
+        """Returns the checksum of an entry that the log has; 0 if its content is unknown."""
+        checksum = self._checksums.get(index)
+        if checksum is None:
+            [(data, _, _)] = self.read(index, index + 1, 0)
+            # After a snapshot or a restore, the log begins with a no-op in place of the real entry.
+            is_unknown = index == self.first_index and data[0] == NO_OP
+            if len(self._checksums) >= _CHECKSUMS_KEPT:
+                self._checksums.clear()
+            checksum = self._checksums[index] = 0 if is_unknown else checksum_of(data)
+        return checksum
+
+    def has_another(self, entry: EntryId) -> bool:
+        """Returns whether the log is known to have other content under that index and term."""
+        if not entry.checksum or self._journal.term_at(self._group, entry.index) != entry.term:
+            return False
+        return self.checksum_at(entry.index) not in (0, entry.checksum)
+
     def read(self, start: int, stop: int, bytes_max: int) -> list[LogEntry]:
         """Entries from `start` up to, not including, `stop`.
 
@@ -100,6 +129,7 @@ class GroupLog:
     def append(self, data: bytes, index: int, term: int) -> None:
         """Adds an entry after the last one. The journal's next sync makes it durable."""
         self._journal.append(self._group, index, term, bytes(data))
+        self._last_entry = None
 
     def truncate_from(self, index: int, commit_index: int) -> None:
         """Removes the entries from `index` on. Raises FatalError when one of them is committed."""
@@ -110,6 +140,7 @@ class GroupLog:
                 "lost what it had acknowledged"
             )
         self._journal.truncate_from(self._group, index)
+        self._forget_checksums()
 
     def drop_prefix(self, index: int, commit_index: int) -> None:
         """Removes the entries before `index`, which is committed; durable on return."""
@@ -128,6 +159,11 @@ class GroupLog:
                 f"{commit_index} is committed"
             )
         self._journal.restart_at(self._group, index, term, encode_entry(NO_OP, 0, b""))
+        self._forget_checksums()
+
+    def _forget_checksums(self) -> None:
+        self._last_entry = None
+        self._checksums.clear()
 
     @property
     def record_bytes(self) -> int:

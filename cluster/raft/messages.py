@@ -12,6 +12,7 @@ from __future__ import annotations
 import enum
 from typing import Literal, NotRequired, TypedDict
 
+from quorepo.cluster.raft.entries import EntryId
 from quorepo.cluster.raft.journal import LogEntry
 from quorepo.internal.v1 import log_pb2
 
@@ -39,10 +40,13 @@ class Refusal(enum.IntEnum):
 class Header(TypedDict):
     """The fields of every message."""
 
-    term: int  # the sender's current term, except in PreVoteGranted
+    term: int  # the sender's current term, except in PreVoteGranted and Reminder
     # The sender's Unix time; 0 from a release that sends none. It is present only in transit:
     # `Engine.send` adds it, and `RaftGroup.receive` removes it.
     clock_ms: NotRequired[int]
+    # The end of the sender's log, in transit too. An append names its previous entry instead, and
+    # releases up to 0.13.0 send none.
+    last_entry: NotRequired[EntryId]
 
 
 # ---- elections
@@ -82,6 +86,17 @@ class TermNotice(Header):
     type: Literal["term_notice"]
 
 
+class Reminder(Header):
+    """Names the `term` and the entries that the receiver has promised to the sender.
+
+    It travels as a term notice, which older releases ignore: the receiver already has that term.
+    """
+
+    type: Literal["reminder"]
+    acked_index: int  # acknowledged in `term`
+    committed_index: int  # acknowledged and committed, in any term
+
+
 class TimeoutNow(Header):
     """Asks the leader's successor to campaign now. pysyncobj builds it, so its keys must stay."""
 
@@ -98,6 +113,7 @@ class AppendEntries(Header):
     commit_index: int  # the leader's; it may lie beyond `entries`
     prev_log_index: int  # of the entry before `entries`; at least 1, which all logs share
     prev_log_term: int  # of that entry
+    prev_checksum: int  # of that entry; 0: unknown, as from releases up to 0.13.0
     # Empty in a heartbeat. Indexes are consecutive; terms never fall, and none is above `term`.
     entries: list[LogEntry]
     quiet: bool  # only the commit index is new: the follower replies only to reject the append
@@ -192,6 +208,7 @@ Message = (
     | RequestVote
     | VoteGranted
     | TermNotice
+    | Reminder
     | TimeoutNow
     | AppendEntries
     | AppendReply

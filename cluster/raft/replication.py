@@ -24,6 +24,7 @@ from quorepo.cluster.raft.elections import Elections
 from quorepo.cluster.raft.engine import Engine, Node
 from quorepo.cluster.raft.journal import LogEntry, index_of
 from quorepo.cluster.raft.messages import AppendEntries, AppendReply, SnapshotOffer
+from quorepo.cluster.raft.reverts import Reverts
 
 log = logging.getLogger(__name__)
 
@@ -63,6 +64,7 @@ class Progress:
     disk_full: bool = False  # as the follower says
     disk_low: bool = False
     last_reply: AppendReply | None = None  # None before the first reply, and after a rejection
+    is_reported: bool = False  # as contradicting itself or this log
 
     def probe(self) -> None:
         """Starts a new search for the end of the follower's log."""
@@ -86,8 +88,9 @@ class Progress:
 class Replication:
     """The leader's side of Raft's AppendEntries: it sends entries and heartbeats to followers."""
 
-    def __init__(self, engine: Engine, elections: Elections) -> None:
+    def __init__(self, engine: Engine, reverts: Reverts, elections: Elections) -> None:
         self._engine = engine
+        self._reverts = reverts
         self._elections = elections
         self.progress: dict[Node, Progress] = {}
         self.peers: list[Node] = []  # other voters and learners, in a fixed order
@@ -284,6 +287,7 @@ class Replication:
             "commit_index": engine.commit_index,
             "prev_log_index": next_index - 1,
             "prev_log_term": engine.log.term_at(next_index - 1),
+            "prev_checksum": engine.log.checksum_at(next_index - 1),
             "entries": entries,
             "quiet": quiet,
             "needed_index": engine.needed_index,
@@ -330,10 +334,7 @@ class Replication:
         engine = self._engine
         match_index = message["next_index"] - 1
         if match_index > engine.log.last_index:
-            log.error(
-                "a replica acknowledged entries that were never sent",
-                extra={"fields": {"group": engine.group, "replica": node.id, "index": match_index}},
-            )
+            self._report(node, "a replica acknowledged entries that were never sent", match_index)
             return
         match_index = max(match_index, engine.match_index[node])
         engine.match_index[node] = match_index
@@ -358,13 +359,19 @@ class Replication:
         if prev > last_prev or (progress.flow is not Flow.PIPELINE and prev < last_prev):
             return  # the reply to an append before the last probe
         if prev <= match_index:
-            # The follower acknowledged that entry in this term: the reply is old, or its disk lost
-            # data.
-            log.warning(
-                "a replica rejects what it had acknowledged",
-                extra={"fields": {"group": engine.group, "replica": node.id, "index": prev}},
-            )
+            # The follower acknowledged that entry in this term. Only it can tell whether this reply
+            # is old, or it has lost the entry.
+            self._reverts.remind(node)
+            self._report(node, "a replica rejects what it had acknowledged", prev)
             return
         progress.probe()
         # Probing ends: each attempt is lower than the last, and stays above the match index.
         engine.next_index[node] = max(match_index + 1, 2, min(message["next_index"], prev))
+
+    def _report(self, node: Node, what: str, index: int) -> None:
+        """Logs an impossible reply, once for each follower and term."""
+        progress = self.progress[node]
+        if not progress.is_reported:
+            progress.is_reported = True
+            where = {"group": self._engine.group, "replica": node.id, "index": index}
+            log.warning(what, extra={"fields": where})

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import assert_never
 
-from quorepo.cluster.raft.entries import check_entry
+from quorepo.cluster.raft.entries import EntryId, check_entry
 from quorepo.cluster.raft.messages import (
     AppendEntries,
     AppendReply,
@@ -21,8 +21,10 @@ from quorepo.cluster.raft.messages import (
     PreVote,
     ReadIndexReply,
     Refusal,
+    Reminder,
     RequestVote,
     SnapshotOffer,
+    TermNotice,
 )
 from quorepo.internal.v1 import peer_pb2
 
@@ -52,6 +54,9 @@ _FROM_FORWARD_ERROR = {
 def encode_message(group: int, message: Message) -> peer_pb2.GroupMessage:
     """Returns the protobuf form of a message that `Engine.send` has stamped with its clock."""
     out = peer_pb2.GroupMessage(group=group, term=message["term"], clock_ms=message["clock_ms"])
+    if last_entry := message.get("last_entry"):
+        out.last_index, out.last_term, out.last_checksum = last_entry
+
     match message["type"]:  # the frequent types first
         case "append_entries":
             _encode_append_entries(out, message)
@@ -85,6 +90,9 @@ def encode_message(group: int, message: Message) -> peer_pb2.GroupMessage:
             out.vote_granted.SetInParent()
         case "term_notice":
             out.term_notice.SetInParent()
+        case "reminder":
+            out.term_notice.reminder.acked_index = message["acked_index"]
+            out.term_notice.reminder.committed_index = message["committed_index"]
         case "timeout_now":
             out.timeout_now.SetInParent()
         case _:
@@ -100,6 +108,8 @@ def decode_message(message: peer_pb2.GroupMessage) -> Message:
     decoded = _DECODERS[kind](message)
     header: Header = decoded
     header["clock_ms"] = message.clock_ms
+    if last_index := message.last_index:
+        header["last_entry"] = EntryId(last_index, message.last_term, message.last_checksum)
     return decoded
 
 
@@ -111,6 +121,7 @@ def _encode_append_entries(out: peer_pb2.GroupMessage, message: AppendEntries) -
     append.commit_index = message["commit_index"]
     append.prev_log_index = message["prev_log_index"]
     append.prev_log_term = message["prev_log_term"]
+    append.prev_checksum = message["prev_checksum"]
     for data, index, term in message["entries"]:
         append.entries.add(index=index, term=term, data=data)
     append.quiet = message["quiet"]
@@ -178,6 +189,18 @@ def _decode_pre_vote(message: peer_pb2.GroupMessage) -> PreVote:
     }
 
 
+def _decode_term_notice(message: peer_pb2.GroupMessage) -> TermNotice | Reminder:
+    if not message.term_notice.HasField("reminder"):
+        return {"type": "term_notice", "term": message.term}
+    reminder = message.term_notice.reminder
+    return {
+        "type": "reminder",
+        "term": message.term,
+        "acked_index": reminder.acked_index,
+        "committed_index": reminder.committed_index,
+    }
+
+
 def _decode_append_entries(message: peer_pb2.GroupMessage) -> AppendEntries:
     append = message.append_entries
     if append.prev_log_index < 1:
@@ -202,6 +225,7 @@ def _decode_append_entries(message: peer_pb2.GroupMessage) -> AppendEntries:
         "commit_index": append.commit_index,
         "prev_log_index": append.prev_log_index,
         "prev_log_term": append.prev_log_term,
+        "prev_checksum": append.prev_checksum,
         "entries": entries,
         "quiet": append.quiet,
         "needed_index": append.needed_index,
@@ -273,7 +297,7 @@ _DECODERS: dict[str, Callable[[peer_pb2.GroupMessage], Message]] = {
     "vote_granted": lambda message: {"type": "vote_granted", "term": message.term},
     "append_entries": _decode_append_entries,
     "append_reply": _decode_append_reply,
-    "term_notice": lambda message: {"type": "term_notice", "term": message.term},
+    "term_notice": _decode_term_notice,
     "timeout_now": lambda message: {"type": "timeout_now", "term": message.term},
     "forward": _decode_forward,
     "forward_reply": _decode_forward_reply,

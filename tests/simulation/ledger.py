@@ -100,6 +100,8 @@ class Ledger:
             before = 0
             for data, index, term in self.journal.read(group, first, last + 1, 1 << 30):
                 known = self.world.rules.entries.get((group, index, term))
+                if self._node.is_reverted and (known is None or known[0] != data):
+                    known = self.world.rules.second_entries.get((group, index, term))
                 if index == first and self.beginnings.get((group, index, term)) == data:
                     known = (data, before)
                 if known is None or known[0] != data or (index > first and known[1] != before):

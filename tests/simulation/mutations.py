@@ -35,6 +35,7 @@ from quorepo.cluster.raft import (
     reconfiguration,
     recovery,
     replication,
+    reverts,
     segment,
     snapshots,
     votes,
@@ -45,7 +46,7 @@ from quorepo.cluster.state.machine import apply, rewind, tier
 from quorepo.cluster.tier import cached_disk, eviction, expiry, loading, stores, storing, uploader
 from quorepo.rpc.edge.writes import backlog_limit
 from quorepo.storage.disk import layout
-from simulation.setting import REPAIR_DIGIT, TIER_EVERY
+from simulation.setting import REPAIR_DIGIT, REVERT_DIGIT, TIER_EVERY
 
 Change = Callable[[], None]
 
@@ -176,6 +177,13 @@ MUTATIONS: dict[str, Change] = {
         "            os.fdatasync(self._descriptor)\n"
         "        except OSError:\n"
         "            pass",
+    ),
+    # reverts
+    "revert: entries have no checksum": source(
+        group_log.GroupLog, "has_another", "if not entry.checksum or", "if True or"
+    ),
+    "revert: a follower is not reminded": source(
+        reverts.Reverts, "on_reminder", "if broken :=", "if broken := False and"
     ),
     # logs
     "removes what matches (S1)": source(
@@ -577,6 +585,8 @@ def hunt(name: str, *, first: int, seeds: int, processes: int) -> Catch:
     chosen = range(first * step, (first + seeds) * step, step)
     if name.startswith(_REPAIR):
         chosen = range(first * 10 + REPAIR_DIGIT, (first + seeds) * 10, 10)
+    if name.startswith("revert: "):
+        chosen = range(first * 10 + REVERT_DIGIT, (first + seeds) * 10, 10)
     total = run_in_processes(chosen, processes=processes, mutation=name)
     if -1 in total.failed:  # no schedule's: the mutation has nothing to change, or Python ended
         raise RuntimeError(f"{name}: {total.failed[-1]}")

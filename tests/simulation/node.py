@@ -61,6 +61,7 @@ class Node(Ledger):
         self.commit_seen = dict.fromkeys(world.groups, 0)  # in this life
         self.known: list[str] = []
         self.wiped = False  # its disk is gone for ever
+        self.is_reverted = False
         self.skew_s = self.rng.uniform(-world.setting.skew_s, world.setting.skew_s)
         self.clock_step_ms = 0
         self.furthest_step_ms = 0  # ahead, so far
@@ -116,6 +117,9 @@ class Node(Ledger):
         power = self.rng.random() < 0.5
         if isinstance(error, SimulatedCrash):
             power = error.power
+        elif error.exit_code == FatalError.EXIT_WRONG_DISK and self.is_reverted:
+            self.world.count("reverted nodes refused")
+            self.wiped = True
         elif error.exit_code not in _DISK_ENDS or not self.disk.is_faulty:
             raise Violation(f"{self} ended: {error}") from error
         else:

@@ -44,6 +44,7 @@ class Rules:
         self.nodes: dict[str, Node] = {}
         self.broken: list[str] = []
         self.entries: dict[tuple[int, int, int], tuple[bytes, int]] = {}
+        self.second_entries: dict[tuple[int, int, int], tuple[bytes, int]] = {}  # after a revert
         self.committed: dict[tuple[int, int], Entry] = {}
         self.attempts: dict[tuple[int, bytes], list[Attempt]] = {}  # several: a shared entry
         self.commit_terms: dict[tuple[int, int], int] = {}  # of the leader that committed it
@@ -84,7 +85,10 @@ class Rules:
         if index > 1 and (group, index, term) not in self.entries:  # the first is in every log
             self._check_time(node, (group, term), index, data)
         known = self.entries.setdefault((group, index, term), (data, before))
-        if known != (data, before):
+        if known != (data, before) and node.is_reverted and node.raft(group).engine.is_leader:
+            # It cannot know yet that it has used this index. No other node may take the entry.
+            self.second_entries[group, index, term] = (data, before)
+        elif known != (data, before):
             raise Violation(f"log matching: {node} has another entry {index} of term {term}")
         if data[0] == 0 and index > 1 and (missing := node.missing(group, data[9:])):
             raise Violation(f"packs: {node} has entry {index} without {len(missing)} packs")
@@ -349,7 +353,9 @@ class Rules:
         its term: afterwards another leader may have changed it."""
         for peer, index in raft.engine.match_index.items():
             other = self.nodes[peer.id]
-            if index < 2 or other.wiped or other.durable_vote(group)[0] != term:
+            if index < 2 or other.wiped or other.is_reverted:
+                continue
+            if other.durable_vote(group)[0] != term:
                 continue
             if index < max(node.first(group), other.first(group)):
                 continue

@@ -17,6 +17,7 @@ from simulation.events import Events, Violation
 from simulation.faults import Faults
 from simulation.operator import Operator
 from simulation.repairs import check_last_resort, wait_for_repairs
+from simulation.reverts import Revert
 from simulation.setting import Setting
 from simulation.time_server import TimeServer
 
@@ -73,6 +74,8 @@ def _run(cluster: Cluster, story: Story) -> None:
     _plan(cluster, faults, Operator(cluster))
     if cluster.setting.wrong_time_server:
         TimeServer(cluster).plan()
+    if cluster.setting.reverts:
+        Revert(cluster).plan()
     (cluster.tier or events).run(SAFETY_S)
     while cluster.clients.proposals < PROPOSALS_MIN or faults.done < FAULTS_MIN:
         faults.strike(rng.choice(("kill", "lose_power", "drop_stream")))

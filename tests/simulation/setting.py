@@ -13,6 +13,7 @@ from quorepo.cluster.raft.interface import RaftConfig
 
 TIER_EVERY = 10  # a seed that is a multiple of this has a tier
 REPAIR_DIGIT = 2  # a seed that ends in this has damaged states
+REVERT_DIGIT = 6  # a seed that ends in this has a machine that goes back in time
 
 # Method names of `faults.Faults`, and how often each is drawn.
 FAULTS = {
@@ -74,16 +75,29 @@ class Setting:
     tier: bool = False
     wrong_time_server: bool = False
     repairs: bool = False
+    reverts: bool = False
 
     @classmethod
     def of_seed(cls, seed: int, rng: random.Random) -> Setting:
-        """Tier, time server and repairs take no draw, so that other seeds keep their schedules."""
+        """The special kinds take no draw, so that other seeds keep their schedules."""
         drawn = cls.draw(rng)
         if seed % 20 == 17:
             return dataclasses.replace(drawn, wrong_time_server=True, large_clock_steps=False)
         if seed % 10 == REPAIR_DIGIT:
             return dataclasses.replace(
                 drawn, repairs=True, voters=3, membership=False, compaction=True
+            )
+        if seed % 10 == REVERT_DIGIT:
+            return dataclasses.replace(
+                drawn,
+                reverts=True,
+                voters=max(3, drawn.voters),
+                groups=(1,),
+                membership=False,
+                compaction=False,
+                packs=False,
+                state_files=False,
+                config=drawn.config.model_copy(update={"replayed_entries_max": 1_000_000}),
             )
         if seed % TIER_EVERY:
             return drawn

@@ -186,6 +186,15 @@ class MemoryState:
                 self._use(_copy(old))
         self._note_synced()  # as `StateStore.open` does: what follows a start counts on it
 
+    def save(self) -> sqlite3.Connection:
+        """Returns a copy for `load`."""
+        return _copy(self._connection)
+
+    def load(self, saved: sqlite3.Connection) -> None:
+        self._connection.close()
+        self._use(saved)
+        self._note_synced()
+
     def digest(self) -> bytes:
         return _digest(self._connection)
 

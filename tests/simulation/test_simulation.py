@@ -55,6 +55,7 @@ def _run(count: int) -> None:
     if count >= 100:  # then ten have a tier
         assert all(total.sums[f"tier: {what}"] for what in ("evictions", "loads", "files expired"))
         assert all(total.sums[f"repairs: {what}"] for what in ("logs kept", "logs restarted"))
+        assert total.sums["reverted nodes refused"]
 
 
 def test_fresh_schedules_break_no_promise() -> None:

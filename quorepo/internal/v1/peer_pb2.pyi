@@ -197,6 +197,9 @@ class GroupMessage(_message.Message):
     GROUP_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
     CLOCK_MS_FIELD_NUMBER: _builtins.int
+    LAST_INDEX_FIELD_NUMBER: _builtins.int
+    LAST_TERM_FIELD_NUMBER: _builtins.int
+    LAST_CHECKSUM_FIELD_NUMBER: _builtins.int
     PRE_VOTE_FIELD_NUMBER: _builtins.int
     PRE_VOTE_GRANTED_FIELD_NUMBER: _builtins.int
     REQUEST_VOTE_FIELD_NUMBER: _builtins.int
@@ -216,6 +219,11 @@ class GroupMessage(_message.Message):
     term: _builtins.int
     clock_ms: _builtins.int
     """The sender's Unix time in ms; 0 from a version that does not tell it."""
+    last_index: _builtins.int
+    """The last entry of the sender's log (cluster/raft/reverts.py). All 0 in an append, and up to 0.13.0."""
+    last_term: _builtins.int
+    last_checksum: _builtins.int
+    """0: unknown"""
     @_builtins.property
     def pre_vote(self) -> Global___PreVote: ...
     @_builtins.property
@@ -254,6 +262,9 @@ class GroupMessage(_message.Message):
         group: _builtins.int = ...,
         term: _builtins.int = ...,
         clock_ms: _builtins.int = ...,
+        last_index: _builtins.int = ...,
+        last_term: _builtins.int = ...,
+        last_checksum: _builtins.int = ...,
         pre_vote: Global___PreVote | None = ...,
         pre_vote_granted: Global___PreVoteGranted | None = ...,
         request_vote: Global___RequestVote | None = ...,
@@ -272,7 +283,7 @@ class GroupMessage(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["append_entries", b"append_entries", "append_reply", b"append_reply", "forward", b"forward", "forward_reply", b"forward_reply", "kind", b"kind", "leadership_ping", b"leadership_ping", "leadership_pong", b"leadership_pong", "pre_vote", b"pre_vote", "pre_vote_granted", b"pre_vote_granted", "read_index_reply", b"read_index_reply", "read_index_request", b"read_index_request", "request_vote", b"request_vote", "snapshot_offer", b"snapshot_offer", "term_notice", b"term_notice", "timeout_now", b"timeout_now", "vote_granted", b"vote_granted"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_entries", b"append_entries", "append_reply", b"append_reply", "clock_ms", b"clock_ms", "forward", b"forward", "forward_reply", b"forward_reply", "group", b"group", "kind", b"kind", "leadership_ping", b"leadership_ping", "leadership_pong", b"leadership_pong", "pre_vote", b"pre_vote", "pre_vote_granted", b"pre_vote_granted", "read_index_reply", b"read_index_reply", "read_index_request", b"read_index_request", "request_vote", b"request_vote", "snapshot_offer", b"snapshot_offer", "term", b"term", "term_notice", b"term_notice", "timeout_now", b"timeout_now", "vote_granted", b"vote_granted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_entries", b"append_entries", "append_reply", b"append_reply", "clock_ms", b"clock_ms", "forward", b"forward", "forward_reply", b"forward_reply", "group", b"group", "kind", b"kind", "last_checksum", b"last_checksum", "last_index", b"last_index", "last_term", b"last_term", "leadership_ping", b"leadership_ping", "leadership_pong", b"leadership_pong", "pre_vote", b"pre_vote", "pre_vote_granted", b"pre_vote_granted", "read_index_reply", b"read_index_reply", "read_index_request", b"read_index_request", "request_vote", b"request_vote", "snapshot_offer", b"snapshot_offer", "term", b"term", "term_notice", b"term_notice", "timeout_now", b"timeout_now", "vote_granted", b"vote_granted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["pre_vote", "pre_vote_granted", "request_vote", "vote_granted", "append_entries", "append_reply", "term_notice", "timeout_now", "forward", "forward_reply", "read_index_request", "read_index_reply", "leadership_ping", "leadership_pong", "snapshot_offer"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
@@ -389,6 +400,7 @@ class AppendEntries(_message.Message):
     ENTRIES_FIELD_NUMBER: _builtins.int
     QUIET_FIELD_NUMBER: _builtins.int
     NEEDED_INDEX_FIELD_NUMBER: _builtins.int
+    PREV_CHECKSUM_FIELD_NUMBER: _builtins.int
     commit_index: _builtins.int
     prev_log_index: _builtins.int
     prev_log_term: _builtins.int
@@ -396,6 +408,8 @@ class AppendEntries(_message.Message):
     """The message carries only the commit index. The receiver answers if it does not match the log."""
     needed_index: _builtins.int
     """The oldest entry that some member needs to catch up. Followers keep it too, because they may lead next. 0 up to 0.8.0."""
+    prev_checksum: _builtins.int
+    """of the entry at prev_log_index; 0: unknown, as up to 0.13.0"""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogEntry]: ...
     def __init__(
@@ -407,10 +421,11 @@ class AppendEntries(_message.Message):
         entries: _abc.Iterable[Global___LogEntry] | None = ...,
         quiet: _builtins.bool = ...,
         needed_index: _builtins.int = ...,
+        prev_checksum: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit_index", b"commit_index", "entries", b"entries", "needed_index", b"needed_index", "prev_log_index", b"prev_log_index", "prev_log_term", b"prev_log_term", "quiet", b"quiet"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit_index", b"commit_index", "entries", b"entries", "needed_index", b"needed_index", "prev_checksum", b"prev_checksum", "prev_log_index", b"prev_log_index", "prev_log_term", b"prev_log_term", "quiet", b"quiet"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -464,16 +479,49 @@ Global___AppendReply: _TypeAlias = AppendReply  # noqa: Y015
 class TermNotice(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    REMINDER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def reminder(self) -> Global___Reminder:
+        """If set, the message's term is not the sender's, but the one that the receiver has promised to it."""
+
     def __init__(
         self,
+        *,
+        reminder: Global___Reminder | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["reminder", b"reminder"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reminder", b"reminder"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TermNotice: _TypeAlias = TermNotice  # noqa: Y015
+
+@_typing.final
+class Reminder(_message.Message):
+    """What the receiver has acknowledged to the sender, and so must still have."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACKED_INDEX_FIELD_NUMBER: _builtins.int
+    COMMITTED_INDEX_FIELD_NUMBER: _builtins.int
+    acked_index: _builtins.int
+    """in the message's term"""
+    committed_index: _builtins.int
+    """in any term"""
+    def __init__(
+        self,
+        *,
+        acked_index: _builtins.int = ...,
+        committed_index: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_index", b"acked_index", "committed_index", b"committed_index"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Reminder: _TypeAlias = Reminder  # noqa: Y015
 
 @_typing.final
 class TimeoutNow(_message.Message):

@@ -121,6 +121,42 @@ def test_disk_restored_from_a_copy_is_refused_until_it_is_emptied(
     push(demo, work, victim)
 
 
+# A test cannot revert a process's memory. Peers see the same: an older log, but no new start.
+SAME_START = """
+import sys
+if "quorepo.rpc.node.core_main" in sys.orig_argv:
+    from quorepo.cluster.disk import boots
+    boots.begin_boot = lambda data, replica, new=False: boots._read(data / "boots.json", replica)
+"""
+
+
+@pytest.mark.expects_traceback("it acknowledged entry")
+def test_machine_that_is_reverted_with_its_memory_is_refused(
+    reused_cluster: Demo, work: WorkTree, tmp_path: Path
+) -> None:
+    demo, victim = reused_cluster, "n3"
+    data_dir = demo.nodes[victim].data_dir
+    lead(demo, "n1", ask="n1")
+    with demo.frozen(victim):
+        old = copy_of(data_dir, tmp_path / "snapshot")
+    push(demo, work, victim, 2)
+    eventually(lambda: _applied(demo, victim) == _applied(demo, "n1"), what="n1 knows what it has")
+
+    demo.kill(victim)
+    shutil.rmtree(data_dir)
+    shutil.move(old, data_dir)
+    (tmp_path / "sitecustomize.py").write_text(SAME_START)
+    python_path = os.pathsep.join(filter(None, [str(tmp_path), os.environ.get("PYTHONPATH")]))
+    demo.restart(victim, PYTHONPATH=python_path)
+    check_out_of_service(demo, victim)
+    assert "its machine went back in time" in wrong(demo, victim)
+
+    demo.kill(victim)
+    shutil.rmtree(data_dir)
+    demo.restart(victim)
+    eventually(lambda: serves(demo, victim), timeout_s=60, what=f"{victim} came back as a new one")
+
+
 def _leads_all(demo: Demo, name: str) -> bool:
     return all(group["leader"] == name for group in demo.status(name)["groups"])
 

@@ -314,6 +314,10 @@ def nonsense(rng: random.Random) -> peer_pb2.GroupMessage:
                 inner.entries.add(index=number(), term=number(), data=data)
         elif field.name == "changes":
             inner.changes[f"r{number()}"] = number()
+        elif field.name == "reminder":  # a member is believed, as when it refuses a disk
+            inner.reminder.SetInParent()
+        elif field.type == field.TYPE_FIXED32:
+            setattr(inner, field.name, number() % 2**32)
         elif field.type == field.TYPE_MESSAGE:
             for _ in range(rng.randint(0, 2)):
                 inner.configuration.replicas.add(replica_id=f"r{number()}", votes=number() % 2 > 0)

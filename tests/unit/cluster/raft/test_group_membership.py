@@ -99,7 +99,7 @@ def test_node_that_lost_its_disk_rejoins_as_a_new_replica_and_votes() -> None:
     cluster.crash(leader)
     successor = cluster.wait_for_leader(seconds=5.0)
     assert cluster.apply(successor, "two of three").outcome is Outcome.APPLIED
-    assert new.disk.state[1] == successor.disk.state[1]
+    cluster.run_until(lambda: new.disk.state[1] == successor.disk.state[1])
 
 
 def test_removed_replica_learns_of_its_removal_and_never_campaigns() -> None:
@@ -144,7 +144,7 @@ def test_configuration_change_is_denied_while_another_is_uncommitted() -> None:
     cluster, leader = moving(8)
     now = replicas_of(leader)
     first = cluster.change(leader, [*now, voter("n3@1", votes=False)])
-    cluster.run(0.0006)
+    cluster.step(leader)
     second = cluster.change(leader, [*now, voter("n3@1", votes=False), voter("n4@1", votes=False)])
     assert cluster.result(second).reason == "denied"
     assert cluster.result(first).outcome is Outcome.APPLIED

@@ -97,7 +97,7 @@ def test_committed_entry_is_never_removed() -> None:
     tell(node, append_from(1, (1, 0), [(2, 1, b"a"), (3, 1, b"b")], commit=3))
     with pytest.raises(FatalError, match="committed") as raised:
         tell(node, append_from(2, (1, 0), [(2, 2, b"A"), (3, 2, b"B")]), sender="n2@1")
-    assert (raised.value.exit_code, raised.value.leader) == (FatalError.EXIT_WRONG_DISK, "n2@1")
+    assert (raised.value.exit_code, raised.value.peer) == (FatalError.EXIT_WRONG_DISK, "n2@1")
     assert log_of(node) == [(0, b""), (1, b"a"), (1, b"b")]
 
 

@@ -37,7 +37,9 @@ def assert_asks_for_exports(cluster, name, done):
     assert "quorepo node export for each disk" in " ".join(done.stderr.split())
 
 
-@pytest.mark.parametrize("reason", ["older-start", "other-history", "forgotten", "other-log"])
+@pytest.mark.parametrize(
+    "reason", ["older-start", "other-history", "forgotten", "other-log", "reverted"]
+)
 def test_an_older_copy_is_taken_after_a_warning(cluster, snapshot, reason):
     refuse(cluster.write("n2", snapshot), reason)
     refuse(disk := cluster.write("n1", snapshot.push("b")), reason)

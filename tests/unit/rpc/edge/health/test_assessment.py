@@ -10,7 +10,7 @@ from support.cli import Run
 
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.problem_kinds import Kind
-from quorepo.cluster.wrong_disk import OTHER_LOG
+from quorepo.cluster.wrong_disk import OTHER_LOG, REVERTED
 from quorepo.rpc.edge.health.assessment import assess
 from quorepo.rpc.edge.health.group_problems import group_problems
 from quorepo.v1 import cluster_pb2
@@ -221,6 +221,11 @@ SITUATIONS = {
         node(2, problem=f"{OTHER_LOG}: entry 9 (said by n1); keep it", ready=False), "degraded",
         {"out_of_service", "next_failure"}, None, NONE_MAY_FAIL,
         ["keep every disk, and do not replace n3", "Machines restored from snapshots"],
+    ),
+    "a machine that was reverted with its memory": (
+        node(2, problem=f"{REVERTED}: entry 9 (said by n1); keep it", ready=False), "degraded",
+        {"out_of_service", "next_failure"}, None, NONE_MAY_FAIL,
+        ["n3 is out of service: its machine went back in time", "never revert", "node replace n3"],
     ),
     "a disk below its reserve": (
         condition(2, disk_lacks="bytes", disk_free_bytes=50 * 2**20), "degraded", {"disk_full"},

@@ -1,0 +1,131 @@
+"""Detects that this replica went back in time while it ran, and keeps two histories apart.
+
+A hypervisor can revert a machine together with its memory. The process then continues with an older
+log and vote, and no new start shows that (cluster/disk/DESIGN.md). A reverted leader even writes
+other entries under indexes that it has used in its term, so that index and term no longer identify
+an entry. Therefore messages name entries with a checksum.
+
+Peers only report facts, and a replica judges itself. It was reverted if:
+
+- a peer has an entry of a term that this process led, and this process has not written it;
+- it has less than it promised to a peer (cluster/raft/promises.py).
+
+Neither can ever become true of a replica that was not reverted. So a late or repeated message
+proves nothing, and neither does an older release, which reports no such facts.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from quorepo.cluster.raft.engine import Engine, Node
+from quorepo.cluster.raft.entries import EntryId, checksum_of
+from quorepo.cluster.raft.messages import AppendEntries, Reminder
+from quorepo.cluster.raft.promises import Promised, Promises
+from quorepo.storage.errors import FatalError
+
+log = logging.getLogger(__name__)
+
+
+class WrongLog(FatalError):
+    """Raised when a message from `peer` shows that this replica must never take part again."""
+
+    def __init__(self, message: str, peer: str) -> None:
+        super().__init__(message, exit_code=FatalError.EXIT_WRONG_DISK)
+        self.peer = peer
+
+
+class Reverted(WrongLog):
+    """Raised when this replica has forgotten what it wrote or promised."""
+
+
+class OtherLog(WrongLog):
+    """Raised when a leader contradicts an entry here that may have been acknowledged.
+
+    Raft rules that out unless a majority went back in time, or lags and follows a replica that did.
+    This disk may then be the only one with acknowledged entries.
+    """
+
+
+class Reverts:
+    """Checks what peers hold and remember against this replica's own log and term."""
+
+    def __init__(self, engine: Engine, promises: Promises) -> None:
+        self._engine = engine
+        self._promises = promises
+        # Of the terms that this process led. After a crash, a peer may rightly have more: a leader
+        # sends entries before it has synced them.
+        self._last_written: dict[int, int] = {}
+        self._reported: set[Node] = set()
+
+    # ---- entries
+
+    def note_leadership_lost(self) -> None:
+        """Notes where this replica's entries of its term end, before another leader cuts them."""
+        own = self._engine.log.last_entry
+        self._last_written[own.term] = own.index
+
+    def agrees(self, node: Node, entry: EntryId) -> bool:
+        """Checks an entry that `node` has. Returns False if this log has other content under its
+        index and term. Raises Reverted if this replica wrote the entry, and has forgotten it."""
+        engine = self._engine
+        if entry == engine.log.last_entry:
+            return True
+
+        is_leading = engine.is_leader and entry.term == engine.current_term
+        last_written = engine.log.last_index if is_leading else self._last_written.get(entry.term)
+        differs = engine.log.has_another(entry)
+        if last_written is not None and (differs or entry.index > last_written):
+            raise Reverted(
+                f"it has forgotten entry {entry.index} of group {engine.group}, which it wrote as "
+                f"the leader of term {entry.term}",
+                node.id,
+            )
+
+        if differs and node not in self._reported:
+            self._reported.add(node)
+            where = {"group": engine.group, "replica": node.id, "index": entry.index}
+            log.error("a replica has another history; keep every disk", extra={"fields": where})
+        return not differs
+
+    def first_difference(self, node: Node, append: AppendEntries) -> EntryId | None:
+        """Returns the first entry named in an append that does not agree. Raises Reverted."""
+        prev = previous_entry(append)
+        if not self.agrees(node, prev):
+            return prev
+
+        last_index = self._engine.log.last_index
+        for data, index, term in append["entries"]:
+            if index <= last_index or term in self._last_written:
+                entry = EntryId(index, term, checksum_of(data))
+                if not self.agrees(node, entry):
+                    return entry
+        return None
+
+    # ---- promises
+
+    def remind(self, node: Node) -> None:
+        """Sends `node` what it has promised. Like other messages, this names our last entry."""
+        engine = self._engine
+        promised = self._promises.promised_by(node, leading=engine.is_leader)
+        acked_term, acked_index = promised.acked
+        reminder: Reminder = {
+            "type": "reminder",
+            "term": promised.term,
+            "acked_index": acked_index if acked_term == promised.term else 0,
+            "committed_index": promised.committed,
+        }
+        engine.send(node, reminder)
+
+    def on_reminder(self, node: Node, message: Reminder) -> None:
+        """Raises Reverted if this replica has less than it promised to `node`."""
+        engine = self._engine
+        term = message["term"]
+        promised = Promised(term, (term, message["acked_index"]), message["committed_index"])
+        if broken := promised.broken_by(engine.current_term, engine.log.last_index):
+            raise Reverted(f"in group {engine.group}, {broken}", node.id)
+
+
+def previous_entry(append: AppendEntries) -> EntryId:
+    """Returns the entry that precedes those of an append."""
+    return EntryId(append["prev_log_index"], append["prev_log_term"], append["prev_checksum"])
