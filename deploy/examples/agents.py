@@ -18,6 +18,7 @@ import os
 import subprocess
 import sys
 import tempfile
+import uuid
 
 import quorepo
 from quorepo import errors
@@ -84,13 +85,18 @@ def review(client: quorepo.Client, repository: str, base: str, result: str) -> N
 
 def merge(client: quorepo.Client, repository: str, main: bytes, task: str, tip: str) -> str:
     """Merges a fork's commit to a ref, reviews the result, and moves the branch to exactly that."""
-    fork, trial = f"agents/{task}", f"refs/merges/{task}"
     do = client.operations
-    options = {"source_repository": fork, "author": PLATFORM, "message": f"Merge {task}"}
+    options = {
+        "source_repository": f"agents/{task}",
+        "author": PLATFORM,
+        "message": f"Merge {task}",
+    }
+    trials = []  # each has its own name, because a rule may forbid replacing a ref
     try:
         for _ in range(MERGES_MAX):
             base = client.refs.get(repository, main).oid
-            result = do.merge(repository, base, tip, to_ref=trial, **options).commit_oid
+            trials.append(f"refs/merges/{uuid.uuid4()}")
+            result = do.merge(repository, base, tip, to_ref=trials[-1], **options).commit_oid
             review(client, repository, base, result)
             with contextlib.suppress(errors.ReferenceMismatch):  # the review is out of date
                 do.merge(repository, main, result, mode="fast-forward-only", expected_oid=base)
@@ -98,9 +104,9 @@ def merge(client: quorepo.Client, repository: str, main: bytes, task: str, tip: 
         raise Refused("the branch changed during each review")
     finally:
         try:
-            client.refs.delete(repository, [trial])
+            client.refs.delete(repository, trials)
         except errors.ApiError as error:  # it must not hide the merge's outcome
-            print(f"{trial} may remain: {error}", file=sys.stderr)
+            print(f"refs below refs/merges/ may remain: {error}", file=sys.stderr)
 
 
 def run_task(client: quorepo.Client, repository: str, task: str, command: list[str]) -> int:

@@ -57,7 +57,7 @@ def test_the_example_platform(api, work, path):
         assert done.returncode == 0, done.stdout + done.stderr
         assert "  new +1 -0\n" in done.stdout
         assert is_kept("good", timedelta(minutes=10))
-        assert not client.refs.exists(path, "refs/merges/good")
+        assert not [name for name in refs_of(url) if name.startswith("refs/merges/")]
     work.git("pull", "--quiet", "--ff-only", url, "main")
     assert work.git("ls-files").stdout.split() == ["README", "new"]
     assert work.git("log", "-1", "--format=%s").stdout == "Merge good\n"
@@ -114,6 +114,7 @@ def test_only_a_reviewed_result_is_published(example, client, path, work, api, c
             work.commit("meanwhile")
             work.git("push", "--quiet", api.under_test.url(path), "main")
 
+    client.rules.set(path, "*", no_force=True)
     run_task.__globals__["review"] = review_and_push
     script = f"echo second >> README; echo x > 'two\nlines'; {COMMIT}"
     assert run_task(client, path, "raced", ["sh", "-ec", script]) == 0
