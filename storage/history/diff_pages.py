@@ -8,9 +8,10 @@ from collections.abc import Iterator
 from msgspec import Struct
 
 from quorepo.storage.history.changed_paths import Change, changed_paths
+from quorepo.storage.history.charsets import as_utf8, readable_charset
 from quorepo.storage.history.history_jobs import Query
 from quorepo.storage.history.history_source import History, UnstoredTree, is_folder
-from quorepo.storage.history.patches import file_patch
+from quorepo.storage.history.patches import FilePatch, content_of, file_patch, patch_as_text
 from quorepo.storage.history.renames import RenameOptions, find_renames
 
 _LINE_BYTES_MAX = 2000
@@ -38,6 +39,7 @@ class FileDiff(Struct):
     is_cut: bool = False  # more lines follow
     has_cut_lines: bool = False
     in_commit: bytes = b""  # the blob that the commit `new` has at this path; a merge's may differ
+    charsets: list[str] = []  # of each side, if the lines are from a file that is binary for git
 
 
 class DiffPage(Struct):
@@ -68,6 +70,7 @@ class PageOfDiff(Query[DiffPage]):
     ignores_space: bool  # as `git diff -w`
     merged: UnstoredTree | None = None
     lists_later: bool = False
+    forces_text: bool = False  # as `git diff --text`
 
     def answer(self, history: History) -> DiffPage:
         old = history.root_of(self.old)[1] if self.old else None
@@ -82,17 +85,11 @@ class PageOfDiff(Query[DiffPage]):
             if left <= 0:
                 break
             change = changes[number]
-            patch = file_patch(
-                history,
-                change,
-                self.context_lines,
-                bytes_max,
-                with_text=True,
-                ignores_space=self.ignores_space,
-            )
+            patch, charsets = self._patch(history, change)
             file = FileDiff(
                 number, change, patch.additions, patch.deletions, patch.is_binary, patch.is_left_out
             )
+            file.charsets = charsets
             entry = history.entry(new, change.path.split(b"/"))
             file.in_commit = entry[1] if entry and not is_folder(entry[0]) else b""
             used = _fill(file, patch.text or b"", self.file_lines_max)
@@ -102,6 +99,27 @@ class PageOfDiff(Query[DiffPage]):
 
         later = changes[self.start + len(files) : _LISTED_MAX] if self.lists_later else []
         return DiffPage(files, len(changes), list(_listed(later)))
+
+    def _patch(self, history: History, change: Change) -> tuple[FilePatch, list[str]]:
+        """Returns a file's patch, and the value of `FileDiff.charsets`."""
+        limits = self.context_lines, self.diff_file_bytes_max
+        ignores_space = self.ignores_space
+        patch = file_patch(history, change, *limits, with_text=True, ignores_space=ignores_space)
+        if not patch.is_binary:
+            return patch, []
+
+        texts, charsets = [], []
+        for side in (change.old, change.new):
+            content = content_of(history, side)
+            charset = "utf-8" if self.forces_text else readable_charset(content)
+            if charset is None:
+                return patch, []
+            texts.append(as_utf8(content, charset))
+            if side:
+                charsets.append(charset)
+
+        old, new = texts
+        return patch_as_text(change, old, new, *limits, ignores_space=ignores_space), charsets
 
 
 def _listed(changes: list[Change]) -> Iterator[Change]:

@@ -56,7 +56,7 @@ def file_patch(
             return FilePatch(None, is_left_out=True)
         history.spend()
 
-    old, new = _content(history, change.old), _content(history, change.new)
+    old, new = content_of(history, change.old), content_of(history, change.new)
     history.spend((len(old) + len(new)) // _BYTES_PER_STEP)
 
     head = _head(change) if with_text else b""
@@ -82,6 +82,27 @@ def file_patch(
     if body:
         lines += b"--- %s\n+++ %s\n" % (_tabbed(one), _tabbed(other))
     return FilePatch(lines + body, additions, deletions)
+
+
+def patch_as_text(
+    change: Change,
+    old: bytes,
+    new: bytes,
+    context_lines: int,
+    bytes_max: int,
+    *,
+    ignores_space: bool,
+) -> FilePatch:
+    """Returns only the hunks between two versions of a file, even if git takes them for binary."""
+    pairs = [(old, b""), (b"", new)] if change.status == "T" else [(old, new)]
+    parts = [_text_patch(*pair, context_lines, ignores_space=ignores_space) for pair in pairs]
+    bodies, additions, deletions = zip(*parts, strict=True)
+
+    text = b"".join(bodies)
+    is_left_out = len(text) > bytes_max
+    return FilePatch(
+        None if is_left_out else text, sum(additions), sum(deletions), is_left_out=is_left_out
+    )
 
 
 def _text_patch(
@@ -154,7 +175,8 @@ def quoted(path: bytes) -> bytes:
     return bytes(out + b'"')
 
 
-def _content(history: History, side: Side | None) -> bytes:
+def content_of(history: History, side: Side | None) -> bytes:
+    """Returns what a diff compares for one side of a change."""
     if side is None:
         return b""
     if not _is_blob(side):

@@ -12,7 +12,7 @@ import nh3
 import yaml
 
 from quorepo.storage.markup.cmark_process import unsafe_html
-from quorepo.storage.markup.escaping import HTML_LENGTH_MAX, marked_html, spelled_text
+from quorepo.storage.markup.escaping import HTML_LENGTH_MAX, marked_html, ordered_html, spelled_text
 from quorepo.storage.markup.highlighting import CLASSES, highlight_fence
 from quorepo.storage.markup.links import ID_PREFIX, Links, anchor_name
 from quorepo.storage.markup.rewriting import ALERTS, HEADINGS, TAGS, THEMES, rewritten
@@ -39,6 +39,7 @@ _CLASSES = {
 }
 _FRONT_MATTER = re.compile(r"---[ \t]*\n(.*?\n)(?:---|\.\.\.)[ \t]*(?:\n|\Z)", re.DOTALL)
 _FENCE = re.compile(r'<pre(?: lang="([^"]*)")?><code>([^<]*)</code></pre>')
+_CODE = re.compile(r"<(pre|code)\b.*?(?:</\1>|\Z)", re.DOTALL)
 _TEXT = re.compile(r"(?:^|(?<=>))[^<]+")  # `rewritten` escapes each `<` and `>` that is no tag's
 
 
@@ -55,6 +56,7 @@ def render_markdown(text: str, links: Links, cpu_s: float) -> str | None:
     with CpuBudget(cpu_s) as budget:
         rendered = _FENCE.sub(lambda fence: _highlighted(fence, budget), rendered)
     rendered = _TEXT.sub(lambda between: marked_html(between[0]), rendered)
+    rendered = _CODE.sub(_ordered, rendered)
     if len(rendered) > HTML_LENGTH_MAX:
         return None
     sanitised = _sanitised(rendered, links, anchors)
@@ -82,8 +84,14 @@ def _has_keys(block: str) -> bool:
 def _highlighted(fence: re.Match[str], budget: CpuBudget) -> str:
     language = re.split(r"[,{]", fence[1] or "")[0].lower()
     code = highlight_fence(language, html.unescape(fence[2]), budget)
+    # `_ordered` puts these back. Until then they would part a joiner from the letter that needs it.
+    code = re.sub("</?bdi>", "", code)
     end = "\n" if fence[2].endswith("\n") else ""  # or a last empty line would not show
     return f"<pre><code>{code}{end}</code></pre>"
+
+
+def _ordered(code: re.Match[str]) -> str:
+    return _TEXT.sub(lambda between: ordered_html(between[0]), code[0])
 
 
 def _sanitised(rendered: str, links: Links, anchors: set[str]) -> str:
@@ -103,7 +111,7 @@ def _sanitised(rendered: str, links: Links, anchors: set[str]) -> str:
     scrolls = {"tabindex": "0"}  # a keyboard must reach what may scroll
     return nh3.clean(
         rendered,
-        tags=TAGS,
+        tags={*TAGS, "bdi"},
         attributes=_ATTRIBUTES,
         allowed_classes=_CLASSES,
         attribute_filter=attribute,

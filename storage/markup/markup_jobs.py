@@ -9,6 +9,7 @@ import contextlib
 
 from msgspec import Struct
 
+from quorepo.storage.history.charsets import as_utf8, readable_charset
 from quorepo.storage.history.history_jobs import Query
 from quorepo.storage.history.history_source import History, UnstoredTree
 from quorepo.storage.markup.escaping import HTML_LENGTH_MAX, code_html
@@ -77,7 +78,10 @@ class HighlightExcerpts(Query[list[dict[int, str]]]):
 
         if history.size(excerpt.oid) > self.file_bytes_max:
             return {}
-        text = history.blob(excerpt.oid).decode("utf-8-sig", "backslashreplace")
+        content = history.blob(excerpt.oid)
+        text = as_utf8(content, readable_charset(content) or "utf-8").decode(
+            "utf-8-sig", "backslashreplace"
+        )
         lines = text.replace("\r\n", "\n").split("\n")
         marked, _ = highlight_start(excerpt.file_name, lines, max(excerpt.lines), budget)
         return {

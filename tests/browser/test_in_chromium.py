@@ -161,6 +161,46 @@ def test_a_forks_changed_words_and_notes_have_no_fault(visit, cluster, tmp_path)
     visitor.inspect()
 
 
+# Where the element draws the first occurrence of each of these characters.
+LEFT_EDGES = """(element, characters) => [...characters].map(character => {
+    const texts = document.createTreeWalker(element, NodeFilter.SHOW_TEXT), range = new Range();
+    while (!texts.nextNode().data.includes(character));
+    range.setStart(texts.currentNode, texts.currentNode.data.indexOf(character));
+    range.setEnd(texts.currentNode, range.startOffset + 1);
+    return range.getBoundingClientRect().left;
+})"""
+
+
+def test_right_to_left_letters_keep_their_order_and_reorder_nothing_else(visit, cluster, tmp_path):
+    code = 'x = ["אב גד", 77, 88, "هو", ١, ٢]'
+    drawn = "[דגבא78وه١٢]"
+    work = WorkTree(tmp_path / "work")
+    before = code.replace("גד", "זח") + "\n"
+    work.commit("Start", {"a.py": before, "plain": before, "ק/ר": "moved\n"})
+    (work.path / "ק/ר").unlink()
+    readme = f"`{code}`\n\n```python\n{code}\n```\n"
+    files = {"a.py": f"{code}\n", "plain": f"{code}\n", "README.md": readme, "ש/ת": "moved\n"}
+    work.commit("Change", files)
+    work.git("commit", "--all", "--amend", "--no-edit", "--author", "ק <7@example.com>")
+    work.git("push", cluster.url("n1", "team/scripts"), "main")
+
+    for place, selector, expected in [
+        ("commit/main", ".added td:last-child:has(mark)", drawn),
+        ("commit/main", ".file-diff h3:has(.muted)", "קר→שת"),
+        ("commit/main", ".commit-facts dd:has-text('7@')", "ק<7"),
+        ("blob/main/a.py", "#L1", drawn),
+        ("blame/main/plain", "#L1", drawn),
+        (f"search?q={quote('ב ג')}", ".matches td:last-child", drawn),
+        ("tree/main", ".document code", drawn),
+    ]:
+        visitor = visit(f"/team/scripts.git/{place}")
+        elements = visitor.tab.locator(selector).all()
+        assert elements, place
+        for element in elements:
+            edges = element.evaluate(LEFT_EDGES, expected)
+            assert edges == sorted(edges), (place, element.inner_html())
+
+
 def test_the_readme_shows_its_own_pictures(visit):
     picture = visit(f"/{HOSTILE}").tab.get_by_alt_text("own picture")
     picture.scroll_into_view_if_needed()

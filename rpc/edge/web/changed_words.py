@@ -17,10 +17,26 @@ _COMMON_SHARE_MIN = 1 / 3  # of the shorter side; below it, the lines were rewri
 
 _UNSEEN = r'<span class="t-unseen"[^>]*>[^<]*</span>'  # counts as one character
 _TEXT_OR_TAG = re.compile(rf"((?:{_UNSEEN}|[^<])+)|(<[^>]*>)")
-_WORD = re.compile(rf"{_UNSEEN}|&#?\w+;|\w+|[ \t]+|[\U0001f1e6-\U0001f1ff]{{2}}|.", re.DOTALL)
+# These scripts put no spaces between words, so their characters are compared one by one.
+_ALPHABETS = r"\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff"  # Thai, Lao, Myanmar and Khmer
+_HAN_AND_HIRAGANA = r"\u3005-\u3007\u3040-\u309f\u3400-\u9fff\uf900-\ufaff\U00020000-\U0003ffff"
+_KATAKANA = r"\u30a1-\u30fa\u30fc-\u30ff\uff66-\uff9f"  # a run of them is a word
+_UNSPACED = re.compile(rf"[{_ALPHABETS}{_HAN_AND_HIRAGANA}{_KATAKANA}]")
+_OF_ALPHABET = re.compile(rf"[{_ALPHABETS}]")
+_BY_CHANCE_MAX = 2  # so many letters of an alphabet are often equal in different words
+# Thai and Lao vowels that are written before their consonant, and signs that stack the next one.
+_BINDS_NEXT = re.compile(r"[\u0e40-\u0e44\u0ec0-\u0ec4\u1039\u17d2]")
+_WORD = re.compile(
+    rf"{_UNSEEN}|&#?\w+;|[^\W{_ALPHABETS}{_HAN_AND_HIRAGANA}{_KATAKANA}]+|[{_KATAKANA}]+|[ \t]+"
+    r"|[\U0001f1e6-\U0001f1ff]{2}|.",
+    re.DOTALL,
+)
 _JOINERS = ("\u200c", "\u200d")
-# Joiners, skin tones, and the tags of a flag. Variation selectors are combining marks.
-_EXTENDER = re.compile("[\u200c\u200d\U0001f3fb-\U0001f3ff\U000e0020-\U000e007f]")
+# Joiners, skin tones, the tags of a flag, and the Thai and Lao vowels that follow their consonant.
+# Variation selectors are combining marks.
+_EXTENDER = re.compile(
+    r"[\u200c\u200d\U0001f3fb-\U0001f3ff\U000e0020-\U000e007f\u0e30-\u0e33\u0eb0-\u0eb3]"
+)
 
 
 class ChangedWords:
@@ -61,11 +77,22 @@ class ChangedWords:
             word = words[at]
             if word == "\n" or (self._ignores_space and not word.strip(" \t")):
                 continue
-            is_adjacent = bool(ranges) and not "".join(words[last + 1 : at]).strip(" \t")
+            is_adjacent = bool(ranges) and _is_bridged(words[last + 1 : at])
             start = ranges.pop()[0] if is_adjacent else starts[at]
             ranges.append((start, starts[at + 1]))
             last = at
         return ranges
+
+
+def with_mark(html: str, start: int, end: int) -> str:
+    """Marks a range of a line's HTML. The offsets count its escaped text, but not its tags."""
+    return _with_marks(_TEXT_OR_TAG.findall(html), [(start, end)] if start < end else [])
+
+
+def _is_bridged(gap: list[str]) -> bool:
+    """Returns whether one mark also covers these unchanged words between two changed ones."""
+    is_by_chance = len(gap) <= _BY_CHANCE_MAX and all(map(_OF_ALPHABET.match, gap))
+    return is_by_chance or not "".join(gap).strip(" \t")
 
 
 def _words(text: str) -> list[str]:
@@ -88,6 +115,8 @@ def _belong_together(before: str, after: str) -> bool:
         return False
     if before in _JOINERS or _is_combining(after) or _EXTENDER.match(after):
         return True
+    if _UNSPACED.match(before) or _UNSPACED.match(after):
+        return bool(_BINDS_NEXT.match(before) and _OF_ALPHABET.match(after))
     return _is_combining(before) and after.isalnum()  # such as the consonant after a virama
 
 

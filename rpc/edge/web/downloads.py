@@ -34,7 +34,6 @@ from quorepo.rpc.edge.reads.visible_commits import VisibleCommits, is_ref
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.read_slots import ReadSlots
 from quorepo.rpc.edge.request.request_context import count_sent
-from quorepo.rpc.edge.web.charsets import charset_of
 from quorepo.rpc.edge.web.compared_heads import ComparedHeads, compared
 from quorepo.rpc.edge.web.kept_answers import KeptAnswers
 from quorepo.rpc.edge.web.merge_previews import MergePreviews, Preview
@@ -44,6 +43,7 @@ from quorepo.storage.errors import NotFound
 from quorepo.storage.history import streams
 from quorepo.storage.history.archive_files import may_substitute
 from quorepo.storage.history.archive_lfs import damaged_lfs_file
+from quorepo.storage.history.charsets import charset_of
 from quorepo.storage.packs.packfile import BLOB
 
 _ARCHIVE = re.compile(rb"(.+)\.(tar\.gz|zip|tar)", re.DOTALL)

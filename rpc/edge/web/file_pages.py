@@ -65,7 +65,7 @@ class FilePages:
         if spot.entry.mode == LINK_MODE:
             followed = await self.history.read(page.view, spot.followed, small=True)
         elif spot.entry.type == BLOB:
-            text = await self.texts.read(spot)
+            text = await self.texts.read(spot, forces_text=bool(page.param("text")))
         else:
             submodule = await self.history.read(page.view, spot.submodule)
 

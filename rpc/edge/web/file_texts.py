@@ -5,6 +5,7 @@ from __future__ import annotations
 import bisect
 import codecs
 import dataclasses
+import functools
 import itertools
 import posixpath
 import time
@@ -17,11 +18,11 @@ from quorepo.rpc.edge.memory_caches import MemoryCaches
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import States
-from quorepo.rpc.edge.web.charsets import charset_of
 from quorepo.rpc.edge.web.diff_rows import Colours, excerpts_of
 from quorepo.rpc.edge.web.kept_answers import KeptAnswers
 from quorepo.rpc.edge.web.optional_answers import optional_answer
 from quorepo.rpc.edge.web.spots import LINK_MODE, Spot
+from quorepo.storage.history.charsets import charset_of, readable_charset
 from quorepo.storage.history.diff_pages import FileDiff
 from quorepo.storage.history.history_source import UnstoredTree
 from quorepo.storage.markup.escaping import HTML_LENGTH_MAX, code_html
@@ -107,14 +108,15 @@ class FileTexts:
         self._documents: KeptAnswers[str] = KeptAnswers(memory, _KEPT_BYTES // 2)
         self._paused_until: KeptAnswers[float] = KeptAnswers(memory, _KEPT_BYTES // 16)
 
-    async def read(self, spot: Spot) -> Text:
+    async def read(self, spot: Spot, *, forces_text: bool = False) -> Text:
         """Reads a file's text; for an LFS pointer, that of its LFS file. Raises DamagedPack."""
+        text_of = functools.partial(_text_of, forces_text=forces_text)
         view, pointer = spot.page.view, spot.pointer
         if pointer is None:
             if spot.size > _READ_BYTES_MAX:
                 return Text("large")
             return await self._states.in_thread(
-                lambda: _text_of(start_of(view.packs, spot.entry.oid, _SHOWN_BYTES_MAX + 1)[1])
+                lambda: text_of(start_of(view.packs, spot.entry.oid, _SHOWN_BYTES_MAX + 1)[1])
             )
         if not pointer.size:  # git-lfs uploads no empty file
             return Text()
@@ -122,7 +124,7 @@ class FileTexts:
             return Text("missing")
         async with self._lfs_files.open_in(view, pointer.oid) as file:
             pieces = [piece async for piece in file.pieces(0, _SHOWN_BYTES_MAX + 1)]
-        return _text_of(b"".join(pieces))
+        return text_of(b"".join(pieces))
 
     async def code(self, spot: Spot, text: Text) -> Code:
         """Returns a file's lines as HTML, highlighted if a worker manages that in time."""
@@ -188,13 +190,18 @@ class FileTexts:
         return Markup(rendered) if rendered else None  # noqa: S704  the job has sanitised it
 
 
-def _text_of(content: bytes) -> Text:
+def _text_of(content: bytes, *, forces_text: bool) -> Text:
     start, is_cut = content[:_SHOWN_BYTES_MAX], len(content) > _SHOWN_BYTES_MAX
     if (charset := charset_of(start, is_whole=not is_cut)) is None:
-        return Text("binary")
+        charset = readable_charset(start)
+        if charset is None and not forces_text:
+            return Text("binary")
+        if charset in (None, "utf-8"):  # the rest may still be invalid
+            charset = charset_of(start.replace(b"\0", b" "), is_whole=not is_cut)
+
     decoder = codecs.getincrementaldecoder(charset or "utf-8")("backslashreplace")
     text = decoder.decode(start, not is_cut).removeprefix("\ufeff")
     if is_cut:
         text = text[: text.rfind("\n") + 1] or text
     shown = text.replace("\r\n", "\n")
-    return Text("", shown, is_cut, charset, "\r\n" in text, has_invisible(shown))
+    return Text("", shown, is_cut, charset or "", "\r\n" in text, has_invisible(shown))

@@ -179,11 +179,12 @@ class HistoryPages:
     ) -> dict[str, Any]:
         """The values for `diff.html`. `?file=N` shows more of one file; `?start=N` pages.
 
-        `here` builds the page's URL. The one among the values keeps `?w=` and `?context=`.
+        `here` builds the page's URL. The one among the values keeps `?w=` and `?context=`,.
         """
         ignores_space = bool(page.number("w", 0, 1))
         context = page.number("context", _CONTEXT_LINES, _CONTEXT_LINES_MAX)
         is_alone = bool(page.param("file"))
+        forces_text = is_alone and bool(page.number("text", 0, 1))
         start = page.number("file" if is_alone else "start", 0, _NUMBER_MAX)
         job = PageOfDiff(
             old,
@@ -197,10 +198,11 @@ class HistoryPages:
             ignores_space=ignores_space,
             merged=merged,
             lists_later=not (start or is_alone),
+            forces_text=forces_text,
         )
         diff = await self._ask(view, job)
         key = old, merged.oid if merged else new, start, is_alone, context, ignores_space
-        colours = await self._texts.colours(view, key, diff.files, merged)
+        colours = await self._texts.colours(view, (key, forces_text), diff.files, merged)
 
         here = functools.partial(
             here, w=1 if ignores_space else "", context="" if context == _CONTEXT_LINES else context
@@ -211,6 +213,7 @@ class HistoryPages:
             "old": old,
             "new": new,
             "is_alone": is_alone,
+            "forces_text": forces_text,
             "ignores_space": ignores_space,
             "more_context": next((step for step in steps if step > context), 0),
             "has_more_context": context > _CONTEXT_LINES,

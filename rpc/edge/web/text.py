@@ -5,10 +5,11 @@ from __future__ import annotations
 import datetime
 import time
 
-from markupsafe import Markup
+from markupsafe import Markup, escape
 
 from quorepo.rpc.common.units import size_text
-from quorepo.storage.markup.escaping import spelled_text
+from quorepo.rpc.edge.web.changed_words import with_mark
+from quorepo.storage.markup.escaping import ordered_html, spelled_text
 
 _SHORT_ID = 8
 _AGES = (
@@ -28,6 +29,18 @@ def text(value: bytes | str) -> str:
 def lines(value: bytes | str) -> str:
     """Returns text with every character visible, but keeps its line ends and tabs."""
     return spelled_text(_decoded(value).replace("\r\n", "\n"))
+
+
+def name(value: bytes | str) -> Markup:
+    """Renders a path or a ref as `text` does, with its parts in order. It is not for attributes."""
+    return Markup(ordered_html(str(escape(text(value)))))  # noqa: S704  it is escaped
+
+
+def found_line(before: str, match: str, after: str) -> Markup:
+    """Renders a line of code as `lines` does, with its parts in order and the match marked."""
+    parts = [str(escape(lines(part))) for part in (before, match, after)]
+    html = with_mark(ordered_html("".join(parts)), len(parts[0]), len(parts[0]) + len(parts[1]))
+    return Markup(html)  # noqa: S704  it is escaped
 
 
 def _decoded(value: bytes | str) -> str:
@@ -83,6 +96,8 @@ def _moment(unix_s: float) -> datetime.datetime | None:
 FILTERS = {
     "text": text,
     "lines": lines,
+    "name": name,
+    "found_line": found_line,
     "short": short,
     "hex": bytes.hex,
     "size": size_text,

@@ -422,11 +422,12 @@ class RuleChecks:
             for change in changes
         ]
         job = FindProtectedChanges(self._packs, moves, accepted, rule.protected_files, commits_max)
+        files = await self._run(job)
+
+        who = who_can_edit(rule)
         return [
-            _Fault(_file_fault(found), f"{who_can_edit(rule)}; {_way_out(found, move)}")
-            if found
-            else None
-            for move, found in zip(moves, await self._run(job), strict=True)
+            _Fault(_file_fault(file), f"{who}; {_way_out(file, move)}") if file else None
+            for move, file in zip(moves, files, strict=True)
         ]
 
     async def _unsigned(

@@ -76,7 +76,7 @@ def test_a_tag_has_its_own_date_tagger_and_text(get, push, work):
     push()
 
     two, one, light = get("tags").text.split("<li>")[1:]
-    assert re.findall('<time datetime="(.{10}).*</time> by Ada', two) == ["1970-01-02"]
+    assert re.findall('<time datetime="(.{10}).*</time> by <bdi>Ada', two) == ["1970-01-02"]
     assert "<b>Two</b>\n\nRead &lt;this&gt;.</pre>" in two
     assert "<time" in one
     assert "…</pre>" in one

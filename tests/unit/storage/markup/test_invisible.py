@@ -1,5 +1,7 @@
 """Invisible characters are marked everywhere, except where ordinary text needs them."""
 
+import re
+
 import pytest
 
 from quorepo.storage.markup.escaping import code_html, spelled_text
@@ -20,7 +22,8 @@ def views(text: str) -> list[str]:
     document = f"# {text}\n\n*a* {text} `{text}`\n\n```python\n# {text}\n```\n"
     # Anchors are not shown, and keep the marks of their heading.
     rendered = render_markdown(document, LINKS, 60).split(">", 1)[1]
-    return [code_html(text), highlight_file("a.py", [f"# {text}"], 60)[0][0], rendered]
+    found = code_html(text), highlight_file("a.py", [f"# {text}"], 60)[0][0], rendered
+    return [re.sub("</?bdi>", "", view) for view in found]
 
 
 @pytest.mark.parametrize(

@@ -32,6 +32,23 @@ def test_the_changed_words_are_marked(old, new, expected):
     assert marked(old, new) == expected
 
 
+@pytest.mark.parametrize(
+    "expected",
+    [
+        "管理者だけが設定を[変更]できます。|管理者だけが設定を[削除]できます。",
+        "この[サーバー]を再起動します|この[サービス]を再起動します",
+        "我们[允许]所有用户访问|我们[禁止]所有用户访问",
+        "请先运行[build]命令|请先运行[built]命令",
+        "ผู้ใช้สามารถ[ลบ]ไฟล์นี้ได้|ผู้ใช้สามารถ[แก้ไข]ไฟล์นี้ได้",
+        "ผู้ใช้สามารถลบไฟล์นี้ได้|ผู้ใช้[ไม่]สามารถลบไฟล์นี้ได้",
+        "ฉันชอบกิน[ข้าว]ทุกวันตอนเช้า|ฉันชอบกิน[ปลาทู]ทุกวันตอนเช้า",
+        "今日は晴れです|明朝会議を開く",
+    ],
+)
+def test_words_are_marked_in_scripts_without_spaces(expected):
+    assert marked(*re.sub(r"[][]", "", expected).split("|")) == expected
+
+
 def test_white_space_is_marked_unless_it_is_ignored():
     assert marked("  go(a)", "\tgo(b)") == "[  ]go([a])|[\t]go([b])"
     assert marked("  go(a)", "\tgo(b)", ignores_space=True) == "  go([a])|\tgo([b])"
