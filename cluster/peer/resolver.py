@@ -48,17 +48,21 @@ def grpc_target(address: str, ips: Sequence[str]) -> str:
 def is_name_gone(error: OSError) -> bool:
     """Returns whether a failed lookup proves that its name does not exist. Blocks.
 
-    glibc reports only the result of the last source that it has asked. So where another source
-    follows `dns`, as `myhostname` does on RHEL, an outage looks like an unknown name.
+    Only plain DNS is known to tell an outage from an unknown name. glibc reports the result of the
+    last source that it has asked, so RHEL's `myhostname` after `dns` hides an outage. And systemd's
+    `resolve` reports a SERVFAIL as an unknown name.
     """
     if error.errno != socket.EAI_NONAME:
         return False
 
     try:
         sources = _NSSWITCH.read_text(errors="replace")
-    except OSError:  # as with musl, which asks DNS last
-        return True
-    return not re.search(r"(?m)^\s*hosts:[^#\n]*\bdns[ \t]*(\[[^]]*\][ \t]*|[ \t])\w", sources)
+    except OSError as unread:
+        # Without the file, musl and glibc 2.33 or newer ask the hosts file and then DNS.
+        return isinstance(unread, FileNotFoundError)
+
+    lines = re.findall(r"(?m)^[ \t]*hosts[ \t]*:([^#\n]*)", sources)
+    return all(line.split() in (["dns"], ["files", "dns"]) for line in lines)
 
 
 @dataclasses.dataclass(slots=True)

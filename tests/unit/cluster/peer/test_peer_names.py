@@ -143,11 +143,15 @@ async def test_a_call_to_another_address_of_a_node_does_not_follow_its_link(pair
     [
         ("files dns", socket.EAI_AGAIN, ["127.0.0.1"]),
         ("files dns # myhostname", socket.EAI_NONAME, []),
-        ("files myhostname resolve [!UNAVAIL=return] dns", socket.EAI_NONAME, []),
+        ("dns", socket.EAI_NONAME, []),
         (None, socket.EAI_NONAME, []),
         # glibc reports the last source's result, so here an outage looks like an unknown name.
         ("files dns myhostname", socket.EAI_NONAME, ["127.0.0.1"]),
         ("dns [NOTFOUND=return] files", socket.EAI_NONAME, ["127.0.0.1"]),
+        # systemd-resolved reports a SERVFAIL as an unknown name, and other sources may do so.
+        ("files myhostname resolve [!UNAVAIL=return] dns", socket.EAI_NONAME, ["127.0.0.1"]),
+        ("files resolve", socket.EAI_NONAME, ["127.0.0.1"]),
+        ("files mdns4_minimal [NOTFOUND=return] dns", socket.EAI_NONAME, ["127.0.0.1"]),
     ],
 )
 async def test_an_answer_outlives_an_outage_but_not_its_name(
