@@ -1,7 +1,7 @@
 """A node's requirements of its machine. The node's start and the doctor check them.
 
 Owns the requirements: Linux, a recent SQLite, enough threads, a data directory on a disk of this
-machine. Must not know the caller.
+machine, in which files can move. Must not know the caller.
 """
 
 from __future__ import annotations
@@ -16,6 +16,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from quorepo.cluster.state.database import SQLITE_VERSION_MIN
+from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.disk.mounts import is_apart, stranded_folders
 from quorepo.storage.disk.ownership import refuse_root
 from quorepo.storage.errors import ConfigError
 from quorepo.storage.processes.machine import THREADS_MIN, threads_max
@@ -31,6 +33,11 @@ _NETWORK = frozenset((
 _IN_MEMORY = frozenset(("tmpfs", "ramfs"))
 
 _FEW_FOLDERS = frozenset(("ext2", "ext3"))
+_GROUP_STORAGE = 1  # the directory's group has no repositories
+_TO_ONE_MOUNT = (
+    "stop the node, and put these folders on one mount. To use a larger disk, move the whole data "
+    'directory: "Move to a larger disk" in docs/disk-space.md'
+)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -68,6 +75,8 @@ def machine_problems(data_dir: Path, pid: int | None = None) -> Iterator[Machine
             f"allow at least {THREADS_MIN}: TasksMax=, ulimit -u, or the container's limit of pids",
             prevents=False,
         )
+    yield from mount_problems(data_dir)
+
     kind = file_system(data_dir)
     if kind in _NETWORK:
         is_new = not os.path.exists(data_dir / "node.json")
@@ -97,6 +106,37 @@ def machine_problems(data_dir: Path, pid: int | None = None) -> Iterator[Machine
         )
 
 
+def mount_problems(data_dir: Path) -> Iterator[MachineProblem]:
+    """Yields the parts of a data directory that lie on different mounts, and must not."""
+    layout = GroupLayout(data_dir, _GROUP_STORAGE)
+    try:
+        stranded = next(stranded_folders(layout, (point for point, _ in _mounts())), None)
+    except PermissionError:  # the node reports that itself, and the doctor names the right user
+        return
+
+    if stranded is not None:
+        yield MachineProblem(
+            f"{stranded} and {layout.quarantine} are on different mounts, but the node must "
+            "rename files from one into the other",
+            _TO_ONE_MOUNT,
+            prevents=True,
+        )
+        return
+
+    # Many nodes never do any of this, so they may start.
+    rarely_used = {
+        layout.lfs: "the first LFS upload will end the node",
+        layout.damaged: "damaged packs cannot be replaced",
+        layout.copies: "forks fail at the file system's limit of hard links",
+        data_dir / "tmp": "callbacks cannot read the previews of pushes",
+        data_dir: "quorepo node clear-disk-error --accept-state fails",
+    }
+    apart = {path: harm for path, harm in rarely_used.items() if is_apart(layout.quarantine, path)}
+    if apart:
+        what = f"{layout.repositories} is on another mount than {' and '.join(map(str, apart))}"
+        yield MachineProblem(f"{what}: {'; '.join(apart.values())}", _TO_ONE_MOUNT, prevents=False)
+
+
 def check_machine(data_dir: Path) -> list[MachineProblem]:
     """Returns the problems that need only a warning.
 
@@ -115,18 +155,26 @@ def file_system(path: Path) -> str:
     """The type of the file system that a path is on or would be made on, as the kernel calls it;
     empty when that can't be told."""
     try:
-        lines = _MOUNTS.read_text(encoding="utf-8", errors="surrogateescape").splitlines()
         resolved = path.resolve()
     except OSError:
         return ""
     found, depth = "", -1
+    for point, kind in _mounts():
+        if resolved.is_relative_to(point) and len(point.parts) >= depth:  # a later one hides it
+            found, depth = kind, len(point.parts)
+    return found
+
+
+def _mounts() -> Iterator[tuple[Path, str]]:
+    """Yields each mount point with its type of file system; none without /proc."""
+    try:
+        lines = _MOUNTS.read_text(encoding="utf-8", errors="surrogateescape").splitlines()
+    except OSError:
+        return
     for line in lines:
         # proc(5): … mount point, options, optional fields, "-", type …
         before, _, after = line.partition(" - ")
-        point = Path(_unescaped(before.split(" ")[4]))
-        if resolved.is_relative_to(point) and len(point.parts) >= depth:  # a later one hides it
-            found, depth = after.split(" ")[0], len(point.parts)
-    return found
+        yield Path(_unescaped(before.split(" ")[4])), after.split(" ")[0]
 
 
 def _unescaped(text: str) -> str:

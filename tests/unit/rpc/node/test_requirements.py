@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import sqlite3
 import subprocess
@@ -110,3 +111,70 @@ def test_the_doctor_examines_a_disk_that_became_read_only(tmp_path: Path) -> Non
     assert done.returncode == 6, done.stderr
     assert "Traceback" not in done.stderr
     assert "is read-only" in done.stdout
+
+
+# Prints the problems, and whether a real file can take the ways that a node's files take.
+_TRY_A_LAYOUT = """
+import json, pathlib
+from quorepo.rpc.node.requirements import mount_problems
+problems = [one.prevents for one in mount_problems(pathlib.Path("data"))]
+file = pathlib.Path("data/groups/1/quarantine/file")
+file.touch()
+try:
+    for folder in ("repositories/a.git/objects", "retired", "retired/packs", "lfs"):
+        file = file.rename(f"data/groups/1/{folder}/file")
+except OSError as error:
+    assert error.errno == 18, error
+    file = None
+print(json.dumps([problems, file is not None]))
+"""
+_LAYOUT_COMMANDS = """
+mkdir -p other data/journal data/tmp data/groups/0/repositories && cd data/groups
+mkdir -p 1/quarantine 1/repositories/a.git/objects 1/retired/packs 1/lfs && cd ../..
+mkdir near && mount -t tmpfs tmpfs other
+link() { mv "data/$1" "${2:-other}/" && ln -s "$PWD/${2:-other}/${1##*/}" "data/$1"; }
+bind() { mount --bind "data/$1" "data/$1"; }
+"""
+REFUSED, WARNED, GOOD = [True], [False], []
+
+
+@pytest.mark.skipif(not can_mount(), reason="no mount namespaces here")
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        ("link groups/1/repositories", REFUSED),
+        ("link groups/1/quarantine", REFUSED),
+        ("link groups/1/lfs", REFUSED),
+        ("link groups/1/retired/packs", REFUSED),
+        ("link groups/1/repositories/a.git", REFUSED),
+        ("bind groups/1/retired", REFUSED),  # the same file system, and the same st_dev
+        ("bind groups/1/repositories/a.git/objects", REFUSED),
+        ("link groups", WARNED),
+        ("bind tmp", WARNED),
+        ("for one in quarantine repositories retired lfs; do link groups/1/$one; done", WARNED),
+        ("link journal; link groups/0/repositories", GOOD),
+        ("link groups/1/repositories near", GOOD),
+        ("mv data other/; ln -s other/data data", GOOD),
+    ],
+)
+def test_exactly_the_layouts_in_which_files_cannot_move_are_refused(tmp_path, change, expected):
+    script = f'{_LAYOUT_COMMANDS}{change}\nexec "$@"'
+    command = [*namespace(), "sh", "-ec", script, "sh", sys.executable, "-c", _TRY_A_LAYOUT]
+    done = subprocess.run(command, cwd=tmp_path, stdout=subprocess.PIPE, check=True)
+
+    problems, files_move = json.loads(done.stdout)
+    assert problems == expected
+    assert files_move == (expected != REFUSED)
+
+
+def test_repositories_on_a_second_disk_stop_the_start_and_the_validation(config, capfd, run):
+    layout = GroupLayout(config.parent / "data", 1)
+    layout.create()
+    layout.repositories.rmdir()
+    layout.repositories.symlink_to("/proc/sys")  # another mount on every machine
+
+    assert "move the whole data directory" in refusal(config, capfd)
+    for command in (("config", "validate", "--files"), ("doctor",)):
+        result = run(*command, "--config", str(config))
+        assert result.exit_code == 6
+        assert "on different mounts" in " ".join(result.stdout.split())

@@ -1,0 +1,52 @@
+"""Finds the folders of a data directory that no rename or hard link can reach. Writes nothing.
+
+Only files of repositories move between folders (layout.py). So the journal, the votes, the audit
+log and a group's folder as a whole may each lie on a mount of their own.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+from quorepo.storage.disk.layout import GroupLayout
+
+
+def is_apart(one: Path, other: Path) -> bool:
+    """Returns whether a file cannot be renamed from one folder into the other.
+
+    A folder that does not exist yet counts as the one in which it would be created.
+    """
+    one, other = _existing(one), _existing(other)
+    try:
+        # Linux never renames ".", but compares the mounts first. Unlike st_dev, that also tells
+        # two bind mounts of one file system apart.
+        os.rename(f"{one}/.", f"{other}/.")
+    except OSError as error:
+        if error.errno == errno.EXDEV:
+            return True
+    return one.stat().st_dev != other.stat().st_dev  # subvolumes of Btrfs share a mount
+
+
+def stranded_folders(layout: GroupLayout, mount_points: Iterable[Path]) -> Iterator[Path]:
+    """Yields the existing folders that pushes, merges or deletions cannot move a file into.
+
+    Every file starts in the quarantine. The node ends when such a move fails.
+    """
+    roots = [layout.repositories, layout.retired, layout.retired_pack_folder, layout.lfs]
+    points = list(mount_points)
+    for root in filter(os.path.isdir, roots):
+        with os.scandir(root) as entries:
+            links = [Path(entry) for entry in entries if entry.is_symlink()]
+        real = root.resolve()
+        mounted = [point for point in points if point.is_relative_to(real)]
+
+        for folder in (root, *links, *mounted):
+            if os.path.isdir(folder) and is_apart(layout.quarantine, folder):
+                yield folder
+
+
+def _existing(path: Path) -> Path:
+    return next(folder for folder in (path, *path.absolute().parents) if os.path.isdir(folder))
