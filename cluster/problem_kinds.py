@@ -187,7 +187,9 @@ class Kind(enum.StrEnum):
     )
     REMOVED_MEMBER = "removed_member", Properties(
         Subject.NODES,
-        "A node was [removed](operations.md#remove-a-node), but is still listed.",
+        "A node was [removed](operations.md#remove-a-node), but is still listed, or is the asked "
+        "node.",
+        stops_service=True,
     )
     CLOCK_OFF = "clock_off", Properties(
         Subject.NODES,

@@ -93,11 +93,12 @@ def node_list(settings: Settings) -> None:
 
     def lines() -> None:
         rows = [
-            (n["name"], _member(n), _phase(node), n["peer"], n["version"], n["level"])
+            (n["name"], _member(n), _phase(node), n["peer"], n["version"], n["level"] or "")
             for n, node in zip(nodes, answer.nodes, strict=True)
         ]  # fmt: skip
         print_table("", ("node", "member", "state", "peer", "version", "level"), rows)
-        older = [n["name"] for n in nodes if n["level"] < max(m["level"] for m in nodes)]
+        # The level of a node that has never answered is 0, which means unknown.
+        older = [n["name"] for n in nodes if 0 < n["level"] < max(m["level"] for m in nodes)]
         if older:
             click.echo(
                 f"the cluster is at level {answer.level}: {', '.join(older)} run an older quorepo, "

@@ -28,6 +28,7 @@ from quorepo.rpc.edge.health.member_problems import (
     fence_problems,
     membership_problems,
     node_problems,
+    own_removal,
 )
 from quorepo.rpc.edge.health.problem import SEVERITIES, Problem, is_member
 from quorepo.rpc.edge.health.procedures import leave_old_cluster
@@ -106,8 +107,11 @@ def assess(status: cluster_pb2.GetStatusResponse) -> Assessment:
     """Assesses the cluster's health: lists its problems by severity, and what each node serves."""
     offsets_s = clock_offsets_s(status.nodes)
     services = _services(status, offsets_s)
-    problems = _problems(status, offsets_s, services)
+    if (removal := own_removal(status)) and not _is_given_up(status):
+        own = Service(status.answered_by, clones=False, pushes=False, why="it was removed")
+        return Assessment("unavailable", (removal,), (own,), "only a member knows")
 
+    problems = _problems(status, offsets_s, services)
     if _verdict(problems) != "unavailable" and (outage := no_service(status, services)):
         causes = itertools.takewhile(lambda problem: problem.kind in _CAUSES, problems)
         problems.insert(sum(cause.severity == "critical" for cause in causes), outage)

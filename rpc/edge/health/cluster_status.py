@@ -146,6 +146,10 @@ class ClusterStatus:
         add_level_waits(nodes, rows, status.cluster_level)
         self._add_ages(nodes[1:], status)
         await self._find_foreign_nodes(nodes, status)
+        if status.groups and all(
+            own.replica_id in one.removed_replica_ids for one in status.groups
+        ):
+            own.member = "removed"  # although a new replica may have its name
         await self._mark_other_site([node for node in nodes if node.member == "removed"])
         return nodes
 
@@ -206,14 +210,17 @@ class ClusterStatus:
         """Asks the nodes whose edge answers, but not their core, which cluster they belong to.
 
         It is another one when a node of the old cluster is started after `quorepo cluster recover`.
+        This node, the first of `nodes`, also learns here if it was removed while it was down.
         """
         heard = {view.node for view in status.views}
         silent = [node for node in nodes if node.reachable and node.name not in heard]
         if not status.cluster_id or not heard:
             return  # this node belongs to none, or its core is the one that is silent
-        await asyncio.gather(*(self._ask_who(node, status.cluster_id) for node in silent))
+        await asyncio.gather(*(self._ask_who(node, nodes[0], status.cluster_id) for node in silent))
 
-    async def _ask_who(self, node: cluster_pb2.NodeStatus, own_cluster: str) -> None:
+    async def _ask_who(
+        self, node: cluster_pb2.NodeStatus, own: cluster_pb2.NodeStatus, own_cluster: str
+    ) -> None:
         with contextlib.suppress(Unavailable):  # shown as it is
             found = await self._core.identify_node(
                 node.name, node.peer_address, _IDENTIFY_TIMEOUT_S
@@ -221,6 +228,8 @@ class ClusterStatus:
             if found.cluster_id and found.cluster_id != own_cluster:
                 node.other_cluster_id = found.cluster_id
                 node.other_cluster_removed_us = found.removed_us
+            elif found.removed_us:
+                own.member, own.phase = "removed", NodePhase.REMOVED
             elif node.member == "removed" and not found.cluster_id and not found.problem:
                 node.phase = NodePhase.WAITS_FOR_ADD
 

@@ -27,6 +27,7 @@ from quorepo.v1 import cluster_pb2
 
 _BEHIND_S_MAX = 60.0
 _KEEP_THE_DISK = "keep its disk; no other action until there is a majority"
+_FIX_THE_HANDSHAKE = "fix the TLS handshake with it"
 _WHAT_A_CACHE_KEEPS = (
     ". It cannot evict the backlog or a repository that is in use: quorepo tier status"
 )
@@ -57,6 +58,29 @@ def membership_problems(status: cluster_pb2.GetStatusResponse) -> Iterator[Probl
             f"nodes run different versions ({listed})",
             "install the same version on every node, one node at a time",
         )
+
+
+def own_removal(status: cluster_pb2.GetStatusResponse) -> Problem | None:
+    """Returns the problem that the answering node was removed, and no longer sees the cluster.
+
+    The members refuse its calls, so to this node they seem to have no majority.
+    """
+    asked = status.answered_by
+    is_removed = any(node.name == asked and not is_member(node) for node in status.nodes)
+    if not is_removed or has_working_majority(status):
+        return None
+
+    members = [node for node in status.nodes if is_member(node) and node.grpc_address]
+    member = max(members, key=lambda node: (node.ready, node.reachable), default=None)
+    ask = f"--endpoint {member.grpc_address} cluster health" if member else "cluster health"
+    return Problem(
+        Kind.REMOVED_MEMBER,
+        "critical",
+        f"{asked} was removed from this cluster: it serves nothing, and cannot see how the "
+        "cluster is",
+        f"stop {asked}, and take it out of DNS, the load balancer and the clients' endpoints; ask "
+        f"a member: quorepo {ask}",
+    )
 
 
 def _into_a_group(name: str, peer_address: str, phase: str) -> str:
@@ -132,6 +156,8 @@ def node_problems(
         )
     elif not node.reachable and Sign.EDGE_SILENT in node.condition.unfit:
         yield from fitness_problems(node, status)
+    elif not node.reachable and not node.grpc_address and not _is_running(node, status):
+        yield _never_reached(node, status)
     elif not node.reachable:
         yield Problem(
             Kind.NODE_SILENT,
@@ -158,9 +184,27 @@ def _is_running(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusRespo
     return any(is_heard(replica, status) for replica in replicas)
 
 
+def _never_reached(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> Problem:
+    """Returns the problem that a new member is silent, and has not registered its addresses."""
+    name, address = node.name, node.peer_address
+    step = (
+        f"check that {name} is running, and that {status.answered_by} can reach {address}. If that "
+        f"address is wrong, correct advertise.host or advertise.peer_address on {name}, and "
+        "restart it"
+    )
+    if _fails_handshake(node, status):
+        step = _FIX_THE_HANDSHAKE
+    what = f"the new node {name} does not answer at its peer address {address}"
+    return Problem(Kind.NODE_SILENT, "warning", what, step)
+
+
+def _fails_handshake(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> bool:
+    return any(one.peer == node.name for other in status.nodes for one in other.failed_handshakes)
+
+
 def _for_a_silent_node(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> str:
-    if any(one.peer == node.name for other in status.nodes for one in other.failed_handshakes):
-        return "fix the TLS handshake with it"
+    if _fails_handshake(node, status):
+        return _FIX_THE_HANDSHAKE
     is_running = node.HasField("condition") or _is_running(node, status)
     step = _how_to_start(node)
     if node.unresolved_host and ".svc." not in node.unresolved_host:  # a stopped pod has no name
@@ -368,7 +412,8 @@ def _of_readiness(
         why = f"its core does not answer {status.answered_by}"
         step = (
             f"quorepo --endpoint {node.grpc_address} cluster health says whether its core has "
-            f"exited; if not, check that its peer port is open; {RESTART_ADVICE.format(name=name)}"
+            f"exited; if not, check that {status.answered_by} can reach its peer port at "
+            f"{node.peer_address}; {RESTART_ADVICE.format(name=name)}"
         )
     elif node.ready and _has_unexplained_read_failure(node):
         why = node.condition.read_failure

@@ -153,6 +153,13 @@ def test_a_dead_founder_goes_without_force_and_does_not_let_itself_in(
     assert "3 voters, 2 reachable, majority 2; after removal 2 voters, majority 2" in done.stderr
     assert members(demo, "n1") == {"n1": "voter", "n2": "voter"}
 
+    def problems_at_n3() -> list[str]:
+        said = demo.cli("cluster", "health", "-o", "json", node="n3", check=False).stdout
+        return [one["kind"] for one in json.loads(said or "{}").get("problems", ())]
+
+    demo.restart("n3")  # its own log lacks the removal
+    eventually(lambda: problems_at_n3() == ["removed_member"], timeout_s=60, what="n3 knows")
+
     wipe(demo, "n3")
     demo.restart("n3")
     wait_until_waiting(demo, "n3", "n1")

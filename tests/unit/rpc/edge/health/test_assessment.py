@@ -101,6 +101,22 @@ def superseded(status):
     replica(2, connected=False, reachable=False)(status)
 
 
+def asked_after_its_removal(status):
+    """n2 and n3 serve, but refuse the calls of n1's core."""
+    leaderless(status)
+    del status.groups[0].replicas[0]
+    node(0, ready=False, phase="removed", member="removed")(status)
+    for position in (0, 1):
+        replica(position, connected=False, reachable=False)(status)
+        status.nodes[position + 1].ClearField("condition")
+
+
+def never_reached(status):
+    """n3 has joined with a wrong peer address, so it could register nothing."""
+    all_of(down(2), replica(2, votes=False))(status)
+    node(2, member="learner", grpc_address="", version="", peer_address="typo:7423")(status)
+
+
 def without_groups(phase):
     def change(status):
         del status.groups[:]
@@ -298,6 +314,15 @@ SITUATIONS = {
         old_ones_run, "degraded", {"next_failure", "second_cluster"}, None, None,
         ["n2 was removed from this cluster, and serves another one (c2)",
          "stop n2, run quorepo node export"],
+    ),
+    "the asked node was removed": (
+        asked_after_its_removal, "unavailable", {"removed_member"},
+        "nothing at n1 (it was removed)", "only a member knows",
+        ["n1 was removed", "stop n1", "quorepo --endpoint n2:7421 cluster health"],
+    ),
+    "a new node was never reached": (
+        never_reached, "degraded", {"node_silent"}, None, None,
+        ["n3 does not answer at its peer address typo:7423", "advertise.peer_address on n3"],
     ),
     "superseded": (
         superseded, "degraded", {"next_failure", "second_cluster"}, None, NONE_MAY_FAIL,
@@ -674,11 +699,11 @@ def test_learner_can_take_over_from_the_only_voter():
 
 def test_silent_core_behind_an_answering_edge_points_to_the_peer_port():
     status = picture()
-    node(2, ready=False, phase=NodePhase.NOT_SERVING)(status)
+    node(2, ready=False, phase=NodePhase.NOT_SERVING, peer_address="n3:7423")(status)
 
     (problem,) = assess(status).problems
     assert problem.what == "n3 is reachable but not serving (its core does not answer n1)"
-    assert "peer port" in problem.next_step
+    assert "peer port at n3:7423" in problem.next_step
 
 
 def test_stalled_disks_are_not_said_to_stop_the_reads_that_their_leader_still_confirms():

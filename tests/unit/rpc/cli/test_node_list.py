@@ -1,0 +1,23 @@
+"""`quorepo node list` calls a node older only if it knows that node's level."""
+
+from __future__ import annotations
+
+import contextlib
+from types import SimpleNamespace
+
+import pytest
+
+from quorepo.v1 import cluster_pb2
+
+
+@pytest.mark.parametrize(("level", "is_older"), [(0, False), (15, True), (16, False)])
+def test_a_node_that_never_answered_is_not_called_older(run, monkeypatch, level, is_older):
+    answer = cluster_pb2.ListNodesResponse(level=15)
+    answer.nodes.add(name="n1", member="voter", level=16)
+    answer.nodes.add(name="n2", member="learner", level=level)
+    client = contextlib.nullcontext(SimpleNamespace(call=lambda _request: answer))
+    monkeypatch.setattr("quorepo.rpc.cli.node.command.api_client", lambda *_, **__: client)
+
+    result = run("node", "list")
+    assert result.exit_code == 0, result.output
+    assert ("older" in result.stderr) == is_older
