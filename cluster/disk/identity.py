@@ -137,6 +137,14 @@ class NodeIdentity:
         write_durably(data_dir / "node.json", encode_checked(content, indent=2))
 
 
+def stored_node_name(data_dir: Path) -> str:
+    """Returns the name in `node.json`; empty if that cannot be read, which `open` reports."""
+    try:
+        return str(decode_checked((data_dir / "node.json").read_bytes())["node"])
+    except (OSError, ValueError, KeyError, TypeError):
+        return ""
+
+
 def restored_voters(data_dir: Path) -> int:
     """The voters of the cluster that this directory was restored from; 0 if it was not."""
     try:

@@ -156,16 +156,21 @@ def shared_authority(files: TlsFiles, secret_file: Path, now: datetime.datetime)
         ConfigError: the secret is missing, unusable, or not that of the CA that is there already.
     """
     authority = authority_of_secret(read_bootstrap_secret(secret_file), now)
-    if files.ca.exists():
-        present = {c.subject for c in read_certificates(files.ca, "ca_file")}
-        if x509.load_pem_x509_certificate(authority.certificate_pem).subject not in present:
-            raise ConfigError(
-                f"cluster.tls.ca_file {str(files.ca)!r} belongs to another cluster than "
-                f"cluster.bootstrap_secret_file {str(secret_file)!r}",
-                unchanged=True,
-                next_step="copy the secret of the other founding nodes, or remove the CA file",
-            )
+    if files.ca.exists() and not is_ca_of_secret(files.ca, secret_file, now):
+        raise ConfigError(
+            f"cluster.tls.ca_file {str(files.ca)!r} belongs to another cluster than "
+            f"cluster.bootstrap_secret_file {str(secret_file)!r}",
+            unchanged=True,
+            next_step="copy the secret of the other founding nodes, or remove the CA file",
+        )
     return authority
+
+
+def is_ca_of_secret(ca_file: Path, secret_file: Path, now: datetime.datetime) -> bool:
+    """Returns whether a file has the CA that follows from a secret. Raises ConfigError."""
+    derived = authority_of_secret(read_bootstrap_secret(secret_file), now)
+    subject = x509.load_pem_x509_certificate(derived.certificate_pem).subject
+    return any(one.subject == subject for one in read_certificates(ca_file, "ca_file"))
 
 
 def _refuse_foreign_ca(files: TlsFiles) -> None:

@@ -41,7 +41,7 @@ from quorepo.cluster.members.cluster_record import FIND_THE_CLUSTER, ClusterReco
 from quorepo.cluster.members.membership_steps import replica_of
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.peer.authority import read_bootstrap_secret
-from quorepo.cluster.peer.clients import PeerAddress
+from quorepo.cluster.peer.clients import PeerAddress, is_of_another_ca
 from quorepo.cluster.state.levels import LEVEL
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.disk.layout import write_durably
@@ -57,6 +57,13 @@ _ASK_INTERVAL_S = 0.1
 _RECORD_INTERVAL_S = 1.0
 _CALL_TIMEOUT_S = 2.0
 _CALLERS_MAX = 9
+
+SHARE_ONE_INIT = (
+    "all nodes need the same bootstrap secret, but each run of quorepo init makes another. Choose "
+    "one machine, a member if the cluster exists already. On each other machine that has never "
+    "been a member: stop the node, copy the chosen one's secrets/ over its own, delete its "
+    "tls/, and start it again"
+)
 
 
 class PeerCalls(Protocol):
@@ -117,6 +124,8 @@ class Formation:
         self._calls = calls
         self._last_logged: object = None
         self._callers: list[PeerAddress] = []
+        # Until they answer: only some attempts show the cause, because both sides hang up.
+        self._of_another_ca: set[PeerAddress] = set()
         self._read_secret = ExternalCall("cluster.bootstrap_secret_file", self._secret)
         self._former = self._read_marker()
         if identity.formed:
@@ -209,6 +218,15 @@ class Formation:
                     exit_code=FatalError.EXIT_CONFIG,
                 )
             by_name[answer.node] = answer
+
+        foreign = [peer.address for peer in silent if peer in self._of_another_ca]
+        if foreign and self._plan.expect and not self._former:
+            self._log_once(
+                f"waiting for members, which have certificates from another CA; {SHARE_ONE_INIT}",
+                level=logging.WARNING,
+                nodes=",".join(foreign),
+            )
+            return {}
 
         if self._is_later(answers):
             self._log_once(
@@ -348,6 +366,8 @@ class Formation:
         )
         answers: dict[PeerAddress, peer_pb2.IdentifyResponse] = {}
         for peer, result in zip(others, results, strict=True):
+            if isinstance(result, grpc.aio.AioRpcError) and is_of_another_ca(result):
+                self._of_another_ca.add(peer)
             if isinstance(result, grpc.RpcError | OSError | TimeoutError):
                 continue  # not up yet; asked again
             if isinstance(result, BaseException):
@@ -360,6 +380,7 @@ class Formation:
                     next_step="correct cluster.peers",
                     exit_code=FatalError.EXIT_CONFIG,
                 )
+            self._of_another_ca.discard(peer)
             answers[peer] = result
         return answers
 

@@ -469,12 +469,21 @@ def checked_key(
     return strict_pem(pem)
 
 
-def _check_name(certificate: x509.Certificate, node: str, what: str) -> None:
+def node_of_certificate(certificate: x509.Certificate) -> str | None:
+    """Returns the node that a certificate identifies; None for no node or several."""
+    return node_of_names(_dns_names(certificate))
+
+
+def _dns_names(certificate: x509.Certificate) -> list[str]:
     try:
         extension = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
-        names = extension.value.get_values_for_type(x509.DNSName)
     except x509.ExtensionNotFound:
-        names = []
+        return []
+    return extension.value.get_values_for_type(x509.DNSName)
+
+
+def _check_name(certificate: x509.Certificate, node: str, what: str) -> None:
+    names = _dns_names(certificate)
     if node_of_names(names) != node:
         found = ", ".join(n for n in names if n != MEMBER_DNS_NAME) or "no DNS name"
         raise ConfigError(

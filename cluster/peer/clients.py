@@ -158,6 +158,11 @@ _HANDSHAKE = re.compile(r"(?:Tls|Ssl) handshake failed.*?(\w+)(?::\s*([^:]+))?(?
 
 
 _WRONG_NAME = "the certificate is for another name"
+# BoringSSL's words, without and with the CA in the peer's chain.
+_UNKNOWN_CA = (
+    "unable to get local issuer certificate",
+    "self signed certificate in certificate chain",
+)
 
 
 def handshake_failure(details: str) -> str:
@@ -166,6 +171,11 @@ def handshake_failure(details: str) -> str:
         return _WRONG_NAME
     found = _HANDSHAKE.search(details)
     return "" if found is None else (found.group(2) or found.group(1)).strip()
+
+
+def is_of_another_ca(error: aio.AioRpcError) -> bool:
+    """Returns whether a call failed because the peer's certificate is from an unknown CA."""
+    return handshake_failure(error.details() or "") in _UNKNOWN_CA
 
 
 def tls_problem(peer: PeerAddress, details: str) -> str:

@@ -158,7 +158,10 @@ class ClusterSection(Section):
         expected = self.peers.get(node)
         if expected is None:
             known = ", ".join(sorted(self.peers))
-            raise ValueError(f"node.name {node!r} is not in cluster.peers ({known})")
+            raise ValueError(
+                f"node.name {node!r} is not in cluster.peers ({known}); unless you set it, it "
+                "follows the host name"
+            )
         if expected != peer_address:
             raise ValueError(
                 f"cluster.peers.{node} is {expected!r}, but this node advertises {peer_address!r} "

@@ -19,6 +19,14 @@ from quorepo.cluster.members.enrolment import (
     renew_if_due,
 )
 from quorepo.rpc.config.node_config import NodeConfig
+from quorepo.rpc.node.stored_identity import (
+    RESTORE_TLS,
+    new_ca_warning,
+    other_members,
+    refuse_lost_certificate,
+    refuse_new_host_name,
+    unused_secret_warning,
+)
 from quorepo.rpc.node.systemd import notify
 from quorepo.storage.errors import ConfigError, FatalError
 from quorepo.storage.processes.logs import fields
@@ -45,6 +53,11 @@ def enrol(config: NodeConfig, path: Path) -> None:
     Raises:
         ConfigError: the certificate cannot be made; existing files are unchanged.
     """
+    refuse_new_host_name(config)  # first, or a renewal would sign the new name
+    refuse_lost_certificate(config)
+    if warning := new_ca_warning(config) or unused_secret_warning(config):
+        log.warning(warning)
+
     cluster, files = config.cluster, tls_files(config)
     now = datetime.datetime.now(datetime.UTC)
     if files.certificate.exists():
@@ -55,6 +68,11 @@ def enrol(config: NodeConfig, path: Path) -> None:
     elif cluster.bootstrap_secret_file is not None:
         enrol_with_secret(files, cluster.bootstrap_secret_file, now)
     elif cluster.join_token_file is not None:
+        if other_members(config):
+            log.warning(
+                "this node is a member already, but has lost its certificate; if its join token "
+                f"does not work again, stop it and {RESTORE_TLS}"
+            )
         _join(path)
     else:
         raise ConfigError(

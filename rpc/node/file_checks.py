@@ -22,12 +22,20 @@ from quorepo.rpc.edge.ssh.algorithms import check_algorithms
 from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
 from quorepo.rpc.edge.ssh.defaults import lost_mark_warning
 from quorepo.rpc.node.enrol import tls_files
+from quorepo.rpc.node.requirements import mount_problems
+from quorepo.rpc.node.stored_identity import (
+    new_ca_warning,
+    refuse_lost_certificate,
+    refuse_new_host_name,
+    unused_secret_warning,
+)
 from quorepo.storage.errors import ConfigError
 
 
 def file_problems(config: NodeConfig) -> list[str]:
     """Returns the problems that would stop a start. Files that it would create may be missing."""
-    found = []
+    mounts = mount_problems(config.node.data_dir)
+    found = [f"{one.what}; {one.next_step}" for one in mounts if one.prevents]
     for load in _loaders(config):
         try:
             load()
@@ -55,6 +63,8 @@ def file_warnings(config: NodeConfig) -> Iterator[str]:
     yield from certificate_warnings(config)
     if lost := lost_mark_warning(config):
         yield lost
+    if warning := new_ca_warning(config) or unused_secret_warning(config):
+        yield warning
     try:
         if tls.ca_key_file is not None and tls.certificate_file.exists():
             load_authority(tls.ca_file, tls.ca_key_file)
@@ -101,6 +111,9 @@ def _loaders(config: NodeConfig) -> Iterator[Callable[[], object]]:
 
 def _load_identity(config: NodeConfig, join_token: Path | None, *, is_new: bool) -> None:
     """Loads the node's peer certificate, or the files with which a new node would get one."""
+    refuse_new_host_name(config)
+    refuse_lost_certificate(config)
+
     cluster = config.cluster
     now = datetime.datetime.now(datetime.UTC)
     if join_token is not None:

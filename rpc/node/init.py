@@ -269,7 +269,8 @@ def _next_steps(config: Path, plan: InitPlan) -> list[str]:
         return [f"{serve}   # then: quorepo node token, for every node that is to join"]
     if plan.expect is not None:
         return [
-            f"copy {config.parent} to all {plan.expect} machines, before the first start",
+            f"copy {config.parent} to all {plan.expect} machines, before the first start; "
+            "do not run init there",
             f"{serve}   # on each of them, in any order",
             f"keep {admin} for yourself and remove it from the machines",
         ]

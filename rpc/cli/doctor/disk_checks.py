@@ -24,12 +24,13 @@ from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.wrong_disk import next_step, read_wrong_disk
 from quorepo.rpc.cli.doctor.findings import Finding, Machine, Severity
 from quorepo.rpc.node.requirements import file_system, machine_problems
+from quorepo.rpc.node.stored_identity import refuse_new_host_name
 from quorepo.storage.disk import disk_error
 from quorepo.storage.disk.disk_space import RECOVERY_PERCENT
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.ownership import node_user, service_account, user_name
 from quorepo.storage.empty_disk_advice import advice_to_empty
-from quorepo.storage.errors import FatalError, QuorepoError
+from quorepo.storage.errors import ConfigError, FatalError, QuorepoError
 
 _SYNCS = 20
 _SYNC_BYTES = 4096
@@ -102,6 +103,7 @@ def check_data_directory(machine: Machine) -> Iterator[Finding]:
     problem = (
         _wrong_owner(path)
         or _noted_error(path, machine.config_file)
+        or _new_host_name(machine)
         or _identity_problem(path, name)
         or _last_failure(machine)
     )
@@ -189,6 +191,14 @@ def _last_failure(machine: Machine) -> Finding | None:
         return None
     severity: Severity = "warning" if machine.running and not failure.index else "error"
     return Finding(2, severity, f"the core {failure.text}", last_failure.next_step(failure.cause))
+
+
+def _new_host_name(machine: Machine) -> Finding | None:
+    try:
+        refuse_new_host_name(machine.config)
+    except ConfigError as error:
+        return Finding(2, "error", error.message, "see check 7")
+    return None
 
 
 def _identity_problem(path: Path, name: str) -> Finding | None:

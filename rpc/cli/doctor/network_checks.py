@@ -21,7 +21,8 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from quorepo import Client, __version__, errors
-from quorepo.cluster.peer.certificates import node_dns_name
+from quorepo.cluster.members.formation import SHARE_ONE_INIT
+from quorepo.cluster.peer.certificates import MEMBER_DNS_NAME, node_dns_name
 from quorepo.cluster.peer.sockets import listening_sockets
 from quorepo.cluster.state.levels import Registration
 from quorepo.cluster.state.reader import StateReader
@@ -37,6 +38,7 @@ from quorepo.rpc.edge.health.member_problems import name_advice
 from quorepo.rpc.edge.health.url_probe import answered_marker, is_behind_proxy, probe_url
 from quorepo.rpc.edge.health.url_problems import url_problem
 from quorepo.rpc.node.healthcheck import own_endpoint
+from quorepo.rpc.node.stored_identity import was_member
 from quorepo.storage.certainty import NOTHING_CHANGED
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError, QuorepoError
@@ -45,6 +47,8 @@ from quorepo.v1 import cluster_pb2
 _SKEW_WARNING_S, _SKEW_ERROR_S = 2.0, 60.0
 _THREADS_MAX = 16
 _AT_ONCE_S = 1.0
+_CONTACT = "the node"  # at an address of cluster.join, whose name is not known
+_UNKNOWN_CA = (19, 20)  # X509_V_ERR_SELF_SIGNED_CERT_IN_CHAIN, …_UNABLE_TO_GET_ISSUER_CERT_LOCALLY
 _VERDICTS: dict[str, Severity] = {"healthy": "ok", "degraded": "warning", "unavailable": "error"}
 _SEVERITIES: dict[str, Severity] = {"critical": "error", "warning": "warning", "info": "info"}
 
@@ -55,6 +59,7 @@ class Other:
     def __init__(self, name: str, peer: str, row: Any = None) -> None:
         self.name = name
         self.peer = peer
+        self.dns_name = MEMBER_DNS_NAME if name == _CONTACT else node_dns_name(name)
         self.grpc: str = row.grpc_address if row else ""
         self.http: str = row.http_url if row else ""
         self.version: str = Registration.decode(row.version).version if row else ""
@@ -191,10 +196,19 @@ def check_peers(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]:
         return
     context.set_alpn_protocols(["h2"])
 
+    config = machine.config
+    is_founding = bool(config.cluster.bootstrap_expect) and not was_member(config)
+    if not others and not was_member(config):
+        contacts = (one for one in config.cluster.join if one != config.advertise.peer_address)
+        others = [Other(_CONTACT, address) for address in contacts]
+
     def probe(other: Other) -> Finding:
         try:
             _handshake(other, context, machine.timeout_s)
         except ssl.SSLCertVerificationError as error:
+            if is_founding and error.verify_code in _UNKNOWN_CA:
+                what = f"{other.name} at {other.peer} has a certificate from another CA"
+                return Finding(11, "error", what, SHARE_ONE_INIT)
             return Finding(
                 11,
                 "error",
@@ -219,9 +233,7 @@ def check_peers(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]:
                 f"{other.name} at {other.peer}: {error.args[-1]}",
                 f"check that {other.name} is running and that no firewall blocks this port",
             )
-        return Finding(
-            11, "ok", f"{other.name} at {other.peer}: certificate of {node_dns_name(other.name)}"
-        )
+        return Finding(11, "ok", f"{other.name} at {other.peer}: certificate of {other.dns_name}")
 
     yield from _each(others, probe)
     if not others:
@@ -232,7 +244,7 @@ def _handshake(other: Other, context: ssl.SSLContext, timeout_s: float) -> None:
     host, port = split_address(other.peer)
     with (
         _connect((host, port), timeout_s) as plain,
-        context.wrap_socket(plain, server_hostname=node_dns_name(other.name)) as secure,
+        context.wrap_socket(plain, server_hostname=other.dns_name) as secure,
     ):
         # In TLS 1.3 the other side checks our certificate after the handshake; its first message
         # (HTTP/2 settings, or an alert) shows the result.

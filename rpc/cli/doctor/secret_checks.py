@@ -14,6 +14,12 @@ from quorepo.rpc.config.node_config import load_peer_credentials
 from quorepo.rpc.edge.access.tls import listener_certificates
 from quorepo.rpc.edge.access.users_file import load_tokens
 from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.node.stored_identity import (
+    new_ca_warning,
+    refuse_lost_certificate,
+    refuse_new_host_name,
+    unused_secret_warning,
+)
 from quorepo.storage.errors import ConfigError
 
 
@@ -89,6 +95,16 @@ def _secret_files(machine: Machine) -> Iterator[tuple[str, Path]]:
 
 def check_peer_certificate(machine: Machine) -> Iterator[Finding]:
     """Checks the name, the issuer and the expiry of the node's peer certificate."""
+    try:
+        refuse_new_host_name(machine.config)
+        refuse_lost_certificate(machine.config)
+    except ConfigError as error:
+        yield Finding(7, "error", error.message, error.next_step)
+        return
+    if warning := new_ca_warning(machine.config) or unused_secret_warning(machine.config):
+        what, _, step = warning.rpartition("; ")
+        yield Finding(7, "warning", what, step)
+
     tls = machine.config.cluster.tls
     if not machine.config.cluster.peers and not tls.certificate_file.exists():
         yield Finding(
