@@ -63,11 +63,23 @@ def membership_problems(status: cluster_pb2.GetStatusResponse) -> Iterator[Probl
 def own_removal(status: cluster_pb2.GetStatusResponse) -> Problem | None:
     """Returns the problem that the answering node was removed, and no longer sees the cluster.
 
-    The members refuse its calls, so to this node they seem to have no majority.
+    The members refuse its calls, so to this node they seem to have no majority or broken links.
     """
     asked = status.answered_by
-    is_removed = any(node.name == asked and not is_member(node) for node in status.nodes)
-    if not is_removed or has_working_majority(status):
+    own = next((node for node in status.nodes if node.name == asked), None)
+    if own is None or is_member(own):
+        return None
+
+    replicas = (one for group in status.groups for one in group.replicas if one.node == asked)
+    if any(one.replica_id != own.replica_id for one in replicas):
+        return Problem(
+            Kind.REMOVED_MEMBER,
+            "critical",
+            f"{asked} was replaced, and this is its former disk: it serves nothing",
+            f"stop {asked} on this machine; unless it runs on another one by now, check the "
+            "mounts, and start it on its new disk",
+        )
+    if has_working_majority(status):
         return None
 
     members = [node for node in status.nodes if is_member(node) and node.grpc_address]

@@ -154,6 +154,7 @@ REFUSED, WARNED, GOOD = [True], [False], []
         ("for one in quarantine repositories retired lfs; do link groups/1/$one; done", WARNED),
         ("link journal; link groups/0/repositories", GOOD),
         ("link groups/1/repositories near", GOOD),
+        ("link groups/1/lfs; cp -aLT data new; rm -r data; mv new data", GOOD),  # as the guide says
         ("mv data other/; ln -s other/data data", GOOD),
     ],
 )

@@ -320,6 +320,10 @@ SITUATIONS = {
         "nothing at n1 (it was removed)", "only a member knows",
         ["n1 was removed", "stop n1", "quorepo --endpoint n2:7421 cluster health"],
     ),
+    "the asked node was replaced": (
+        node(0, ready=False, member="removed", replica_id="n1@0"), "unavailable",
+        {"removed_member"}, None, None, ["n1 was replaced", "start it on its new disk"],
+    ),
     "a new node was never reached": (
         never_reached, "degraded", {"node_silent"}, None, None,
         ["n3 does not answer at its peer address typo:7423", "advertise.peer_address on n3"],
