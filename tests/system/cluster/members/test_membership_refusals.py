@@ -159,6 +159,7 @@ def test_a_dead_founder_goes_without_force_and_does_not_let_itself_in(
 
     demo.restart("n3")  # its own log lacks the removal
     eventually(lambda: problems_at_n3() == ["removed_member"], timeout_s=60, what="n3 knows")
+    demo.kill("n3")
 
     wipe(demo, "n3")
     demo.restart("n3")
