@@ -31,19 +31,23 @@ def is_apart(one: Path, other: Path) -> bool:
 
 
 def stranded_folders(layout: GroupLayout, mount_points: Iterable[Path]) -> Iterator[Path]:
-    """Yields the existing folders that pushes, merges or deletions cannot move a file into.
+    """Yields the folders that pushes, merges or deletions cannot move a file into.
 
     Every file starts in the quarantine. The node ends when such a move fails.
     """
-    roots = [layout.repositories, layout.retired, layout.retired_pack_folder, layout.lfs]
+    needed = [layout.repositories, layout.retired, layout.retired_pack_folder]
+    if os.path.isdir(layout.lfs):  # only the first LFS file creates it
+        needed.append(layout.lfs)
+    yield from (folder for folder in needed if is_apart(layout.quarantine, folder))
+
     points = list(mount_points)
-    for root in filter(os.path.isdir, roots):
+    for root in filter(os.path.isdir, needed):
         with os.scandir(root) as entries:
             links = [Path(entry) for entry in entries if entry.is_symlink()]
         real = root.resolve()
         mounted = [point for point in points if point.is_relative_to(real)]
 
-        for folder in (root, *links, *mounted):
+        for folder in (*links, *mounted):
             if os.path.isdir(folder) and is_apart(layout.quarantine, folder):
                 yield folder
 

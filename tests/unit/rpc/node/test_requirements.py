@@ -118,6 +118,7 @@ _TRY_A_LAYOUT = """
 import json, pathlib
 from quorepo.rpc.node.requirements import mount_problems
 problems = [one.prevents for one in mount_problems(pathlib.Path("data"))]
+pathlib.Path("data/groups/1/retired/packs").mkdir(parents=True, exist_ok=True)  # as a start does
 file = pathlib.Path("data/groups/1/quarantine/file")
 file.touch()
 try:
@@ -133,6 +134,7 @@ mkdir -p other data/journal data/tmp data/groups/0/repositories && cd data/group
 mkdir -p 1/quarantine 1/repositories/a.git/objects 1/retired/packs 1/lfs && cd ../..
 mkdir near && mount -t tmpfs tmpfs other
 link() { mv "data/$1" "${2:-other}/" && ln -s "$PWD/${2:-other}/${1##*/}" "data/$1"; }
+unmade() { rm -r "data/groups/1/$1"; }
 bind() { mount --bind "data/$1" "data/$1"; }
 """
 REFUSED, WARNED, GOOD = [True], [False], []
@@ -149,6 +151,10 @@ REFUSED, WARNED, GOOD = [True], [False], []
         ("link groups/1/repositories/a.git", REFUSED),
         ("bind groups/1/retired", REFUSED),  # the same file system, and the same st_dev
         ("bind groups/1/repositories/a.git/objects", REFUSED),
+        (
+            "for one in quarantine repositories lfs; do link groups/1/$one; done; unmade retired",
+            REFUSED,
+        ),
         ("link groups", WARNED),
         ("bind tmp", WARNED),
         ("for one in quarantine repositories retired lfs; do link groups/1/$one; done", WARNED),
