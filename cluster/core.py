@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import functools
 import logging
 import os
@@ -35,7 +34,7 @@ from quorepo.cluster.disk.disk_probe import DiskProbe
 from quorepo.cluster.disk.divergence import watch_divergence
 from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.disk.opening import NodeDisk, UnusableState, founding_configuration, open_disk
-from quorepo.cluster.last_failure import FailureRecord
+from quorepo.cluster.last_failure import FailureRecord, lack_of
 from quorepo.cluster.lfs_copies import LfsCopies
 from quorepo.cluster.members.addresses import (
     announce_address,
@@ -107,7 +106,6 @@ _STOP_GRACE_S = 1.0
 _REGISTER_TIMEOUT_S = 10.0
 _DAMAGED_RETRY_S = 30.0
 _RECORD_S_MAX = 2
-_LACKS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 
 
 class Background:
@@ -253,7 +251,7 @@ class _Core:
         except (Exception, FatalError) as error:
             # The process's last line explains these, as for a port that is in use.
             is_explained = isinstance(error, ConfigError) or (
-                isinstance(error, OSError) and error.errno not in _LACKS
+                isinstance(error, OSError) and lack_of(error) is None
             )
             if not is_explained:
                 self._record(error)

@@ -92,7 +92,7 @@ class Failure:
         if entry := FailingEntry.behind(error):
             return cls(Cause.ENTRY, str(entry), *context, entry.group, entry.index)
 
-        while (cause := _lack_of(error)) is None and error.__cause__ is not None:
+        while (cause := lack_of(error)) is None and error.__cause__ is not None:
             error = error.__cause__
         if cause is not None:
             return cls(cause, _LACKS[cause], *context)
@@ -110,7 +110,7 @@ class Failure:
         )
 
 
-def _lack_of(error: BaseException) -> Cause | None:
+def lack_of(error: BaseException) -> Cause | None:
     """Returns what the machine lacked, if that is what `error` means."""
     code = error.errno if isinstance(error, OSError) else None
     if code in (errno.EMFILE, errno.ENFILE):

@@ -129,7 +129,7 @@ def take_long() -> None:
 
 def give_up() -> None:
     """Raises TooMuchWork on the event loop. Call it before a step that always takes long."""
-    if type(_budget.get()) is ReadBudget:
+    if is_limited():
         raise TooMuchWork
 
 

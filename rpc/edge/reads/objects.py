@@ -136,8 +136,7 @@ def commit_fields(
         job = ShortCommit(oid, message_bytes_max, header_bytes_max)
         return *excerpt(packs, job), packs.size_at(*located)
 
-    if kind != COMMIT:
-        _require_commit(oid, kind)
+    _require_commit(oid, kind)
     text = commit_text(content, len(oid))
     return text, len(text.message), len(content)
 
