@@ -91,7 +91,7 @@ class PageOfDiff(Query[DiffPage]):
             )
             file.charsets = charsets
             entry = history.entry(new, change.path.split(b"/"))
-            file.in_commit = entry[1] if entry and not is_folder(entry[0]) else b""
+            file.in_commit = entry[1] if change.new and entry and not is_folder(entry[0]) else b""
             used = _fill(file, patch.text or b"", self.file_lines_max)
             history.spend(used // 10)
             left -= used

@@ -44,13 +44,13 @@ def prohibited(rules: Sequence[FileRule], edits: Sequence[CarriedEdit]) -> dict[
 
 
 def refusal(edits: Mapping[CarriedEdit, str]) -> PermissionDenied:
-    """Returns the error for `prohibited` edits. It explains one, and lists the paths to resolve."""
+    """Returns the error for `prohibited` edits. It explains one, and lists all their paths."""
     edit, rule = min(edits.items())
     paths = named(list({one.new for one in edits}))
     return PermissionDenied(
         f"carrying an edit of {shown(edit.old)} into {shown(edit.new)}, which looks like its new "
         f"name, is prohibited by {rule}",
         unchanged=True,
-        next_step="leave the edit out, or have a file editor review it, and merge with a "
-        f"resolution for {paths}",
+        next_step="leave the edit out, or have a file editor review it and commit it to "
+        f"{paths} first",
     )

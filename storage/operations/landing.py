@@ -160,7 +160,7 @@ class LandPushes(Job[list[Landed | NotLanded]]):
     folder: Path
     fsck: Mapping[str, str] | None = None
     signer: Signer | None = None
-    file_rules: Sequence[FileRule] = ()  # of `ref`
+    file_rules: Sequence[FileRule] = ()
 
     def run(self, context: JobContext) -> list[Landed | NotLanded]:
         chain = _Chain(self, context)

@@ -387,6 +387,7 @@ class Operations:
         to_ref: str | bytes | None = None,
         resolved: Resolved | None = None,
         source_repository: str = "",
+        allow_empty: bool = False,
         request_id: str | None = None,
     ) -> CommitResult:
         """Repeats on a branch what a commit changed; `mainline`: of a merge, the parent's number.
@@ -403,6 +404,7 @@ class Operations:
             mainline=mainline,
             message=codecs.to_bytes(message),
             committer=codecs.signature_message(committer),
+            allow_empty=allow_empty,
             **_destination_field(branch, to_ref, resolved),
         )
         answer: pb.CherryPickResponse = self._calls.unary(request)
@@ -420,6 +422,7 @@ class Operations:
         expected_oid: str | None = None,
         to_ref: str | bytes | None = None,
         resolved: Resolved | None = None,
+        allow_empty: bool = False,
         request_id: str | None = None,
     ) -> CommitResult:
         """Adds a commit to a branch that undoes the changes of `commit`.
@@ -435,6 +438,7 @@ class Operations:
             mainline=mainline,
             message=codecs.to_bytes(message),
             author=codecs.signature_message(author),
+            allow_empty=allow_empty,
             **_destination_field(branch, to_ref, resolved),
         )
         answer: pb.RevertResponse = self._calls.unary(request)

@@ -124,14 +124,15 @@ def _signed_refs(directory: Directory, resource: Resource) -> list[re.Pattern[by
     ]
 
 
-def file_rules(directory: Directory, resource: Resource, ref: bytes) -> list[FileRule]:
-    """Returns the rules that protect files on a ref, whoever the caller is."""
+def file_rules(directory: Directory, resource: Resource) -> list[FileRule]:
+    """Returns the rules that protect files on any ref, whoever the caller is.
+
+    A merge's result may be published on another ref than the one that it was made for.
+    """
     rules = (
         directory.remembered(_stored, directory, (), (), resource) if directory.is_in_use else ()
     )
-    return [
-        FileRule(r.name, r.protected_files) for r in rules if r.protected_files and r.matches(ref)
-    ]
+    return [FileRule(rule.name, rule.protected_files) for rule in rules if rule.protected_files]
 
 
 def caller_name(identity: Identity) -> str:

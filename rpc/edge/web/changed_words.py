@@ -77,7 +77,7 @@ class ChangedWords:
             word = words[at]
             if word == "\n" or (self._ignores_space and not word.strip(" \t")):
                 continue
-            is_adjacent = bool(ranges) and _is_bridged(words[last + 1 : at])
+            is_adjacent = bool(ranges) and not "".join(words[last + 1 : at]).strip(" \t")
             start = ranges.pop()[0] if is_adjacent else starts[at]
             ranges.append((start, starts[at + 1]))
             last = at
@@ -89,10 +89,9 @@ def with_mark(html: str, start: int, end: int) -> str:
     return _with_marks(_TEXT_OR_TAG.findall(html), [(start, end)] if start < end else [])
 
 
-def _is_bridged(gap: list[str]) -> bool:
-    """Returns whether one mark also covers these unchanged words between two changed ones."""
-    is_by_chance = len(gap) <= _BY_CHANCE_MAX and all(map(_OF_ALPHABET.match, gap))
-    return is_by_chance or not "".join(gap).strip(" \t")
+def _is_by_chance(gap: list[str]) -> bool:
+    """Returns whether the equal words between two changes are only letters of different words."""
+    return len(gap) <= _BY_CHANCE_MAX and all(map(_OF_ALPHABET.match, gap))
 
 
 def _words(text: str) -> list[str]:
@@ -138,9 +137,17 @@ def _changed(old: list[str], new: list[str]) -> tuple[set[int], set[int]]:
 
     gone: set[int] = set()
     come: set[int] = set()
-    for old_start, old_count, new_start, new_count in hunks(as_lines(old), as_lines(new)):
-        gone.update(range(old_start - 1, old_start - 1 + old_count))
-        come.update(range(new_start - 1, new_start - 1 + new_count))
+    old_end = new_end = 0
+    for old_line, old_count, new_line, new_count in hunks(as_lines(old), as_lines(new)):
+        # Lines count from 1, and an empty side names the line before it.
+        old_start, new_start = old_line - bool(old_count), new_line - bool(new_count)
+        if (gone or come) and _is_by_chance(old[old_end:old_start]):
+            gone.update(range(old_end, old_start))
+            come.update(range(new_end, new_start))
+
+        old_end, new_end = old_start + old_count, new_start + new_count
+        gone.update(range(old_start, old_end))
+        come.update(range(new_start, new_end))
     return gone, come
 
 

@@ -328,7 +328,7 @@ class Landings:
             view.layout.new_upload(), self.node.data_dir / "tmp" / f"merge-{uuid.uuid4().hex}",
             self.fsck.policy(view.path).overrides,
         )  # fmt: skip
-        job.file_rules = file_rules(self.directory, Resource(view.path, view.repository_id), branch)
+        job.file_rules = file_rules(self.directory, Resource(view.path, view.repository_id))
         with _shared_by(batch, "build"), admitted():
             if self.commit_keys.signs(view, branch):
                 packs = {pack.digest: pack for push in pushes for pack in push.packs}

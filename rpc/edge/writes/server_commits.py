@@ -242,7 +242,7 @@ class Operations:
         confirmed: asyncio.Task[None], left_s: LeftS, is_long: bool,
     ) -> Done:  # fmt: skip
         """Retries until an attempt wins the race or the caller's time is over."""
-        early = None if is_long else await self._begin(path, ref, origin, build)
+        early = None if is_long else await self._begin(path, origin, build)
         attempt = 0
         while True:
             with Phase("look", self._metrics.operation_phase("look")):
@@ -251,7 +251,7 @@ class Operations:
                 attempt, result = await self._recorded(origin, attempt, view, again)
             change = RefChange(ref, None, None)
             if result is None:
-                if early is not None and early.still_holds(view, self._file_rules(view, ref)):
+                if early is not None and early.still_holds(view, self._file_rules(view)):
                     view, built = early.view, early.outcome()
                 else:
                     built = await build(view)
@@ -294,19 +294,19 @@ class Operations:
                 return attempt, result
             attempt += 1
 
-    async def _begin(self, path: str, ref: bytes, origin: Origin, build: Build) -> _Early | None:
+    async def _begin(self, path: str, origin: Origin, build: Build) -> _Early | None:
         """Builds on this node's state while it checks whether that state is current."""
         view = await self._reads.find(path, consistency="local")
         if view is None or await self._kept(origin, view) is not None:
             return None
-        rules = self._file_rules(view, ref)
+        rules = self._file_rules(view)
         try:
             return _Early(view, rules, await build(view))
         except Exception as error:  # it may be of a view that is too old  # noqa: BLE001
             return _Early(view, rules, error)
 
-    def _file_rules(self, view: RepositoryView, ref: bytes) -> list[FileRule]:
-        return file_rules(self._directory, Resource(view.path, view.repository_id), ref)
+    def _file_rules(self, view: RepositoryView) -> list[FileRule]:
+        return file_rules(self._directory, Resource(view.path, view.repository_id))
 
     async def _kept(self, step: Origin, view: RepositoryView) -> log_pb2.TransactionResult | None:
         kept = await self._reads.results.of(step, view.repository_id)
@@ -361,7 +361,7 @@ class Operations:
                 fsck = self._fsck.policy(view.path).overrides
                 job = Operate(operation, ref, view.layout.new_upload(), self._merge_folder(), fsck)
                 job.reserve_bytes = reserve_bytes
-                job.file_rules = self._file_rules(view, ref)
+                job.file_rules = self._file_rules(view)
                 if signs:
                     job.signer = await keys.signer(view, caller_name(caller), _copied(operation))
                 if (foreign := view.foreign) and view.row.forked_from:

@@ -136,6 +136,10 @@ def test_an_ordinary_branch_gets_no_warning(site):
     assert "A merge would change no file" in site.get("main...same").text
 
 
+def test_a_file_that_only_the_merge_has_links_to_its_version_in_the_base(site):
+    assert "View old file" in site.get("main...renamed").text
+
+
 def test_conflicts_and_several_bases_are_named(site):
     shown = site.get("main...conflicting")
     assert re.search(rf"{INCOMPLETE}: the merge has \d conflicts?, .* 2 merge bases", words(shown))

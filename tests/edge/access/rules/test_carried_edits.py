@@ -12,7 +12,7 @@ from support.load.operators import ADA
 import quorepo
 from quorepo import errors
 from quorepo.rpc.edge.writes import server_commits
-from quorepo.types import Resolution, Resolved
+from quorepo.types import FileAction, Resolution, Resolved
 
 CI, NOTES = ".github/ci.yml", "notes.txt"
 TEXT = "".join(f"step {number}\n" for number in range(20))
@@ -111,7 +111,7 @@ def test_no_call_of_an_editor_carries_an_edit(api, admin, app):
 
 def test_no_landing_of_an_editor_carries_an_edit(push):
     why = f"carrying an edit of '{NOTES}' into '{CI}', which looks like its new name, is prohibited"
-    way_out = f"have a file editor review it, and merge with a resolution for '{CI}'"
+    way_out = f"have a file editor review it and commit it to '{CI}' first"
     for arguments in (
         ["agent:refs/land/main"],
         ["-o", "land=merge", "agent:refs/land/main"],
@@ -161,13 +161,35 @@ def test_resolving_nothing_permits_nothing(admin, app, resolved):
         admin.operations.merge(app, "main", "agent", author=ADA, resolved=resolved("agent"))
 
 
-def test_each_rule_decides_for_its_own_refs_and_files(admin, team, app, text):
+def test_the_merge_passes_once_an_editor_has_made_the_edit(admin, app, text):
+    edit = FileAction("update", CI, (NEWER + "by the agent\n").encode())
+    admin.operations.commit_files(app, "main", [edit], message="Take the edit", author=ADA)
+    admin.operations.merge(app, "main", "agent", author=ADA)
+    assert text() == NEWER + "by the agent\n"
+
+
+def test_a_cherry_pick_can_drop_its_only_edit(admin, app, text, resolved):
+    dropped = resolved("agent", Resolution(CI, "ours"))
+    do = admin.operations
+    do.cherry_pick(app, "main", "agent", committer=ADA, resolved=dropped, allow_empty=True)
+    assert text() == NEWER
+
+
+def test_a_result_in_a_ref_outside_the_rule_is_checked_too(admin, team, app):
+    """An editor's fast-forward would publish it unchecked."""
+    admin.rules.remove(team, "*")
+    admin.rules.set(team, "main", protected_files="/.github/", file_editors="admin")
+    for trial in ("refs/merge-requests/1/merge", "refs/heads/trial"):
+        with pytest.raises(errors.PermissionDenied, match="prohibited by rule 'main'"):
+            admin.operations.merge(app, "main", "agent", author=ADA, to_ref=trial)
+
+
+def test_each_rule_decides_for_its_own_files(admin, team, app, text):
     admin.rules.set(app, "main", protected_files=NOTES, file_editors="admin")
     with refused():
         admin.operations.merge(app, "main", "agent", author=ADA)
 
     admin.rules.remove(team, "*")
-    admin.rules.set(team, "release", protected_files="/.github/")
     admin.operations.merge(app, "main", "agent", author=ADA)
     assert text() == NEWER + "by the agent\n"
 
