@@ -52,7 +52,7 @@ def place_packs(layout: GroupLayout, repositories: Iterable[RepositoryPacks]) ->
         placer.place(page)
         failpoint("layout.promote.before_dir_fsync")
         # Also when nothing moved: an earlier attempt may have died before its sync.
-        sync_file_system(layout.state_dir)
+        sync_file_system(layout.repositories)
 
 
 class _Placer:
@@ -83,7 +83,7 @@ class _Placer:
                 new[parent / home.name if is_deleted else home] = object_format
             lacking.append((parent, key, digests - present))
         if new:
-            create_repositories(layout, new, lambda _paths: sync_file_system(layout.state_dir))
+            create_repositories(layout, new, lambda _paths: sync_file_system(layout.repositories))
         for parent, key, digests in lacking:
             folder = pack_folder(parent, key)
             for digest in sorted(digests):

@@ -236,7 +236,7 @@ _secrets = _CountedSecrets()
 
 def _sync_file_system(folder: Any) -> None:
     if isinstance(folder, VirtualPath):
-        folder.disk.sync_folders_in(str(folder))
+        folder.disk.sync_folders_in(str(folder.parent))  # all folders of the group
     else:
         syncing.sync_file_system(folder)
 
