@@ -15,8 +15,15 @@ WARNING = "there are 2 merge bases"
 @pytest.fixture
 def crossed(api, work, path):
     """`main` has two merge bases with `topic`, and one with `left`."""
-    root = work.commit("root", {"a": "a\n"})
-    left = work.commit("left", {"left": "left\n"})
+
+    def old_commit(name, files, year):  # of two bases with one date, either may come first
+        work.commit(name, files)
+        dated = {"GIT_COMMITTER_DATE": f"{year}-01-01T00:00:00Z"}
+        work.git("commit", "--quiet", "--amend", "--no-edit", environment=dated)
+        return work.head()
+
+    root = old_commit("root", {"a": "a\n"}, 2001)
+    left = old_commit("left", {"left": "left\n"}, 2002)
     work.git("branch", "left")
     work.git("checkout", "-b", "topic", root)
     right = work.commit("right", {"right": "right\n"})
