@@ -74,7 +74,8 @@ def test_a_first_node_is_ready_alone_and_reloads_on_sighup(config, port):
         config.write_text("broken")
         node.send_signal(signal.SIGHUP)
         eventually(lambda: "for changes" in journal.read_text())
-        assert re.search(r"(?m)^<3>time=.* configuration file is not usable", journal.read_text())
+        error = re.compile(r"(?m)^<3>time=.* configuration file is not usable")
+        eventually(lambda: error.search(journal.read_text()))  # the check follows that line
         os.killpg(node.pid, signal.SIGHUP)  # as `systemctl kill` does
         eventually(lambda: journal.read_text().count("for changes") > 1)
         node.terminate()
