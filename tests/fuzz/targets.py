@@ -115,7 +115,7 @@ def _protocol(stored: StoredRepository, git: Patching) -> Iterator[tuple[str, Ta
     v2 = [f"{fetch}\n{option}\nhave {root}\ndone\n0000" for option in options]
     v2 += [
         "command=ls-refs\n0001\npeel\nsymrefs\nunborn\nref-prefix refs/\n0000",
-        f"command=object-info\n0001\nsize\noid {tip}\n0000",
+        f"command=object-info\n0001\nsize\ntype\noid {tip}\n0000",
         "command=bundle-uri\nserver-option=a\nsession-id=b\n0000",
     ]
     for version, seeds in (0, v0), (2, v2):

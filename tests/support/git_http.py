@@ -23,7 +23,7 @@ from typing import Any
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.git.builder import base_bundle
-from quorepo.storage.git.builder.fetch_jobs import BuildPack, Negotiate, ObjectSizes
+from quorepo.storage.git.builder.fetch_jobs import BuildPack, Negotiate, ObjectInfos
 from quorepo.storage.git.builder.negotiation import negotiate_at_once
 from quorepo.storage.git.protocol import (
     fetch_answer,
@@ -156,8 +156,8 @@ class StoredRepository:
         if isinstance(request, fetch_request.LsRefsRequest):
             return b"".join(upload_pack.ls_refs(request, self.view()))
         if isinstance(request, fetch_request.ObjectInfoRequest):
-            sizes = self.run_job(ObjectSizes(request.oids, self.view().tips()))
-            return object_info.object_info_answer(request, sizes)
+            infos = self.run_job(ObjectInfos(request.oids, self.view().tips()))
+            return object_info.object_info_answer(request, infos)
         if isinstance(request, fetch_request.BundleUriRequest):
             return base_bundle.bundle_uri_answer(None)
         if not request.wants and not request.haves and not request.want_refs:

@@ -65,7 +65,7 @@ from quorepo.storage.errors import (
     WorkerBug,
 )
 from quorepo.storage.git.builder.base_bundle import bundle_uri_answer
-from quorepo.storage.git.builder.fetch_jobs import BuildPack, Negotiate, ObjectSizes
+from quorepo.storage.git.builder.fetch_jobs import BuildPack, Negotiate, ObjectInfos
 from quorepo.storage.git.builder.negotiation import negotiate_at_once
 from quorepo.storage.git.builder.small_fetch import small_pack
 from quorepo.storage.git.protocol.advertise import (
@@ -390,9 +390,9 @@ class Fetches:
         if isinstance(request, ObjectInfoRequest):
             if cache:
                 view, _ = await cache.prepare(FetchRequest(2, request.oids))
-            job = ObjectSizes(request.oids, await in_thread(lambda: view.git_view().tips()))
-            sizes = await self.builds.run(job, view.describe())
-            return [object_info_answer(request, sizes)]
+            job = ObjectInfos(request.oids, await in_thread(lambda: view.git_view().tips()))
+            infos = await self.builds.run(job, view.describe())
+            return [object_info_answer(request, infos)]
         if isinstance(request, BundleUriRequest):
             if not self.git.bundle_uri:
                 raise InvalidArgument("invalid command 'bundle-uri'")

@@ -61,7 +61,7 @@ from quorepo.storage.errors import (
     StorageFull,
     Unavailable,
 )
-from quorepo.storage.git.builder.fetch_jobs import ObjectSizes
+from quorepo.storage.git.builder.fetch_jobs import ObjectInfos
 from quorepo.storage.git.tables.commit_reader import existing
 from quorepo.storage.processes.logs import fields
 from quorepo.storage.processes.tasks import shielded
@@ -179,18 +179,18 @@ class CacheFills:
             return set()
         pulls, found = self.pulls, set(oids)
 
-        def plan() -> ObjectSizes | None:
+        def plan() -> ObjectInfos | None:
             others = found.difference(tips := view.refs_view().table.tips())
             found.difference_update(others)
             stored = tuple(existing(view.packs, list(others))) if others else ()
-            return ObjectSizes(stored, sorted(tips)) if stored else None
+            return ObjectInfos(stored, sorted(tips)) if stored else None
 
         if job := await pulls.reads.states.in_thread(plan):
             with admitted():  # a fetch of git does not retry
-                sizes = await pulls.verifier.workers.run(
+                infos = await pulls.verifier.workers.run(
                     job, view.describe(), pulls.limits.worker_timeout_s
                 )
-            found.update(oid for oid, size in zip(job.oids, sizes, strict=True) if size is not None)
+            found.update(oid for oid, info in zip(job.oids, infos, strict=True) if info is not None)
         return found
 
     async def stored(self, view: RepositoryView, oids: Collection[bytes]) -> set[bytes]:

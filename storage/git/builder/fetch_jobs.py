@@ -17,7 +17,7 @@ from quorepo.storage.git.builder import pack_builder
 from quorepo.storage.git.builder.base_bundle import Bundle, base_bundle
 from quorepo.storage.git.builder.reachability import VisibleObjects
 from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
-from quorepo.storage.git.protocol.object_info import visible_sizes
+from quorepo.storage.git.protocol.object_info import ObjectInfo, visible_infos
 from quorepo.storage.git.tables.commit_graph import commit_graphs
 from quorepo.storage.git.tables.commit_reader import CommitCache, CommitReader
 from quorepo.storage.git.tables.derived import link_derived
@@ -131,18 +131,18 @@ class BuildPack(Job[BuiltPack]):
         return [self.out]
 
 
-class ObjectSizes(Job[list[int | None]]):
-    """The job that returns the sizes of objects; None for any that no visible ref reaches."""
+class ObjectInfos(Job[list[ObjectInfo | None]]):
+    """The job that returns the size and type of each object; None if no visible ref reaches it."""
 
     name = "object_info"
     oids: tuple[bytes, ...]
     tips: list[bytes]
 
-    def run(self, context: JobContext) -> list[int | None]:
+    def run(self, context: JobContext) -> list[ObjectInfo | None]:
         reader = _reader(context.repository)
         visible = _visible_objects(context.repository, reader, self.tips)
         try:
-            return visible_sizes(reader.objects, self.oids, visible)
+            return visible_infos(reader.objects, self.oids, visible)
         except QuorepoError:
             _visible.clear()
             raise

@@ -195,6 +195,6 @@ def capabilities_v2(object_format: ObjectFormat, *, bundle_uri: bool = False) ->
         b"fetch=shallow wait-for-done filter sideband-all",
         b"server-option",
         object_format_capability(object_format),
-        b"object-info=size",
+        b"object-info=size type",  # git 2.56.0 crashes if the type is not offered
         *((b"bundle-uri",) if bundle_uri else ()),
     )

@@ -327,15 +327,15 @@ def _read_v2_header(reader: _LineReader, fields: _Fields) -> bytes | None:
 
 def _object_info_request(arguments: list[bytes], fields: _Fields) -> ObjectInfoRequest:
     oids: list[bytes] = []
-    size = False
+    flags = {b"size": False, b"type": False}
     for argument in arguments:
-        if argument == b"size":
-            size = True
+        if argument in flags:
+            flags[argument] = True
         elif argument.startswith(b"oid "):
             oids.append(fields.oid(argument[4:]))
         else:
             raise InvalidArgument(f"object-info: unexpected line: '{_shown(argument)}'")
-    return ObjectInfoRequest(tuple(oids), size)
+    return ObjectInfoRequest(tuple(oids), flags[b"size"], flags[b"type"])
 
 
 def _ls_refs_request(arguments: list[bytes]) -> LsRefsRequest:

@@ -34,10 +34,11 @@ class LsRefsRequest:
 
 @dataclass(frozen=True)
 class ObjectInfoRequest:
-    """The v2 command `object-info`, which asks about objects. It can only ask for their size."""
+    """The v2 command `object-info`, which asks for the sizes and types of objects."""
 
     oids: tuple[bytes, ...] = ()
     size: bool = False
+    type: bool = False
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""The v2 command `object-info`, which returns the sizes of objects (git's protocol-caps.c).
+"""The v2 command `object-info`, which returns objects' sizes and types (git's protocol-caps.c).
 
 An object that the client may not fetch gets the same answer as a missing object.
 """
@@ -10,27 +10,43 @@ from collections.abc import Container, Sequence
 from quorepo.storage.git.protocol.fetch_request import ObjectInfoRequest
 from quorepo.storage.git.protocol.pktline import FLUSH, encode
 from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.packfile import TYPE_NAMES
+
+ObjectInfo = tuple[int, int]  # the inflated size in bytes, and the type number
 
 
-def visible_sizes(
+def visible_infos(
     objects: PackSet, oids: Sequence[bytes], visible: Container[bytes]
-) -> list[int | None]:
-    """The inflated size in bytes of each object; None for what is not there or not visible."""
-    return [objects.object_size(oid) if oid in objects and oid in visible else None for oid in oids]
+) -> list[ObjectInfo | None]:
+    """Returns the size and type of each object; None for one that is missing or not visible."""
+    return [
+        (objects.object_size(oid), objects.object_type(oid))
+        if oid in objects and oid in visible
+        else None
+        for oid in oids
+    ]
 
 
-def object_info_answer(request: ObjectInfoRequest, sizes: Sequence[int | None]) -> bytes:
+def object_info_answer(request: ObjectInfoRequest, infos: Sequence[ObjectInfo | None]) -> bytes:
     """Encodes the answer to `object-info`: the attributes, then a line for each object.
 
-    An unknown object has a space after its id, whatever was asked.
+    The size comes before the type, and an unknown object has a space after its id, whatever was
+    asked.
     """
-    packets = [encode(b"size")] if request.size and request.oids else []
-    for oid, size in zip(request.oids, sizes, strict=True):
+    packets = []
+    if request.oids and request.size:
+        packets.append(encode(b"size"))
+    if request.oids and request.type:
+        packets.append(encode(b"type"))
+
+    for oid, info in zip(request.oids, infos, strict=True):
         line = oid.hex().encode("ascii")
-        if size is None:
+        if info is None:
             line += b" "
-        elif request.size:
-            line += b" %d" % size
+        else:
+            size_bytes, type_num = info
+            line += b" %d" % size_bytes if request.size else b""
+            line += b" " + TYPE_NAMES[type_num] if request.type else b""
         packets.append(encode(line))
     packets.append(FLUSH)
     return b"".join(packets)

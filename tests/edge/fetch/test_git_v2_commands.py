@@ -5,11 +5,13 @@ Where git would silently do without a capability, its packet trace shows that it
 
 from __future__ import annotations
 
+import subprocess
 from pathlib import Path
 
 import pytest
 from support.edge import EdgeUnderTest
-from support.git import WorkTree, git
+from support.git import ENVIRONMENT, WorkTree, git
+from support.other_clients import installed
 from support.raw_http import FETCH_TYPE, Answer, packet, request
 
 SHA1 = "object-format=sha1"
@@ -135,6 +137,27 @@ def test_sizes_of_objects_are_told_and_nothing_of_what_nobody_may_see(
     assert answer == ["size", f"{blob} 8", f"{secret} ", f"{dropped} ", f"{'ab' * 20} ", "flush"]
     ask = v2("object-info", f"oid {blob}", f"oid {secret}")  # only: is it there?
     assert lines_of(post(server, path, ask).body) == [blob, f"{secret} ", "flush"]
+    ask = v2("object-info", "type", f"oid {blob}", f"oid {secret}")
+    assert lines_of(post(server, path, ask).body) == ["type", f"{blob} blob", f"{secret} ", "flush"]
+
+
+def test_git_tells_the_same_of_a_remote_object_as_of_a_local_one(
+    server: EdgeUnderTest, work: WorkTree, pushed: str, path: str
+) -> None:
+    program, url = installed("git-2.56.0/bin/git"), server.url(path)
+    work.git("tag", "-am", "annotated", "annotated")
+    work.git("push", "--quiet", url, "annotated")
+    names = ("HEAD", "HEAD^{tree}", "HEAD:a.txt", "annotated")
+    oids = [*work.git("rev-parse", *names).stdout.split(), "ab" * 20]
+
+    def info(commands: str) -> str:
+        argv = [str(program), "cat-file", "--batch-command"]
+        return subprocess.check_output(
+            argv, input=commands, cwd=work.path, env=ENVIRONMENT, text=True
+        )
+
+    local = info("".join(f"info {oid}\n" for oid in oids))
+    assert info(f"remote-object-info {url} {' '.join(oids)}\n") == local
 
 
 @pytest.mark.parametrize(
@@ -144,7 +167,7 @@ def test_sizes_of_objects_are_told_and_nothing_of_what_nobody_may_see(
         (v2("fetch", "packfile-uris https"), "ERR unexpected line: 'packfile-uris https'"),
         (v2("frobnicate"), "ERR invalid command 'frobnicate'"),
         (v2("ls-refs", head=(SHA1, "sparkle")), "ERR unknown capability 'sparkle'"),
-        (v2("object-info", "type"), "ERR object-info: unexpected line: 'type'"),
+        (v2("object-info", "mode"), "ERR object-info: unexpected line: 'mode'"),
         (v2("ls-refs", head=("object-format=sha256",)), "ERR mismatched object format"),
     ],
 )
@@ -171,7 +194,7 @@ def test_what_is_offered_is_what_is_served(server: EdgeUnderTest, pushed: str, p
         "fetch=shallow wait-for-done filter sideband-all",
         "server-option",
         "object-format=sha1",
-        "object-info=size",
+        "object-info=size type",
         "bundle-uri",
         "flush",
     ]

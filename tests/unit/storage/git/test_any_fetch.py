@@ -17,7 +17,7 @@ from support.repositories.packing import PackStore, git_bytes, seal
 from support.repositories.thresholds import TINY, set_thresholds
 
 from quorepo.storage.errors import NotFound
-from quorepo.storage.git.builder.fetch_jobs import BuildPack, Negotiate, ObjectSizes
+from quorepo.storage.git.builder.fetch_jobs import BuildPack, Negotiate, ObjectInfos
 from quorepo.storage.git.builder.small_fetch import open_graph, small_pack
 from quorepo.storage.git.protocol.fetch_request import INFINITE_DEPTH, FetchRequest
 from quorepo.storage.git.protocol.filters import parse_filter
@@ -314,8 +314,8 @@ class Trial:
             with shown(request), contextlib.nullcontext() if oid in self.visible else refusal:
                 Negotiate(request, self.tips, []).run(self.context)
         oids.append(absent)
-        sizes = ObjectSizes(tuple(oids), self.tips).run(self.context)
-        told = {oid: size for oid, size in zip(oids, sizes, strict=True) if size is not None}
+        infos = ObjectInfos(tuple(oids), self.tips).run(self.context)
+        told = {oid: info[0] for oid, info in zip(oids, infos, strict=True) if info is not None}
         assert not names(told.keys() ^ self.visible), "wrong verdict"
         assert told == {oid: len(objects[oid][1]) for oid in self.visible}
 

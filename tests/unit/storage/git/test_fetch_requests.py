@@ -241,7 +241,7 @@ def test_v2_sections(
         (v2(b"fetch", b"filter tree:0", b"filter tree:1"), "cannot be combined"),
         (v2(b"ls-refs", b"sparkle"), "unexpected line: 'sparkle'"),
         (v2(b"sparkle"), "invalid command 'sparkle'"),
-        (v2(b"object-info", b"type"), "object-info: unexpected line: 'type'"),
+        (v2(b"object-info", b"mode"), "object-info: unexpected line: 'mode'"),
         (v2(b"object-info", b"size", b"oid main"), "expected an object id"),
         (v2(b"fetch", head=(b"command=fetch",)), "already requesting"),
         (v2(b"fetch", head=(b"sparkle=1",)), "unknown capability 'sparkle=1'"),
@@ -487,7 +487,7 @@ def test_v2_object_info_request_and_answer() -> None:
     body = v2(b"object-info", b"size", b"oid " + AX, b"oid " + BX)
     request = fetch_parser.parse_v2_request(body)
     assert request == ObjectInfoRequest((A, B), size=True)
-    answer = object_info.object_info_answer(request, [17, None])
+    answer = object_info.object_info_answer(request, [(17, 3), None])
     assert list(read_all(answer)) == [b"size", AX + b" 17", BX + b" ", Marker.FLUSH]
     assert object_info.object_info_answer(ObjectInfoRequest(), []) == FLUSH
 
