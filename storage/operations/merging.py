@@ -7,6 +7,7 @@ This module chooses the commits to merge and writes the new commits.
 from __future__ import annotations
 
 import contextlib
+import re
 import shutil
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -35,6 +36,7 @@ from quorepo.storage.packs.packfile import TREE
 
 _CONFLICTS_MAX = 1000
 _BASE_MERGES_MAX = 200  # where histories cross again and again
+_CHANGE_ID = re.compile(rb"^change-id (.*)", re.MULTILINE)
 NOBODY = b"quorepo <check@quorepo.invalid> 0 +0000"  # makes the commit that a check discards
 
 
@@ -331,8 +333,9 @@ def _rebase(merger: _Merger, spec: Rebase, conflict: _Conflicted | None = None) 
         author, message, encoding = _author_and_message(merger.objects, commit)
         copied = [commit] if replayed else [commit, *underlying]  # the others descend from it
         tip = merger.objects.add_commit(
-            made, [tip], author, spec.committer, message, encoding, copied=copied, is_derived=True
-        )
+            made, [tip], author, spec.committer, message, encoding,
+            change_id=_change_id(merger.objects, commit), copied=copied, is_derived=True,
+        )  # fmt: skip
         tree = made
         replayed += 1
 
@@ -412,6 +415,15 @@ def _merger(
         failpoint("operations.merge.before_keep")
     finally:
         shutil.rmtree(folder, ignore_errors=True)
+
+
+def _change_id(objects: NewObjects, commit: bytes) -> bytes:
+    """Returns the header by which Jujutsu recognizes a rebased commit; empty if there is none.
+
+    A rebase copies no other unknown header, because it may be a signature or describe the old tree.
+    """
+    found = _CHANGE_ID.search(objects.get(commit)[1].partition(b"\n\n")[0])
+    return found[1] if found else b""
 
 
 def _author_and_message(

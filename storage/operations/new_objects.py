@@ -134,6 +134,7 @@ class NewObjects:
         message: bytes,
         encoding: bytes = b"",
         *,
+        change_id: bytes = b"",
         copied: Sequence[bytes] = (),
         is_derived: bool = False,
     ) -> bytes:
@@ -146,6 +147,7 @@ class NewObjects:
         lines += [b"parent " + parent.hex().encode() for parent in parents]
         lines += [b"author " + author, b"committer " + committer]
         lines += [b"encoding " + encoding] if encoding else []
+        lines += [b"change-id " + change_id] if change_id else []
         content = b"\n".join(lines) + b"\n\n" + message
         if self.signer:
             content = self.signer.signed(self._packs, content, copied, is_derived)

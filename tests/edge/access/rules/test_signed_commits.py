@@ -2,6 +2,7 @@
 
 import asyncio
 import functools
+import re
 import shutil
 import subprocess
 import tempfile
@@ -31,6 +32,7 @@ from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.edge.access.commit_keys import ServerKeys
 from quorepo.storage.errors import ConfigError
 from quorepo.storage.git.signatures import signature_formats
+from quorepo.storage.git.signatures.commit_signatures import with_signature
 from quorepo.types import FileAction, RefUpdate, Resolution, Resolved
 from quorepo.v1 import rule_pb2
 
@@ -341,6 +343,44 @@ def test_a_landing_signs_again_only_what_it_verified(admin, app, work, push, com
     assert not push(LAND)
     with pytest.raises(AssertionError, match="verify-commit"):
         committer()
+
+
+@both_formats
+@pytest.mark.parametrize("way", ["rebase", "landing"])
+def test_a_rebased_commit_keeps_its_change_id_but_not_its_signature(
+    api, admin, app, work, push, committer, tmp_path, way
+):
+    header = "change-id " + "k" * 32
+    signed(work, "topic")
+    payload = re.sub(r"\ngpgsig.*(\n .*)*", f"\n{header}", work.git("cat-file", "-p", "@").stdout)
+    sign = ["ssh-keygen", "-q", "-Y", "sign", "-n", "git", "-f", tmp_path / "key"]
+    signature = subprocess.check_output(sign, input=payload.encode())
+    (tmp_path / "commit").write_bytes(
+        with_signature(payload.encode(), signature, len(work.head()) // 2)
+    )
+    old = work.git("hash-object", "-w", "-t", "commit", str(tmp_path / "commit")).stdout.strip()
+
+    def headers(branch):
+        work.git("fetch", api.under_test.url(app), branch)
+        return work.git("cat-file", "-p", "FETCH_HEAD").stdout.partition("\n\n")[0]
+
+    if way == "landing":
+        assert not push(f"{old}:refs/land/main")
+        branch = "main"
+    else:
+        assert not push(f"{old}:refs/heads/signed", f"{old}:refs/heads/unsigned")
+        admin.operations.rebase(app, "signed", "main", committer=ADA)
+        branch = "signed"
+    assert committer(branch) == "quorepo"
+    assert headers(branch).count("gpgsig") == 1
+    assert header in headers(branch).splitlines()
+
+    if way == "rebase":
+        admin.rules.remove(app.removesuffix("app"), "*")
+        admin.operations.rebase(app, "unsigned", "main", committer=ADA)
+        assert headers("unsigned").splitlines()[4:] == [header]
+        admin.operations.cherry_pick(app, "main", old, committer=ADA, to_ref="refs/heads/picked")
+        assert header not in headers("picked")
 
 
 def test_a_node_without_a_key_lands_what_needs_no_signature(api, app, work, push, monkeypatch):
