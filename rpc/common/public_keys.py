@@ -13,6 +13,17 @@ import re
 LABEL_CHARACTERS_MAX = 200
 _PRIVATE = re.compile(r"PRIVATE KEY( BLOCK)? ?--|PuTTY-User-Key-File")
 _LINE = re.compile(r"((?:ssh|ecdsa|sk)-\S+)\s+AAAA[A-Za-z0-9+/]*=*(\s.*)?")
+_START = re.compile(r"(?<!\S)(?:ssh|ecdsa|sk)-\S+\s+AAAA")
+# The options that sshd(8) allows before a key in authorized_keys.
+_OPTIONS = re.compile(
+    r"^(?:(?:command|environment|expiry-time|from|permit(?:listen|open)|principals|tunnel)=[^=\s]"
+    r"|(?:no-)?(?:\w+-forwarding|\w+-required|cert-authority|pty|restrict|user-rc)[,\s])",
+    re.IGNORECASE | re.MULTILINE,
+)
+# The number of strings in an encoded key, by the start of its type (RFCs 4253, 5656 and 8709, and
+# OpenSSH's PROTOCOL.u2f).
+_STRINGS = {"ssh-ed": 2, "ssh-rsa": 3, "ssh-dss": 5, "ecdsa-": 3, "sk-ssh-": 3, "sk-ecdsa-": 4}
+_PIECES_MAX = 200  # an RSA key of 16,384 bits, at 14 characters a line
 _RFC_4716 = re.compile(
     r"^---- BEGIN SSH2 PUBLIC KEY ----\n((?:(?!---- ).*\n)*)---- END SSH2 PUBLIC KEY ----",
     re.MULTILINE,
@@ -24,6 +35,10 @@ _ANY_PUBLIC = re.compile(
     r"|-- ?BEGIN (\w+ )?(PUBLIC KEY|CERTIFICATE)"
 )
 _WANTED = "give one key as in ~/.ssh/id_ed25519.pub, or as PuTTYgen's 'Save public key' writes it"
+_HAS_OPTIONS = (
+    "has options of authorized_keys, such as from= or command=, which quorepo cannot enforce; "
+    "remove them only if the key may log in without these restrictions"
+)
 CERTIFICATE = (
     "is a certificate, which never logs in here; give the plain key, such as id_ed25519.pub "
     "beside id_ed25519-cert.pub"
@@ -63,7 +78,8 @@ def openpgp_block(content: str | bytes) -> str:
 
 
 def openssh_line(content: str | bytes) -> str:
-    """`TYPE KEY [COMMENT]` of a file in OpenSSH's format or that of RFC 4716. Raises ValueError."""
+    """Returns `TYPE KEY [COMMENT]` for a key in OpenSSH's format, even if its line was wrapped, or
+    in that of RFC 4716. Raises ValueError."""
     text = "\n".join(line for line in public_lines(content, _WANTED) if not line.startswith("#"))
     text = _RFC_4716.sub(lambda block: _from_rfc_4716(block[1]), text)
     if text.startswith("-----BEGIN CERTIFICATE"):
@@ -72,19 +88,57 @@ def openssh_line(content: str | bytes) -> str:
         raise ValueError(
             "is PEM, not an SSH public key; convert it: ssh-keygen -i -m PKCS8 -f FILE"
         )
-    keys = [_LINE.fullmatch(line) for line in text.split("\n")]
-    if not keys[0] or not all(keys):
-        raise ValueError(f"is not a public key; {_WANTED}")
-    if len(keys) > 1:
-        raise ValueError(f"holds {len(keys)} keys; {_WANTED}")
-    if "-cert-" in keys[0][1]:
+    if _OPTIONS.search(text) and holds_public_key(text):
+        raise ValueError(_HAS_OPTIONS)
+
+    text = _unwrapped(text)
+    if (start := _START.match(text)) and "-cert-" in start[0]:
         raise ValueError(CERTIFICATE)
-    return text
+    if "\n" not in text and _LINE.fullmatch(text):
+        return text
+    if (count := len(_START.findall(text))) > 1:
+        raise ValueError(f"holds {count} keys; {_WANTED}")
+    raise ValueError(f"is not a public key; {_WANTED}")
 
 
 def as_label(name: str) -> str:
     """Returns the name or comment in a key as a valid label."""
     return "".join(c if c.isprintable() else " " for c in name[:LABEL_CHARACTERS_MAX])
+
+
+def _unwrapped(text: str) -> str:
+    """Joins a key that a mail or a terminal has wrapped; returns any other text unchanged.
+
+    The breaks may have become spaces, and a comment may look like base64. So only the lengths
+    inside the key tell where it ends.
+    """
+    strings = next((count for start, count in _STRINGS.items() if text.startswith(start)), None)
+    if strings is None:
+        return text
+
+    words = text.split()
+    for end in range(2, min(len(words), _PIECES_MAX + 1) + 1):
+        encoded = "".join(words[1:end])
+        if _is_whole(encoded, strings):
+            comment = " ".join(words[end:])
+            is_wrapped = end > 2 or "\n" in text
+            if is_wrapped and not (holds_public_key(comment) or _START.search(comment)):
+                return f"{words[0]} {encoded} {comment}".rstrip()
+            break
+    return text
+
+
+def _is_whole(encoded: str, strings: int) -> bool:
+    """Whether base64 holds exactly this many strings, each after its length."""
+    try:
+        key = base64.b64decode(encoded, validate=True)
+    except ValueError:
+        return False
+
+    end = 0
+    for _ in range(strings):
+        end += 4 + int.from_bytes(key[end : end + 4])
+    return end == len(key)
 
 
 def _from_rfc_4716(block: str) -> str:

@@ -3,6 +3,7 @@
 import base64
 import json
 import subprocess
+import textwrap
 
 import pytest
 from support.access import add_user
@@ -46,11 +47,46 @@ def test_a_key_of_putty_is_the_same_key(files, encoding):
 
 def test_a_damaged_or_doubled_key_is_refused(files):
     putty = files["putty"]
-    for text in (putty[:-20], putty.replace("AAAA", "AA*A"), f"from=x {files['line']}"):
+    for text in (putty[:-20], putty.replace("AAAA", "AA*A"), f"host {files['line']}"):
         with pytest.raises(ValueError, match="is not a public key"):
             openssh_line(text)
     with pytest.raises(ValueError, match="holds 2 keys"):
         openssh_line(putty * 2)
+    wrapped = textwrap.fill(files["line"], 30)
+    for text in (f"{wrapped}\n{wrapped}", f"{files['line']} one\n{wrapped}"):
+        with pytest.raises(ValueError, match="holds 2 keys"):
+            openssh_line(text)
+    with pytest.raises(ValueError, match="is not a public key"):
+        openssh_line(wrapped.rpartition("\n")[0])
+
+
+@pytest.mark.parametrize("kind", ["ed25519", "ecdsa", "rsa"])
+def test_a_key_is_the_same_wherever_its_line_was_wrapped(tmp_path, kind):
+    subprocess.run(["ssh-keygen", "-q", "-t", kind, "-N", "", "-f", tmp_path / "key"], check=True)
+    name, encoded, *_ = (tmp_path / "key.pub").read_text().split()
+    for comment in ("", " work", " old work laptop"):  # these words are valid base64 too
+        line = f"{name} {encoded}{comment}"
+        for width in range(20, 130):
+            lines = textwrap.wrap(line, width, break_on_hyphens=False)
+            for gap in ("\n", "\r\n  ", " "):
+                assert openssh_line(gap.join(lines)) == line
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "restrict ",
+        "cert-authority ",
+        "No-X11-Forwarding,no-pty ",
+        'command="gitolite-shell zoe",no-port-forwarding ',
+        'from="10.0.0.0/8"\n',
+        'expiry-time="20300101"\t',
+    ],
+)
+def test_the_restrictions_of_authorized_keys_are_never_dropped(files, options):
+    for before in ("", f"{files['line']}\n"):
+        with pytest.raises(ValueError, match="has options of authorized_keys"):
+            openssh_line(before + options + files["line"])
 
 
 @pytest.fixture(params=["command", "argument", "api", "users file", "demo"])
@@ -61,7 +97,7 @@ def offer(request, api, tmp_path, caplog):
         user = add_user(api).user
         if request.param == "api":
             asked = user_pb2.AddKeyRequest(user=user, public_key=text)
-            if "BEGIN SSH2" not in text:
+            if "Zoë" not in text:
                 return api.refused(api.users.AddKey, asked).text
             api.call(api.users.AddKey, asked)
         else:
@@ -100,8 +136,10 @@ def offer(request, api, tmp_path, caplog):
     return to_a_file if request.param in ("users file", "demo") else to_the_node
 
 
-def test_every_place_takes_a_key_of_putty_and_names_what_is_no_key(offer, files):
+def test_every_place_takes_a_wrapped_key_or_puttys_and_names_what_is_no_key(offer, files):
     assert offer(files["putty"]) is None
+    assert offer(textwrap.fill(f"{files['line']} Zoë's laptop: 2030", 40)) is None
+    assert "has options" in offer(f'from="10.0.0.1" {files["line"]}')
     assert "is a certificate" in offer(files["certificate"])
     for kind, name in (("private", "is a private key"), ("ppk", ".ppk")):
         refusal = offer(files[kind])
