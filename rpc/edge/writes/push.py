@@ -114,6 +114,10 @@ _DELETED = (
     "repository {path!r} was deleted a moment ago, and this push builds on its objects; undelete "
     "it, or push again to send all objects"
 )
+_NO_GERRIT = (
+    "hint: a ref below refs/for/ is stored like any other here, and changes no branch; "
+    "to change a branch, push to its name\n"
+)
 _CLOCK_OFF = (
     "the clock of this node is off by hours, or the cluster's time is, so its writes are "
     f"rejected; {NOTHING_CHANGED}; use another node, and tell an admin: quorepo cluster health"
@@ -387,7 +391,13 @@ class _Push:
         return Phase(name, self._pushes.metrics.push_phase(name))
 
     def _explain(self) -> None:
-        """Adds the messages of callbacks to the report, and the phases if the pusher asks."""
+        """Adds hints and callbacks' messages to the report, and the phases if the pusher asks."""
+        for position, status in self._outcome.statuses.items():
+            change = self._changes[position]
+            if change.name.startswith(b"refs/for/") and change.new and isinstance(status, Ok):
+                self._outcome.explanation += _NO_GERRIT
+                break
+
         if (ctx := self._origin.ctx) is not None:
             for message in ctx.messages:
                 self._outcome.explanation += f"{message}\n"
@@ -725,7 +735,6 @@ class _Push:
             for pack in beside_the_log(verified.packs):
                 say(f"Copying the pack to a majority of nodes ({_size(pack.pack_bytes)})\n")
                 await self._transactions.replicate(reservation, pack)
-        say("Waiting for a majority to agree\n")
         self._proposed = True
         series = Series(reservation)
         commit = self._set_refs(verified, verification, series, say)

@@ -176,6 +176,7 @@ class PushParts:
                     push_options=self._push_options,
                     answer=answer,
                     any_names=True,
+                    say=say if len(todo) + len(part) == total else None,  # later parts show a count
                 )
             self._decided += 1
 

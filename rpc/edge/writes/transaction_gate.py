@@ -14,7 +14,7 @@ import collections
 import contextlib
 import copy
 import dataclasses
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from sqlite3 import Connection
 
 from quorepo.cluster.state.lookups.by_key import refs_in
@@ -75,6 +75,7 @@ class Proposal:
     ahead: Sequence[log_pb2.PackAddition] | None = None
     began_empty: bool = False  # the repository had no refs just before the request's first part
     head: bytes = b""  # the default branch that the request gives a new repository
+    say: Callable[[str], None] | None = None  # tells a pusher what the write waits for
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -408,6 +409,8 @@ class Gate:
             proposal.push_options,
             forced=forced,
         )
+        if proposal.say:
+            proposal.say("Waiting for a callback to allow the push\n")
         reason = await self._callbacks.refusal_by(terms.callbacks, pending)
         return dict.fromkeys(new, reason) if reason else {}
 

@@ -207,6 +207,7 @@ class Transactions:
         head: bytes = b"",
         any_names: bool = False,
         walks: Slots | None = None,
+        say: Callable[[str], None] | None = None,
     ) -> log_pb2.TransactionResult:
         """Proposes one transaction; all attempts at one verification carry one request id.
 
@@ -220,6 +221,7 @@ class Transactions:
                 (empty: HEAD follows the branches).
             any_names: the caller has decided which names new refs may have.
             walks: bounds the gate's jobs for workers, for a caller with many transactions.
+            say: gets a line of progress before the wait for callbacks, and for the majority.
 
         Returns:
             Apply's verdict on every change, in their order.
@@ -268,6 +270,7 @@ class Transactions:
                 walks=walks,
                 began_empty=series is not None and series.began_empty,
                 head=head,
+                say=say,
             )
 
             try:
@@ -425,6 +428,8 @@ class Transactions:
         command.transaction.MergeFrom(extras)
         if after_large_entry is not None:
             command.after_large_entry = after_large_entry
+        if proposal.say:
+            proposal.say("Waiting for a majority to agree\n")
         with Phase("commit"):
             return await self._entry_sharing.propose(proposal.reservation.group, command, timeout_s)
 

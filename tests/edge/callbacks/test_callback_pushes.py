@@ -12,9 +12,9 @@ from datetime import timedelta
 import pytest
 from support.access import add_user, mint, outcome, reading, revoke
 from support.callbacks import NO, SECRET, YES, raw, serving_hook
-from support.git import git, refs_of
+from support.git import ENVIRONMENT, git, refs_of
 from support.peer_certificates import authority, now
-from support.waiting import eventually
+from support.waiting import PATIENCE_S, eventually
 
 import quorepo
 from quorepo import errors
@@ -44,6 +44,20 @@ def test_a_callback_is_told_the_push_and_its_text_reaches_the_terminal(
     assert second["refs"] == [{"name": MAIN, "old": old, "new": new, "forced": False}]
     assert (second["user"], second["repository"], second["path"]) == ("admin", app, team)
     assert second["push_options"] == ["ci.skip"]
+
+
+def test_a_push_that_waits_for_a_callback_says_so(api, hook, work, app):
+    may_answer = threading.Event()
+    hook.answer = lambda asked: YES if may_answer.wait(PATIENCE_S) else NO
+    argv = ["git", "push", "--progress", api.under_test.url(app), "main"]
+    with subprocess.Popen(
+        argv, cwd=work.path, env=ENVIRONMENT, stderr=subprocess.PIPE, text=True
+    ) as pushing:
+        first_wait = next((line for line in pushing.stderr if "Waiting" in line), "")
+        may_answer.set()
+        pushing.communicate()
+    assert "Waiting for a callback" in first_wait
+    assert pushing.returncode == 0
 
 
 @pytest.mark.parametrize("size", [10, 500_000], ids=["inline", "file"])

@@ -170,6 +170,20 @@ def test_a_shallow_push_names_where_it_ends_and_is_taken_when_connected(
     assert git("rev-list", "--count", "HEAD", cwd=clone(server.url(path), tmp_path / "full"))
 
 
+def test_a_push_as_to_gerrit_is_told_that_it_changes_no_branch(
+    server: EdgeUnderTest, work: WorkTree, path: str
+) -> None:
+    def hints(*specs: str) -> int:
+        done = work.git("push", server.url(path), *specs, check=False)
+        return done.stderr.count("changes no branch")
+
+    work.commit("first")
+    assert hints("main", "main:refs/forks/main") == 0
+    assert hints("main:refs/for/main", "main:refs/for/other%topic=a") == 1
+    assert hints("main:refs/for/main/refused") == 0
+    assert hints(":refs/for/main") == 0
+
+
 @pytest.mark.parametrize(
     ("step", "line"),
     [
