@@ -61,7 +61,7 @@ def test_the_loop_brings_the_files_that_the_check_misses(api, run, path, tmp_pat
     tree.git("push", "--no-verify", server.url(path), "main")
     missed = run(block("check.git"), "before")
     assert (bool(missed.returncode), oid(b"old").hex() in missed.stderr) == (True, True)
-    moved = run(block("find ."), "folder")
+    moved = run(block("find -L"), "folder")
     assert "FAILED" not in moved.stdout, moved.stderr
     assert run(block("check.git"), "after").returncode == 0
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from support.edge import TOKEN
 from support.git import ENVIRONMENT, GIT3, git, refs_of
+from support.git_lfs import with_git_lfs
 from support.grpc_api import serving_api
 from support.levels import raise_level
 from support.pasting import ROOT, block_with, paste
@@ -148,7 +149,7 @@ def test_a_user_replaces_the_token_that_she_logs_in_with(run, path, tmp_path):
 
 
 def test_moving_in_again_keeps_what_users_have_pushed(run, server, work, path, tmp_path):
-    loop = block_with(MOVING_IN, "find .")
+    loop = block_with(MOVING_IN, "find -L")
     loop = loop.replace("https://git1.example.com:7420/", server.url(""))
     old = work.commit("old")
     git("clone", "--bare", str(work.path), str(tmp_path / "old" / f"{path}.git"))
@@ -180,18 +181,70 @@ def test_an_organization_is_imported_only_from_a_complete_list(run):
     assert import_with("true") == (False, [])
 
 
+def test_a_folder_moves_in_whole_and_the_check_names_what_has_not(
+    run, client, server, work, path, tmp_path
+):
+    loop = block_with(MOVING_IN, "find -L")
+    loop = loop.replace("https://git1.example.com:7420/", server.url(""))
+    check = loop.removesuffix("each_repository copy\n") + block_with(MOVING_IN, "compare()")
+    old, tip = tmp_path / "old", work.commit("first")
+    top = old / path
+    work.git("tag", "-am", "release", "v1")
+    awkward = "ü #1?%41"
+    for place in (top / "plain", top / f"{awkward}.git", tmp_path / "disk" / "large.git"):
+        git("clone", "--mirror", str(work.path), str(place))
+    (top / "archive").symlink_to(tmp_path / "disk")
+    (top / "linked.git").symlink_to(top / "plain")
+    dashed = "-" + path.replace("/", "-")
+    (old / dashed).symlink_to(work.path)  # not bare, and it looks like an option
+    git("init", "--bare", str(top / "empty.git"))
+
+    programs = f"{Path(sys.executable).parent}:{with_git_lfs()['PATH']}"
+
+    def failures(block):
+        done = run(block, folder=old, PATH=programs)
+        found = re.findall("FAILED: ([^,\n]*)", done.stdout)
+        assert (done.returncode == 0) == (not found), done.stderr
+        assert ("all match" in done.stdout) == (block == check and not found)
+        return {name.removeprefix(f"{path}/") for name in found}
+
+    names = {"plain", awkward, "archive/large", "linked"}
+    assert failures(check) == {*names, "empty", dashed}
+    assert not failures(loop)
+    for name in (*(f"{path}/{name}" for name in names), dashed):
+        assert client.commits.get(name).oid == tip
+    assert not failures(check)
+
+    git("update-ref", "refs/notes/late", tip, cwd=tmp_path / "disk" / "large.git")
+    git("clone", "--mirror", str(work.path), str(top / awkward))  # a second one for that path
+    (top / "unmounted").symlink_to(tmp_path / "nothing")
+    (top / "circle").symlink_to(top)
+    unsearched = "a folder could not be searched"
+    assert failures(check) == {"archive/large", awkward, "unmounted", unsearched}
+
+    (tmp_path / "wrong").mkdir()
+    assert run(check, folder=tmp_path / "wrong").returncode != 0
+
+
 def test_servers_match_only_if_both_answer_with_the_same_refs(run, server, work, path, tmp_path):
-    def match(old):
-        done = run(block_with(MOVING_IN, "ls-remote"), OLD_URL=old, NEW_URL=server.url(path))
+    def match(*names):
+        block = block_with(MOVING_IN, "OLD_SERVER")
+        block = block.replace("https://git1.example.com:7420/", server.url(""))
+        done = run(block, OLD_SERVER=str(tmp_path / "old"), names="\n".join(names))
+        assert (done.returncode == 0) == ("all match" in done.stdout)
         return done.returncode == 0
 
-    assert not match(server.url("no/such"))
     work.commit("first")
     git("clone", "--bare", str(work.path), str(tmp_path / "app.git"))
+    git("clone", "--bare", str(work.path), str(tmp_path / "old" / f"{path}.git"))
+    assert not match(path)
     run(block_with(MOVING_IN, "unbundle"))
-    assert match(str(work.path))
+    assert match(path)
+    assert not match("no/such", path)
+    assert not match()
     work.commit("second")
-    assert not match(str(work.path))
+    work.git("push", str(tmp_path / "old" / f"{path}.git"), "main")
+    assert not match(path)
 
 
 @pytest.mark.parametrize("default", ["sha1", "sha256"])
