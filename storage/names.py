@@ -56,6 +56,19 @@ def normalize_path(path: str) -> str:
     return name
 
 
+def names_a_folder(path: str) -> bool:
+    """Whether grants and rules read a path as a folder: `team/`, but not `team/app.git/`."""
+    return path.endswith("/") and not path.rstrip("/").endswith(".git")
+
+
+def slash_warnings(new_path: str) -> list[str]:
+    """Returns a warning if a repository's new path reads as a folder. Raises InvalidArgument."""
+    if not names_a_folder(new_path):
+        return []
+    path = normalize_path(new_path)
+    return [f"the trailing slash is ignored, so {path!a} is the repository, and not its folder"]
+
+
 def _refusal(component: str) -> str:
     """Why this part of a path is refused; empty when it is fine."""
     if not component:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import re
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -78,14 +79,15 @@ def _warning_printer() -> Callable[[str], None] | None:
     context = click.get_current_context(silent=True)
     if context is None or context.resilient_parsing:
         return None
+    return functools.partial(note_once, context)
+
+
+def note_once(context: click.Context, warning: str) -> None:
+    """Prints a warning, unless the command has already printed it."""
     printed = context.meta.setdefault("quorepo.warnings", set())
-
-    def print_once(warning: str) -> None:
-        if warning not in printed:
-            printed.add(warning)
-            note(warning)
-
-    return print_once
+    if warning not in printed:
+        printed.add(warning)
+        note(warning)
 
 
 def _token_of_call(settings: Settings) -> str:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from quorepo.rpc.cli.common.archive_kinds import kind_of
-from quorepo.rpc.cli.common.client import api_client
+from quorepo.rpc.cli.common.client import api_client, note_once
 from quorepo.rpc.cli.common.completers import complete_repository
 from quorepo.rpc.cli.common.failures import (
     EXIT_FAILED,
@@ -96,8 +96,8 @@ def import_(
         raise _failure(operation)
     if lfs != "skip" and (warning := _lfs_warning(operation)):
         note(f"warning: {warning}")
-    for warning in operation.warnings:
-        note(f"warning: {warning}")
+    for warning in operation.warnings:  # the first answer's trailers may have had it too
+        note_once(click.get_current_context(), f"warning: {warning}")
     if operation.lfs and operation.lfs.files:
         note(f"{operation.lfs.files} LFS files came")
     done = f"imported {operation.path}" if operation.state == "done" else f"begun {operation.name}"

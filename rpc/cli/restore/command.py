@@ -10,6 +10,7 @@ import click
 from quorepo.rpc.cli.backup.archive_options import ArchiveOptions, archive_options, located
 from quorepo.rpc.cli.common.moments import PointInTime
 from quorepo.rpc.cli.common.options import Settings, common_options, config_option
+from quorepo.rpc.cli.common.output import warn
 from quorepo.rpc.cli.common.platforms import require_linux
 
 if TYPE_CHECKING:
@@ -100,11 +101,14 @@ def command(
     from quorepo.rpc.cli.restore.repositories import restore_repositories
     from quorepo.rpc.cli.restore.selection import Selection
     from quorepo.storage.errors import InvalidArgument
+    from quorepo.storage.names import slash_warnings
 
     try:
         selection = Selection(repository or below or "", new_path, below is not None, at, timeline)
     except InvalidArgument as error:
         raise click.UsageError(str(error)) from error
+    if new_path and below is None:
+        warn(*slash_warnings(new_path))
     restore_repositories(
         located(source, config, settings), selection, settings, dry_run=dry_run, yes=yes
     )

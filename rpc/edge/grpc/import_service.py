@@ -5,6 +5,7 @@ An operation is known to the node that runs it; the others pass requests about i
 
 from __future__ import annotations
 
+import re
 from collections.abc import AsyncIterator
 from typing import Any, cast
 
@@ -21,6 +22,7 @@ from quorepo.rpc.edge.grpc.conversions import (
     timestamp,
 )
 from quorepo.rpc.edge.grpc.error_status import Context
+from quorepo.rpc.edge.grpc.folder_targets import FolderTargets
 from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.imports.fetching import Source
 from quorepo.rpc.edge.imports.lfs_import import LfsMode
@@ -29,13 +31,14 @@ from quorepo.rpc.edge.members.peer_channels import PeerChannels, was_passed_on
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE, States
 from quorepo.rpc.edge.request.origin import Origin, Origins
+from quorepo.rpc.edge.request.request_context import current_request
 from quorepo.rpc.edge.request.uploads import Incoming, Upload
 from quorepo.rpc.edge.writes.new_repositories import Content, Made, NewRepositories
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.git.protocol.bundle_header import BundleHeaderParser
 from quorepo.storage.limits import StorageLimits
-from quorepo.storage.names import normalize_path
+from quorepo.storage.names import normalize_path, slash_warnings
 from quorepo.v1 import common_pb2, import_pb2, import_pb2_grpc
 
 PB = import_pb2
@@ -44,6 +47,7 @@ _WAIT_S_MAX = 600.0
 _PACK_HEADER_BYTES = 12
 _MESSAGE_CHARACTERS_MAX = 1000
 _ASK_S = 5.0  # for another node to say what it knows
+_NAME_IN_URL = re.compile(r"https?://[^?#]*/([\w-]{1,60})(?:\.git)?/?")
 _OfOperation = PB.GetOperationRequest | PB.WaitOperationRequest | PB.CancelOperationRequest
 _LFS_MODES: dict[int, LfsMode] = {
     PB.LFS_IMPORT_MODE_UNSPECIFIED: "try",
@@ -64,6 +68,7 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
     def __init__(
         self,
         disk: DiskReserve,
+        folder_targets: FolderTargets,
         guard: Guard,
         imports: Imports,
         new_repositories: NewRepositories,
@@ -75,6 +80,7 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
         node: NodeSection,
     ) -> None:
         self._disk = disk
+        self._folder_targets = folder_targets
         self._guard = guard
         self._imports = imports
         self._peers = peers
@@ -93,8 +99,7 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
         proposed."""
         request = ByteRequest(requests, "CreateRepositoryFromBundle")
         header = await request.header()
-        path = normalize_path(header.path)
-        await self._guard.authorize("create", path)
+        path = await self._authorized_target(header.path)
         origin = self._origins.of(header)
         with self._new.recording_outcome("bundle", path) as log_fields:
             made = await self._new.made_before(path, origin)
@@ -108,6 +113,17 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
         return PB.CreateRepositoryFromBundleResponse(
             path=made.path, revision=revision_of(made.revision)
         )
+
+    async def _authorized_target(self, target: str, name: str = "") -> str:
+        """Returns the new repository's normalized path. `name` is its name at the source."""
+        path = normalize_path(target)
+        await self._folder_targets.check(caller(), target, name)
+        await self._guard.authorize("create", path)
+
+        if ctx := current_request():
+            for warning in slash_warnings(target):
+                ctx.warn(warning)
+        return path
 
     async def _from_bundle(self, path: str, origin: Origin, incoming: Incoming) -> Made:
         limits = self._limits
@@ -139,8 +155,7 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
         self, request: PB.ImportRepositoryRequest, context: Context
     ) -> PB.ImportRepositoryResponse:
         """Starts an import from a URL; idempotent by request id."""
-        path = normalize_path(request.path)
-        await self._guard.authorize("create", path)
+        path = await self._authorized_target(request.path, _name_in(request.url))
         if request.lfs not in _LFS_MODES:
             raise InvalidArgument(f"lfs {request.lfs} is unknown")
         operation = await self._imports.start(
@@ -237,6 +252,12 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
             time_left_s(context, timeout_s),
         )
         return answer, "" if answer else f", and node {node} does not know it or does not answer"
+
+
+def _name_in(url: str) -> str:
+    """Returns the repository's name in a URL; empty unless it is a plain name."""
+    found = _NAME_IN_URL.fullmatch(url)
+    return found[1] if found else ""
 
 
 def _order(operation: Operation) -> str:

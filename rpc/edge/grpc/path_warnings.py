@@ -1,4 +1,4 @@
-"""Warns of the integrations and bindings that a repository loses or gets with its path.
+"""Warns of the rules, integrations and bindings that a repository loses or gets with its path.
 
 They are named only to those who may list them: the admins of their paths.
 """
@@ -9,6 +9,7 @@ import dataclasses
 
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.schema.paths import is_temporary
+from quorepo.cluster.state.machine.schema.policy_kinds import RULE
 from quorepo.rpc.edge.access.grants import administers
 from quorepo.rpc.edge.grpc.integrations import Found, Integrations
 from quorepo.rpc.edge.grpc.interceptor import caller
@@ -57,9 +58,10 @@ class PathWarnings:
             stopped = self.integrations.stopped([one._replace(path=now.path) for one in own])
             if old_path == now.path:
                 return stopped
-            return stopped + _bounded(self._moved(now._replace(path=old_path), now))
+            old = now._replace(path=old_path)
+            return stopped + _bounded(self._rules_left(old, now)) + _bounded(self._moved(old, now))
         except Unavailable as error:  # the change itself is done
-            return [f"could not check the integrations and bindings ({error.message})"]
+            return [f"could not check the rules, integrations and bindings ({error.message})"]
 
     def after_fork(self, source: Resource, fork: Resource) -> list[str]:
         """Returns a warning for each binding that covers a fork, but not its source."""
@@ -72,6 +74,14 @@ class PathWarnings:
         entered = [scope for scope in new.scopes[1:] if scope not in old.scopes]
         bindings = self._bindings(new, [new.path, *entered])
         return [_arrival(name, new) for name, paths in bindings.items() if not _covers(paths, old)]
+
+    def _rules_left(self, old: Resource, new: Resource) -> list[str]:
+        left = tuple(scope for scope in old.scopes if scope not in new.scopes)
+        return [
+            f"rule {row.name!r} on {row.scope!r} no longer applies to {new.path!r}"
+            for row in self.directory.rows(access.policies_on, RULE, left)
+            if administers(self.directory, caller(), Resource(row.scope))
+        ]
 
     def _moved(self, old: Resource, new: Resource) -> list[str]:
         left = [scope for scope in old.scopes if scope not in new.scopes]

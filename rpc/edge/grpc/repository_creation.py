@@ -33,6 +33,7 @@ from quorepo.rpc.edge.grpc.conversions import (
     timestamp,
 )
 from quorepo.rpc.edge.grpc.error_status import Context
+from quorepo.rpc.edge.grpc.folder_targets import FolderTargets
 from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.grpc.path_warnings import PathWarnings
 from quorepo.rpc.edge.grpc.repository_queries import repository_message
@@ -56,7 +57,7 @@ from quorepo.storage.errors import (
     Unavailable,
 )
 from quorepo.storage.limits import StorageLimits
-from quorepo.storage.names import normalize_path
+from quorepo.storage.names import AT, normalize_path, slash_warnings
 from quorepo.v1 import common_pb2, repository_pb2
 
 
@@ -70,6 +71,7 @@ class CreationCalls:
         expiries: RepositoryExpiries,
         fork_space: ForkSpace,
         large_entries: LargeEntries,
+        folder_targets: FolderTargets,
         guard: Guard,
         minter: Minter,
         reads: Reads,
@@ -90,6 +92,7 @@ class CreationCalls:
         self._expiries = expiries
         self._fork_space = fork_space
         self._large_entries = large_entries
+        self._folder_targets = folder_targets
         self._guard = guard
         self._minter = minter
         self._reads = reads
@@ -137,7 +140,7 @@ class CreationCalls:
             minted=minting.token(resource) if minting else None,
             repository=made,
             revision=revision_message(view),
-            warnings=self._path_warnings.after(resource),
+            warnings=slash_warnings(path) + self._path_warnings.after(resource),
         )
 
     async def ForkRepository(
@@ -146,8 +149,10 @@ class CreationCalls:
         """Forks a repository. The fork continues when its client goes away."""
         new_path = _target_path(request, "new_path", "fork_target")
         await self._guard.authorize("read", request.path)
+        await self._folder_targets.check(caller(), new_path, request.path.partition(AT)[0])
         await self._guard.authorize("create", new_path)
         origin = self._origins.of(request)
+        warnings = slash_warnings(new_path)
         new_path = normalize_path(new_path)
         self._reads.check_new_path(new_path)
         view = await self._views.open(context, request.path, common_pb2.Consistency())
@@ -171,7 +176,8 @@ class CreationCalls:
             revision=revision_of(made.revision),
             source_revision=revision_of(made.source_revision),
             expire_time=timestamp(made.end_ms) if made.end_ms else None,
-            warnings=self._restrictions.warnings(caller(), transfer, made.repository_id)
+            warnings=warnings
+            + self._restrictions.warnings(caller(), transfer, made.repository_id)
             + self._path_warnings.after_fork(source, resource),
         )
 

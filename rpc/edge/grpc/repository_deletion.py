@@ -48,7 +48,7 @@ from quorepo.storage.errors import (
     NotFound,
     RepositoryNotFound,
 )
-from quorepo.storage.names import normalize_path
+from quorepo.storage.names import normalize_path, slash_warnings
 from quorepo.v1 import common_pb2, repository_pb2
 
 
@@ -185,7 +185,9 @@ class DeletionCalls:
         result = await self._repositories.reservations.take_back(
             reservation, origin, time_left_s(context, PROPOSE_TIMEOUT_S), transfer
         )
-        return self._undeleted(transfer, result)
+        answer = self._undeleted(transfer, result)
+        answer.warnings.extend(slash_warnings(request.path))
+        return answer
 
     async def ListDeletedRepositories(
         self, request: repository_pb2.ListDeletedRepositoriesRequest, context: Context

@@ -20,6 +20,7 @@ from quorepo.rpc.edge.grpc.conversions import (
     revision_of,
 )
 from quorepo.rpc.edge.grpc.error_status import Context
+from quorepo.rpc.edge.grpc.folder_targets import FolderTargets
 from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.grpc.path_warnings import PathWarnings
 from quorepo.rpc.edge.grpc.views import Views
@@ -38,7 +39,7 @@ from quorepo.storage.errors import (
     Rejected,
     RepositoryNotFound,
 )
-from quorepo.storage.names import normalize_path
+from quorepo.storage.names import normalize_path, slash_warnings
 from quorepo.v1 import common_pb2, repository_pb2
 
 _DESCRIPTION_BYTES_MAX = 4096
@@ -52,6 +53,7 @@ class UpdateCalls:
         self,
         access_changes: AccessChanges,
         core: Core,
+        folder_targets: FolderTargets,
         guard: Guard,
         reads: Reads,
         retries: Retries,
@@ -65,6 +67,7 @@ class UpdateCalls:
     ) -> None:
         self._access_changes = access_changes
         self._core = core
+        self._folder_targets = folder_targets
         self._guard = guard
         self._reads = reads
         self._retries = retries
@@ -150,6 +153,7 @@ class UpdateCalls:
                     return await self._renamed(own.result.path)
 
         await self._guard.authorize("admin", request.path)
+        await self._folder_targets.check(identity, request.new_path, request.path)
         await self._guard.authorize("create", request.new_path)
         path = normalize_path(request.path)
         new_path = normalize_path(request.new_path)
@@ -190,6 +194,7 @@ class UpdateCalls:
             raise Rejected("the request id belongs to another rename", unchanged=True)
 
         answer = await self._renamed(result.path)
+        answer.warnings.extend(slash_warnings(request.new_path))
         if transfer and answer.repository_id == view.repository_id:
             answer.warnings.extend(
                 self._restrictions.warnings(identity, transfer, view.repository_id)

@@ -14,7 +14,7 @@ from typing import Literal, NamedTuple, Protocol, cast, get_args
 
 from quorepo.cluster.state.machine.lookups.access import GrantRow
 from quorepo.storage.errors import InvalidArgument
-from quorepo.storage.names import normalize_path
+from quorepo.storage.names import names_a_folder, normalize_path
 
 Action = Literal["read", "write", "create", "delete", "admin"]
 Role = Literal["none", "read", "write", "admin"]
@@ -168,8 +168,7 @@ def normalize_scope(path: str) -> str:
             f"{path[:80]!r} is no path",
             next_step="write team/app for one repository, team/ for all below it, or / for all",
         )
-    is_folder = path.endswith("/") and not path.rstrip("/").endswith(".git")
-    return normalize_path(path) + ("/" if is_folder else "")
+    return normalize_path(path) + ("/" if names_a_folder(path) else "")
 
 
 def checked_name(name: str, what: str) -> str:

@@ -121,6 +121,7 @@ def _repository_service(parts: ReadPath) -> RepositoryService:
         UpdateCalls(
             access_changes=parts.access_changes,
             core=parts.core,
+            folder_targets=parts.folder_targets,
             guard=parts.guard,
             reads=parts.reads,
             retries=parts.retries,
@@ -175,6 +176,7 @@ def _creation_calls(parts: ReadPath) -> CreationCalls:
         expiries=parts.expiries,
         fork_space=parts.fork_space,
         large_entries=parts.large_entries,
+        folder_targets=parts.folder_targets,
         guard=parts.guard,
         minter=parts.minter,
         reads=parts.reads,

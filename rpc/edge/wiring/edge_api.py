@@ -50,6 +50,7 @@ def edge_services(parts: MaintenanceParts) -> list[object]:
         ),
         ImportService(
             disk=parts.disk,
+            folder_targets=parts.folder_targets,
             guard=parts.guard,
             imports=parts.imports,
             new_repositories=parts.new_repositories,

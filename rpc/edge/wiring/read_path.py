@@ -33,6 +33,7 @@ from quorepo.rpc.edge.fetch.bundles import Bundles
 from quorepo.rpc.edge.fetch.fetch import Fetches
 from quorepo.rpc.edge.fetch.fetch_cache import FetchCache, FetchFiles
 from quorepo.rpc.edge.fetch.small_replies import SmallReplies
+from quorepo.rpc.edge.grpc.folder_targets import FolderTargets
 from quorepo.rpc.edge.grpc.foreign_revisions import ForeignRevisions
 from quorepo.rpc.edge.grpc.path_warnings import PathWarnings
 from quorepo.rpc.edge.grpc.ref_restore import RefRestores
@@ -122,6 +123,7 @@ class ReadPath:
     maintenance: Maintenance
     minter: Minter
     path_warnings: PathWarnings
+    folder_targets: FolderTargets
     purges: RepositoryPurges
     push_slots: PushSlots
     pushes: Pushes

@@ -18,6 +18,7 @@ from quorepo.rpc.edge.callbacks.ref_changes import Callbacks
 from quorepo.rpc.edge.config_watch import FsckRules
 from quorepo.rpc.edge.fetch.builds import EdgeBuilds
 from quorepo.rpc.edge.fronts.pool import Fronts
+from quorepo.rpc.edge.grpc.folder_targets import FolderTargets
 from quorepo.rpc.edge.grpc.integrations import Integrations
 from quorepo.rpc.edge.grpc.path_warnings import PathWarnings
 from quorepo.rpc.edge.grpc.ref_restore import RefRestores
@@ -163,6 +164,7 @@ class WritePath(ReadPath):
         )
         self.integrations = Integrations(self.directory, self.owners)
         self.path_warnings = PathWarnings(self.directory, self.integrations)
+        self.folder_targets = FolderTargets(self.directory, self.guard, self.visible_repositories)
         self.minter = Minter(
             access_changes=self.access_changes,
             directory=self.directory,

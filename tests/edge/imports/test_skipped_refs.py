@@ -35,6 +35,12 @@ def test_a_complete_import_has_no_warning(api, path, source):
     assert not imported(api, path, source.url("app.git")).warnings
 
 
+def test_an_import_warns_once_that_it_ignores_a_trailing_slash(api, path, source, tmp_path):
+    run = runner(tmp_path, api.under_test.edge.config.listen.grpc)
+    done = run("repo", "import", f"{path}/", source.url("app.git"))
+    assert (done.exit_code, done.stderr.count("trailing slash")) == (0, 1)
+
+
 def test_a_bundle_warns_of_its_hidden_refs(api, path, history, tmp_path):
     run = runner(tmp_path, api.under_test.edge.config.listen.grpc)
     history.git("bundle", "create", str(tmp_path / "all"), "--all")
