@@ -177,11 +177,13 @@ def _thread_clocks(threads: list[threading.Thread] | None = None) -> dict[thread
     """The CPU time of each living thread, in nanoseconds."""
     clocks = {}
     for thread in threads or threading.enumerate():
-        if thread.native_id is not None:
+        # After a fork, Python 3.11 and 3.12 keep the parent's id in the main thread's `native_id`.
+        native_id = os.getpid() if thread is threading.main_thread() else thread.native_id
+        if native_id is not None:
             # Linux's id of the thread's clock (MAKE_THREAD_CPUCLOCK). pthread_getcpuclockid gives
             # the same id, but may crash for a thread that has just ended.
             with contextlib.suppress(OSError):
-                clocks[thread] = time.clock_gettime_ns(~thread.native_id << 3 | 6)
+                clocks[thread] = time.clock_gettime_ns(~native_id << 3 | 6)
     return clocks
 
 

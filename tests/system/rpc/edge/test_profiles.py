@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import os
 import re
@@ -103,6 +104,25 @@ def test_workers_that_end_and_start_meanwhile_are_in_the_profile(demo, work, pat
     assert "(start of the process)" in functions
     assert path not in str(answer)
     assert process_figures(demo, "n2")["process_cpu_seconds_total", "workers"] > counted
+
+
+def test_a_worker_that_verifies_pushes_shows_its_functions(demo, work, path):
+    """A worker is a fork, whose main thread has its parent's id in Python 3.11 and 3.12."""
+    work.commit("First", {"file": bytes(60_000_000)})  # quick to send, and slow to verify
+    work.git("repack", "-adq")
+    pushes = (f"{path}-{number}" for number in itertools.count())
+
+    def has_functions():
+        with profiling(demo, "n2", 1) as call:
+            while not call.done():
+                work.git("push", demo.url("n2", next(pushes)), "HEAD:refs/heads/main")
+        answer = call.result()
+
+        stacks = (s for one in answer.processes if one.name == "worker" for s in one.stacks)
+        files = {answer.frames[number].file for stack in stacks for number in stack.frames}
+        return any(file.endswith("storage/verify/ingest.py") for file in files)
+
+    eventually(has_functions, what="a sample of a worker's function")
 
 
 def test_a_second_profile_is_refused_until_the_first_ones_client_leaves(demo):
