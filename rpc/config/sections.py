@@ -572,8 +572,8 @@ class StorageSection(Section):
     prune_interval_s: float = Field(
         86_400.0,
         gt=0,
-        description="Seconds between scans for unreachable objects in a repository. A scan reads "
-        "all its commits and trees, in a low-priority process.",
+        description="Seconds between scans for unreachable objects in a repository. Most scans "
+        "only estimate them from lookup tables, and read no history.",
     )
     dead_fraction_max: float = Field(
         0.1,

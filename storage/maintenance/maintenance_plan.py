@@ -27,6 +27,8 @@ RUN_PACKS_MAX: Final = 1000
 REPACK_BYTES_MIN: Final = 512 * 1024
 # Times storage.packs_max. Without a bound, each fork of a fork would add to the packs.
 INHERITED_FACTOR: Final = 2
+# Of so many scans for dead objects, one walks. A walk costs up to thirty estimates.
+TURNS_PER_WALK: Final = 60
 
 
 class PackSize(NamedTuple):
@@ -234,3 +236,16 @@ def turn_of(repository_id: str, time_s: float, interval_s: float) -> int:
     """
     phase = zlib.crc32(repository_id.encode()) / 2**32
     return math.floor(time_s / interval_s - phase)
+
+
+def turns_without_walk(created: int, covered: int) -> range:
+    """Returns the turns in which an estimate of a repository's dead bytes may replace a walk.
+
+    Walks fall due at fixed distances from the turn in which it was `created`, so all nodes agree on
+    them without a record. None is owed for the turns up to `covered`.
+    """
+    first = covered - (covered - created) % TURNS_PER_WALK
+    next_walk = first + TURNS_PER_WALK
+    if next_walk == created:  # a new repository owes no walk
+        next_walk += TURNS_PER_WALK
+    return range(first, next_walk)

@@ -11,7 +11,7 @@ from collections.abc import Collection, Container, Iterable, Iterator
 from quorepo.storage.errors import DamagedPack
 from quorepo.storage.git.objects.tree_modes import KIND_OF
 from quorepo.storage.git.tables.commit_reader import tree_entry_pattern
-from quorepo.storage.lfs_pointer import POINTER_BYTES, parse_pointer
+from quorepo.storage.lfs_pointer import POINTER_BYTES, Pointer, parse_pointer
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TAG, TREE, PackFile
 
@@ -85,10 +85,16 @@ def pointers_to(files: Collection[bytes], packs: PackSet) -> Iterator[tuple[byte
     """
     for pack in packs.packs if files else ():
         for offset, _, oid in pack.iter_entries():
-            if packs.size_at(pack, offset) in POINTER_BYTES and packs.type_at(pack, offset) == BLOB:
-                pointer = parse_pointer(packs.get_at(pack, offset)[1])
-                if pointer is not None and pointer.oid in files:
-                    yield pack.digest, oid, pointer.oid
+            pointer = pointer_at(packs, pack, offset)
+            if pointer is not None and pointer.oid in files:
+                yield pack.digest, oid, pointer.oid
+
+
+def pointer_at(packs: PackSet, pack: PackFile, offset: int) -> Pointer | None:
+    """Returns the LFS pointer that an entry holds, if it holds one."""
+    if packs.size_at(pack, offset) in POINTER_BYTES and packs.type_at(pack, offset) == BLOB:
+        return parse_pointer(packs.get_at(pack, offset)[1])
+    return None
 
 
 class _Walk:

@@ -13,8 +13,12 @@ In a busy repository, one always comes during the first three steps. Their resul
 the objects that existed then, so each replica checks only the new ones, in milliseconds
 (cluster/packs/replacements.py). The last step is therefore cheap, and is retried many times.
 
-An LFS file is removed by the command that drops the last pointer to it. This module also decides
-when a prune is due. Must not know HTTP or gRPC, nor what is in a pack.
+An LFS file is removed by the command that drops the last pointer to it.
+
+This module also decides when a prune is due. Most periodic scans find too little dead, so they may
+stop at an estimate before step 1. In case that is wrong, some turns walk anyway.
+
+Must not know HTTP or gRPC, nor what is in a pack.
 """
 
 from __future__ import annotations
@@ -58,7 +62,7 @@ from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import NotFound, Unavailable
 from quorepo.storage.lfs_pointer import Pointer
 from quorepo.storage.maintenance.maintenance_jobs import Prune, Pruned, Retain
-from quorepo.storage.maintenance.maintenance_plan import turn_of
+from quorepo.storage.maintenance.maintenance_plan import turn_of, turns_without_walk
 from quorepo.storage.packs.pack_set import describe
 from quorepo.storage.processes.logs import fields
 from quorepo.storage.verify.ingest import IngestResult
@@ -83,6 +87,18 @@ class _Options:
     goes_unnamed: Callable[[bytes], bool] = lambda oid: False  # an LFS file without a pointer
     is_automatic: bool = False
     as_of_ms: int = sys.maxsize  # the grace time counts back from this log time at the latest
+    estimate_turns: range | None = None  # an estimate may replace the walk, until these have passed
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Clean:
+    """A revision at which everything was old and too little dead, so that it stays that way."""
+
+    counter: int
+    turns: range | None  # in which that is believed, if it was only estimated
+
+    def holds(self, counter: int, turn: int) -> bool:
+        return counter == self.counter and (self.turns is None or turn in self.turns)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -147,9 +163,9 @@ class Pruning:
         self._storage_config = storage_config
         self._storage = reads.states.reader(GROUP_STORAGE)
         self._checked_s: dict[str, float] = {}  # when repositories were looked at, Unix time
-        # Revisions at which everything was old and too little dead: they stay that way.
-        self._clean: dict[str, int] = {}
-        # The dead bytes that walks found, by `_walk_key`, the last used last. The forks of a
+        self._walked_s: dict[str, float] = {}  # when a walk last found too little dead in them
+        self._clean: dict[str, _Clean] = {}
+        # The dead bytes that scans found, by `_walk_key`, the last used last. The forks of a
         # template would otherwise walk the same history, one after the other.
         self._walked: LRUCache[bytes, Pruned] = LRUCache(_WALKS_KEPT)
 
@@ -181,25 +197,34 @@ class Pruning:
         """Whether a repository is due for an automatic check: once per storage.prune_interval_s, at
         a time of its own. Turns before `since_s` are done. A check from the future does not count.
         """
-        settings = self._storage_config
-        if not settings.prune or self._clean.get(use.repository_id) == use.counter:
+        if not self._storage_config.prune:
             return False
-        last_s = max(since_s, self._checked_s.get(use.repository_id, 0.0))
-        interval_s = settings.prune_interval_s
-        return turn_of(use.repository_id, self._now_s(), interval_s) != turn_of(
-            use.repository_id, last_s, interval_s
-        )
 
-    async def prune_if_worthwhile(self, repository_id: str, path: str, origin: Origin) -> None:
-        """Prunes a repository if enough of it is unreachable. Raises as `prune`."""
+        turn = self._turn(use.repository_id, self._now_s())
+        clean = self._clean.get(use.repository_id)
+        if clean is not None and clean.holds(use.counter, turn):
+            return False
+
+        last_s = max(since_s, self._checked_s.get(use.repository_id, 0.0))
+        return turn != self._turn(use.repository_id, last_s)
+
+    async def prune_if_worthwhile(
+        self, repository_id: str, path: str, origin: Origin, *, since_s: float | None = None
+    ) -> None:
+        """Prunes a repository if enough of it is unreachable. Raises as `prune`.
+
+        Only a periodic scan may rely on an estimate. It gives `since_s`, as for `is_due`.
+        """
         settings = self._storage_config
         started_s = self._now_s()
+        turns = None if since_s is None else await self._estimate_turns(repository_id, since_s)
         backlog_bytes = max(1, await self._pack_switch.backlog_budget())
         options = _Options(
             None,
             settings.dead_fraction_max,
             min(settings.consolidation_bytes_max, backlog_bytes),
             is_automatic=True,
+            estimate_turns=turns,
         )
         await self._prune(path, origin, options, silent)
         self._checked_s[repository_id] = started_s  # one that failed is tried again before
@@ -210,12 +235,28 @@ class Pruning:
 
     def forget(self, known: Container[str]) -> None:
         """Drops what is remembered of repositories that are not `known` any more."""
-        for table in (self._checked_s, self._clean):
+        for table in (self._checked_s, self._walked_s, self._clean):
             for repository_id in [one for one in table if one not in known]:
                 del table[repository_id]
 
     def _now_s(self) -> float:
         return self._clock.now_ms() / 1000
+
+    def _turn(self, repository_id: str, time_s: float) -> int:
+        return turn_of(repository_id, time_s, self._storage_config.prune_interval_s)
+
+    async def _estimate_turns(self, repository_id: str, since_s: float) -> range | None:
+        """Returns the turns until the repository's next walk, or None if that is due."""
+        row = await asyncio.to_thread(self._storage.repository, repository_id)
+        if row is None:
+            return None
+
+        covered_s = max(since_s, self._walked_s.get(repository_id, 0.0))
+        turns = turns_without_walk(
+            created=self._turn(repository_id, row.created_ms / 1000),
+            covered=self._turn(repository_id, covered_s),
+        )
+        return turns if self._turn(repository_id, self._now_s()) in turns else None
 
     def _horizon_ms(self, state: Connection, options: _Options) -> int:
         now_ms = min(log_time_ms(state), options.as_of_ms)
@@ -284,12 +325,8 @@ class Pruning:
 
         job = await self._job(view, candidates, options)
         pruned = await self._run_job(view, candidates, job, options, progress)
-
-        # Time alone makes nothing more unreachable here, so `is_due` can skip this revision.
-        # But a spared pack may stop being shared while the revision stays.
-        is_clean = pruned.dead_bytes < job.dead_bytes_min and not pruned.spares_shared
-        if candidates.is_all_old and is_clean:
-            self._clean[view.repository_id] = candidates.roots.counter
+        if pruned.dead_bytes < job.dead_bytes_min:
+            self._note_little_dead(view.repository_id, candidates, pruned, options)
 
         if not pruned.removed and not pruned.files:
             return None
@@ -302,6 +339,19 @@ class Pruning:
             files=pruned.files[: self._files_max],
             files_left=pruned.files[self._files_max :],
         )
+
+    def _note_little_dead(
+        self, repository_id: str, candidates: _Candidates, pruned: Pruned, options: _Options
+    ) -> None:
+        """Remembers which later scans and walks this result makes needless."""
+        if not pruned.is_estimate:
+            self._walked_s[repository_id] = self._now_s()
+
+        # Time alone makes nothing more unreachable here, so `is_due` can skip this revision.
+        # But a spared pack may stop being shared while the revision stays.
+        if candidates.is_all_old and not pruned.spares_shared:
+            turns = options.estimate_turns if pruned.is_estimate else None
+            self._clean[repository_id] = _Clean(candidates.roots.counter, turns)
 
     async def _claim_candidates(self, view: RepositoryView, options: _Options) -> _Candidates:
         """Finds the packs and LFS files from before the grace time, and claims those packs.
@@ -386,6 +436,7 @@ class Pruning:
             old_files=candidates.files,
             unnamed=candidates.unnamed,
             shared=shared,
+            may_estimate=options.estimate_turns is not None,
         )
 
     async def _run_job(
@@ -398,7 +449,7 @@ class Pruning:
     ) -> Pruned:
         """Has a worker find the unreachable objects, and write the new pack into quarantine.
 
-        A prune with a threshold skips that if a walk with the same inputs found too little. So a
+        A prune with a threshold skips that if a scan with the same inputs found too little. So a
         remembered result can only prevent a deletion, and never cause one.
         """
         # The packs of the roots' revision, which may be newer than the view's.
@@ -407,6 +458,8 @@ class Pruning:
 
         key = await asyncio.to_thread(_walk_key, job, digests)
         earlier = self._walked.pop(key, None)
+        if earlier is not None and earlier.is_estimate and not job.may_estimate:
+            earlier = None
 
         if options.dead_part and earlier is not None and earlier.dead_bytes < job.dead_bytes_min:
             pruned = earlier
@@ -415,7 +468,9 @@ class Pruning:
             pruned = await self._pack_switch.build(job, repository, replaced_bytes, progress)
             self._report(view.repository_id, pruned, candidates.repository_bytes)
 
-        self._walked[key] = Pruned(pruned.dead_bytes, spares_shared=pruned.spares_shared)
+        self._walked[key] = Pruned(
+            pruned.dead_bytes, spares_shared=pruned.spares_shared, is_estimate=pruned.is_estimate
+        )
         return pruned
 
     async def _shared(self, repository_id: str, rows: Sequence[PackRow]) -> frozenset[bytes]:
@@ -429,7 +484,7 @@ class Pruning:
             "looked for dead objects",
             extra=fields(
                 repository=repository_id, dead_bytes=answer.dead_bytes, of_bytes=all_bytes,
-                worth_it=bool(answer.removed),
+                worth_it=bool(answer.removed), estimated=answer.is_estimate,
             ),
         )  # fmt: skip
 

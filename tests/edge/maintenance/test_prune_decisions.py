@@ -16,7 +16,10 @@ from support.state.lfs_files import adding
 from quorepo.cluster.state.rows import PackUse
 from quorepo.internal.v1 import log_pb2
 from quorepo.internal.v1.core_pb2 import CoreCondition
+from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.errors import NotFound, Unavailable
+from quorepo.storage.maintenance.maintenance_jobs import Pruned
+from quorepo.storage.maintenance.maintenance_plan import TURNS_PER_WALK
 from quorepo.types import FileAction
 
 HOUR_S, DAY_S = 3600, 86_400
@@ -76,9 +79,14 @@ class Repository:
         self.clock.days += 2
         self.propose(end_retention={"repository_id": self.view.repository_id, "only_time": True})
 
-    def prune_automatically(self):
+    def prune_automatically(self, **options):
         origin = self.node.edge.origins.new("node:n1")
-        self.node.do(self.pruning.prune_if_worthwhile(self.view.repository_id, self.path, origin))
+        repository_id = self.view.repository_id
+        self.node.do(self.pruning.prune_if_worthwhile(repository_id, self.path, origin, **options))
+
+    def scan(self):
+        """Runs the periodic scan of a node that has led since the repository was created."""
+        self.prune_automatically(since_s=self.view.row.created_ms / 1000)
 
     def is_due(self):
         row = self.view.row
@@ -111,6 +119,91 @@ def walks(api, monkeypatch):
     switch = api.under_test.edge.pack_switch
     monkeypatch.setattr(switch, "build", mock.AsyncMock(wraps=switch.build))
     return switch.build
+
+
+@pytest.fixture
+def wrong_tables(walks):
+    """Every estimate finds nothing dead."""
+    walks.side_effect = lambda job, *_: (
+        Pruned(0, is_estimate=True) if job.may_estimate else mock.DEFAULT
+    )
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_wrong_estimates_put_off_a_prune_only_until_the_next_walk(
+    repository, dead, wrong_tables, restarts, monkeypatch, tmp_path
+):
+    node, pruning, repository_id = (
+        repository.node,
+        repository.pruning,
+        repository.view.repository_id,
+    )
+    maintenance, is_due = node.edge.maintenance, pruning.is_due
+    monkeypatch.setattr(  # the other tests' repositories are left alone
+        pruning,
+        "is_due",
+        lambda use, since_s: use.repository_id == repository_id and is_due(use, since_s),
+    )
+
+    def start():
+        """Keeps only the schedule's file, as a restart or a later term does."""
+        maintenance._rounds = Schedule(
+            tmp_path, "prune", DAY_S, first_s=DAY_S, clock=maintenance._now_s
+        )
+        maintenance._turns_since_s = None
+        pruning.forget(set())
+        pruning._walked.clear()
+
+    start()
+    for age_days in range(2, TURNS_PER_WALK + 1, 2):
+        assert dead in repository.view.packs
+        if restarts:
+            start()
+        node.do(maintenance._prune_next())
+        if age_days < TURNS_PER_WALK:
+            repository.pass_days()
+    assert dead not in repository.view.packs
+
+
+def test_a_periodic_scan_prunes_at_once_what_its_estimate_finds(repository, dead):
+    repository.scan()
+    assert dead not in repository.view.packs
+
+
+def test_after_a_walk_the_periodic_scans_estimate_again(repository, walks):
+    repository.clock.days += TURNS_PER_WALK
+    for _ in range(2):
+        repository.commit("main")
+        repository.pass_days()
+        repository.scan()
+    assert [call.args[0].may_estimate for call in walks.call_args_list] == [False, True]
+
+
+def test_an_unchanged_repository_is_estimated_once_and_walked_once(repository):
+    repository.pass_days()
+    repository.scan()
+    repository.pass_days()
+    assert not repository.is_due()
+
+    repository.clock.days += TURNS_PER_WALK
+    assert repository.is_due()
+    repository.scan()
+    repository.clock.days += TURNS_PER_WALK
+    assert not repository.is_due()
+
+
+@pytest.mark.parametrize("cause", ["a size limit", "a prune", "an erasure"])
+def test_only_a_periodic_scan_relies_on_an_estimate(api, repository, dead, wrong_tables, cause):
+    repository.scan()
+    assert dead in repository.view.packs
+
+    if cause == "a size limit":
+        repository.prune_automatically()
+    elif cause == "a prune":
+        run_maintenance(api, repository.path, "prune", grace_s=None)
+    else:
+        repository.client.repositories.erase(repository.path)
+    assert dead not in repository.view.packs
 
 
 def test_a_clean_repository_is_not_due_until_it_changes(repository):
