@@ -86,7 +86,10 @@ class ObjectFormat(enum.Enum):
 
     @classmethod
     def from_number(cls, number: int) -> ObjectFormat:
-        """The format with that number in log.proto. Raises InvalidArgument for any other number."""
+        """The format with that number in log.proto. 0, which an undecided repository has, reads
+        as SHA-1. Raises InvalidArgument for any other number."""
+        if number == 0:
+            return cls.SHA1
         for candidate in cls:
             if candidate.number == number:
                 return candidate

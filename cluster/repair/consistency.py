@@ -21,6 +21,7 @@ from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP, ROLES, rejec
 from quorepo.cluster.state.machine.repositories import DEFAULT_HEAD
 from quorepo.cluster.state.machine.schema.policy_kinds import REWIND, RULE, VALID_SINCE, WEBHOOK
 from quorepo.cluster.state.machine.schema.recovery import current_timeline
+from quorepo.cluster.state.machine.schema.special_values import UNDECIDED_FORMAT
 from quorepo.cluster.state.sums.tables import tables_in
 from quorepo.internal.v1 import log_pb2, webhook_pb2
 from quorepo.storage.errors import DamagedState
@@ -154,6 +155,8 @@ def _repository_fixes(columns: dict[str, dict[str, str]], timeline: int) -> Iter
         "unknown object formats corrected",
         f"UPDATE repositories AS r SET object_format = {_OBJECT_FORMAT} WHERE object_format"
         f" NOT IN ({log_pb2.OBJECT_FORMAT_SHA1}, {log_pb2.OBJECT_FORMAT_SHA256})"
+        f" AND (object_format != {UNDECIDED_FORMAT} OR EXISTS (SELECT 1 FROM refs {_OWN})"
+        f"  OR EXISTS (SELECT 1 FROM packs {_OWN}))"
         " RETURNING repository_id",
     )
     yield (

@@ -20,7 +20,7 @@ from quorepo.cluster.repair.salvage import Loss
 from quorepo.cluster.state.machine.apply import load_position
 from quorepo.cluster.state.machine.commands import decode_command
 from quorepo.cluster.state.machine.packs import add_packs
-from quorepo.cluster.state.machine.schema.special_values import INHERITED_COUNTER
+from quorepo.cluster.state.machine.schema.special_values import INHERITED_COUNTER, UNDECIDED_FORMAT
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.inventory import pack_folder, packs_in
 from quorepo.storage.disk.layout import GroupLayout
@@ -82,11 +82,13 @@ def _strays(
     if not losses:
         return
 
-    # At revision 0, only a fork has packs. Any other's are of unapplied entries.
+    # At revision 0, only a fork has packs, and an undecided repository has none. Any others are of
+    # unapplied entries.
     repositories = state.execute(
         "SELECT repository_id, object_format, counter, forked_from FROM repositories"
         " WHERE (deleted_ms IS NULL OR purge_ms > (SELECT log_time_ms FROM position))"
-        " AND (counter > 0 OR forked_from IS NOT NULL)"
+        " AND (counter > 0 OR forked_from IS NOT NULL) AND object_format != ?",
+        (UNDECIDED_FORMAT,),
     )
     for key, number, counter, source in repositories.fetchall():
         if not (own_losses := [loss for loss in losses if loss.touches(key)]):

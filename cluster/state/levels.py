@@ -17,6 +17,7 @@ LEVEL_MIN = 1  # of a new cluster, until all its members have registered
 LEVEL = 16  # of this program
 LABEL_LEVEL = 14  # of `Command.actor_label`
 TURN_LEVEL = 16  # of `Command.after_large_entry`
+UNDECIDED_LEVEL = 16  # of a `CreateRepository` without an object format
 
 # The level that each kind of command needs. A member with a lower level exits on such an entry.
 # The kinds of levels 1 to 4 are not listed, because every release knows them. Nor are the fields

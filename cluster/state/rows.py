@@ -138,6 +138,7 @@ class RepositoryRow:
     purge_ms: int | None = None  # of a tombstone: from then on it can't be taken back
     deleted_path: str | None = None  # of a tombstone: the path that named it
     forked_from: str | None = None  # repository id of a fork's source
+    is_undecided: bool = False  # it is empty, and its first push may choose another format
 
     @property
     def deleted(self) -> bool:
@@ -180,7 +181,6 @@ class RepositoryChanges:
 
 def repository_row(row: Sequence[Any]) -> RepositoryRow:
     """Builds a RepositoryRow from columns in field order, with the object format as a number."""
-    identity, incarnation, counter, object_format, *rest = row
-    return RepositoryRow(
-        identity, incarnation, counter, ObjectFormat.from_number(object_format), *rest
-    )
+    identity, incarnation, counter, number, *rest = row
+    rest.append(number == 0)  # `UNDECIDED_FORMAT`
+    return RepositoryRow(identity, incarnation, counter, ObjectFormat.from_number(number), *rest)

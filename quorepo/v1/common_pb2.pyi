@@ -28,14 +28,14 @@ class _ObjectFormat:
 class _ObjectFormatEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ObjectFormat.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     OBJECT_FORMAT_UNSPECIFIED: _ObjectFormat.ValueType  # 0
-    """when creating: SHA-1"""
+    """when creating: that of the first push (SHA-1 below level 16)"""
     OBJECT_FORMAT_SHA1: _ObjectFormat.ValueType  # 1
     OBJECT_FORMAT_SHA256: _ObjectFormat.ValueType  # 2
 
 class ObjectFormat(_ObjectFormat, metaclass=_ObjectFormatEnumTypeWrapper): ...
 
 OBJECT_FORMAT_UNSPECIFIED: ObjectFormat.ValueType  # 0
-"""when creating: SHA-1"""
+"""when creating: that of the first push (SHA-1 below level 16)"""
 OBJECT_FORMAT_SHA1: ObjectFormat.ValueType  # 1
 OBJECT_FORMAT_SHA256: ObjectFormat.ValueType  # 2
 Global___ObjectFormat: _TypeAlias = ObjectFormat  # noqa: Y015

@@ -66,6 +66,7 @@ class Repository(_message.Message):
     repository_id: _builtins.str
     """never reused, survives a rename"""
     object_format: _common_pb2.ObjectFormat.ValueType
+    """SHA-1 until the first push, if none was chosen"""
     head: _builtins.bytes
     """full name of the ref that HEAD points to; it may not exist yet"""
     ref_count: _builtins.int

@@ -92,6 +92,7 @@ def test_all_nodes_go_back_with_all_that_was_written_meanwhile(release, former, 
             demo.switch("n2", OURS)
             demo.switch("n3", OURS)
             pusher.wait_for_another()
+            demo.cli("repo", "create", "empty")  # without a format, which the former could refuse
             demo.cli("cluster", "verify")  # under writes; it fails for a node that is not compared
             maintain(demo, work, tmp_path / "dead")
             assert ("is held by n1, n2, n3" in demo.cli("status").stdout) == holds
@@ -112,6 +113,7 @@ def test_all_nodes_go_back_with_all_that_was_written_meanwhile(release, former, 
             demo.wait_until_whole()  # n1 reconnects to n3's API up to half a second after it serves
             demo.cli("tier", "evict", "kept", "--yes")
         grow(demo, work, 1)
+        work.git("push", "-q", demo.url("n2", "empty"), "main")
         demo.cli("repo", "optimize", "kept")
         kept = {"refs/heads/main": work.git("rev-parse", "main").stdout.strip()}
         for name in demo.nodes:

@@ -157,7 +157,7 @@ def _copy_refs(connection: sqlite3.Connection, source_id: str, fork_id: str) -> 
 
 def _with_packs(context: Context, repository: Repository, result: log_pb2.Result) -> Applied:
     """Returns `result`, with all the repository's packs listed for promotion to its folder."""
-    object_format = object_format_of(repository.object_format)
+    object_format = object_format_of(repository.shown_format)
     assert object_format is not None
     rows = context.connection.execute(
         "SELECT digest FROM packs WHERE repository_id = ? ORDER BY digest",

@@ -152,11 +152,11 @@ def _refuse(
 ) -> log_pb2.Result | None:
     if repository.deleted_ms is not None:
         return repositories.deleted(repository.repository_id).result
-    if command.object_format != repository.object_format:
+    if command.object_format != repository.shown_format:
         return rejection(
             log_pb2.REJECTION_REASON_OBJECT_FORMAT,
             f"object format {command.object_format} named,"
-            f" the repository has {repository.object_format}",
+            f" the repository has {repository.shown_format}",
         )
     if problem := _problem(command):
         return rejection(log_pb2.REJECTION_REASON_INVALID, problem)
@@ -263,7 +263,7 @@ def _replace(context: Context, repository: Repository, kind: str, command: _Repl
     effect = [b"%d" % repository.prune_epoch, b"%d" % len(command.removed), *command.removed]
     effect += [pack.digest for pack in command.added]
     repository = repositories.advance(context, repository, kind, effect)
-    object_format = object_format_of(repository.object_format)
+    object_format = object_format_of(repository.shown_format)
     assert object_format is not None
     result = log_pb2.RepositoryResult(
         repository_id=repository_id, revision=repositories.revision_of(repository)

@@ -21,7 +21,7 @@ from quorepo.cluster.state.machine.effects import Applied, Context, next_checksu
 from quorepo.cluster.state.machine.repository_row import Repository
 from quorepo.cluster.state.machine.schema.recovery import current_timeline
 from quorepo.cluster.state.machine.schema.row_checks import check_rows
-from quorepo.cluster.state.machine.schema.special_values import EVICTED_MS
+from quorepo.cluster.state.machine.schema.special_values import EVICTED_MS, UNDECIDED_FORMAT
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.git.protocol.refnames import check_ref_name
 
@@ -103,6 +103,14 @@ def _moved(
         ),
     )
     return repository
+
+
+def decide_format(context: Context, repository: Repository) -> None:
+    """Stores the object format that `repository` has in place of an undecided one."""
+    context.connection.execute(
+        "UPDATE repositories SET object_format = ? WHERE repository_id = ?",
+        (repository.object_format, repository.repository_id),
+    )
 
 
 def record_transaction(context: Context, repository: Repository, kind: str) -> None:
@@ -191,7 +199,8 @@ def create(context: Context, command: log_pb2.CreateRepository) -> Applied:
         return deleted(repository_id)
     if existing is not None:
         return exists(repository_id)
-    if object_format_of(command.object_format) is None:
+    is_undecided = command.object_format == UNDECIDED_FORMAT
+    if not is_undecided and object_format_of(command.object_format) is None:
         return Applied(
             rejection(
                 log_pb2.REJECTION_REASON_OBJECT_FORMAT,

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 
+from quorepo.cluster.state.machine.schema.special_values import UNDECIDED_FORMAT
+from quorepo.internal.v1 import log_pb2
+
 UPDATE_REPOSITORY = (
     "UPDATE repositories SET counter = ?, checksum = ?, head = ?, head_open = ?,"
     " deleted_ms = ?, detached_head = ?, description = ?, read_only = ?, purge_ms = ?,"
@@ -31,6 +34,16 @@ class Repository:
     purge_ms: int | None = None
     deleted_path: str | None = None
     forked_from: str | None = None
+
+    @property
+    def is_undecided(self) -> bool:
+        """Whether the first ref or pack will decide the object format."""
+        return self.object_format == UNDECIDED_FORMAT
+
+    @property
+    def shown_format(self) -> int:
+        """The object format that readers see: SHA-1 while it is undecided."""
+        return log_pb2.OBJECT_FORMAT_SHA1 if self.is_undecided else self.object_format
 
     def moved_to(self, counter: int, checksum: bytes) -> Repository:
         """Returns a copy at another revision. It avoids `replace`, which is slow."""

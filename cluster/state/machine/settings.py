@@ -85,7 +85,7 @@ def _target_problem(command: log_pb2.SetHead, repository: Repository) -> str | N
     if branch and not _is_branch(branch):
         return f"HEAD can't point to {branch!a}: it is no branch name"
 
-    object_format = object_format_of(repository.object_format)
+    object_format = object_format_of(repository.shown_format)
     if oid and (object_format is None or len(oid) != object_format.hash_bytes or not any(oid)):
         return f"HEAD can't point to {oid.hex()}: it is no object id"
     return None

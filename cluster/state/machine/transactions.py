@@ -11,7 +11,8 @@ prune epoch that the transaction names (cluster/DESIGN.md, invariant 6).
 
 HEAD of a repository that was created without a default branch follows the first transaction that
 creates branches: main, else master, else the first of them. HEAD's branch may be deleted; the edge
-decides on policy.
+decides on policy. Likewise, an undecided repository takes the object format of the first
+transaction that sets a ref or adds a pack.
 
 Pure, see apply.py.
 """
@@ -73,6 +74,9 @@ def _transact(
     repository = existing or repositories.new_repository(
         context, repository_id, command.object_format, command.head
     )
+    if existing is not None and existing.is_undecided:
+        named = command.object_format or existing.shown_format
+        repository = dataclasses.replace(existing, object_format=named)
     if repository.read_only:
         return repositories.read_only(repository_id)
     if refused := _refuse(command, repository, shared):
@@ -96,10 +100,14 @@ def _transact(
     if not changes:
         return Applied(_result(repositories.revision_of(repository), results))
 
-    if existing is None:
-        repositories.insert(context.connection, repository)
     # A transaction that only deletes adds no shared pack: its prune epoch was not compared.
     packs = [*command.packs_added, *(shared.packs if sets_a_ref else ())]
+    if existing is None:
+        repositories.insert(context.connection, repository)
+    elif existing.is_undecided and (sets_a_ref or packs):
+        repositories.decide_format(context, repository)
+    else:  # deleting refs that do not exist decides nothing
+        repository = existing
     repository = _change(context, repository, changes, packs)
 
     revision = repositories.revision_of(repository)
@@ -112,7 +120,7 @@ def _with_pack_effects(
 ) -> Applied:
     """Returns `result` with the work for the disk: store inline packs, and promote the others."""
     repository_id = repository.repository_id
-    object_format = object_format_of(repository.object_format)
+    object_format = object_format_of(repository.shown_format)
     assert object_format is not None
 
     # This includes packs that the repository already has. That costs nothing, and a replica whose

@@ -528,6 +528,7 @@ class CreateRepository(_message.Message):
     END_FIELD_NUMBER: _builtins.int
     repository_id: _builtins.str
     object_format: Global___ObjectFormat.ValueType
+    """level 16: UNSPECIFIED leaves it to the first ref or pack"""
     default_branch: _builtins.bytes
     """full ref name; empty: follows the first push"""
     @_builtins.property
@@ -864,7 +865,7 @@ class Transaction(_message.Message):
     create_if_missing: _builtins.bool
     """Push-to-create: the repository comes into being when at least one ref is set."""
     object_format: Global___ObjectFormat.ValueType
-    """used when the repository is created here"""
+    """of its ids; a new or undecided repository takes it"""
     verified_revision: _builtins.int
     """revision counter at which connectivity was checked"""
     prune_epoch: _builtins.int

@@ -172,9 +172,7 @@ def command() -> None:
 @click.option(
     "--object-format",
     type=click.Choice(["sha1", "sha256"]),
-    default="sha1",
-    show_default=True,
-    help="Hash algorithm for object ids; cannot be changed later.",
+    help="Hash algorithm for object ids, which cannot be changed; default: set by the first push.",
 )
 @_lifetime_option("--expires-in")
 @mint_option
@@ -184,7 +182,7 @@ def command() -> None:
 def create(
     path: str,
     default_branch: str,
-    object_format: ObjectFormat,
+    object_format: ObjectFormat | None,
     expires_in_s: float | None,
     mint: Mint | None,
     exist_ok: bool,
@@ -200,7 +198,7 @@ def create(
     """
     options: dict[str, Any] = {
         "default_branch": default_branch,
-        "object_format": object_format,
+        "object_format": object_format or "",
         "expires_in_s": expires_in_s,
         "request_id": request_id,
     }
@@ -208,9 +206,10 @@ def create(
     def find() -> Iterator[tuple[Repository, Comparison]]:
         found = client.repositories.get(path)
         head = text(found.head).removeprefix("refs/heads/")
-        # Without the option, the first push chooses the branch.
+        # Without these options, the first push chooses.
         heads = head, default_branch.removeprefix("refs/heads/") or head
-        own = {"--default-branch": heads, "--object-format": (found.object_format, object_format)}
+        formats = found.object_format, object_format or found.object_format
+        own = {"--default-branch": heads, "--object-format": formats}
         yield found, {**own, **_compare(found, "", expires_in_s)}
 
     minted, existed = None, False

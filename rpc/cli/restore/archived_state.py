@@ -36,7 +36,7 @@ class ArchivedRepository:
 
     @property
     def object_format(self) -> ObjectFormat:
-        found = object_format_of(self.row.object_format)
+        found = object_format_of(self.row.shown_format)
         assert found is not None, "apply refuses other formats"
         return found
 

@@ -66,7 +66,7 @@ class Plan:
         return (
             live is not None
             and (live.description, live.read_only) == (row.description, row.read_only)
-            and live.object_format == self.former.object_format.value
+            and (row.is_undecided or live.object_format == self.former.object_format.value)
         )
 
     @property

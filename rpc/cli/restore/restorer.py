@@ -120,7 +120,7 @@ class Restorer:
             path,
             # The API takes a name that `git branch` refuses only once the push has made the branch.
             default_branch=b"" if row.head_open or check_new_name(row.head) else row.head,
-            object_format=former.object_format.value,
+            object_format="" if row.is_undecided else former.object_format.value,
         )
         if not live_repository(client, path):
             raise Rejected(

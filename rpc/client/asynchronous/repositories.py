@@ -35,10 +35,10 @@ from quorepo.v1 import access_pb2, common_pb2
 from quorepo.v1 import repository_pb2 as pb
 
 _FORMATS = {
+    "": common_pb2.OBJECT_FORMAT_UNSPECIFIED,
     "sha1": common_pb2.OBJECT_FORMAT_SHA1,
     "sha256": common_pb2.OBJECT_FORMAT_SHA256,
 }
-_ANY_FORMAT = {"": common_pb2.OBJECT_FORMAT_UNSPECIFIED, **_FORMATS}
 _ARCHIVES = {
     "tar": pb.ARCHIVE_FORMAT_TAR,
     "tar.gz": pb.ARCHIVE_FORMAT_TAR_GZ,
@@ -62,11 +62,11 @@ class Repositories:
         path: str,
         *,
         default_branch: str | bytes = "",
-        object_format: ObjectFormat = "sha1",
+        object_format: ObjectFormat | Literal[""] = "",
         expires_in_s: float | None = None,
         request_id: str | None = None,
     ) -> Repository:
-        """Makes an empty repository; `object_format` is "sha1" or "sha256".
+        """Makes an empty repository. Without `object_format`, its first push decides that.
 
         With `expires_in_s` it has an expiry from the start; see `expire`.
 
@@ -87,7 +87,7 @@ class Repositories:
         ttl_s: float | None = None,
         also_read: str | Sequence[str] = (),
         default_branch: str | bytes = "",
-        object_format: ObjectFormat = "sha1",
+        object_format: ObjectFormat | Literal[""] = "",
         expires_in_s: float | None = None,
         request_id: str | None = None,
     ) -> tuple[Repository, MintedToken]:
@@ -103,7 +103,7 @@ class Repositories:
         self,
         target: pb.CreateTarget,
         default_branch: str | bytes,
-        object_format: ObjectFormat,
+        object_format: ObjectFormat | Literal[""],
         request_id: str | None,
         mint: access_pb2.MintOptions | None = None,
     ) -> pb.CreateRepositoryResponse:
@@ -164,7 +164,7 @@ class Repositories:
                 page_size=page_size,
                 filter=pb.RepositoryFilter(
                     path_contains=path_contains,
-                    object_format=choice("object_format", _ANY_FORMAT, object_format),
+                    object_format=choice("object_format", _FORMATS, object_format),
                     read_only=read_only,
                     is_fork=is_fork,
                     forked_from_id=forked_from_id,

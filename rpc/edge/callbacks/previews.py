@@ -20,6 +20,7 @@ from quorepo.cluster.state.rows import PackRow, PathRow, RefRow, RepositoryRow, 
 from quorepo.internal.v1.log_pb2 import PackAddition
 from quorepo.rpc.common.tokens import TOKEN_PREFIX, token_digest
 from quorepo.rpc.config.sections import NodeSection
+from quorepo.rpc.edge.core_client.rejections import other_format
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import GROUP_STORAGE
@@ -133,6 +134,9 @@ class Preview:
         else:  # read again: a consolidation may have replaced the packs of the view
             group = real.group
             before = reads.snapshot(group, real.repository_id)
+            stored = before.repository
+            if not stored.is_undecided and stored.object_format is not self._object_format:
+                raise other_format(self.path, self._object_format)
 
         layout = GroupLayout(self._folder, group)
         packs = self._link_packs(before, reads.states.layout(group), layout)
@@ -161,7 +165,9 @@ class Preview:
         return view
 
     def _row(self, before: RepositorySnapshot, detached: bytes | None) -> RepositoryRow:
-        row = dataclasses.replace(before.repository, repository_id=self.repository_id)
+        row = dataclasses.replace(
+            before.repository, repository_id=self.repository_id, object_format=self._object_format
+        )
         if self._head or detached:
             return dataclasses.replace(row, head=self._head or row.head, detached_head=detached)
         branches = [n for n, oid in self._refs.items() if oid and n.startswith(b"refs/heads/")]

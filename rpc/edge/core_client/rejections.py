@@ -13,6 +13,7 @@ from quorepo.storage.errors import (
     Rejected,
     StaleReference,
 )
+from quorepo.storage.objectformat import ObjectFormat
 
 
 class Reverify(Rejected):
@@ -103,6 +104,10 @@ class MembersTooOld(Rejected):
     """Raised when some members run a release that lacks the feature. Nothing was changed."""
 
 
+class OtherFormat(InvalidArgument):
+    """Raised when a write was prepared in another object format than the repository has now."""
+
+
 class RepositoryDeleted(NotFound):
     """Raised when an id names a deleted repository. Its path may be reserved for a new id."""
 
@@ -115,6 +120,15 @@ def foreign_request() -> Rejected:
         "the request id is that of another caller's request",
         unchanged=True,
         next_step="use a new request id",
+    )
+
+
+def other_format(path: str, own: ObjectFormat) -> OtherFormat:
+    """Returns the refusal of a write in format `own` that lost the race for the first ref."""
+    return OtherFormat(
+        f"mismatched object format: a concurrent request gave {path!r} another format than "
+        f"{own.value}",
+        next_step="use another repository",
     )
 
 
@@ -151,7 +165,7 @@ _REJECTIONS: dict[int, type[QuorepoError]] = {
     log_pb2.REJECTION_REASON_REVERIFY: Reverify,
     log_pb2.REJECTION_REASON_REQUEST_EXPIRED: RequestExpired,
     log_pb2.REJECTION_REASON_PATH_NOT_FOUND: NotFound,
-    log_pb2.REJECTION_REASON_OBJECT_FORMAT: InvalidArgument,
+    log_pb2.REJECTION_REASON_OBJECT_FORMAT: OtherFormat,
     log_pb2.REJECTION_REASON_PACKS_CHANGED: PacksChanged,
     log_pb2.REJECTION_REASON_MEMBERSHIP_BUSY: MembershipBusy,
     log_pb2.REJECTION_REASON_NODE_NOT_FOUND: NotFound,

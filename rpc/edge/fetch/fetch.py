@@ -178,6 +178,7 @@ class Fetches:
         view = (cache.stand_in if cache else None) or await self._unconfirmed(path, version)
         view = view or await self._opener(may_be_old)(path)
         if version == 2:
+            view = await cache.in_forge_format(view) if cache else view
             bundle_uri = self.git.bundle_uri and cache is None
             capabilities = advertise_capabilities_v2(view.object_format, bundle_uri=bundle_uri)
             return Advertisement(capabilities, view)
@@ -208,7 +209,7 @@ class Fetches:
         is_fresh = time.monotonic() < self.reads.states.confirmations.fresh_until
         if version != 2 or not is_fresh or path != path_of(path):
             return None
-        view = await self.reads.find(path, consistency="local")
+        view = await self.reads.find_decided(path)
         ctx.conversation.owes_confirmation = view is not None
         return view
 
@@ -279,6 +280,9 @@ class Fetches:
             view = await open_current(path_of(path))
 
         try:
+            if cache:
+                view = await cache.in_forge_format(view)
+
             # A moment is opened inside the `try`, so that git shows a refusal. For example, a prune
             # may have removed its objects since the refs were listed.
             if path != view.path:
@@ -320,7 +324,7 @@ class Fetches:
         view = None
         # A cache skips `_catch_up`, where other requests get the read index that they owe.
         if not (cache and must_confirm):
-            view = await self.reads.find(path_of(path), consistency="local")
+            view = await self.reads.find_decided(path_of(path))
 
         if cache and cache.stand_in:
             return cache.stand_in
@@ -366,7 +370,10 @@ class Fetches:
         wants_refs = isinstance(request, FetchRequest) and request.want_refs
         if isinstance(request, LsRefsRequest) or wants_refs or must_confirm:
             open_current = self._opener(may_be_old)
+            parsed_as = command.view.object_format
             command.view = await open_current(path)
+            if command.view.object_format is not parsed_as:
+                raise Unavailable("the object format has just changed", next_step="try again")
             command.bypass_reply_cache()
             if may_be_old and not notify and not command.warning:
                 command.warning = self.stale_reads.warning()

@@ -62,13 +62,15 @@ def object_format_message(object_format: ObjectFormat) -> common_pb2.ObjectForma
     return common_pb2.OBJECT_FORMAT_SHA1
 
 
-def object_format_of(value: int) -> ObjectFormat:
-    """The object format that a client asked for; SHA-1 when it did not say.
+def object_format_of(value: int) -> ObjectFormat | None:
+    """The object format that a client asked for; None when it did not say.
 
     Raises:
         InvalidArgument: a number that this version does not know.
     """
-    if value in (common_pb2.OBJECT_FORMAT_UNSPECIFIED, common_pb2.OBJECT_FORMAT_SHA1):
+    if value == common_pb2.OBJECT_FORMAT_UNSPECIFIED:
+        return None
+    if value == common_pb2.OBJECT_FORMAT_SHA1:
         return ObjectFormat.SHA1
     if value == common_pb2.OBJECT_FORMAT_SHA256:
         return ObjectFormat.SHA256

@@ -132,8 +132,8 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         message = _message(header.message)
         left_s = time_left_s(context, PROPOSE_TIMEOUT_S)
         async with self._operations.confirming(left_s) as confirmed:
-            view = await self._reads.find(
-                normalize_path(header.repository), consistency="local"
+            view = await self._reads.find_decided(
+                normalize_path(header.repository)
             ) or await self._views.open(context, header.repository, common_pb2.Consistency())
             async with contextlib.AsyncExitStack() as stack:
                 spool = Upload(view.layout, self._disk)

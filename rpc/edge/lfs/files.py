@@ -33,7 +33,6 @@ from quorepo.rpc.edge.writes.lfs_uploads import LfsUploads
 from quorepo.rpc.edge.writes.push import Pushes
 from quorepo.rpc.edge.writes.quotas import Quotas
 from quorepo.rpc.edge.writes.rule_checks import RuleChecker
-from quorepo.rpc.edge.writes.verification import Target
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import (
@@ -46,7 +45,6 @@ from quorepo.storage.errors import (
     Unavailable,
 )
 from quorepo.storage.limits import StorageLimits, exceeded
-from quorepo.storage.objectformat import ObjectFormat
 
 # Whether the client must transfer a file, or why it cannot.
 Verdict = bool | QuorepoError
@@ -356,9 +354,8 @@ class LfsFiles:
     async def _create(self, path: str) -> RepositoryView:
         origin = self.origins.new(caller().user)
         transfer = await self.pushes.restrictions.of_push(caller(), path)
-        view = await self.pushes.create_ahead(
-            Target(path, None, ObjectFormat.SHA1, transfer), origin
-        )
+        # git-lfs uploads before git names its object format.
+        view = await self.pushes.create_ahead(path, None, transfer, origin)
         if view is None:  # another request has made it, and this caller may not be its writer
             return await self.reads.open(path)
         if (change := current_change()) is not None:

@@ -233,7 +233,7 @@ class Fill:
         view = await self._pulls.reads.open_alone(self._writer.mirror.path)
         if view.repository_id != self._writer.mirror.repository_id:
             raise Unavailable("the repository was renamed meanwhile")
-        return view
+        return self._session.in_own_format(view)
 
     async def objects(self, wants: Wants) -> None:
         """Downloads the wants that are missing, and sets their refs. Raises NotTaken, NotFound."""

@@ -163,7 +163,17 @@ class CacheRead:
         view = view or await self._caches.reads.open(self._first_seen.path)
         if view.repository_id != self._first_seen.repository_id:
             raise Unavailable("the repository was renamed meanwhile")
-        return view
+        return self._session.in_own_format(view)
+
+    async def in_forge_format(self, view: RepositoryView) -> RepositoryView:
+        """See `Cache`."""
+        if view.row.is_undecided:
+            with contextlib.suppress(SourceFailed):  # the command that follows reports it
+                await self._check()
+                if self._session.seems_empty:  # a new listing also renews the capabilities
+                    since = self._asked_at - self._session.options.max_age_s
+                    await self._session.listing([HEAD], since)
+        return self._session.in_own_format(view)
 
     @contextlib.contextmanager
     def _unless_down(self) -> Iterator[None]:

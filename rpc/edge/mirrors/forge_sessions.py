@@ -27,6 +27,7 @@ from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.mirrors.permits import Permits
 from quorepo.rpc.edge.mirrors.records import HEAD, Mirror
 from quorepo.rpc.edge.mirrors.refusal_budget import RefusalBudget
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.slots import FairThreads
 from quorepo.rpc.edge.shared_calls import SharedCalls
 from quorepo.storage.errors import NotFound, Unavailable
@@ -181,6 +182,7 @@ class Session:
         self._pause_s_max = 0 if self._is_anonymous else self.options.wait_s
         self._life_s = max(VERDICT_S, self.options.max_age_s)
         self._remote: Remote | None = None
+        self.seems_empty = False  # so a first push there may still change the object format
         self._allowed_at = self._refused_at = self._paid_until = -math.inf
         self.refusal: SourceFailed | None = None  # the forge's last word, if that was a no
         self.warning = ""  # from a reader who got old refs, until the forge answers again
@@ -222,6 +224,10 @@ class Session:
             await self._calls.run(second, lambda _: self._check(asker), lambda _: None)
         assert self._remote is not None
         return self._remote
+
+    def in_own_format(self, view: RepositoryView) -> RepositoryView:
+        """Returns an undecided repository in the object format that the forge last showed."""
+        return view if self._remote is None else view.in_format(self._remote.object_format)
 
     async def _check(self, asker: str) -> None:
         permits, path, options = self._sessions.permits, self.mirror.path, self.options
@@ -275,8 +281,8 @@ class Session:
         attempts = itertools.count()
 
         def ask(client: SourceClient) -> Listing:
-            # After a failure, the capabilities may have changed.
-            has_ls_refs = not next(attempts) and self._remote and self._remote.is_v2
+            may_have_changed = next(attempts) or self.seems_empty  # the capabilities
+            has_ls_refs = not may_have_changed and self._remote and self._remote.is_v2
             if not has_ls_refs and (whole := self._connect(client, began)):
                 return whole
             assert self._remote is not None
@@ -297,6 +303,7 @@ class Session:
         return new
 
     def _followed(self, view: RefsView) -> RefsView:
+        self.seems_empty = not (view.refs or view.detached_head)
         matches, is_visible = self.mirror.record.matcher.match, self._sessions.is_visible
         rows = [row for row in view.refs if matches(row[0]) and is_visible(row[0])]
         head = view.head if view.head and matches(view.head) and is_visible(view.head) else None

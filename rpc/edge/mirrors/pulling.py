@@ -131,7 +131,7 @@ class PullRuns:
         ) as ask:
             found = await fetch_chosen(ask, [b"refs/heads/"], self.limits.refs_per_push_max)
         content = Content(found.object_format, [], found.head)
-        await self.new_repositories.make_empty(path, content, origin)
+        await self.new_repositories.make_empty(path, content, origin, is_mirror=not found.refs)
 
     async def run(
         self, mirror: Mirror, view: RepositoryView, identity: Identity, note: Note
@@ -254,6 +254,7 @@ class _Pull:
         parts = self._parts
         if view.repository_id != self._mirror.repository_id:
             raise Unavailable("the repository was renamed meanwhile")
+        view = view.in_format(self._view.object_format)
         self._view, self._target = view, Target(view.path, view, view.object_format)
         self._visible = await parts.reads.states.in_thread(
             lambda: dict(parts.new_repositories.visible(list(view.refs.items())))
@@ -273,7 +274,10 @@ class _Pull:
         theirs = {name: oid for name, oid in visible if self._mirror.matches(name)}
         if not theirs and any(map(self._mirror.matches, ours)):
             raise SourceFailed("the source shows none of the mirror's refs; nothing was deleted")
-        if theirs and source.object_format != view.object_format:
+        if view.row.is_undecided:
+            self._view = view.in_format(source.object_format)
+            await self._use(self._view)
+        elif theirs and source.object_format != view.object_format:
             raise SourceFailed(
                 f"the source has the object format {source.object_format.value}, and the "
                 f"repository {view.object_format.value}"

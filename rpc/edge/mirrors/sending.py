@@ -41,6 +41,7 @@ from quorepo.storage.git.protocol.fetch_request import FetchRequest
 from quorepo.storage.history.lfs_jobs import FindPointers
 from quorepo.storage.history.mirror_jobs import StepsTo, TipsBeyond
 from quorepo.storage.history.queries import Forced
+from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.processes.logs import fields
 from quorepo.storage.workers.jobs import Job
 from quorepo.storage.workers.worker_pool import WorkerPool
@@ -120,8 +121,8 @@ class _Transfer:
         self.diverged: set[bytes] = set()
 
     async def run(self, is_mirrored: Callable[[bytes], bool], overwrite: bool) -> None:
-        view = self._view
         theirs = "sha256" if "object-format=sha256" in self._offers else "sha1"
+        view = self._view = self._view.in_format(ObjectFormat(theirs))
         if theirs != view.object_format.value:
             raise SourceFailed(
                 f"the remote has {theirs} ids, and {view.path} has {view.object_format.value} ids",

@@ -271,6 +271,12 @@ class Reads:
             note_repository(path, view.repository_id, view.row.counter)
         return view
 
+    async def find_decided(self, path: str) -> RepositoryView | None:
+        """A local `find` for a caller that relies on the object format. Returns None for an
+        undecided repository, because this node may lag behind its first push."""
+        view = await self.find(path, consistency="local")
+        return None if view is None or view.row.is_undecided else view
+
     async def find_alone(
         self, path: str, timeout_s: float = READ_INDEX_TIMEOUT_S
     ) -> RepositoryView | None:

@@ -57,7 +57,10 @@ class StoredTable:
             name: None if oid is None else (oid, peeled.get(oid))
             for name, oid in found.refs.items()
         }
-        table = self.table.patched(values) if values else self.table
+        table, object_format = self.table, found.repository.object_format
+        if table.object_format is not object_format:  # it was empty and undecided
+            table = RefTable((), object_format)
+        table = table.patched(values) if values else table
         origin = dataclasses.replace(self.origin, counter=found.repository.counter)
         return StoredTable(origin, table, self.unsaved + len(values))
 

@@ -149,6 +149,12 @@ class RepositoryView:
         """SHA-1 or SHA-256."""
         return self.row.object_format
 
+    def in_format(self, object_format: ObjectFormat) -> RepositoryView:
+        """Returns an undecided repository as empty in `object_format`, and any other unchanged."""
+        if self.row.is_undecided and object_format is not self.object_format:
+            return _EmptyView(self, object_format)
+        return self
+
     @property
     def head(self) -> bytes:
         """Full name of the branch that HEAD points to; it may not exist yet. Empty: detached."""
@@ -348,6 +354,23 @@ class SelectedView(DerivedView):
         self.refs = RefMap(table := RefTable.of(rows, self.object_format))
         self._refs_view = self._git_view = RefsView(None, None, table, self.object_format)
         self._encoded = {}
+
+
+class _EmptyView(DerivedView):
+    """An undecided repository in the object format of a writer that may decide it."""
+
+    def __init__(self, whole: RepositoryView, object_format: ObjectFormat) -> None:
+        super().__init__(whole)
+        self.row = dataclasses.replace(whole.row, object_format=object_format)
+        self.refs = {}
+        self.stored = self._refs_view = self._git_view = None
+        self._own_packs = describe(self.layout, self.repository_id, (), object_format)
+        self._encoded = {}
+
+    @property
+    def packs(self) -> PackSet:
+        """No objects."""
+        return PackSet((), self.object_format)
 
 
 def _digests_of(rows: tuple[PackRow, ...], before: RepositoryView | None) -> tuple[bytes, ...]:

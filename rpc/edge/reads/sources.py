@@ -31,6 +31,9 @@ class Cache(Protocol):
     warning: str  # lines for the client, after a call
     stand_in: RepositoryView | None  # an empty view, if there is no space for the repository
 
+    async def in_forge_format(self, view: RepositoryView) -> RepositoryView:
+        """Returns an undecided repository in the forge's object format, and any other unchanged."""
+
     async def refs(self, prefixes: Collection[bytes]) -> RefsView:
         """Returns at least the forge's refs with these prefixes; without any, all."""
 

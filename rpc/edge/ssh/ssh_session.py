@@ -184,6 +184,11 @@ class GitCommand:
                 "quorepo: nothing was pushed or created; git 2.40 and older can't create a SHA-256 "
                 f"repository over SSH: quorepo repo create {path} --object-format sha256\n"
             )
+        elif commands == b"" and advertised.view and advertised.view.row.is_undecided:
+            self._notify(
+                "quorepo: nothing was pushed; git 2.40 and older can't make the first push of a "
+                "SHA-256 history over SSH: push once over HTTP, or with a newer git\n"
+            )
         elif commands == b"" and advertised.view and is_blank_sha1(advertised.view):
             self._notify(
                 "quorepo: nothing was pushed; this empty repository has SHA-1, and a SHA-256 "

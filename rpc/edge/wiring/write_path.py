@@ -178,7 +178,7 @@ class WritePath(ReadPath):
     def _wire_gate(self, config: NodeConfig) -> None:
         self.quotas = Quotas(self.directory, self.guard, self.reads, self.tasks, self.metrics)
         self.repositories = Repositories(
-            self.core, self.quotas, self.reads, config.storage.undelete_retention_s
+            self.core, self.directory, self.quotas, self.reads, config.storage.undelete_retention_s
         )
         self.reservations = self.repositories.reservations
         self.verifier = Verifier(
@@ -296,6 +296,7 @@ class WritePath(ReadPath):
         )
         self.new_repositories = NewRepositories(
             access_changes=self.access_changes,
+            directory=self.directory,
             disk=self.disk,
             push_slots=self.push_slots,
             reads=self.reads,

@@ -23,7 +23,9 @@ from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.restrictions import Transfer
 from quorepo.rpc.edge.access.retries import Retries
 from quorepo.rpc.edge.core_client.batches import beside_the_log
+from quorepo.rpc.edge.core_client.rejections import OtherFormat
 from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin, Step
@@ -34,7 +36,7 @@ from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.writes.lfs_checks import FILES_LEFT_BEHIND
 from quorepo.rpc.edge.writes.push_checks import early_refusals
 from quorepo.rpc.edge.writes.ref_parts import EntryLimit, default_branch
-from quorepo.rpc.edge.writes.repository_paths import object_format_message
+from quorepo.rpc.edge.writes.repository_paths import set_object_format
 from quorepo.rpc.edge.writes.reservations import Reservation, Reservations
 from quorepo.rpc.edge.writes.staged_repositories import StagedRepositories
 from quorepo.rpc.edge.writes.transactions import Series, Transactions, refusal_reasons
@@ -112,6 +114,7 @@ class NewRepositories:
     def __init__(
         self,
         access_changes: AccessChanges,
+        directory: Directory,
         disk: DiskReserve,
         push_slots: PushSlots,
         reads: Reads,
@@ -127,6 +130,7 @@ class NewRepositories:
         limits: StorageLimits,
     ) -> None:
         self._access_changes = access_changes
+        self._directory = directory
         self._disk = disk
         self._push_slots = push_slots
         self._reads = reads
@@ -334,9 +338,18 @@ class NewRepositories:
         content: Content,
         origin: Origin,
         prepare: Callable[[str], Awaitable[None]] | None = None,
+        *,
+        is_mirror: bool = False,
     ) -> Made:
         """Makes the repository of a source that has no ref, with the source's HEAD if that can be a
-        branch here. `prepare` is for `Reservations.make`. Raises as `make`."""
+        branch here. `prepare` is for `Reservations.make`. Raises as `make`.
+
+        An empty source that shows SHA-1 may itself be undecided. So with `is_mirror`, the first
+        refs from such a source decide.
+        """
+        is_undecided = is_mirror and content.object_format is ObjectFormat.SHA1
+        object_format = None if is_undecided else content.object_format
+
         head, hidden = content.head, self._git.hidden_prefixes
         if head_problem(head) or is_hidden(head, hidden):
             head = b""
@@ -344,7 +357,7 @@ class NewRepositories:
         def command_for(repository_id: str, attempt: int) -> log_pb2.Command:
             command = origin.at(Step.CREATE_EMPTY, attempt).command()
             command.create_repository.repository_id = repository_id
-            command.create_repository.object_format = object_format_message(content.object_format)
+            set_object_format(command, object_format, self._directory.level)
             command.create_repository.default_branch = head
             return command
 
@@ -397,7 +410,7 @@ class NewRepositories:
                     head=head,
                     any_names=True,
                 )
-        except (AlreadyExists, NotFound) as error:
+        except (AlreadyExists, NotFound, OtherFormat) as error:
             # Another attempt at this request may have deleted the staged repository, and finished.
             if is_staged and (made := await self._made_elsewhere(origin)) is not None:
                 return await self._finish_retry(made, origin)

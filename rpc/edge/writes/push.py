@@ -31,7 +31,7 @@ from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.mirror_records import folder_of
 from quorepo.rpc.edge.access.ref_rules import rules_for
-from quorepo.rpc.edge.access.restrictions import Restrictions
+from quorepo.rpc.edge.access.restrictions import Restrictions, Transfer
 from quorepo.rpc.edge.access.retries import Retries
 from quorepo.rpc.edge.core_client.batches import beside_the_log
 from quorepo.rpc.edge.core_client.rejections import RequestExpired, foreign_request
@@ -187,7 +187,7 @@ class Pushes:
             # The guard may have seen only a fork's reservation, before its restrictions.
             ctx.require_grant("write", Resource(path, view.repository_id))
         if view is not None and is_blank_sha1(view):
-            # Without the offer of SHA-256, git gives up before it can be told what to do.
+            # If SHA-1 was chosen, the offer of SHA-256 keeps git from giving up before the advice.
             return Advertisement(preamble + advertise_unborn(spoken, client), view)
         if view is not None:
             key = f"{RECEIVE_PACK} {spoken} {len(preamble)}"
@@ -256,12 +256,17 @@ class Pushes:
                     self.metrics.push_phase(inner)(seconds)
         return push.revision
 
-    async def create_ahead(self, target: Target, origin: Origin) -> RepositoryView | None:
+    async def create_ahead(
+        self,
+        path: str,
+        object_format: ObjectFormat | None,
+        transfer: Transfer | None,
+        origin: Origin,
+    ) -> RepositoryView | None:
         """Creates a push's repository before its refs arrive, and makes the pusher its admin.
 
         Returns None if another request was faster. Raises as `Repositories.create`.
         """
-        path, transfer = target.path, target.transfer
         is_excluded = transfer is not None and transfer.excludes_creator
 
         async def make_admin(repository_id: str) -> None:
@@ -272,7 +277,7 @@ class Pushes:
             return await self.repositories.create(
                 path,
                 origin=origin,
-                object_format=target.object_format,
+                object_format=object_format,
                 check=make_admin,  # opening the repository checks the right to write
                 transfer=transfer,
             )
@@ -444,11 +449,12 @@ class _Push:
         return view, problem
 
     async def _parse(self, target: Target) -> Target:
-        """Reads the commands; a repository that the push creates has the client's object format."""
+        """Reads the commands; a new or undecided repository takes the client's object format."""
+        view = target.view
         limits = self._pushes.limits
         parser = ReceivePackParser(
             target.object_format,
-            is_unborn=target.view is None,
+            is_unborn=view is None or view.row.is_undecided,
             refs_per_push_max=limits.refs_per_push_max,
             ref_name_bytes_max=limits.ref_name_bytes_max,
             push_options_max=limits.push_options_max,
@@ -491,7 +497,9 @@ class _Push:
         )
         if self._capabilities.atomic:
             self._parts.check_atomic()
-        return dataclasses.replace(target, object_format=parser.object_format)
+
+        view = view and view.in_format(parser.object_format)
+        return dataclasses.replace(target, view=view, object_format=parser.object_format)
 
     async def _read_commands(self, parser: ReceivePackParser) -> None:
         """Feeds the parser until the pack begins. A push of very many refs waits for its turn."""
@@ -728,7 +736,9 @@ class _Push:
                 return
         transfer = verified.target.transfer
         if transfer and transfer.excludes_creator:  # the gate needs the creator's grant
-            creation = self._pushes.create_ahead(verified.target, self._origin.another())
+            creation = self._pushes.create_ahead(
+                self._path, verified.target.object_format, transfer, self._origin.another()
+            )
             await self._pushes.tasks.finish(creation, f"create {self._path}")
         reservation = await self._transactions.reserve_path(verified.target, self._origin)
         with self._phase("replicate"):
@@ -893,14 +903,14 @@ class _Push:
 def _advise_on_format(error: InvalidArgument, target: Target) -> None:
     """Adds advice to the error for a SHA-256 push into an empty SHA-1 repository.
 
-    An upload of git-lfs creates the repository before git names its object format.
+    Before level 16, and for older clients, SHA-1 is the default that nobody has chosen.
     """
     is_empty = target.view is not None and not target.view.refs
     if is_empty and error.metadata.get("client_format") == ObjectFormat.SHA256.value:
         path = shlex.quote(target.path)
         error.next_step = (
-            "the repository has no refs; `repo create` without options or the first upload of "
-            "git-lfs creates one with sha1; if it is new and has no grants or rules of its own, "
+            "the repository has no refs, but was created with sha1, the default of older clients "
+            "and clusters; if it is new and has no grants or rules of its own, "
             f"run `quorepo repo delete {path}` and "
             f"`quorepo repo create {path} --object-format sha256`, then push again"
         )

@@ -112,6 +112,7 @@ class PushParts:
         if view is None:
             self._refuse(order, _GONE)
             return target
+        view = view.in_format(target.object_format)
         return await self.replay_answers(Target(self._path, view, view.object_format), origin)
 
     def _has_more_parts(self, kept: log_pb2.TransactionResult) -> bool:

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+from quorepo.cluster.state.levels import UNDECIDED_LEVEL
 from quorepo.cluster.state.lookups.restrictions import all_grants_on
 from quorepo.cluster.state.machine.schema.recovery import uses_access
 from quorepo.cluster.state.machine.schema.work import WORK_LEVEL
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.restrictions import Transfer
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
+from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Consistency, Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY
@@ -36,11 +38,19 @@ from quorepo.storage.objectformat import ObjectFormat
 class Repositories:
     """Creates, finds, lists and deletes repositories by path."""
 
-    def __init__(self, core: Core, quotas: Quotas, reads: Reads, retention_s: float = 0.0) -> None:
+    def __init__(
+        self,
+        core: Core,
+        directory: Directory,
+        quotas: Quotas,
+        reads: Reads,
+        retention_s: float = 0.0,
+    ) -> None:
         """`retention_s`: how long deleted repositories can be taken back, seconds."""
         self.reservations = Reservations(
             core, self.resolve, reads.states.applied, quotas.admit_arrival, self._leftover
         )
+        self._directory = directory
         self._reads = reads
         self._retention_ms = int(retention_s * 1000)
 
@@ -50,7 +60,7 @@ class Repositories:
         *,
         origin: Origin,
         default_branch: bytes = b"",
-        object_format: ObjectFormat = ObjectFormat.SHA1,
+        object_format: ObjectFormat | None = None,
         timeout_s: float = PROPOSE_TIMEOUT_S,
         check: Callable[[str], Awaitable[None]] | None = None,
         expiry: log_pb2.End | None = None,
@@ -61,6 +71,7 @@ class Repositories:
         Args:
             path: as a client writes it, with or without `.git`.
             default_branch: full ref name that HEAD points to; empty: follows the first push.
+            object_format: None leaves it undecided, if the cluster's level allows that.
             check: gets the repository's id before the result or an error tells of it.
 
         Raises:
@@ -78,11 +89,11 @@ class Repositories:
         def command_for(repository_id: str, attempt: int) -> log_pb2.Command:
             command = origin.at(Step.CREATE, attempt).command()
             command.create_repository.repository_id = repository_id
-            command.create_repository.object_format = object_format_message(object_format)
             command.create_repository.default_branch = default_branch
             if expiry is not None:
                 command.create_repository.end.CopyFrom(expiry)
                 command.level = WORK_LEVEL
+            set_object_format(command, object_format, self._directory.level)
             return command
 
         made = await self.reservations.make(path, origin, command_for, timeout_s, transfer=transfer)
@@ -174,6 +185,17 @@ class Repositories:
                 "since been renamed or deleted"
             )
         return view
+
+
+def set_object_format(
+    command: log_pb2.Command, object_format: ObjectFormat | None, cluster_level: int
+) -> None:
+    """Sets the format of a `CreateRepository`. None is undecided, or SHA-1 at an older level."""
+    if object_format is None and cluster_level >= UNDECIDED_LEVEL:
+        command.level = max(command.level, UNDECIDED_LEVEL)
+    else:
+        chosen = object_format or ObjectFormat.SHA1
+        command.create_repository.object_format = object_format_message(chosen)
 
 
 def object_format_message(object_format: ObjectFormat) -> log_pb2.ObjectFormat.ValueType:

@@ -248,6 +248,7 @@ class Gate:
         path = reservation.path if proposal.final_path else terms.resource.path
         view = await self._reads.find(path, consistency="local")
         if view is not None and view.repository_id == reservation.repository_id:
+            view = proposal.verified.target.fit(view)
             return view if proposal.ahead is None else _as_expected(view, proposal.changes)
         if proposal.verified.target.view is not None or proposal.is_begun:
             raise RepositoryNotFound(reservation.path)

@@ -25,7 +25,12 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.git_settings import GitSection, is_hidden
 from quorepo.rpc.config.sections import PushSection
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
-from quorepo.rpc.edge.core_client.rejections import RepositoryDeleted, Reverify
+from quorepo.rpc.edge.core_client.rejections import (
+    OtherFormat,
+    RepositoryDeleted,
+    Reverify,
+    other_format,
+)
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.log_turns import CHEAP_US
@@ -282,6 +287,8 @@ class Transactions:
             except Reverify:
                 target = await self._reopen(verified.target, begun_id)
                 verified = await verify(target)
+            except OtherFormat:
+                raise other_format(verified.target.path, verified.target.object_format) from None
             except RepositoryDeleted:
                 if begun_id or verified.target.view is not None:
                     raise _gone(verified.target) from None
@@ -310,7 +317,7 @@ class Transactions:
             raise _gone(target) from None
         if view is None and target.view is not None:  # the write must not create it again
             raise RepositoryNotFound(target.path) from None
-        return dataclasses.replace(target, view=view)
+        return dataclasses.replace(target, view=view and target.fit(view))
 
     async def _check_names(
         self, changes: Sequence[RefChange], view: RepositoryView | None, *, any_names: bool

@@ -15,6 +15,7 @@ from pathlib import Path
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.restrictions import Transfer
 from quorepo.rpc.edge.config_watch import FsckRules
+from quorepo.rpc.edge.core_client.rejections import other_format
 from quorepo.rpc.edge.reads.fork_walks import ForkWalks
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
@@ -67,6 +68,13 @@ class Target:
     def group(self) -> int:
         """The Raft group that has the repository, or will have it."""
         return GROUP_STORAGE if self.view is None else self.view.group
+
+    def fit(self, view: RepositoryView) -> RepositoryView:
+        """Returns a later view of the repository in this target's format. Raises OtherFormat."""
+        view = view.in_format(self.object_format)
+        if view.object_format is not self.object_format:
+            raise other_format(self.path, self.object_format)
+        return view
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -129,7 +137,7 @@ class Verifier:
         view = target.view
         if view is None or not job.held or len(job.tips) > _SHARED_TIPS_MAX:
             return await alone()
-        key = view.repository_id, view.row.incarnation, view.row.prune_epoch
+        key = view.repository_id, view.row.incarnation, view.row.prune_epoch, view.object_format
         return await self._batches.join(key, (job, view), alone)
 
     async def _ingest_together(

@@ -93,6 +93,8 @@ def _read(path: Path, hash_bytes: int) -> Peeled:
     body = content[_DIGEST_BYTES:]
     if hashlib.sha256(body).digest() != content[:_DIGEST_BYTES]:
         return {}
+    if len(body) % (2 * hash_bytes):  # an empty fork and its source took different formats
+        return {}
     ids = [body[start : start + hash_bytes] for start in range(0, len(body), hash_bytes)]
     pairs = zip(ids[::2], ids[1::2], strict=True)
     return {oid: None if peeled == oid else peeled for oid, peeled in pairs}

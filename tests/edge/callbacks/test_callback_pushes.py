@@ -12,7 +12,7 @@ from datetime import timedelta
 import pytest
 from support.access import add_user, mint, outcome, reading, revoke
 from support.callbacks import NO, SECRET, YES, raw, serving_hook
-from support.git import ENVIRONMENT, git, refs_of
+from support.git import ENVIRONMENT, WorkTree, git, refs_of
 from support.peer_certificates import authority, now
 from support.waiting import PATIENCE_S, eventually
 
@@ -58,6 +58,29 @@ def test_a_push_that_waits_for_a_callback_says_so(api, hook, work, app):
         pushing.communicate()
     assert "Waiting for a callback" in first_wait
     assert pushing.returncode == 0
+
+
+@pytest.mark.parametrize("late", ["sha1", "sha256"])
+def test_a_first_push_that_is_overtaken_in_another_format_is_refused(
+    api, hook, admin, app, tmp_path, late
+):
+    trees = {name: WorkTree(tmp_path / name, object_format=name) for name in ("sha1", "sha256")}
+    slow, (fast,) = trees.pop(late), trees.values()
+    heads, shown = [slow.commit("slow"), fast.commit("fast")], []
+    admin.repositories.create(app)
+
+    def overtake(asked):
+        with quorepo.Client(asked["endpoint"], token=asked["token"]) as client:
+            shown.append(client.commits.get(app).oid)
+        if len(shown) == 1:
+            fast.git("push", api.under_test.url(app), "main")
+        return YES
+
+    hook.answer = overtake
+    told = slow.git("push", api.under_test.url(app), "main:other", check=False).stderr
+    assert f"a concurrent request gave '{app}' another format than {late}" in told
+    assert shown == heads
+    assert set(refs_of(api.under_test.url(app)).values()) == {fast.head()}
 
 
 @pytest.mark.parametrize("size", [10, 500_000], ids=["inline", "file"])

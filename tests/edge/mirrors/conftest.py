@@ -1,5 +1,7 @@
 """An edge that runs mirrors, and a repository of git's own server that it may follow."""
 
+import contextlib
+import shutil
 from pathlib import Path
 
 import pytest
@@ -58,6 +60,15 @@ class Old:
 
     def git(self, *arguments, **more):
         return git("--git-dir", str(self.bare), *arguments, **more)
+
+    @contextlib.contextmanager
+    def undecided(self):
+        """Shows an empty SHA-1 repository meanwhile, as quorepo does before a first push."""
+        aside = self.bare.rename(f"{self.bare}.aside")
+        git("init", "--quiet", "--bare", "--object-format=sha1", str(self.bare))
+        yield
+        shutil.rmtree(self.bare)
+        aside.rename(self.bare)
 
     def follow(self, **options):
         """Adds the pull mirror, and gives what `synced` gives."""

@@ -97,6 +97,16 @@ def test_each_kind_of_clone_has_the_forges_result(old, cache, tmp_path, version)
     assert listed[0] == listed[1]
 
 
+@pytest.mark.parametrize("old", ["sha256"], indirect=True)
+@pytest.mark.parametrize("version", [0, 2])
+def test_an_empty_forge_may_still_change_its_format(old, cache, tmp_path, version):
+    cache()
+    with old.undecided():
+        assert refs_of(old.here) == {}
+    git("-c", f"protocol.version={version}", "clone", old.here, str(tmp_path / "clone"))
+    assert git("rev-parse", "HEAD", cwd=tmp_path / "clone").stdout.strip() == old.first
+
+
 def test_a_listing_asks_and_changes_only_its_prefixes(api, old, cache, work):
     cache()
     advance(old, "refs/pipelines/7")

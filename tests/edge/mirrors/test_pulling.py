@@ -40,6 +40,21 @@ def test_it_follows_commits_deletions_and_the_default_branch(old, tmp_path):
     git("fsck", "--strict", cwd=clone(old.here, tmp_path / "clone"))
 
 
+@pytest.mark.parametrize("old", ["sha256"], indirect=True)
+def test_an_undecided_repository_takes_the_format_of_the_source(old):
+    old.client.repositories.create(old.path)
+    assert old.follow() == {}
+    assert is_in_step(old)
+
+
+@pytest.mark.parametrize("old", ["sha256"], indirect=True)
+def test_an_empty_source_may_still_change_its_format(old):
+    with old.undecided():
+        assert old.follow() == {}
+    assert old.synced() == {}
+    assert is_in_step(old)
+
+
 def test_it_keeps_work_that_the_source_lacks(old):
     old.follow()
     old.client.mirrors.remove(old.path)

@@ -103,6 +103,14 @@ def test_requests_that_may_be_of_different_clients_share_none(server, count, wor
         assert [count(capabilities), count(capabilities)] == [0, 1]
 
 
+def test_an_object_format_that_may_have_changed_is_confirmed_before_it_is_named(
+    api, server, count, path
+):
+    create(api, f"{path}-undecided")
+    target = f"/{path}-undecided/info/refs?service=git-upload-pack"
+    assert count(request, server, "GET", target, None, {"Git-Protocol": "version=2"}) == 1
+
+
 @pytest.mark.parametrize("agent", ["JGit/6.10.0", "go-git/5.x", "git/1.0", "git/dulwich/0.22.1"])
 def test_a_push_of_a_client_with_a_connection_pool_confirms_again(server, count, work, path, agent):
     assert count(work.git, "-c", f"http.userAgent={agent}", "push", server.url(path), "main:b") == 2

@@ -6,6 +6,7 @@ import re
 
 import pytest
 from support.git import WorkTree, clone, git, refs_of
+from support.levels import raise_level
 from support.raw_http import commands, push
 from support.ssh import needs_openssh, running_ssh, with_key
 
@@ -53,7 +54,7 @@ def test_only_git_is_offered_two_formats(agent, client):
 
 def create(server, path, object_format):
     """As `quorepo repo create --object-format` does."""
-    edge, chosen = server.edge, ObjectFormat(object_format)
+    edge, chosen = server.edge, object_format and ObjectFormat(object_format)
 
     async def make():
         await edge.repositories.create(path, origin=edge.origins.new("admin"), object_format=chosen)
@@ -109,6 +110,18 @@ def test_a_sha256_push_into_an_empty_sha1_repository_is_told_the_cure(ssh, path,
     for url in (ssh.server.url(path), ssh.url(path)):
         refused = work.git("push", url, "main", environment=environment, check=False)
         assert "--object-format sha256" in refused.stderr
+
+
+@needs_openssh
+def test_an_undecided_repository_takes_sha256_over_ssh(ssh, path, tmp_path):
+    raise_level(ssh.server)
+    create(ssh.server, path, None)
+    work, environment = tree_in(tmp_path, "sha256"), with_key(ssh.keys["write"])
+    pushed = work.git("push", ssh.url(path), "main", environment=environment, check=False)
+    if GIT_VERSION < (2, 41):
+        assert "push once over HTTP" in pushed.stderr
+        work.git("push", ssh.server.url(path), "main")
+    assert refs_of(ssh.server.url(path))["refs/heads/main"] == work.head()
 
 
 def test_a_format_that_nobody_offered_is_refused(server, path):

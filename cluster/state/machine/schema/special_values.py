@@ -35,6 +35,10 @@ INHERITED_COUNTER: Final = 0
 IS_INHERITED: Final = f"added_counter = {INHERITED_COUNTER}"
 IS_OWN: Final = f"added_counter > {INHERITED_COUNTER}"
 
+# `repositories.object_format` of an undecided repository: nobody chose its format, and it has never
+# had a ref or a pack. It reads as an empty SHA-1 repository. Only from level 16.
+UNDECIDED_FORMAT: Final = 0
+
 # `credentials.expires_ms`. It sorts before every time, so test for it before comparing.
 NEVER_EXPIRES: Final = 0
 

@@ -112,6 +112,16 @@ def test_an_empty_repository_keeps_its_kind_of_head(site, work, app, branch, hea
     assert site.client.repositories.get(app).head == b"refs/heads/" + head
 
 
+@pytest.mark.parametrize("chosen", ["", "sha1"])
+def test_an_empty_repository_is_restored_as_undecided_as_it_was(site, tmp_path, app, chosen):
+    site.client.repositories.create(app, object_format=chosen)
+    site.restore(app, site.moment(), "--as", f"{app}2")
+    work = WorkTree(tmp_path / "work", object_format="sha256")
+    work.commit("first")
+    is_refused = work.git("push", site.url(f"{app}2"), "main", check=False).returncode != 0
+    assert is_refused == bool(chosen)
+
+
 def test_names_that_the_api_would_not_make_come_back(site, work, app, oids, monkeypatch):
     with accepting_all_names():
         site.push(work, app, "main:refs/heads/-x", "main:refs/tags/HEAD")

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import itertools
 import json
+import re
+import shlex
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -11,7 +14,50 @@ from support.demo import Demo
 from support.git import WorkTree, clone, git, refs_of
 from support.waiting import eventually
 
+import quorepo
+from quorepo.storage.disk.layout import GroupLayout
+
 pytestmark = [pytest.mark.system, pytest.mark.any_cluster]
+
+
+def test_of_two_first_pushes_in_different_formats_one_wins_on_all_nodes(
+    cluster: Demo, path: str, tmp_path: Path
+) -> None:
+    trees = {name: WorkTree(tmp_path / name, object_format=name) for name in ("sha1", "sha256")}
+    heads = {name: tree.commit("first") for name, tree in trees.items()}
+
+    def push(name: str, node: str, to: str) -> bool:
+        done = trees[name].git("push", cluster.url(node, to), f"main:{name}", check=False)
+        assert done.returncode == 0 or re.search("object format|hash algorithm", done.stderr)
+        return done.returncode == 0
+
+    for number, nodes in enumerate([("n1", "n2"), ("n2", "n3"), ("n3", "n1")]):
+        with quorepo.Client(cluster.nodes["n1"].grpc, token=cluster.token) as client:
+            made = client.repositories.create(f"{path}-{number}")
+        with ThreadPoolExecutor() as pool:
+            results = list(pool.map(push, trees, nodes, [made.path] * 2))
+        [winner] = itertools.compress(trees, results)
+
+        for name, node in cluster.nodes.items():
+            refs = refs_of(cluster.url(name, made.path))
+            assert refs == {"HEAD": heads[winner], f"refs/heads/{winner}": heads[winner]}
+            folder = GroupLayout(node.data_dir, 1).repository(made.repository_id)
+            assert (
+                git("--git-dir", str(folder), "cat-file", "-t", heads[winner]).stdout == "commit\n"
+            )
+
+
+def test_a_sha256_push_to_a_chosen_sha1_is_told_the_steps_that_make_it_work(
+    cluster: Demo, path: str, tmp_path: Path
+) -> None:
+    cluster.cli("repo", "create", path, "--object-format", "sha1")
+    work, url = WorkTree(tmp_path / "work", object_format="sha256"), cluster.url("n1", path)
+    work.commit("first")
+    told = work.git("push", url, "main", check=False).stderr
+    delete, create = map(shlex.split, re.findall(r"`quorepo (.*?)`", told))
+    cluster.cli(*delete, "--yes")
+    cluster.cli(*create)
+    work.git("push", url, "main")
 
 
 def test_a_sha256_repository_is_created_pushed_to_and_cloned(

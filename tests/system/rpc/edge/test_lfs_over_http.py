@@ -1,8 +1,6 @@
 """The real git-lfs against three nodes, over HTTP."""
 
 import os
-import re
-import shlex
 from urllib.parse import urlsplit
 
 import pytest
@@ -64,14 +62,9 @@ def test_every_node_takes_a_token_and_repairs_a_lost_file(cluster, tmp_path, pat
     assert files_in(LfsTree(tmp_path / "clone", url=cluster.url("n3", path))) == files_in(work)
 
 
-def test_the_first_push_with_sha256_is_told_the_steps_that_make_it_work(cluster, tmp_path, path):
+def test_an_upload_leaves_the_object_format_to_the_push(cluster, tmp_path, path):
     work, url = LfsTree(tmp_path / "work", object_format="sha256"), cluster.url("n1", path)
     work.commit("first", {"a.bin": b"content"})
-    told = work.git("push", url, "main", check=False).stderr
-    assert "the first upload of git-lfs creates one with sha1" in told
-    delete, create = map(shlex.split, re.findall(r"`quorepo (.*?)`", told))
-    cluster.cli(*delete, "--yes")
-    cluster.cli(*create)
     work.git("push", url, "main")
     assert files_in(LfsTree(tmp_path / "clone", url=cluster.url("n2", path))) == files_in(work)
 

@@ -75,9 +75,8 @@ def test_default_branch_has_to_be_a_branch(machine: Machine, branch: bytes) -> N
     assert machine.repository() == {}
 
 
-@pytest.mark.parametrize("object_format", [0, 3])
-def test_unknown_object_format_is_refused(machine: Machine, object_format: int) -> None:
-    refused = machine.rejection(create(object_format=object_format))
+def test_unknown_object_format_is_refused(machine: Machine) -> None:
+    refused = machine.rejection(create(object_format=3))
     assert refused == log_pb2.REJECTION_REASON_OBJECT_FORMAT
 
 

@@ -1,0 +1,80 @@
+"""A repository whose object format nobody chose takes that of its first push."""
+
+import pytest
+from support.cli import runner
+from support.git import WorkTree, refs_of
+from support.levels import raise_level
+
+from quorepo.cluster.state.levels import UNDECIDED_LEVEL
+from quorepo.types import FileAction, Signature
+
+
+@pytest.fixture(scope="module")
+def older(api):
+    """The path of a repository from the level before. The cluster is upgraded afterwards."""
+    server = api.under_test
+    raise_level(server, UNDECIDED_LEVEL - 1)
+    server.do(server.edge.repositories.create("older", origin=server.edge.origins.new("admin")))
+    raise_level(server)
+    return "older"
+
+
+@pytest.fixture
+def push(api, older, tmp_path):
+    def push(path, object_format, *token):
+        work = WorkTree(tmp_path / path / object_format, object_format=object_format)
+        work.commit("first")
+        url = api.under_test.url(path, *token)
+        if work.git("push", url, f"main:{object_format}", check=False).returncode:
+            return False
+        return refs_of(url)[f"refs/heads/{object_format}"] == work.head()
+
+    return push
+
+
+@pytest.mark.parametrize(("first", "second"), [("sha1", "sha256"), ("sha256", "sha1")])
+def test_the_holder_of_a_minted_token_decides(api, push, client, path, first, second):
+    made, minted = client.repositories.create_with_token(path, write=True)
+    assert (made.object_format, refs_of(api.under_test.url(path))) == ("sha1", {})
+    assert push(path, first, minted.token)
+    assert not push(path, second)
+    assert client.repositories.get(path).object_format == first
+
+
+def test_a_setup_script_can_be_repeated_after_the_first_push(push, endpoint, path, tmp_path):
+    run = runner(tmp_path, endpoint)
+    assert run("repo", "create", path, "--exist-ok").exit_code == 0
+    assert push(path, "sha256")
+    assert run("repo", "create", path, "--exist-ok").exit_code == 0
+
+
+def test_a_chosen_format_and_that_of_an_older_repository_stay(push, client, path, older):
+    client.repositories.create(path, object_format="sha1")
+    assert not push(path, "sha256")
+    assert not push(older, "sha256")
+
+
+def test_a_commit_through_the_api_decides_for_sha1(push, client, path):
+    client.repositories.create(path)
+    files, author = [FileAction("write", "a", b"a")], Signature("Ann", "ann@example.org")
+    client.operations.commit_files(path, "main", files, message="first", author=author)
+    assert not push(path, "sha256")
+    assert push(path, "sha1")
+
+
+def test_a_fork_and_its_source_decide_separately(push, client, path):
+    client.repositories.create(path)
+    client.repositories.fork(path, f"{path}-fork")
+    assert push(path, "sha1")
+    assert push(f"{path}-fork", "sha256")
+
+
+def test_rules_check_first_pushes_of_both_formats(api, push, client, path, tmp_path):
+    client.repositories.create(path)
+    client.rules.set(path, "*", max_file_bytes=1000)
+    for object_format in ("sha1", "sha256"):
+        large = WorkTree(tmp_path / object_format, object_format=object_format)
+        large.commit("first", {"large.bin": bytes(2000)})
+        told = large.git("push", api.under_test.url(path), "main", check=False).stderr
+        assert "large.bin" in told
+    assert push(path, "sha256")
