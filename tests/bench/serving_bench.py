@@ -249,11 +249,11 @@ def settle(pid: int) -> float:
         before = exact_cpu_seconds(pid)
         time.sleep(_SETTLE_S)
         rate = (exact_cpu_seconds(pid) - before) / _SETTLE_S
-        if 0 <= rate < 0.08 and not any(map(_works_in_background, family(pid))):
+        if 0 <= rate < 0.08 and not any(map(works_in_background, family(pid))):
             return rate
 
 
-def _works_in_background(pid: int) -> bool:
+def works_in_background(pid: int) -> bool:
     """Whether a process has low priority and wants to run. On a busy machine it gets little CPU."""
     with contextlib.suppress(FileNotFoundError, ProcessLookupError):
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
