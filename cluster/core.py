@@ -260,11 +260,14 @@ class _Core:
     def _end_process(self, error: BaseException) -> None:
         """Ends the process at once, from any thread: nothing more may be acknowledged."""
         try:
-            log.critical(
-                "fatal error; the core process exits",
-                exc_info=error,
-                extra=fields(error=str(error)),
-            )
+            if isinstance(error, WrongLog):  # no bug, so it needs no traceback
+                log.warning("the core restarts out of service", extra=fields(why=str(error)))
+            else:
+                log.critical(
+                    "fatal error; the core process exits",
+                    exc_info=error,
+                    extra=fields(error=str(error)),
+                )
             report_io_error(error)
             self._record(error)
             logging.shutdown()

@@ -75,6 +75,7 @@ _TRY_AGAIN = "try again"
 
 # The message and the next step for each reason of the engine (`raft.interface.Proposal`).
 _FULL_DISK_READ_S = 1.0
+_REMOVED = "this node was removed from the cluster, so use another one"
 _FULL_DISK = (
     "the disk of this node is full (below half of its reserve), so it lacks the latest writes; use "
     "another node, and tell the operator: quorepo cluster health"
@@ -254,7 +255,8 @@ class CoreService(core_pb2_grpc.CoreServicer):
         except Unavailable as error:
             if is_full and self._has_leaders_elsewhere():
                 await context.abort(grpc.StatusCode.OUT_OF_RANGE, _FULL_DISK)
-            await context.abort(grpc.StatusCode.UNAVAILABLE, str(error))
+            is_removed = self._describe().phase == NodePhase.REMOVED
+            await context.abort(grpc.StatusCode.UNAVAILABLE, _REMOVED if is_removed else str(error))
         return core_pb2.CoreReadIndexResponse(positions=positions[::-1])
 
     def _has_leaders_elsewhere(self) -> bool:
@@ -554,6 +556,8 @@ class CoreService(core_pb2_grpc.CoreServicer):
     def _not_serving(self, group: int) -> str:
         if self._describe().phase == NodePhase.DAMAGED:
             return "this node's state is damaged, and waits for its repair"
+        if self._describe().phase == NodePhase.WRONG_DISK:
+            return "this node is out of service, because the cluster refuses its disk"
         if self._host is None:
             return f"this node does not belong to a cluster yet ({self._describe().phase})"
         return f"this node has no replica of group {group}"
@@ -636,6 +640,7 @@ def group_status_message(status: GroupStatus, me: str) -> core_pb2.CoreGroupStat
         replicas=replicas,
         disk_low=next((r.disk_low for r in status.replicas if r.replica_id == me), False),
         removed_replica_ids=status.configuration.removed_replica_ids,
+        other_histories=[replica.partition("@")[0] for replica in status.other_histories],
         elections=[
             core_pb2.CoreElection(
                 term=one.term, leader=one.leader.partition("@")[0], time_ms=one.time_ms

@@ -19,9 +19,10 @@ from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.errors import FatalError, Unavailable
 
 FILE_NAME = "wrong-disk"
+SNAPSHOTS_GUIDE = '"Machines restored from snapshots" in docs/recovery.md'
 AFTER_SNAPSHOTS = (
     "If all machines were restored from snapshots, a refused disk may have the newest pushes: stop "
-    'all nodes, and follow "Machines restored from snapshots" in docs/recovery.md'
+    f"all nodes, and follow {SNAPSHOTS_GUIDE}"
 )
 OTHER_LOG = "its disk has acknowledged writes that the leader lacks"
 REVERTED = "its machine went back in time, as after a revert to a snapshot"

@@ -193,7 +193,7 @@ class RaftGroup:
         # logs, and lets the leader probe on until the follower sees the difference.
         is_foreign = last_entry is not None and not self.reverts.agrees(node, last_entry)
         if is_foreign and message["type"] != "append_reply":
-            return False
+            return True  # for the status
 
         if message["type"] == "append_reply" and self.replication.handle_unchanged_reply(
             node, message
@@ -530,6 +530,7 @@ class RaftGroup:
             first_index=self.log.first_index,
             elections=self._won,
             successor_ranks=self.successor_ranks,
+            other_histories=self.reverts.other_histories(),
         )
 
     def status_key(self) -> tuple[object, ...]:
@@ -559,6 +560,7 @@ class RaftGroup:
             log.durable_index,
             engine.space.low(),
             engine.installing,
+            self.reverts.other_histories(),
             *engine.match_index.values(),
             *((p.applied_index, p.flow, p.disk_low) for p in followers),
         )

@@ -45,6 +45,7 @@ from quorepo.cluster.raft.messages import Message
 from quorepo.cluster.raft.poller import Connection, Poller, Stoppable
 from quorepo.cluster.raft.proposing import Attempt
 from quorepo.cluster.raft.read_index import Read, Reads
+from quorepo.cluster.raft.reverts import WrongLog
 from quorepo.cluster.raft.votes import VoteFile
 from quorepo.cluster.raft.wire import WireError, decode_message, encode_message
 from quorepo.internal.v1 import log_pb2, peer_pb2
@@ -153,6 +154,8 @@ class RaftHost:
         try:
             while self._inbox.wait(min(self.step(), WAKE_S)):
                 pass
+        except WrongLog as error:  # no bug, so it needs no traceback
+            self._on_fatal(error)
         except BaseException as error:
             log.critical("the raft thread failed", exc_info=True)
             self._on_fatal(error)

@@ -122,6 +122,7 @@ class GroupStatus:
     first_index: int = 1  # where the local log begins
     elections: tuple[Election, ...] = ()  # the last ones since the start, newest first
     successor_ranks: Mapping[str, int] = dataclasses.field(default_factory=dict)  # by node; 0: best
+    other_histories: tuple[str, ...] = ()  # replica ids; see cluster/raft/reverts.py
 
     def successor(self, replica_ids: Collection[str]) -> str | None:
         """Returns the best of these replicas to take over from this leader.

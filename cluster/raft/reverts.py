@@ -56,7 +56,7 @@ class Reverts:
         # Of the terms that this process led. After a crash, a peer may rightly have more: a leader
         # sends entries before it has synced them.
         self._last_written: dict[int, int] = {}
-        self._reported: set[Node] = set()
+        self._other_histories: set[Node] = set()
 
     # ---- entries
 
@@ -70,6 +70,7 @@ class Reverts:
         index and term. Raises Reverted if this replica wrote the entry, and has forgotten it."""
         engine = self._engine
         if entry == engine.log.last_entry:
+            self._other_histories.discard(node)
             return True
 
         is_leading = engine.is_leader and entry.term == engine.current_term
@@ -82,11 +83,15 @@ class Reverts:
                 node.id,
             )
 
-        if differs and node not in self._reported:
-            self._reported.add(node)
+        if differs and node not in self._other_histories:
+            self._other_histories.add(node)
             where = {"group": engine.group, "replica": node.id, "index": entry.index}
             log.error("a replica has another history; keep every disk", extra={"fields": where})
         return not differs
+
+    def other_histories(self) -> tuple[str, ...]:
+        """Returns the connected replicas whose logs have other content than this one."""
+        return tuple(sorted(node.id for node in self._other_histories & self._engine.connected))
 
     def first_difference(self, node: Node, append: AppendEntries) -> EntryId | None:
         """Returns the first entry named in an append that does not agree. Raises Reverted."""

@@ -1067,6 +1067,7 @@ class CoreGroupStatus(_message.Message):
     FETCHING_FIELD_NUMBER: _builtins.int
     PACKS_DAMAGED_FIELD_NUMBER: _builtins.int
     BEST_NEIGHBOR_FIELD_NUMBER: _builtins.int
+    OTHER_HISTORIES_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     leader: _builtins.str
     """node name, empty when unknown"""
@@ -1107,6 +1108,10 @@ class CoreGroupStatus(_message.Message):
     def best_neighbor(self) -> Global___CoreReach:
         """only while a link is broken; see cluster/members/successors.py"""
 
+    @_builtins.property
+    def other_histories(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """connected nodes whose logs have other entries under the same index and term"""
+
     def __init__(
         self,
         *,
@@ -1130,10 +1135,11 @@ class CoreGroupStatus(_message.Message):
         fetching: _builtins.bool = ...,
         packs_damaged: _builtins.int = ...,
         best_neighbor: Global___CoreReach | None = ...,
+        other_histories: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["best_neighbor", b"best_neighbor", "catch_up", b"catch_up"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "best_neighbor", b"best_neighbor", "catch_up", b"catch_up", "commit_index", b"commit_index", "disk_low", b"disk_low", "elections", b"elections", "fetching", b"fetching", "group", b"group", "last_index", b"last_index", "leader", b"leader", "missing_bytes", b"missing_bytes", "missing_digests", b"missing_digests", "packs_damaged", b"packs_damaged", "packs_missing", b"packs_missing", "packs_total", b"packs_total", "removed_replica_ids", b"removed_replica_ids", "replicas", b"replicas", "role", b"role", "term", b"term", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "best_neighbor", b"best_neighbor", "catch_up", b"catch_up", "commit_index", b"commit_index", "disk_low", b"disk_low", "elections", b"elections", "fetching", b"fetching", "group", b"group", "last_index", b"last_index", "leader", b"leader", "missing_bytes", b"missing_bytes", "missing_digests", b"missing_digests", "other_histories", b"other_histories", "packs_damaged", b"packs_damaged", "packs_missing", b"packs_missing", "packs_total", b"packs_total", "removed_replica_ids", b"removed_replica_ids", "replicas", b"replicas", "role", b"role", "term", b"term", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -155,7 +155,7 @@ def report_lines(report: Report, node: NodeConfig, *, is_planned: bool = False) 
 def _history_lines(report: Report) -> list[str]:
     lines = [
         f"warning: {one['node']} ({one['data_dir']}) was refused as an older copy, so it may lack "
-        f"acknowledged pushes and revocations of any age: {one['refused']}"
+        f"acknowledged pushes and revocations, or be the only disk with some: {one['refused']}"
         for one in report["older_copies"]
     ]
     lines += map(_disagreement_line, report["disagreements"])

@@ -174,26 +174,15 @@ def _of_majority(
     if votes.voters and votes.working < votes.majority:
         yield _no_majority(group.leader, votes, status)
     elif not group.leader:
-        yield _no_leader(votes, status)
+        yield Problem(
+            Kind.NO_LEADER,
+            "critical",
+            f"no leader ({votes}): pushes wait for an election",
+            "an election takes seconds: quorepo status -W; if no leader is elected, the nodes "
+            "cannot reach each other: run quorepo doctor --config FILE on each",
+        )
     else:
         yield from _of_next_failure(group.leader, votes, status)
-
-
-def _no_leader(votes: _Votes, status: cluster_pb2.GetStatusResponse) -> Problem:
-    """Returns the problem that a majority runs, but has elected no leader."""
-    step = (
-        "an election takes seconds: quorepo status -W; if no leader is elected, the nodes "
-        "cannot reach each other: run quorepo doctor --config FILE on each"
-    )
-    wrong, _ = _without_disks(votes, status)
-    if wrong:  # a reverted leader may have left the others with different entries
-        step += (
-            '. If their logs say "another history", they do not vote for each other: stop all '
-            'nodes, keep every disk, and follow "Machines restored from snapshots" in '
-            "docs/recovery.md"
-        )
-    what = f"no leader ({votes}): pushes wait for an election"
-    return Problem(Kind.NO_LEADER, "critical", what, step)
 
 
 def _no_majority(leader: str, votes: _Votes, status: cluster_pb2.GetStatusResponse) -> Problem:

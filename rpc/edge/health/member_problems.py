@@ -11,7 +11,7 @@ from quorepo.cluster.members.fitness import Sign
 from quorepo.cluster.members.lag import LAG_MS_MAX
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.problem_kinds import Kind
-from quorepo.cluster.wrong_disk import AFTER_SNAPSHOTS, OTHER_LOG, REVERTED
+from quorepo.cluster.wrong_disk import OTHER_LOG, REVERTED, SNAPSHOTS_GUIDE
 from quorepo.cluster.wrong_disk import next_step as wrong_disk_step
 from quorepo.rpc.common.loopback import stays_here
 from quorepo.rpc.edge.health.fitness_problems import RESTART_ADVICE, fitness_problems
@@ -395,7 +395,10 @@ def _wrong_disk(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusRespo
     assert finding is not None
 
     if OTHER_LOG in node.problem:  # here the majority is what lacks pushes
-        step = f"keep every disk, and do not replace {name}. {AFTER_SNAPSHOTS}"
+        step = (
+            f"keep every disk, and do not replace {name} before its writes are saved: stop it, run "
+            f"quorepo node export there, and follow {SNAPSHOTS_GUIDE}"
+        )
     elif REVERTED in node.problem and has_working_majority(status):
         step = f"never revert a single node; {_replacement(name, on='that disk')}"
     elif has_working_majority(status):

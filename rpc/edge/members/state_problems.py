@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.problem_kinds import Kind
 from quorepo.cluster.repair.next_steps import Action, Step, next_step
+from quorepo.cluster.wrong_disk import SNAPSHOTS_GUIDE
 from quorepo.internal.v1 import core_pb2
 from quorepo.v1.cluster_pb2 import NodeStatus, StateProblem
 
@@ -28,6 +29,10 @@ def state_problems(status: View, cluster: core_pb2.CoreStatus) -> Iterator[State
     if condition.HasField("failure"):
         yield _failed_core(node, condition.failure, is_up=status.phase == NodePhase.SERVING)
 
+    for group in status.groups:
+        if group.other_histories:
+            yield _other_history(node, group)
+
     if count := sum(group.packs_damaged for group in status.groups):
         yield StateProblem(
             kind=Kind.PACKS_DAMAGED,
@@ -45,6 +50,8 @@ def state_problems(status: View, cluster: core_pb2.CoreStatus) -> Iterator[State
             yield _damaged(
                 node, which, state, _step(state.group, cluster), is_recurring=was_repaired
             )
+        elif state.differs_from and _has_two_histories(cluster):
+            continue  # to trust one state would lose the other history's pushes
         elif state.differs_from:
             yield StateProblem(
                 kind=Kind.STATE_DIFFERS,
@@ -65,6 +72,22 @@ def state_problems(status: View, cluster: core_pb2.CoreStatus) -> Iterator[State
             )
         elif was_repaired:
             yield _repaired(node, which, state)
+
+
+def _other_history(node: str, group: core_pb2.CoreGroupStatus) -> StateProblem:
+    return StateProblem(
+        kind=Kind.STATE_DIFFERS,
+        severity="critical",
+        what=f"{node}'s log of group {group.group} has another history than that of "
+        f"{', '.join(group.other_histories)}, as after a revert to a snapshot; each may have "
+        "acknowledged pushes that the other lacks",
+        next_step=f"stop all nodes, keep every disk, and follow {SNAPSHOTS_GUIDE}",
+    )
+
+
+def _has_two_histories(cluster: core_pb2.CoreStatus) -> bool:
+    views: Sequence[View] = cluster.views or [cluster]
+    return any(group.other_histories for view in views for group in view.groups)
 
 
 def _failed_core(node: str, failure: core_pb2.CoreFailure, *, is_up: bool) -> StateProblem:
@@ -121,8 +144,8 @@ def _advice(step: Step, guide: str) -> str:
         case Action.CHOOSE:
             return (
                 f"if this lasts, compare the refs and access settings on {nodes}, and choose a "
-                "node to trust; stop each node that differs from it, move its state aside, and "
-                f"start it; {_DISPUTE_GUIDE}"
+                "node to trust; stop each node that differs from it, export it, move its state "
+                f"aside, and start it; {_DISPUTE_GUIDE}"
             )
         case Action.ACCEPT:
             first, *others = step.nodes

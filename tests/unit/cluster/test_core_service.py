@@ -8,6 +8,7 @@ import grpc
 import pytest
 
 from quorepo.cluster.core_service import CoreService
+from quorepo.cluster.node_phase import NodePhase
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.errors import NotFound, QuorepoError, Rejected, Unavailable
 
@@ -26,7 +27,7 @@ class Failing:
 
 class Context:
     async def abort(self, code: grpc.StatusCode, details: str, metadata=()) -> None:
-        raise AssertionError(code)
+        raise AssertionError(code, details)
 
 
 @pytest.mark.parametrize(
@@ -48,3 +49,15 @@ async def test_a_pack_without_a_majority_may_be_copied_again(
     context: Any = Context()
     with pytest.raises(AssertionError, match=str(code)):
         await service.ReplicatePack(core_pb2.ReplicatePackRequest(group=1), context)
+
+
+@pytest.mark.parametrize(
+    ("phase", "cause"),
+    [(NodePhase.REMOVED, "was removed"), (NodePhase.WRONG_DISK, "refuses its disk")],
+)
+async def test_a_node_that_is_out_of_the_cluster_tells_readers_so(phase: str, cause: str) -> None:
+    anything: Any = None
+    service = CoreService(lambda: core_pb2.CoreStatus(phase=phase), anything, anything)
+    context: Any = Context()
+    with pytest.raises(AssertionError, match=cause):
+        await service.ReadIndex(core_pb2.CoreReadIndexRequest(groups=[1], timeout_ms=5), context)

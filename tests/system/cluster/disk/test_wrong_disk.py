@@ -130,7 +130,6 @@ if "quorepo.rpc.node.core_main" in sys.orig_argv:
 """
 
 
-@pytest.mark.expects_traceback("it acknowledged entry")
 def test_machine_that_is_reverted_with_its_memory_is_refused(
     reused_cluster: Demo, work: WorkTree, tmp_path: Path
 ) -> None:
@@ -150,6 +149,8 @@ def test_machine_that_is_reverted_with_its_memory_is_refused(
     demo.restart(victim, PYTHONPATH=python_path)
     check_out_of_service(demo, victim)
     assert "its machine went back in time" in wrong(demo, victim)
+    logged = (demo.directory.parent / f"{victim}.restart.log").read_text()
+    assert logged.count("level=critical") == 1
 
     demo.kill(victim)
     shutil.rmtree(data_dir)

@@ -165,6 +165,7 @@ def test_a_reverted_and_restarted_leader_gets_no_vote_with_its_longer_log(cluste
     cluster.run(20)
     assert leader.group().engine.current_term == term
     assert caplog.text.count("another history") == 1
+    assert leader.host.status(1).other_histories == (cluster.others[0].replica_id,)
 
     cluster.heal()
     with pytest.raises(OtherLog, match="another entry 4") as stopped:

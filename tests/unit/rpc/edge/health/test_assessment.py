@@ -173,11 +173,6 @@ SITUATIONS = {
     "no leader": (
         leaderless, "unavailable", {"no_leader"}, None, STOPPED, ["quorepo status -W"],
     ),
-    "no leader after a revert": (
-        all_of(leaderless, node(2, problem=f"{REVERTED}: entry 9 (said by n1)", ready=False)),
-        "unavailable", {"no_leader", "out_of_service"}, None, STOPPED,
-        ['If their logs say "another history"', "keep every disk"],
-    ),
     "cut off from one": (
         replica(2, connected=False), "degraded", {"disconnected", "next_failure"}, SERVED,
         "if n2 fails, pushes could stop, because a link is down",

@@ -76,3 +76,18 @@ def test_the_restart_that_ends_a_repair_is_not_blamed_on_a_firewall(is_ready, st
     [problem] = broken_links(status)
 
     assert problem.next_step.startswith(start)
+
+
+def test_two_histories_are_never_settled_by_trusting_one_state():
+    status = CoreStatus(groups=[{"group": 1, "replicas": VOTERS}])
+    for node, other, histories in (("n2", "n3", []), ("n3", "n2", ["n2"])):
+        groups = [{"group": 1, "other_histories": histories}]
+        view = status.views.add(node=node, phase="serving", groups=groups)
+        view.condition.states.add(group=1, sums_version=1, differs_from=[other])
+    nodes = []
+    fill_in(nodes, status, ())
+
+    [problem] = [problem for node in nodes for problem in node.condition.state_problems]
+    assert (problem.kind, problem.severity) == ("state_differs", "critical")
+    assert "n3's log of group 1 has another history than that of n2" in problem.what
+    assert "keep every disk" in problem.next_step
