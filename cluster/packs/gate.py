@@ -247,7 +247,11 @@ class StagedPackGate:
                 "a replacement pack failed its check and blocks the log of this replica",
                 extra=fields(group=group, repository=replacement.repository_id, error=str(error)),
             )
-            await asyncio.sleep(_REFUSED_INTERVAL_S)
+            # The leader lets a wrong prune into the log if a push has overtaken it. This replica
+            # may only be about to apply that push, and all writes would wait for the whole pause.
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_REFUSED_INTERVAL_S):
+                    await checks.until_overtaken(group, replacement)
             return
         self.packs_arrived(group)
 

@@ -56,6 +56,7 @@ _PASSED_MAX = 4096
 _PROOFS_MAX = 64
 # How long a check waits for a revision that is being applied.
 _REVISION_WAIT_S, _REVISION_POLL_S = 0.25, 0.005
+_OVERTAKEN_POLL_S = 0.1
 
 Replacement = log_pb2.ReplacePacks | log_pb2.Prune
 # The command's body, and those of the packs that it removes which this node does not hold.
@@ -151,6 +152,21 @@ class ReplacementChecks:
         key = self._key(group, body)
         # A verdict with all packs outlives their eviction.
         return key in self._passed or (group, key[1], ()) in self._passed
+
+    async def until_overtaken(self, group: int, body: Replacement) -> None:
+        """Returns once this node is beyond a prune's revision, so that apply will refuse it.
+
+        For a merge it never returns, because that verdict does not depend on the state.
+        """
+        while True:
+            await asyncio.sleep(_OVERTAKEN_POLL_S)
+            if not isinstance(body, log_pb2.Prune):
+                continue
+
+            with contextlib.suppress(Unavailable):  # no state just now
+                row = await asyncio.to_thread(self._readers[group].repository, body.repository_id)
+                if row is not None and (row.deleted or row.counter > body.computed_from):
+                    return
 
     async def may_be_skipped(self, group: int) -> bool:
         """Returns whether replicas might skip the check of a replacement.

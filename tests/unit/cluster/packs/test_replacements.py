@@ -16,6 +16,7 @@ from support.peer_nodes import Node
 from support.repositories.merging import prune_job
 from support.repositories.packing import PackStore, PackWriter, commit, object_id, tree
 from support.state.state_log import Log, transaction
+from support.waiting import eventually
 
 from quorepo.cluster.apply import DiskActions
 from quorepo.cluster.packs import replacements
@@ -386,6 +387,30 @@ class Refs:
             transaction(*updates, packs=additions, repository_id=self._setup.packs.repository_id)
         )
         self.store.apply_batch(self._log.entries[-1:], DiskActions(self._setup.layout))
+
+
+async def test_a_refused_prune_passes_the_gate_as_soon_as_a_push_overtakes_it(
+    setup: Setup, monkeypatch
+) -> None:
+    """The leader lets an overtaken prune into the log, and a follower may check it before it has
+    applied that push."""
+    monkeypatch.setattr("quorepo.cluster.packs.gate._REFUSED_INTERVAL_S", 3600)
+    refs = Refs(setup)
+    gate = gate_of(setup, asyncio.Event())
+    try:
+        refs.move(("a", setup.heads[0]), ("revived", setup.heads[2]), packs=setup.digests)
+        data = setup.command(setup.merged(setup.digests[:1]), prune_at=1).SerializeToString()
+        assert gate.missing(GROUP, data)
+        await asyncio.to_thread(eventually, lambda: setup.observed.outcomes == ["refused"])
+        assert gate.missing(GROUP, data)
+
+        refs.move(("b", setup.heads[0]))
+        await asyncio.to_thread(eventually, lambda: not gate.missing(GROUP, data))
+        assert setup.observed.outcomes == ["refused", "stale"]
+    finally:
+        await gate.close()
+        await setup.checks.close()
+        refs.store.close()
 
 
 async def test_a_prune_is_checked_once_and_then_only_what_came_since(setup: Setup) -> None:
