@@ -51,6 +51,7 @@ class Repository(_message.Message):
     REPOSITORY_ID_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
     OBJECT_FORMAT_FIELD_NUMBER: _builtins.int
+    OBJECT_FORMAT_UNDECIDED_FIELD_NUMBER: _builtins.int
     HEAD_FIELD_NUMBER: _builtins.int
     CREATE_TIME_FIELD_NUMBER: _builtins.int
     REF_COUNT_FIELD_NUMBER: _builtins.int
@@ -66,7 +67,9 @@ class Repository(_message.Message):
     repository_id: _builtins.str
     """never reused, survives a rename"""
     object_format: _common_pb2.ObjectFormat.ValueType
-    """SHA-1 until the first push, if none was chosen"""
+    """SHA-1 while it is undecided"""
+    object_format_undecided: _builtins.bool
+    """none was chosen, so the first push decides"""
     head: _builtins.bytes
     """full name of the ref that HEAD points to; it may not exist yet"""
     ref_count: _builtins.int
@@ -97,6 +100,7 @@ class Repository(_message.Message):
         repository_id: _builtins.str = ...,
         revision: _common_pb2.Revision | None = ...,
         object_format: _common_pb2.ObjectFormat.ValueType = ...,
+        object_format_undecided: _builtins.bool = ...,
         head: _builtins.bytes = ...,
         create_time: _timestamp_pb2.Timestamp | None = ...,
         ref_count: _builtins.int = ...,
@@ -111,7 +115,7 @@ class Repository(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "expire_time", b"expire_time", "revision", b"revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksum", b"checksum", "create_time", b"create_time", "description", b"description", "detached_head_oid", b"detached_head_oid", "expire_time", b"expire_time", "forked_from_id", b"forked_from_id", "head", b"head", "object_format", b"object_format", "pack_count", b"pack_count", "past_open", b"past_open", "path", b"path", "read_only", b"read_only", "ref_count", b"ref_count", "repository_id", b"repository_id", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksum", b"checksum", "create_time", b"create_time", "description", b"description", "detached_head_oid", b"detached_head_oid", "expire_time", b"expire_time", "forked_from_id", b"forked_from_id", "head", b"head", "object_format", b"object_format", "object_format_undecided", b"object_format_undecided", "pack_count", b"pack_count", "past_open", b"past_open", "path", b"path", "read_only", b"read_only", "ref_count", b"ref_count", "repository_id", b"repository_id", "revision", b"revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

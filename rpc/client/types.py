@@ -151,6 +151,7 @@ class Repository:
     warnings: tuple[str, ...] = added(())  # only from `create`: the bindings that name the path
     http_url: str = added("")  # only from `get`: the clone URL
     ssh_url: str = added("")  # only from `get`, and if the node serves SSH
+    object_format_undecided: bool = added(False)  # the first push decides it
 
 
 @with_added_fields

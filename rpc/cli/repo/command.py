@@ -208,7 +208,8 @@ def create(
         head = text(found.head).removeprefix("refs/heads/")
         # Without these options, the first push chooses.
         heads = head, default_branch.removeprefix("refs/heads/") or head
-        formats = found.object_format, object_format or found.object_format
+        asked = None if found.object_format_undecided else object_format
+        formats = found.object_format, asked or found.object_format
         own = {"--default-branch": heads, "--object-format": formats}
         yield found, {**own, **_compare(found, "", expires_in_s)}
 
@@ -224,6 +225,8 @@ def create(
         sentence = f"{made.path} {UNCHANGED}"
     emit_new_repository(_document(made), minted, settings.output, sentence)
     warn(*made.warnings)
+    if object_format and made.object_format_undecided:
+        warn(f"{made.path} was created without an object format, so its first push decides that")
 
 
 def _compare(found: Repository, source_id: str, expires_in_s: float | None) -> Comparison:

@@ -201,6 +201,7 @@ def _message(
         repository_id=row.repository_id,
         revision=common_pb2.Revision(incarnation=row.incarnation, counter=row.counter),
         object_format=object_format_message(row.object_format),
+        object_format_undecided=row.is_undecided,
         head=b"" if row.detached_head or is_hidden(row.head, hidden) else row.head,
         create_time=timestamp(row.created_ms),
         ref_count=refs,

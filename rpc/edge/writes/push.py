@@ -909,8 +909,8 @@ def _advise_on_format(error: InvalidArgument, target: Target) -> None:
     if is_empty and error.metadata.get("client_format") == ObjectFormat.SHA256.value:
         path = shlex.quote(target.path)
         error.next_step = (
-            "the repository has no refs, but was created with sha1, the default of older clients "
-            "and clusters; if it is new and has no grants or rules of its own, "
+            "the repository has no refs, but was created with sha1, on purpose or by an older "
+            "release; if it should have sha256, is new, and has no grants or rules of its own, "
             f"run `quorepo repo delete {path}` and "
             f"`quorepo repo create {path} --object-format sha256`, then push again"
         )

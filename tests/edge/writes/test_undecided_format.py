@@ -48,6 +48,17 @@ def test_a_setup_script_can_be_repeated_after_the_first_push(push, endpoint, pat
     assert run("repo", "create", path, "--exist-ok").exit_code == 0
 
 
+@pytest.mark.parametrize("object_format", ["sha1", "sha256"])
+def test_a_repeated_creation_says_that_it_chose_no_format(
+    older, endpoint, path, tmp_path, object_format
+):
+    run = runner(tmp_path, endpoint)
+    assert run("repo", "create", path).exit_code == 0
+    again = run("repo", "create", path, "--exist-ok", "--object-format", object_format)
+    assert again.exit_code == 0
+    assert "its first push decides" in again.stderr
+
+
 def test_a_chosen_format_and_that_of_an_older_repository_stay(push, client, path, older):
     client.repositories.create(path, object_format="sha1")
     assert not push(path, "sha256")
