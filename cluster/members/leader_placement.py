@@ -21,7 +21,7 @@ from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.members.fitness import TRANSIENT, Fitness, Sign
 from quorepo.cluster.members.member_watch import MemberAnswer
 from quorepo.cluster.members.successors import (
-    Reach,
+    ConnectedVoter,
     best_connected,
     better_connected,
     with_sound_disks,
@@ -125,7 +125,7 @@ class LeaderPlacement:
         self._better_connected = _Settling(_LINKS_SETTLE_S)
         self._preferable = _Settling(_SETTLE_S)
         self._candidates: list[ReplicaStatus] = []  # as of this step
-        self._best_neighbor: Reach | None = None
+        self._best_neighbor: ConnectedVoter | None = None
         self._leader = self._former_leader = ""  # the last two that were known
         self._leader_since = -math.inf
         self._unfit_since = math.inf
@@ -313,10 +313,10 @@ class LeaderPlacement:
         target = _successor(status, self._caught_up(), settled)
         return Move(target, [Sign.LINKS_DOWN]) if target and self._link_moves.admit(now) else None
 
-    def _offers(self) -> dict[str, Reach]:
+    def _offers(self) -> dict[str, ConnectedVoter]:
         """Returns the voter to which each member could pass the leadership on."""
         return {
-            name: Reach(group.best_neighbor.members, group.best_neighbor.node)
+            name: ConnectedVoter(group.best_neighbor.members, group.best_neighbor.node)
             for name, answer in self._answers.items()
             for group in answer.status.groups
             if group.group == self._group and group.HasField("best_neighbor")

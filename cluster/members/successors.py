@@ -19,7 +19,7 @@ _STALL_SPREAD_MS = 2000
 _OLDER_STALL_SHOWN_MS = 7500
 
 
-class Reach(NamedTuple):
+class ConnectedVoter(NamedTuple):
     """A voter, and how many members it would serve. The greater one is the better leader.
 
     The name decides between equals, so that the leaders of both groups meet: a node needs both.
@@ -29,14 +29,14 @@ class Reach(NamedTuple):
     node: str
 
 
-def best_connected(fitness: Fitness, voters: Collection[str]) -> Reach | None:
+def best_connected(fitness: Fitness, voters: Collection[str]) -> ConnectedVoter | None:
     """Returns the best of these voters that is fit to lead, if any."""
     able = (one for one in voters if fitness.may_lead_for_links(one))
-    return max((_reach(fitness, one) for one in able), default=None)
+    return max((_connected_voter(fitness, one) for one in able), default=None)
 
 
 def better_connected(
-    fitness: Fitness, leader: str, neighbors: Collection[str], offers: Mapping[str, Reach]
+    fitness: Fitness, leader: str, neighbors: Collection[str], offers: Mapping[str, ConnectedVoter]
 ) -> set[str]:
     """Returns the voters through which a leader gets to the node that would serve the most members.
 
@@ -52,18 +52,18 @@ def better_connected(
     if complete := {one for one in able if fitness.reaches_all(one)}:
         return complete
 
-    direct = {one: _reach(fitness, one) for one in able}
+    direct = {one: _connected_voter(fitness, one) for one in able}
     onward = {
         one: offers[one]
         for one in able
         if one in offers and not fitness.links.works(leader, offers[one].node)
     }
-    best = max([_reach(fitness, leader), *direct.values(), *onward.values()])
-    return {one for one, reach in (*direct.items(), *onward.items()) if reach == best}
+    best = max([_connected_voter(fitness, leader), *direct.values(), *onward.values()])
+    return {one for one, voter in (*direct.items(), *onward.items()) if voter == best}
 
 
-def _reach(fitness: Fitness, node: str) -> Reach:
-    return Reach(fitness.links.reach(node, fitness.members), node)
+def _connected_voter(fitness: Fitness, node: str) -> ConnectedVoter:
+    return ConnectedVoter(fitness.links.reach(node, fitness.members), node)
 
 
 def with_sound_disks(fitness: Fitness, leader: str) -> set[str]:

@@ -10,12 +10,12 @@ import threading
 import time
 from collections.abc import Iterable, Iterator, Sequence
 
+from quorepo.cluster.backup.archive.archive import MARKS
 from quorepo.cluster.backup.archive.blob_copies import (
     PIECE_BYTES,
     Blob,
     by_size,
 )
-from quorepo.cluster.backup.archive.vault import MARKS
 from quorepo.cluster.backup.archiver.archiver_node import OwnNode
 from quorepo.cluster.state.machine.apply import load_position
 from quorepo.cluster.state.machine.lookups.tier import Tier, holders_of, stored_after, stored_among

@@ -9,12 +9,12 @@ import dataclasses
 import time
 from collections.abc import Callable, Iterable, Sequence, Set
 
+from quorepo.cluster.backup.archive.archive import MARKS, parallel_map
 from quorepo.cluster.backup.archive.blob_copies import LFS, PACKS
 from quorepo.cluster.backup.archive.bucket import INCOMING, RETAINED, Listed
 from quorepo.cluster.backup.archive.faults import ArchiveRefused
 from quorepo.cluster.backup.archive.maintenance.marked_objects import delete_pieces, listed_copies
 from quorepo.cluster.backup.archive.tier_store import CLUSTERS, Position, TierStore, copy_of
-from quorepo.cluster.backup.archive.vault import MARKS, parallel_map
 from quorepo.cluster.tier.roll_call import ANSWERS, CALLS, WAIT_S, call_roll
 from quorepo.storage.disk.lfs_files import lfs_name
 from quorepo.storage.errors import NotFound, Rejected

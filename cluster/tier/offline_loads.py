@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.blob_copies import Blob, download
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
-from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.backup.backup_config import StoreSection
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import QuorepoError

@@ -8,6 +8,7 @@ import logging
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.blob_copies import (
     PACKS,
     Blob,
@@ -27,7 +28,6 @@ from quorepo.cluster.backup.archive.faults import (
 from quorepo.cluster.backup.archive.sealing import Sealer, read_keys
 from quorepo.cluster.backup.archive.tier_store import Position, TierStore
 from quorepo.cluster.backup.archive.timelines import owner_of, timeline_numbers
-from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.backup.backup_config import StoreSection
 from quorepo.cluster.state.machine.lookups.tier import Tier
 from quorepo.cluster.tier.cached_disk import BadCopy, ForeignArchive, StoreFails, Unstored

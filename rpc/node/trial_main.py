@@ -23,9 +23,9 @@ def _run() -> int:
     os.nice(19)  # before the imports, and before the first thread
     raise_oom_score()
 
+    from quorepo.cluster.backup.archive.archive import Archive
     from quorepo.cluster.backup.archive.maintenance.trial_report import record_report
     from quorepo.cluster.backup.archive.maintenance.trial_restore import Scope, verify
-    from quorepo.cluster.backup.archive.vault import Archive
     from quorepo.rpc.config.node_config import load_config
     from quorepo.rpc.config.sections import start_logging
     from quorepo.storage.disk.disk_space import DiskReserve

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from msgspec import Struct
 
 from quorepo.storage.errors import CorruptPack, DamagedPack, NotFound
-from quorepo.storage.git.tables.fork_reach import Reach, RefValues
+from quorepo.storage.git.tables.fork_reach import ReachabilityWalk, RefValues
 from quorepo.storage.history.history_source import History
 from quorepo.storage.lfs_pointer import parse_pointer
 from quorepo.storage.packs.packfile import COMMIT, TAG, TREE, TYPE_NAMES, PackFile
@@ -76,9 +76,9 @@ class _Checkup:
         self._referred: dict[bytes, tuple[int, bytes]] = {}
         self._current = b""
         self._fsck = Fsck(policy, history.objects.object_format, self._refer)
-        self._reach: Reach | None = None
+        self._reach: ReachabilityWalk | None = None
         if fork is not None:
-            self._reach = Reach()
+            self._reach = ReachabilityWalk()
             self._reach.add(fork.oids)
 
     def run(self, refs: Mapping[bytes, bytes]) -> None:

@@ -28,7 +28,7 @@ from support.demo import Demo
 from support.git import WorkTree, git, refs_of
 
 import quorepo
-from quorepo.cluster.backup.archive.vault import Archive
+from quorepo.cluster.backup.archive.archive import Archive
 
 
 def archiving(folder, nodes=3):

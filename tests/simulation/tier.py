@@ -15,8 +15,8 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, cast
 
 from quorepo.cluster.backup.archive import blob_copies, timelines
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.tier_store import CLUSTERS, Position, TierStore
-from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.state.machine.apply import load_position
 from quorepo.cluster.state.machine.lookups.tier import has_row, may_release, rows_after, tier_of
 from quorepo.cluster.tier import cached_disk, eviction, expiry, loading, uploader

@@ -10,7 +10,7 @@ from support.demo import Demo
 from support.git import git, refs_of
 from support.waiting import eventually
 
-from quorepo.cluster.backup.archive.vault import Archive
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archiver.trial_schedule import NoVerdict, TrialProcess
 from quorepo.rpc.cli.common.failures import EXIT_FOUND, EXIT_UNKNOWN
 

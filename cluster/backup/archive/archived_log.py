@@ -10,8 +10,8 @@ import itertools
 from collections.abc import Generator, Iterable, Iterator
 from typing import NamedTuple, cast
 
+from quorepo.cluster.backup.archive.archive import Archive, parallel_map
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
-from quorepo.cluster.backup.archive.vault import Archive, parallel_map
 from quorepo.cluster.raft.interface import Entry, EntryKind
 from quorepo.cluster.state.machine.effects import next_checksum
 from quorepo.internal.v1 import archive_pb2, log_pb2

@@ -17,6 +17,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Hole, Stamp
 from quorepo.cluster.backup.archive.blob_copies import (
     LFS,
@@ -34,7 +35,6 @@ from quorepo.cluster.backup.archive.faults import ArchiveDamaged, TierFails
 from quorepo.cluster.backup.archive.needed_files import holdings, needed_files
 from quorepo.cluster.backup.archive.tier_store import TierStore
 from quorepo.cluster.backup.archive.timelines import timeline_numbers
-from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.state.database import connect_reader
 from quorepo.cluster.state.machine.apply import load_position
 from quorepo.cluster.state.machine.lookups.tier import stored_among, tier_of

@@ -17,9 +17,9 @@ from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import BinaryIO
 
+from quorepo.cluster.backup.archive.archive import A, Archive, B, parallel_map
 from quorepo.cluster.backup.archive.derived_piece import upload_derived
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
-from quorepo.cluster.backup.archive.vault import A, Archive, B, parallel_map
 from quorepo.internal.v1 import archive_pb2, log_pb2
 from quorepo.storage.disk.lfs_files import lfs_oid
 

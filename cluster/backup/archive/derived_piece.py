@@ -11,8 +11,8 @@ import contextlib
 import logging
 from pathlib import Path
 
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
-from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.internal.v1 import archive_pb2
 from quorepo.storage.disk.layout import DERIVED_KINDS, derived_path
 from quorepo.storage.disk.links import CopyFailed, share

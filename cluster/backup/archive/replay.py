@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Hole, Stamp, corrected_ms
 from quorepo.cluster.backup.archive.blob_copies import Blob, download
 from quorepo.cluster.backup.archive.catalog import Catalog
@@ -23,7 +24,6 @@ from quorepo.cluster.backup.archive.faults import (
     BaseOfDamagedNode,
 )
 from quorepo.cluster.backup.archive.timelines import groups_of, read_timeline, timeline_numbers
-from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.database import (
     check_format,

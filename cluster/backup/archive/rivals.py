@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import time
 
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.core_feed import now_ms
 from quorepo.cluster.backup.archive.faults import ArchiveUnusable
-from quorepo.cluster.backup.archive.vault import Archive
 
 POLL_INTERVAL_S = 5.0  # of a leader, for a segment that it did not write
 NOTICE_S = 15.0  # by then a running rival has left its sign

@@ -11,13 +11,13 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.faults import (
     ArchiveDamaged,
     ArchiveUnavailable,
     ArchiveUnusable,
 )
 from quorepo.cluster.backup.archive.timelines import claim, read_timeline
-from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.internal.v1 import archive_pb2
 from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import OutcomeUnknown

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from quorepo.cluster.backup.archive.archive import TIER_ID, Archive
 from quorepo.cluster.backup.archive.blob_copies import (
     Blob,
     carry_over,
@@ -25,7 +26,6 @@ from quorepo.cluster.backup.archive.faults import (
     ArchiveUnusable,
 )
 from quorepo.cluster.backup.archive.timelines import timeline_numbers
-from quorepo.cluster.backup.archive.vault import TIER_ID, Archive
 
 ID, CLUSTERS, POSITIONS = TIER_ID, "clusters", "positions"
 _COPIES_TRIED = 3

@@ -3,8 +3,8 @@ timelines before it."""
 
 from __future__ import annotations
 
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveUnusable
-from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.internal.v1 import archive_pb2
 
 

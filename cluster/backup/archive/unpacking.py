@@ -9,6 +9,7 @@ from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
+from quorepo.cluster.backup.archive.archive import parallel_map
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog
 from quorepo.cluster.backup.archive.blob_copies import (
     PIECE_BYTES,
@@ -22,7 +23,6 @@ from quorepo.cluster.backup.archive.derived_piece import fetch_derived
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
 from quorepo.cluster.backup.archive.needed_files import needed_files
 from quorepo.cluster.backup.archive.replay import Rebuilt
-from quorepo.cluster.backup.archive.vault import parallel_map
 from quorepo.cluster.state.machine.packs import add_packs
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.lfs_files import lfs_oid

@@ -10,6 +10,7 @@ import time
 from collections.abc import Sequence, Set
 from typing import NoReturn
 
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.bases import OpenTier
 from quorepo.cluster.backup.archive.faults import (
     ArchiveDamaged,
@@ -21,7 +22,6 @@ from quorepo.cluster.backup.archive.faults import (
 from quorepo.cluster.backup.archive.maintenance.trial_report import last_verification
 from quorepo.cluster.backup.archive.replay import oldest_moment
 from quorepo.cluster.backup.archive.rivals import OtherHistory, record_rival
-from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.backup.archiver.archiver_node import CoreAway, OwnNode
 from quorepo.cluster.backup.archiver.led_group import LedGroup, PacksLost, StoredFilesLost
 from quorepo.cluster.backup.archiver.own_timeline import OwnTimeline

@@ -11,12 +11,12 @@ import time
 from collections.abc import Container
 from pathlib import Path
 
+from quorepo.cluster.backup.archive.archive import MARKS, parallel_map
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Hole, Stamp
 from quorepo.cluster.backup.archive.blob_copies import LFS, PACKS, Blob, download
 from quorepo.cluster.backup.archive.catalog import Catalog
 from quorepo.cluster.backup.archive.chain import is_blob
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
-from quorepo.cluster.backup.archive.vault import MARKS, parallel_map
 
 _SINGLE_LOOKUPS_MAX = 200  # for more names, listings are cheaper
 # The pause after a check of all objects grows with its cost. Meanwhile only a sample is checked.

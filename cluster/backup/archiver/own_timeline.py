@@ -7,11 +7,11 @@ import sqlite3
 import threading
 from collections.abc import Sequence
 
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog
 from quorepo.cluster.backup.archive.core_feed import now_ms
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveUnusable
 from quorepo.cluster.backup.archive.timelines import claim, read_timeline, timeline_numbers
-from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.backup.archiver.archiver_node import CoreAway, OwnNode
 from quorepo.cluster.state.machine.schema.recovery import FIRST_TIMELINE, current_timeline
 from quorepo.internal.v1 import archive_pb2

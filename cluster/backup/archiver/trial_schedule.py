@@ -15,10 +15,10 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.maintenance.base_intervals import logs_of
 from quorepo.cluster.backup.archive.maintenance.trial_report import verification_times
 from quorepo.cluster.backup.archive.timelines import timeline_numbers
-from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.processes.process import PARENT_VARIABLE

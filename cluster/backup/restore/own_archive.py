@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Collection
 from pathlib import Path
 
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog
 from quorepo.cluster.backup.archive.store_url import StoreUrl
 from quorepo.cluster.backup.archive.succession import supersede
@@ -15,7 +16,6 @@ from quorepo.cluster.backup.archive.timelines import (
     timeline_name,
     timeline_numbers,
 )
-from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.backup.restore.restore_plan import CAUSE, Plan
 from quorepo.internal.v1 import archive_pb2
 from quorepo.storage.empty_disk_advice import advice_to_empty

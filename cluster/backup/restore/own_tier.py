@@ -10,6 +10,7 @@ import shutil
 from collections.abc import Callable, Collection, Iterable, Sequence
 from pathlib import Path
 
+from quorepo.cluster.backup.archive.archive import Archive, parallel_map
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog
 from quorepo.cluster.backup.archive.blob_copies import LFS, PACKS, Blob, download, upload
 from quorepo.cluster.backup.archive.catalog import Source
@@ -22,7 +23,6 @@ from quorepo.cluster.backup.archive.unpacking import (
     fetch_packs,
     fetched_paths,
 )
-from quorepo.cluster.backup.archive.vault import Archive, parallel_map
 from quorepo.cluster.backup.restore.restore_plan import Plan
 from quorepo.storage.errors import QuorepoError, Rejected
 from quorepo.storage.failpoints import failpoint

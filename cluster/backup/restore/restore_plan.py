@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from sqlite3 import Connection
 
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog
 from quorepo.cluster.backup.archive.catalog import Source
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveTooNew
@@ -28,7 +29,6 @@ from quorepo.cluster.backup.archive.replay import (
 )
 from quorepo.cluster.backup.archive.timelines import groups_of, owner_of, timeline_numbers
 from quorepo.cluster.backup.archive.unpacking import plan_packs
-from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.backup.restore.cut_operations import Repaired, repair_cut_operations
 from quorepo.cluster.backup.restore.draft import Draft
 from quorepo.cluster.backup.restore.revocations import Narrowing, carry_revocations

@@ -19,11 +19,11 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from quorepo.cluster.backup.archive.archive import parallel_map
 from quorepo.cluster.backup.archive.bases import ArchiveListing
 from quorepo.cluster.backup.archive.blob_copies import Blob
 from quorepo.cluster.backup.archive.replay import LATEST, Moment, time_text
 from quorepo.cluster.backup.archive.unpacking import disk_bytes, fetch_packs, fetched_paths
-from quorepo.cluster.backup.archive.vault import parallel_map
 from quorepo.cluster.backup.restore.installing import install_packs, install_state
 from quorepo.cluster.backup.restore.own_archive import OwnArchive
 from quorepo.cluster.backup.restore.own_tier import OwnTier, TierOrder

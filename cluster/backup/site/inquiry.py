@@ -11,6 +11,7 @@ import math
 import time
 from pathlib import Path
 
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.bucket import Bucket
 from quorepo.cluster.backup.archive.faults import ArchiveUnavailable
 from quorepo.cluster.backup.archive.sealing import Sealer, read_keys
@@ -20,7 +21,6 @@ from quorepo.cluster.backup.archive.timelines import (
     timeline_name,
     timeline_numbers,
 )
-from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.backup.site.fence_record import FenceRecord
 
 _TIMEOUT_S = 3.0

@@ -20,12 +20,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog
 from quorepo.cluster.backup.archive.faults import ArchiveUnavailable, ArchiveUnusable
 from quorepo.cluster.backup.archive.needed_files import holdings
 from quorepo.cluster.backup.archive.succession import longest_lease_s, supersede
 from quorepo.cluster.backup.archive.timelines import owner_of
-from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.backup.restore.cut_operations import repair_cut_operations
 from quorepo.cluster.backup.restore.draft import Draft
 from quorepo.cluster.backup.restore.installing import install_packs, install_state

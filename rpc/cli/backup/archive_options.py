@@ -26,7 +26,7 @@ from quorepo.rpc.cli.common.scratch import scratch_folder
 from quorepo.storage.errors import ConfigError, InvalidArgument, QuorepoError, Unavailable
 
 if TYPE_CHECKING:
-    from quorepo.cluster.backup.archive.vault import Archive
+    from quorepo.cluster.backup.archive.archive import Archive
 
 _WITHOUT_CLUSTER = "or name the archive with --from URL"
 
@@ -42,7 +42,7 @@ class ArchiveOptions:
     @contextlib.contextmanager
     def opened(self) -> Iterator[Archive]:
         """Opens the archive. Errors within the block become a Failure."""
-        from quorepo.cluster.backup.archive.vault import Archive
+        from quorepo.cluster.backup.archive.archive import Archive
 
         with archive_failures():
             try:

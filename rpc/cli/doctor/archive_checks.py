@@ -38,10 +38,10 @@ def check_archive(machine: Machine) -> Iterator[Finding]:
 
 
 def _of_owner(machine: Machine) -> Finding:
+    from quorepo.cluster.backup.archive.archive import Archive
     from quorepo.cluster.backup.archive.bucket import Bucket
     from quorepo.cluster.backup.archive.sealing import Sealer, read_keys
     from quorepo.cluster.backup.archive.timelines import read_timeline, timeline_numbers
-    from quorepo.cluster.backup.archive.vault import Archive
 
     backup, node = machine.config.backup, machine.config.node
     sealer = Sealer(read_keys(backup.key_file) if backup.key_file else ())

@@ -8,11 +8,11 @@ from collections.abc import Mapping
 from contextlib import ExitStack, closing
 from pathlib import Path
 
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
 from quorepo.cluster.backup.archive.replay import Moment, Rebuilt, rebuild, time_text
 from quorepo.cluster.backup.archive.timelines import groups_of
-from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
 from quorepo.cluster.state.machine.effects import object_format_of
 from quorepo.cluster.state.machine.repositories import load

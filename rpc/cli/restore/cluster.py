@@ -10,9 +10,9 @@ import sqlite3
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.replay import LATEST, Moment
 from quorepo.cluster.backup.archive.store_url import StoreUrl
-from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.backup.restore import whole_restore
 from quorepo.cluster.backup.restore.own_tier import TierOrder
 from quorepo.cluster.backup.restore.restore_plan import Wanted

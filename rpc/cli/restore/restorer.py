@@ -15,13 +15,13 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from quorepo import Client, errors
+from quorepo.cluster.backup.archive.archive import parallel_map
 from quorepo.cluster.backup.archive.catalog import Source
 from quorepo.cluster.backup.archive.derived_piece import link_derived
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
 from quorepo.cluster.backup.archive.needed_files import is_lfs
 from quorepo.cluster.backup.archive.replay import time_text
 from quorepo.cluster.backup.archive.unpacking import Fetched, batches_of, fetch_packs, fetched_paths
-from quorepo.cluster.backup.archive.vault import parallel_map
 from quorepo.cluster.state.machine.lookups.lfs import lfs_files_among
 from quorepo.rpc.cli.restore.archived_state import ArchivedRepository
 from quorepo.rpc.cli.restore.live_access import restrict

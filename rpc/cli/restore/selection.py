@@ -11,6 +11,7 @@ from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.archived_log import Hole
 from quorepo.cluster.backup.archive.replay import (
     LATEST,
@@ -22,7 +23,6 @@ from quorepo.cluster.backup.archive.replay import (
     timeline_at,
 )
 from quorepo.cluster.backup.archive.timelines import timeline_numbers
-from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP, decode_command
 from quorepo.cluster.state.machine.repositories import load
 from quorepo.cluster.state.machine.repository_row import Repository

@@ -17,7 +17,7 @@ from quorepo.rpc.edge.access.bindings import conditions_text, stored_bindings
 from quorepo.rpc.edge.access.grants import grants_on, may
 from quorepo.rpc.edge.access.mirror_records import decoded, is_sealed, nearest_folder
 from quorepo.rpc.edge.access.owners import Owners
-from quorepo.rpc.edge.access.signed_tokens import Reach
+from quorepo.rpc.edge.access.signed_tokens import AccessClaims
 from quorepo.rpc.edge.access.users_file import UsersFile
 from quorepo.rpc.edge.callbacks.records import Callback
 from quorepo.rpc.edge.reads.directory import Directory
@@ -130,8 +130,9 @@ class AccessList:
         """Yields a copy of the entry for each of a token's paths that overlaps the resource."""
         for path in paths:
             if part := overlap(resource, Resource(path)):
-                reach = Reach.model_validate({"repositories": (path,), "operations": tuple(most)})
-                caller = Identity(entry.name, limits=(reach.limit(),), is_replicated=True)
+                claims = {"repositories": (path,), "operations": tuple(most)}
+                limit = AccessClaims.model_validate(claims).limit()
+                caller = Identity(entry.name, limits=(limit,), is_replicated=True)
                 if allowed := self._allowed(caller, self.directory.resource(part.path)):
                     copy = AccessEntry(path=path, operations=allowed)
                     copy.MergeFrom(entry)

@@ -22,7 +22,7 @@ from quorepo.rpc.edge.access.owner_claims import (
     owner_examples,
 )
 from quorepo.rpc.edge.access.ref_patterns import checked_patterns
-from quorepo.rpc.edge.access.signed_tokens import Reach, checked_operations
+from quorepo.rpc.edge.access.signed_tokens import AccessClaims, checked_operations
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import Limit, RefLimit, checked_name, normalize_scope
 from quorepo.storage.errors import InvalidArgument, Unauthenticated
@@ -217,9 +217,9 @@ def _test(condition: access_pb2.ClaimCondition) -> Callable[[str], object]:
 
 
 def _limit(binding: access_pb2.Binding) -> Limit:
-    reach = {"repositories": tuple(binding.repositories), "operations": tuple(binding.operations)}
+    claims = {"repositories": tuple(binding.repositories), "operations": tuple(binding.operations)}
     refs = tuple(map(RefLimit, binding.refs)) or None
-    return Reach.model_validate(reach).limit()._replace(refs=refs)
+    return AccessClaims.model_validate(claims).limit()._replace(refs=refs)
 
 
 def _texts(claims: Mapping[str, Any], name: str) -> Iterator[str]:

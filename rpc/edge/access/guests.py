@@ -19,7 +19,7 @@ from typing import Any
 from pydantic import ConfigDict, Field, ValidationInfo, field_validator, model_validator
 
 from quorepo.rpc.edge.access.grants import is_public
-from quorepo.rpc.edge.access.signed_tokens import Reach
+from quorepo.rpc.edge.access.signed_tokens import AccessClaims
 from quorepo.rpc.edge.callbacks.callback_sender import Answer, Sender
 from quorepo.rpc.edge.callbacks.records import Callback, authenticating, callbacks_on
 from quorepo.rpc.edge.reads.directory import Directory
@@ -53,7 +53,7 @@ class NobodyToAsk(Unauthenticated):
     """Raised when a credential is unknown, and no login callback covers the requested path."""
 
 
-class _Login(Answer, Reach):
+class _Login(Answer, AccessClaims):
     """A login callback's response: whether the caller is accepted, its name and its rights."""
 
     # A misspelt restriction must not open more.

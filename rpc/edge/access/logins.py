@@ -33,10 +33,10 @@ from quorepo.rpc.edge.access.mirror_records import (
 from quorepo.rpc.edge.access.refused_logins import ExpiredCredential
 from quorepo.rpc.edge.access.signed_tokens import (
     OWN_ISSUER,
+    AccessClaims,
     Issued,
     Job,
     Minted,
-    Reach,
     RefusedToken,
     UnknownKey,
     cached_by_token,
@@ -456,7 +456,7 @@ class Logins:
             return (bound_limit(self._directory, issuer.name, dict(claims)),)
         if not (claims.repositories or claims.repository_ids):
             raise Unauthenticated("the token has no claim 'repositories' or 'repository_ids'")
-        most = Reach.model_validate(
+        most = AccessClaims.model_validate(
             {"repositories": tuple(issuer.below), "operations": tuple(issuer.operations)}
         )
         return most.limit(), claims.limit()

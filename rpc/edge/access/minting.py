@@ -15,7 +15,7 @@ from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.access.ref_patterns import checked_patterns, is_all_hidden, may_overlap
-from quorepo.rpc.edge.access.signed_tokens import Minted, MintedReach, Reach, sign
+from quorepo.rpc.edge.access.signed_tokens import AccessClaims, Minted, MintedAccessClaims, sign
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.storage.disk.layout import new_repository_id
@@ -50,18 +50,18 @@ class Minting:
         answer = access_pb2.MintedToken(also_read=[each.path for each in self.also_read])
         limit: dict[str, Any] = {"refs": [{"pattern": p} for p in self.refs]} if self.refs else {}
         if self.also_read:
-            limit["also"] = Reach(
+            limit["also"] = AccessClaims(
                 repositories=tuple(each.path for each in self.also_read if not each.repository_id),
                 repository_ids=tuple(filter(None, (each.repository_id for each in self.also_read))),
             )
         if resource.path.endswith("/"):
-            reach = MintedReach(
+            reach = MintedAccessClaims(
                 repositories=(resource.path,),
                 operations=("write", "create") if self.writes else ("read",),
                 **limit,
             )
         else:
-            reach = MintedReach(
+            reach = MintedAccessClaims(
                 repository_ids=(resource.repository_id,),
                 operations=("write",) if self.writes else ("read",),
                 **limit,

@@ -69,7 +69,7 @@ class _Refs(BaseModel):
     no_delete: bool = False
 
 
-class Reach(BaseModel):
+class AccessClaims(BaseModel):
     """The claims that say which repositories, operations and refs a token gives access to."""
 
     model_config = ConfigDict(frozen=True)
@@ -113,7 +113,7 @@ class Standard(BaseModel):
     nbf: _Time = 0
 
 
-class Issued(Standard, Reach):
+class Issued(Standard, AccessClaims):
     """The claims of an external issuer's token that lists its own permissions."""
 
 
@@ -151,14 +151,14 @@ def checked_operations(operations: Sequence[str]) -> tuple[str, ...]:
     return tuple(operations)
 
 
-class MintedReach(Reach):
+class MintedAccessClaims(AccessClaims):
     """The permissions of one token that the cluster minted.
 
     `also` grants access to further repositories. Releases before 0.7.0 ignore that field, so they
     grant less access.
     """
 
-    also: Reach | None = None
+    also: AccessClaims | None = None
 
     def limit(self) -> Limit:
         """Returns what these claims and `also` allow. One of them must allow the whole action."""
@@ -181,7 +181,7 @@ class Minted(BaseModel):
     iss: str
     sub: str  # the actor
     exp: int
-    reach: tuple[MintedReach, ...]  # of this token, and of the minted tokens that it descends from
+    reach: tuple[MintedAccessClaims, ...]  # of this token, and of its minted ancestors
     # The first maker: a user and the id of a token, or an issuer's token and the id of its key.
     maker: str | Issued
     maker_id: str

@@ -22,7 +22,7 @@ from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.caches import trim
 from quorepo.storage.git.tables.commit_graph import has_commit_graphs
 from quorepo.storage.git.tables.commit_reader import CommitReader
-from quorepo.storage.git.tables.fork_reach import Reach, RefValues
+from quorepo.storage.git.tables.fork_reach import ReachabilityWalk, RefValues
 from quorepo.storage.packs.packfile import BLOB, TREE
 from quorepo.storage.packs.read_budget import TooMuchWork, charge, give_up, is_limited
 
@@ -51,7 +51,7 @@ class _Fork:
         self.lock = threading.Lock()
         self.counter: int | None = None  # `values` are complete up to this revision
         self.values: set[bytes] = set()
-        self.reach = Reach()
+        self.reach = ReachabilityWalk()
         # By object: None if a worker found it reached, else the counter up to which it is not.
         self.answers: dict[bytes, int | None] = {}
 

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from quorepo.storage.git.builder.closed_pack import Reach, closed_pack
+from quorepo.storage.git.builder.closed_pack import SplitHistory, closed_pack
 from quorepo.storage.git.protocol.pktline import FLUSH, encode
 from quorepo.storage.git.tables.commit_reader import CommitReader
 from quorepo.storage.git.tables.pack_changes import PackChanges, pack_changes
@@ -44,12 +44,12 @@ def base_bundle(reader: CommitReader, tips: Sequence[bytes]) -> Bundle | None:
     pack = closed_pack(reader.objects)
     if pack is None:
         return None
-    reach = Reach(reader, pack, reader.roots(tips))
-    if reach.has_all:
+    history = SplitHistory(reader, pack, reader.roots(tips))
+    if history.has_all:
         roots = pack_roots(reader.objects, pack)
         commits, wants, digest = roots.commits, roots.commits + roots.tags, pack.digest
     else:  # then without tags, so that the deletion of one changes nothing more
-        commits = wants = _newest(pack_changes(reader.objects, pack), reach.inside)
+        commits = wants = _newest(pack_changes(reader.objects, pack), history.inside)
         digest = hashlib.sha256(b"".join((_ENCODING, pack.digest, *commits))).digest()
     if not commits:
         return None

@@ -36,7 +36,7 @@ def closed_pack(objects: PackSet, *, may_read_trees: bool = True) -> PackFile | 
     return pack if pack_roots(objects, pack).is_usable else None
 
 
-class Reach:
+class SplitHistory:
     """The history that some objects reach, split at the border of a closed pack.
 
     `outside` are its commits in other packs, and `inside` the first ones that it meets in this one.
@@ -80,7 +80,7 @@ class Reach:
     def nearly_all(self, tips: Sequence[bytes]) -> PackPart | None:
         """Returns the whole pack if it reaches most of that, and the visible `tips` reach all."""
         reader = self._reader
-        visible = Reach(reader, self._pack, reader.roots(tips))
+        visible = SplitHistory(reader, self._pack, reader.roots(tips))
         if not visible.has_all:
             return None
         excess_max = (1 - _WANTED_MIN) * commit_graph_of(reader.objects, self._pack).count

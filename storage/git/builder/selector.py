@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 
-from quorepo.storage.git.builder.closed_pack import Reach, closed_pack
+from quorepo.storage.git.builder.closed_pack import SplitHistory, closed_pack
 from quorepo.storage.git.builder.delta_plan import pair_by_size
 from quorepo.storage.git.builder.selection import PackPart, Selection
 from quorepo.storage.git.builder.shallow import client_shallow
@@ -169,13 +169,13 @@ class _Selector:
             return None
         if not (pack := closed_pack(reader.objects, may_read_trees=self._needs_trees)):
             return None
-        reach = Reach(reader, pack, self._wants)
-        if not (part := reach.part()):
+        history = SplitHistory(reader, pack, self._wants)
+        if not (part := history.part()):
             # Until the table is built, a few commits too many cost less than reading all trees.
-            if not (part := reach.nearly_all(tips)):
+            if not (part := history.nearly_all(tips)):
                 return None
             self._exceeds_wants = True
-        newest_first = sorted(reach.outside, key=lambda oid: (-reader.get(oid).generation, oid))
+        newest_first = sorted(history.outside, key=lambda oid: (-reader.get(oid).generation, oid))
         return [part], CommitRange(newest_first)
 
     def _walk(self) -> tuple[list[PackPart], CommitRange]:

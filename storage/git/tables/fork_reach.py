@@ -34,7 +34,7 @@ class RefValues(Struct):
     oids: list[bytes]
 
 
-class Reach:
+class ReachabilityWalk:
     """Finds whether a fork's refs reach an object, by a walk with the newest commits first.
 
     Each call of `has` resumes the walk. An instance is valid for one `RefValues.epoch`, and is not
@@ -139,7 +139,7 @@ class Without(PackSet):
         return None
 
 
-_walks: LRUCache[tuple[object, ...], Reach] = LRUCache(_WALKS_CACHED_MAX)
+_walks: LRUCache[tuple[object, ...], ReachabilityWalk] = LRUCache(_WALKS_CACHED_MAX)
 
 
 def reached_in_worker(
@@ -147,7 +147,7 @@ def reached_in_worker(
 ) -> Callable[[bytes], bool]:
     """Tells whether `values` reach a stored object. Resumes the walk of this worker's last job."""
     key = (context.repository.key, values.epoch)
-    reach = _walks.pop(key, None) or Reach()
+    reach = _walks.pop(key, None) or ReachabilityWalk()
     trim(_walks, _OBJECTS_CACHED_MAX, lambda walk: len(walk.found))
     _walks[key] = reach
     reach.add(values.oids)

@@ -8,8 +8,8 @@ import sqlite3
 
 from click.testing import CliRunner
 
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.replay import time_text
-from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.state.generations import current_generation, state_path
 from quorepo.internal.v1 import access_pb2, log_pb2
 from quorepo.rpc.cli.main import root

@@ -9,10 +9,10 @@ from unittest import mock
 from click.testing import CliRunner
 
 from quorepo.cluster.apply import DiskActions
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog
 from quorepo.cluster.backup.archive.chain import Chain
 from quorepo.cluster.backup.archive.timelines import claim
-from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.backup.backup_config import BackupSection
 from quorepo.cluster.backup.site.old_site import OldSite
 from quorepo.cluster.disk.identity import NodeIdentity

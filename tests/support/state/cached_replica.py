@@ -10,9 +10,9 @@ from types import SimpleNamespace
 from prometheus_client import CollectorRegistry
 
 from quorepo.cluster.apply import ApplyThread
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.tier_store import TierStore
 from quorepo.cluster.backup.archive.timelines import claim
-from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.backup.backup_config import StoreSection
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.packs.durable_packs import DurablePacks, PackLost

@@ -13,6 +13,7 @@ import dataclasses
 import itertools
 from pathlib import Path
 
+from quorepo.cluster.backup.archive.archive import MARKS, Archive, parallel_map
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Hole, Stamp
 from quorepo.cluster.backup.archive.blob_copies import (
     LFS,
@@ -35,7 +36,6 @@ from quorepo.cluster.backup.archive.maintenance.trial_report import verification
 from quorepo.cluster.backup.archive.needed_files import holdings
 from quorepo.cluster.backup.archive.replay import EMPTY, Moment, fetch_base, starts, timeline_at
 from quorepo.cluster.backup.archive.rivals import refuse_rivals
-from quorepo.cluster.backup.archive.vault import MARKS, Archive, parallel_map
 from quorepo.cluster.state.database import connect_writer
 from quorepo.storage.disk.lfs_files import described
 

@@ -10,6 +10,7 @@ import contextlib
 import dataclasses
 from pathlib import Path
 
+from quorepo.cluster.backup.archive.archive import Archive, parallel_map
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Hole
 from quorepo.cluster.backup.archive.blob_copies import LFS, PACKS, Blob
 from quorepo.cluster.backup.archive.bucket import Listed
@@ -19,7 +20,6 @@ from quorepo.cluster.backup.archive.maintenance.marked_objects import delete_pie
 from quorepo.cluster.backup.archive.maintenance.read_once import ReadOnce, read_once
 from quorepo.cluster.backup.archive.replay import rebuild, starts, timeline_at
 from quorepo.cluster.backup.archive.rivals import refuse_rivals
-from quorepo.cluster.backup.archive.vault import Archive, parallel_map
 from quorepo.cluster.state.machine.apply import load_position
 from quorepo.internal.v1 import archive_pb2, log_pb2
 from quorepo.storage.errors import InvalidArgument, NotFound, Rejected

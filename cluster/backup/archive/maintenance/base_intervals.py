@@ -11,13 +11,13 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Hole, Stamp
 from quorepo.cluster.backup.archive.catalog import Catalog, Source
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveUnusable, BaseOfDamagedNode
 from quorepo.cluster.backup.archive.needed_files import holdings, lfs_addition, needed_files
 from quorepo.cluster.backup.archive.replay import EMPTY, fetch_base
 from quorepo.cluster.backup.archive.timelines import groups_of, timeline_numbers
-from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.database import check_format, connect_writer
 from quorepo.cluster.state.machine.apply import apply_entry

@@ -5,8 +5,8 @@ from __future__ import annotations
 import itertools
 import re
 
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.bucket import Listed
-from quorepo.cluster.backup.archive.vault import Archive
 
 COPY = re.compile(r"(?:packs|lfs|states)/[0-9a-f]{2}/(?P<digest>[0-9a-f]{64})\.[0-9]+")
 

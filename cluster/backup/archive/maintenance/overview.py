@@ -12,6 +12,7 @@ import functools
 import itertools
 from pathlib import Path
 
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Hole, Stamp, corrected_ms
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
 from quorepo.cluster.backup.archive.maintenance.base_intervals import logs_of, segments_between
@@ -26,7 +27,6 @@ from quorepo.cluster.backup.archive.replay import (
     timeline_at,
 )
 from quorepo.cluster.backup.archive.timelines import read_timeline, timeline_numbers
-from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
 from quorepo.internal.v1 import archive_pb2
 

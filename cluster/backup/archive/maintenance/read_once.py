@@ -10,10 +10,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO
 
+from quorepo.cluster.backup.archive.archive import Archive, M
 from quorepo.cluster.backup.archive.archived_log import Stamp
 from quorepo.cluster.backup.archive.maintenance.base_intervals import all_logs, base_intervals
 from quorepo.cluster.backup.archive.replay import EMPTY, starts
-from quorepo.cluster.backup.archive.vault import Archive, M
 from quorepo.internal.v1 import archive_pb2
 
 

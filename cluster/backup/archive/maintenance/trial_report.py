@@ -8,8 +8,8 @@ import re
 import time
 from typing import Any
 
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.replay import time_text
-from quorepo.cluster.backup.archive.vault import Archive
 
 VERIFICATIONS = "verifications"
 _NAME = re.compile(VERIFICATIONS + r"/([0-9]{1,14})-(?:passed|failed)")

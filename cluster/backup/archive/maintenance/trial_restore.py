@@ -14,6 +14,7 @@ import tempfile
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from quorepo.cluster.backup.archive.archive import MARKS, Archive, parallel_map
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Stamp
 from quorepo.cluster.backup.archive.blob_copies import (
     LFS,
@@ -44,7 +45,6 @@ from quorepo.cluster.backup.archive.unpacking import (
     fetched_paths,
     plan_packs,
 )
-from quorepo.cluster.backup.archive.vault import MARKS, Archive, parallel_map
 from quorepo.storage.disk.lfs_files import lfs_oid
 from quorepo.storage.errors import CorruptPack, DamagedPack, NotFound
 from quorepo.storage.maintenance.retention import retained_objects

@@ -12,11 +12,11 @@ from support.levels import raise_level
 from support.waiting import eventually
 
 import quorepo
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Stamp
 from quorepo.cluster.backup.archive.chain import Chain
 from quorepo.cluster.backup.archive.replay import time_text
 from quorepo.cluster.backup.archive.timelines import claim
-from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.internal.v1 import archive_pb2
 from quorepo.storage.disk.lfs_files import lfs_oid
 from quorepo.types import RefUpdate

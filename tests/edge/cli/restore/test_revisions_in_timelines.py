@@ -7,10 +7,10 @@ from support.backup.archived_cluster import ArchivedCluster
 from support.backup.archives import ArchivedGroup
 from support.state.state_log import REPOSITORY, update
 
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog
 from quorepo.cluster.backup.archive.chain import Chain
 from quorepo.cluster.backup.archive.unpacking import fetch_packs, plan_packs
-from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.cli.restore.selection import Selection
 from quorepo.types import Revision

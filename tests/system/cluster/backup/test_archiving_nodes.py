@@ -16,10 +16,10 @@ from support.git import WorkTree
 from support.waiting import PATIENCE_S, eventually
 
 import quorepo
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog
 from quorepo.cluster.backup.archive.replay import rebuild
 from quorepo.cluster.backup.archive.unpacking import fetch_packs, plan_packs
-from quorepo.cluster.backup.archive.vault import Archive
 
 SETTINGS = (
     *("backup.segment_interval_s=0.2", "backup.verify_interval_s=0"),

@@ -15,10 +15,10 @@ from support.load.pusher import Pusher
 from support.nodes.membership import WAIT_S, add_command, wait_until_waiting, wipe
 from support.waiting import eventually
 
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog
 from quorepo.cluster.backup.archive.replay import rebuild
 from quorepo.cluster.backup.archive.unpacking import fetch_packs, plan_packs
-from quorepo.cluster.backup.archive.vault import Archive
 
 pytestmark = pytest.mark.system
 

@@ -4,7 +4,7 @@ import pytest
 from support.backup.archived_cluster import ArchivedCluster
 from support.backup.archives import ArchivedGroup
 
-from quorepo.cluster.backup.archive.vault import Archive
+from quorepo.cluster.backup.archive.archive import Archive
 
 
 @pytest.fixture

@@ -12,6 +12,7 @@ from support.backup.archives import ArchivedGroup
 from support.state.state_log import REPOSITORY, update
 from support.waiting import PATIENCE_S
 
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.blob_copies import Blob, is_sound
 from quorepo.cluster.backup.archive.faults import (
     ArchiveRefused,
@@ -20,7 +21,6 @@ from quorepo.cluster.backup.archive.faults import (
 )
 from quorepo.cluster.backup.archive.needed_files import needed_files
 from quorepo.cluster.backup.archive.tier_store import Position, TierStore
-from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.state.machine.lookups.tier import (
     backlog_after,
     has_row,

@@ -14,6 +14,7 @@ from support.backup.s3_servers import fake_s3, seaweedfs, use_keys
 from support.every_failpoint import at_every_failpoint
 from support.state.state_log import REPOSITORY, Machine, replacement, result_of, update
 
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.blob_copies import PIECE_BYTES, Blob, download
 from quorepo.cluster.backup.archive.bucket import Bucket
 from quorepo.cluster.backup.archive.faults import ArchiveUnusable, TierFails
@@ -21,7 +22,6 @@ from quorepo.cluster.backup.archive.maintenance.archive_expiry import expire, pl
 from quorepo.cluster.backup.archive.maintenance.archive_purge import known_repositories
 from quorepo.cluster.backup.archive.tier_store import Position, TierStore
 from quorepo.cluster.backup.archive.timelines import claim
-from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.backup.archiver.archiver_node import CoreAway
 from quorepo.cluster.backup.archiver.led_group import StoredFilesLost
 from quorepo.cluster.backup.archiver.own_timeline import OwnTimeline

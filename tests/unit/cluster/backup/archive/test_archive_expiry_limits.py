@@ -8,12 +8,12 @@ from support.backup.archived_cluster import DAY_MS, id_of, now_ms
 from support.backup.archives import flip_byte, unlisted
 from support.backup.expiries import plan, run, run_twice
 
+from quorepo.cluster.backup.archive.archive import TIER_ID
 from quorepo.cluster.backup.archive.faults import ArchiveUnusable
 from quorepo.cluster.backup.archive.maintenance.archive_purge import purge
 from quorepo.cluster.backup.archive.replay import EMPTY, starts
 from quorepo.cluster.backup.archive.rivals import record_rival
 from quorepo.cluster.backup.archive.timelines import claim
-from quorepo.cluster.backup.archive.vault import TIER_ID
 from quorepo.internal.v1 import archive_pb2
 
 

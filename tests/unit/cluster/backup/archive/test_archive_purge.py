@@ -6,6 +6,7 @@ from support.backup.archives import flip_byte, unlisted
 from support.backup.expiries import run_twice
 from support.state.state_log import update
 
+from quorepo.cluster.backup.archive.archive import TIER_ID
 from quorepo.cluster.backup.archive.faults import ArchiveUnavailable, ArchiveUnusable
 from quorepo.cluster.backup.archive.maintenance.archive_purge import (
     Known,
@@ -13,7 +14,6 @@ from quorepo.cluster.backup.archive.maintenance.archive_purge import (
     purge,
 )
 from quorepo.cluster.backup.archive.rivals import record_rival
-from quorepo.cluster.backup.archive.vault import TIER_ID
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage import failpoints
 from quorepo.storage.errors import InvalidArgument, NotFound, Rejected

@@ -7,12 +7,12 @@ import pytest
 from support.backup.archived_cluster import DAY_MS, id_of, now_ms
 from support.backup.s3_servers import fake_s3
 
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.bucket import Bucket
 from quorepo.cluster.backup.archive.faults import ArchiveUnavailable, ArchiveUnusable
 from quorepo.cluster.backup.archive.maintenance.archive_expiry import expire, plan_expiry
 from quorepo.cluster.backup.archive.maintenance.archive_purge import purge
 from quorepo.cluster.backup.archive.timelines import claim
-from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.internal.v1 import archive_pb2
 
 

@@ -19,10 +19,10 @@ from support.cli import runner
 from support.mock_server import MockServer
 from support.peer_certificates import authority, now
 
+from quorepo.cluster.backup.archive.archive import Archive, parallel_map
 from quorepo.cluster.backup.archive.bucket import Bucket, store_error
 from quorepo.cluster.backup.archive.faults import ArchiveRefused, ArchiveUnavailable
 from quorepo.cluster.backup.archive.maintenance.archive_expiry import expire, plan_expiry
-from quorepo.cluster.backup.archive.vault import Archive, parallel_map
 from quorepo.cluster.backup.archiver.archiver_tasks import _problem_of
 from quorepo.cluster.peer.authority import issue_listener_certificate
 from quorepo.rpc.cli.common.failures import EXIT_FAILED

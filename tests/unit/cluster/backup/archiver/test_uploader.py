@@ -15,6 +15,7 @@ from support.every_failpoint import at_every_failpoint
 from support.state.state_log import REPOSITORY, Machine
 
 from quorepo.cluster.backup.archive import bases
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Stamp
 from quorepo.cluster.backup.archive.blob_copies import PACKS
 from quorepo.cluster.backup.archive.core_feed import now_ms, writes_base
@@ -27,7 +28,6 @@ from quorepo.cluster.backup.archive.maintenance.archive_purge import purge
 from quorepo.cluster.backup.archive.maintenance.marked_objects import listed_copies
 from quorepo.cluster.backup.archive.sealing import Sealer
 from quorepo.cluster.backup.archive.timelines import read_timeline
-from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.backup.archiver import archiver_node, led_group, needed_objects
 from quorepo.cluster.backup.archiver.archiver_node import CoreAway
 from quorepo.cluster.backup.archiver.archiver_tasks import Archiver

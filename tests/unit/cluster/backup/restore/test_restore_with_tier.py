@@ -9,11 +9,11 @@ from support.every_failpoint import at_every_failpoint
 from support.state.state_log import replacement
 
 from quorepo.cluster.backup.archive import unpacking
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.blob_copies import Blob, is_sound, upload
 from quorepo.cluster.backup.archive.needed_files import needed_files
 from quorepo.cluster.backup.archive.tier_store import TierStore
 from quorepo.cluster.backup.archive.timelines import timeline_numbers
-from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.cli.backup.archive_options import ArchiveOptions
 from quorepo.rpc.cli.common.failures import Failure
