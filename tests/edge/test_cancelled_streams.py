@@ -26,7 +26,7 @@ from support.raw_http import packet
 from support.ssh import make_key, needs_openssh, ssh_command
 from support.waiting import PATIENCE_S, eventually
 
-from quorepo.rpc.edge.grpc import interceptor
+from quorepo.rpc.edge.grpc.calls import interceptor
 from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.slots import FairThreads
 from quorepo.storage.packs.packfile import PackFile

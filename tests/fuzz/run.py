@@ -25,7 +25,7 @@ GUIDING = (
     "storage/history/commit_text.py",
     "storage/history/signed_commits.py",
     "storage/lfs_pointer.py",
-    "rpc/edge/grpc/read_messages.py",
+    "rpc/edge/grpc/services/common/read_messages.py",
     "rpc/common/public_keys.py",
 )
 EVERYTHING = ("storage/**/*.py", "rpc/**/*.py", "cluster/**/*.py", "quorepo/*/**/*_pb2*.py")

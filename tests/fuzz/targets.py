@@ -22,7 +22,7 @@ from support.patches import Patching
 from support.repositories import packing
 
 from quorepo.rpc.edge.access.users_file import ssh_key
-from quorepo.rpc.edge.grpc import read_messages
+from quorepo.rpc.edge.grpc.services.common import read_messages
 from quorepo.storage import errors
 from quorepo.storage.git.protocol.bundle_header import BundleHeaderParser
 from quorepo.storage.git.protocol.pktline import PACKET_BYTES_MAX, encode

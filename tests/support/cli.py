@@ -14,7 +14,7 @@ from click.testing import CliRunner, Result
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 from quorepo.rpc.cli.main import root
-from quorepo.rpc.edge.grpc.error_status import to_status
+from quorepo.rpc.edge.grpc.calls.error_status import to_status
 from quorepo.storage.errors import QuorepoError
 from quorepo.v1 import cluster_pb2, cluster_pb2_grpc, repository_pb2, repository_pb2_grpc
 

@@ -13,7 +13,7 @@ import pytest
 from google.protobuf.message import Message
 from google.rpc import error_details_pb2, status_pb2
 
-from quorepo.rpc.edge.grpc.grpc_server import GrpcServer
+from quorepo.rpc.edge.grpc.transport.grpc_server import GrpcServer
 from quorepo.v1 import (
     access_pb2_grpc,
     blob_pb2_grpc,

@@ -25,8 +25,8 @@ from quorepo.rpc.edge.fronts import messages
 from quorepo.rpc.edge.fronts.link import Call, Handlers, LinkClosed
 from quorepo.rpc.edge.fronts.pool import Fronts, JoinedFront
 from quorepo.rpc.edge.fronts.routing import front_methods, knows_caller
-from quorepo.rpc.edge.grpc.error_status import Context, abort
-from quorepo.rpc.edge.grpc.interceptor import Methods, send_headers, write_message
+from quorepo.rpc.edge.grpc.calls.error_status import Context, abort
+from quorepo.rpc.edge.grpc.calls.interceptor import Methods, send_headers, write_message
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.request.phases import current_phases
 from quorepo.storage.errors import QuorepoError

@@ -1,1 +1,1 @@
-"""The public gRPC services of quorepo.v1."""
+"""The public API, quorepo.v1: its transports and its services."""

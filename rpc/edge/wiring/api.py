@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-from quorepo.rpc.edge.grpc.blob_service import BlobService
-from quorepo.rpc.edge.grpc.commit_service import CommitService
-from quorepo.rpc.edge.grpc.diff_service import DiffService
-from quorepo.rpc.edge.grpc.grpc_server import add_service
-from quorepo.rpc.edge.grpc.interceptor import Methods
-from quorepo.rpc.edge.grpc.lfs_service import LfsService
-from quorepo.rpc.edge.grpc.ref_log import RefLog
-from quorepo.rpc.edge.grpc.ref_service import RefService
-from quorepo.rpc.edge.grpc.repository_creation import CreationCalls
-from quorepo.rpc.edge.grpc.repository_deletion import DeletionCalls
-from quorepo.rpc.edge.grpc.repository_downloads import DownloadCalls
-from quorepo.rpc.edge.grpc.repository_maintenance import MaintenanceCalls
-from quorepo.rpc.edge.grpc.repository_queries import QueryCalls
-from quorepo.rpc.edge.grpc.repository_service import RepositoryService
-from quorepo.rpc.edge.grpc.repository_updates import UpdateCalls
+from quorepo.rpc.edge.grpc.calls.interceptor import Methods
+from quorepo.rpc.edge.grpc.services.content.blob_service import BlobService
+from quorepo.rpc.edge.grpc.services.content.commit_service import CommitService
+from quorepo.rpc.edge.grpc.services.content.diff_service import DiffService
+from quorepo.rpc.edge.grpc.services.content.lfs_service import LfsService
+from quorepo.rpc.edge.grpc.services.refs.ref_log import RefLog
+from quorepo.rpc.edge.grpc.services.refs.ref_service import RefService
+from quorepo.rpc.edge.grpc.services.repositories.repository_creation import CreationCalls
+from quorepo.rpc.edge.grpc.services.repositories.repository_deletion import DeletionCalls
+from quorepo.rpc.edge.grpc.services.repositories.repository_downloads import DownloadCalls
+from quorepo.rpc.edge.grpc.services.repositories.repository_maintenance import MaintenanceCalls
+from quorepo.rpc.edge.grpc.services.repositories.repository_queries import QueryCalls
+from quorepo.rpc.edge.grpc.services.repositories.repository_service import RepositoryService
+from quorepo.rpc.edge.grpc.services.repositories.repository_updates import UpdateCalls
+from quorepo.rpc.edge.grpc.transport.grpc_server import add_service
 from quorepo.rpc.edge.wiring.read_path import ReadPath
 
 

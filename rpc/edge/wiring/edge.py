@@ -20,9 +20,9 @@ from quorepo.rpc.edge.fronts.api_calls import CallSpreader
 from quorepo.rpc.edge.fronts.edge_calls import EdgeCalls
 from quorepo.rpc.edge.fronts.handover import SSH, Endpoint
 from quorepo.rpc.edge.fronts.link import Handlers, Link
-from quorepo.rpc.edge.grpc.connect import connect_routes
-from quorepo.rpc.edge.grpc.grpc_server import GrpcServer
-from quorepo.rpc.edge.grpc.transfer_service import TransferService
+from quorepo.rpc.edge.grpc.services.content.transfer_service import TransferService
+from quorepo.rpc.edge.grpc.transport.connect import connect_routes
+from quorepo.rpc.edge.grpc.transport.grpc_server import GrpcServer
 from quorepo.rpc.edge.http.http_server import metrics_application
 from quorepo.rpc.edge.http.lfs_locking import LfsLocking
 from quorepo.rpc.edge.http.login_route import login_route

@@ -6,24 +6,24 @@ import os
 
 from quorepo.rpc.edge.access.access_list import AccessList
 from quorepo.rpc.edge.events.event_paths import EventPaths
-from quorepo.rpc.edge.grpc.access_service import AccessCalls, AccessService
-from quorepo.rpc.edge.grpc.audit_service import AuditService
-from quorepo.rpc.edge.grpc.backup_service import BackupService
-from quorepo.rpc.edge.grpc.callback_service import CallbackService
-from quorepo.rpc.edge.grpc.cluster_service import ClusterService
-from quorepo.rpc.edge.grpc.event_service import EventService
-from quorepo.rpc.edge.grpc.import_service import ImportService
-from quorepo.rpc.edge.grpc.merge_calls import MergeCalls
-from quorepo.rpc.edge.grpc.mirror_service import MirrorService
-from quorepo.rpc.edge.grpc.observation_service import ObservationService
-from quorepo.rpc.edge.grpc.operation_service import OperationService
-from quorepo.rpc.edge.grpc.operation_steps import OperationSteps
-from quorepo.rpc.edge.grpc.path_usage import PathUsage
-from quorepo.rpc.edge.grpc.removal_warnings import RemovalWarnings
-from quorepo.rpc.edge.grpc.rule_service import RuleService
-from quorepo.rpc.edge.grpc.tier_service import TierService
-from quorepo.rpc.edge.grpc.user_service import UserService
-from quorepo.rpc.edge.grpc.webhook_service import WebhookService
+from quorepo.rpc.edge.grpc.services.access.access_service import AccessCalls, AccessService
+from quorepo.rpc.edge.grpc.services.access.path_usage import PathUsage
+from quorepo.rpc.edge.grpc.services.access.removal_warnings import RemovalWarnings
+from quorepo.rpc.edge.grpc.services.access.rule_service import RuleService
+from quorepo.rpc.edge.grpc.services.access.user_service import UserService
+from quorepo.rpc.edge.grpc.services.cluster.audit_service import AuditService
+from quorepo.rpc.edge.grpc.services.cluster.backup_service import BackupService
+from quorepo.rpc.edge.grpc.services.cluster.cluster_service import ClusterService
+from quorepo.rpc.edge.grpc.services.cluster.observation_service import ObservationService
+from quorepo.rpc.edge.grpc.services.cluster.tier_service import TierService
+from quorepo.rpc.edge.grpc.services.integrations.callback_service import CallbackService
+from quorepo.rpc.edge.grpc.services.integrations.event_service import EventService
+from quorepo.rpc.edge.grpc.services.integrations.mirror_service import MirrorService
+from quorepo.rpc.edge.grpc.services.integrations.webhook_service import WebhookService
+from quorepo.rpc.edge.grpc.services.operations.merge_calls import MergeCalls
+from quorepo.rpc.edge.grpc.services.operations.operation_service import OperationService
+from quorepo.rpc.edge.grpc.services.operations.operation_steps import OperationSteps
+from quorepo.rpc.edge.grpc.services.repositories.import_service import ImportService
 from quorepo.rpc.edge.health.profiler import Profiler
 from quorepo.rpc.edge.lfs.committed_files import CommittedFiles
 from quorepo.rpc.edge.webhooks.mistakes import WebhookWarnings

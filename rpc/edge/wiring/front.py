@@ -22,7 +22,7 @@ from quorepo.rpc.edge.fronts.remote_parts import (
     RemoteTransferSlots,
 )
 from quorepo.rpc.edge.fronts.routing import HttpRouting, SshRouting
-from quorepo.rpc.edge.grpc.connect import connect_routes
+from quorepo.rpc.edge.grpc.transport.connect import connect_routes
 from quorepo.rpc.edge.health.activity import ProcessActivity
 from quorepo.rpc.edge.reads.pack_readers import Readers
 from quorepo.rpc.edge.wiring.api import read_services, wrapped_methods

@@ -6,8 +6,8 @@ import os
 from pathlib import Path
 
 from quorepo.rpc.config.node_config import NodeConfig
-from quorepo.rpc.edge.grpc.repository_erasure import RepositoryErasures
-from quorepo.rpc.edge.grpc.repository_purge import RepositoryPurges
+from quorepo.rpc.edge.grpc.services.repositories.repository_erasure import RepositoryErasures
+from quorepo.rpc.edge.grpc.services.repositories.repository_purge import RepositoryPurges
 from quorepo.rpc.edge.health.activity import Activity
 from quorepo.rpc.edge.health.cluster_status import ClusterStatus
 from quorepo.rpc.edge.health.health_watch import HealthWatch

@@ -33,14 +33,14 @@ from quorepo.rpc.edge.fetch.bundles import Bundles
 from quorepo.rpc.edge.fetch.fetch import Fetches
 from quorepo.rpc.edge.fetch.fetch_cache import FetchCache, FetchFiles
 from quorepo.rpc.edge.fetch.small_replies import SmallReplies
-from quorepo.rpc.edge.grpc.folder_targets import FolderTargets
-from quorepo.rpc.edge.grpc.foreign_revisions import ForeignRevisions
-from quorepo.rpc.edge.grpc.path_warnings import PathWarnings
-from quorepo.rpc.edge.grpc.ref_restore import RefRestores
-from quorepo.rpc.edge.grpc.ref_updates import RefUpdates
-from quorepo.rpc.edge.grpc.repository_erasure import RepositoryErasures
-from quorepo.rpc.edge.grpc.repository_purge import RepositoryPurges
-from quorepo.rpc.edge.grpc.views import Views
+from quorepo.rpc.edge.grpc.services.common.foreign_revisions import ForeignRevisions
+from quorepo.rpc.edge.grpc.services.common.views import Views
+from quorepo.rpc.edge.grpc.services.refs.ref_restore import RefRestores
+from quorepo.rpc.edge.grpc.services.refs.ref_updates import RefUpdates
+from quorepo.rpc.edge.grpc.services.repositories.folder_targets import FolderTargets
+from quorepo.rpc.edge.grpc.services.repositories.path_warnings import PathWarnings
+from quorepo.rpc.edge.grpc.services.repositories.repository_erasure import RepositoryErasures
+from quorepo.rpc.edge.grpc.services.repositories.repository_purge import RepositoryPurges
 from quorepo.rpc.edge.health.readiness import Readiness
 from quorepo.rpc.edge.http.go_import import GoImports
 from quorepo.rpc.edge.http.http_server import git_application

@@ -18,11 +18,11 @@ from quorepo.rpc.edge.callbacks.ref_changes import Callbacks
 from quorepo.rpc.edge.config_watch import FsckRules
 from quorepo.rpc.edge.fetch.builds import EdgeBuilds
 from quorepo.rpc.edge.fronts.pool import Fronts
-from quorepo.rpc.edge.grpc.folder_targets import FolderTargets
-from quorepo.rpc.edge.grpc.integrations import Integrations
-from quorepo.rpc.edge.grpc.path_warnings import PathWarnings
-from quorepo.rpc.edge.grpc.ref_restore import RefRestores
-from quorepo.rpc.edge.grpc.ref_updates import RefUpdates
+from quorepo.rpc.edge.grpc.services.common.integrations import Integrations
+from quorepo.rpc.edge.grpc.services.refs.ref_restore import RefRestores
+from quorepo.rpc.edge.grpc.services.refs.ref_updates import RefUpdates
+from quorepo.rpc.edge.grpc.services.repositories.folder_targets import FolderTargets
+from quorepo.rpc.edge.grpc.services.repositories.path_warnings import PathWarnings
 from quorepo.rpc.edge.imports.separate_forks import SeparateForks
 from quorepo.rpc.edge.lfs.transfer_slots import TransferSlots
 from quorepo.rpc.edge.reads.query_workers import QueryWorkers, anonymous_slots

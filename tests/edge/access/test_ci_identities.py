@@ -29,7 +29,7 @@ from quorepo import errors
 from quorepo.cluster.peer.authority import issue_listener_certificate
 from quorepo.internal.v1.core_pb2 import CoreStatus
 from quorepo.rpc.edge.access import bindings, issuer_keys, owner_claims
-from quorepo.rpc.edge.grpc.commit_service import ANSWER_BYTES_MAX
+from quorepo.rpc.edge.grpc.services.content.commit_service import ANSWER_BYTES_MAX
 from quorepo.rpc.edge.health.assessment import assess
 from quorepo.storage.errors import InvalidArgument
 from quorepo.v1 import access_pb2, cluster_pb2, event_pb2, repository_pb2

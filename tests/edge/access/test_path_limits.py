@@ -9,7 +9,7 @@ from support.levels import raise_level
 import quorepo
 from quorepo import errors
 from quorepo.internal.v1.access_pb2 import ChangeAccess
-from quorepo.rpc.edge.grpc import rule_service
+from quorepo.rpc.edge.grpc.services.access import rule_service
 from quorepo.v1 import rule_pb2
 
 LIMITS = [

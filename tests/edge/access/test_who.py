@@ -15,7 +15,7 @@ from support.waiting import PATIENCE_S
 
 import quorepo
 from quorepo import errors
-from quorepo.rpc.edge.grpc import removal_warnings
+from quorepo.rpc.edge.grpc.services.access import removal_warnings
 
 
 @pytest.fixture(scope="module")

@@ -5,7 +5,7 @@ from support.access import add_user
 from support.callbacks import NO, YES
 
 from quorepo import errors
-from quorepo.rpc.edge.grpc import callback_service as service
+from quorepo.rpc.edge.grpc.services.integrations import callback_service as service
 
 
 def test_only_a_callback_that_opted_in_is_asked(api, hook, admin, team, app):

@@ -8,7 +8,7 @@ from support.cli import runner
 from support.git import WorkTree, clone, git
 
 from quorepo import errors
-from quorepo.rpc.edge.grpc import diff_service
+from quorepo.rpc.edge.grpc.services.content import diff_service
 from quorepo.rpc.edge.reads import archives
 from quorepo.types import DiffOptions, FileAction, Signature
 from quorepo.v1 import operation_pb2

@@ -19,7 +19,7 @@ from support.waiting import PATIENCE_S, eventually
 
 import quorepo
 from quorepo.rpc.client.synchronous import transport
-from quorepo.rpc.edge.grpc import grpc_server
+from quorepo.rpc.edge.grpc.transport import grpc_server
 from quorepo.rpc.edge.health import readiness
 from quorepo.rpc.edge.http import http_server
 from quorepo.v1 import blob_pb2, blob_pb2_grpc, event_pb2, event_pb2_grpc

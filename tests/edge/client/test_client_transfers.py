@@ -22,7 +22,7 @@ from support.raw_http import ZERO, commands, packet, packets
 import quorepo
 import quorepo.aio
 from quorepo import errors
-from quorepo.rpc.edge.grpc.error_status import to_status
+from quorepo.rpc.edge.grpc.calls.error_status import to_status
 from quorepo.storage.errors import QuorepoError, Unavailable
 from quorepo.v1 import transfer_pb2, transfer_pb2_grpc
 

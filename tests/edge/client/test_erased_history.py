@@ -20,8 +20,8 @@ import quorepo
 from quorepo import errors
 from quorepo.internal.v1.core_pb2 import CoreCondition
 from quorepo.rpc.edge.events.event_cursors import WHOLE, Cursor, Mark
-from quorepo.rpc.edge.grpc import repository_purge
-from quorepo.rpc.edge.grpc.conversions import PageKey
+from quorepo.rpc.edge.grpc.services.common.conversions import PageKey
+from quorepo.rpc.edge.grpc.services.repositories import repository_purge
 from quorepo.rpc.edge.web.kept_answers import KeptAnswers
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.storage.errors import Unavailable

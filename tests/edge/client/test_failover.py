@@ -29,7 +29,7 @@ from quorepo import aio, errors
 from quorepo.rpc.client.attempts import Attempts
 from quorepo.rpc.client.errors import from_status
 from quorepo.rpc.client.session import Session
-from quorepo.rpc.edge.grpc.error_status import to_status
+from quorepo.rpc.edge.grpc.calls.error_status import to_status
 from quorepo.storage.errors import (
     DamagedPack,
     InvalidArgument,

@@ -12,8 +12,8 @@ from support.git import WorkTree, git
 from support.grpc_api import Api, push_history, serving_api
 from support.lfs_http import add_files_and_locks
 
-from quorepo.rpc.edge.grpc import read_messages
-from quorepo.rpc.edge.grpc.read_messages import COMMIT_MESSAGE_BYTES_MAX
+from quorepo.rpc.edge.grpc.services.common import read_messages
+from quorepo.rpc.edge.grpc.services.common.read_messages import COMMIT_MESSAGE_BYTES_MAX
 from quorepo.v1 import commit_pb2, operation_pb2, repository_pb2
 
 PATH = "team/sizes"

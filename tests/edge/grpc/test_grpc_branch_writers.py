@@ -19,7 +19,7 @@ from support.grpc_api import Api, Refused, push_history, serving_api
 from support.waiting import PATIENCE_S, eventually
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.grpc.grpc_server import GrpcServer
+from quorepo.rpc.edge.grpc.transport.grpc_server import GrpcServer
 from quorepo.rpc.edge.writes.server_commits import Operations
 from quorepo.v1 import commit_pb2, operation_pb2, repository_pb2
 

@@ -22,7 +22,7 @@ from support.raw_http import packet
 from support.waiting import eventually
 
 from quorepo.rpc.edge.fetch.fetch import _Fetch
-from quorepo.rpc.edge.grpc import interceptor
+from quorepo.rpc.edge.grpc.calls import interceptor
 from quorepo.storage.errors import Unavailable
 from quorepo.v1 import event_pb2, ref_pb2, transfer_pb2
 

@@ -39,7 +39,7 @@ from support.waiting import PATIENCE_S, eventually
 
 from quorepo.rpc.common import api_json
 from quorepo.rpc.common.methods import Method, all_methods
-from quorepo.rpc.edge.grpc.connect_messages import envelope
+from quorepo.rpc.edge.grpc.transport.connect_messages import envelope
 from quorepo.rpc.edge.http.http_server import start_server
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.v1 import blob_pb2, operation_pb2, ref_pb2

@@ -162,7 +162,7 @@ def test_wrong_cursor_is_refused(api: Api, cursor: bytes, code: str) -> None:
 def test_watchers_are_counted_and_logged(
     api: Api, pushed: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level(logging.INFO, "quorepo.rpc.edge.grpc.event_service")
+    caplog.set_level(logging.INFO, "quorepo.rpc.edge.grpc.services.integrations.event_service")
     metrics = api.under_test.edge.metrics
 
     def number(name: str) -> float:

@@ -14,7 +14,7 @@ from support.git import WorkTree, git, refs_of
 from support.grpc_api import Api, serving_api
 from support.waiting import PATIENCE_S, eventually
 
-from quorepo.rpc.edge.grpc import call_deadlines
+from quorepo.rpc.edge.grpc.calls import call_deadlines
 from quorepo.storage.failpoints import ENVIRONMENT_VARIABLE
 from quorepo.v1 import commit_pb2, common_pb2, errors_pb2, operation_pb2, repository_pb2
 

@@ -100,7 +100,7 @@ def test_a_name_that_is_asked_for_often_is_looked_up_once(
         looked_up.append(name)
         return resolve(history, view, name)
 
-    monkeypatch.setattr("quorepo.rpc.edge.grpc.commit_service.resolve", counted)
+    monkeypatch.setattr("quorepo.rpc.edge.grpc.services.content.commit_service.resolve", counted)
     names = [b"main", b"main~1", b"nothing"] * 100
     request = commit_pb2.CheckObjectsExistRequest(repository=pushed, revisions=names)
     objects = api.call(api.commits.CheckObjectsExist, request).objects

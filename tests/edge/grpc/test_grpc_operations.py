@@ -21,7 +21,7 @@ from support.waiting import eventually
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.common.methods import all_methods
 from quorepo.rpc.config.sections import ApiSection
-from quorepo.rpc.edge.grpc.commit_stream import CommitStream
+from quorepo.rpc.edge.grpc.services.operations.commit_stream import CommitStream
 from quorepo.rpc.edge.writes.server_commits import Operations
 from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.objectformat import ObjectFormat
@@ -155,7 +155,9 @@ def test_building_takes_nothing_from_the_time_to_commit(
 ) -> None:
     """What took ten seconds to build had a millisecond left to reach the log."""
     monkeypatch.setattr("quorepo.rpc.edge.writes.server_commits.PROPOSE_TIMEOUT_S", 1.0)
-    monkeypatch.setattr("quorepo.rpc.edge.grpc.operation_steps.PROPOSE_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(
+        "quorepo.rpc.edge.grpc.services.operations.operation_steps.PROPOSE_TIMEOUT_S", 1.0
+    )
     core, given = api.under_test.core, []
     make, propose = Operations.make, core.propose
 

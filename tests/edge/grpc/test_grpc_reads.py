@@ -425,7 +425,7 @@ def test_wrong_types_are_named(api: Api, work: WorkTree) -> None:
 
 def forge(api: Api, content: bytes) -> commit_pb2.ListCommitsRequest:
     """A request whose token was made by somebody who knows how."""
-    from quorepo.rpc.edge.grpc.conversions import PageKey
+    from quorepo.rpc.edge.grpc.services.common.conversions import PageKey
 
     request = commit_pb2.ListCommitsRequest(repository=PATH)
     key = PageKey("log", request.SerializeToString(deterministic=True))

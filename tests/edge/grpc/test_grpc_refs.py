@@ -149,7 +149,7 @@ def test_a_listing_by_date_has_every_ref_and_ends_however_refs_move(
     listing = by_date(path, size, descending=descending)
     found = []
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("quorepo.rpc.edge.grpc.ref_pages._CHANGES_MAX", changes_max)
+        patch.setattr("quorepo.rpc.edge.grpc.services.refs.ref_pages._CHANGES_MAX", changes_max)
         for name, place in itertools.cycle(moves):  # a write between any two pages, without end
             page = api.call(api.refs.ListRefs, listing)
             found += [ref.name.decode() for ref in page.refs]

@@ -132,7 +132,7 @@ def test_a_node_that_keeps_files_fails_the_call(tiered, admin, app, monkeypatch,
         return core_pb2.CoreEvictResponse(why_kept="it is in use")
 
     monkeypatch.setattr(tiered.under_test.core, "evict", evict)
-    monkeypatch.setattr("quorepo.rpc.edge.grpc.tier_service._FREEING_S", 0.0)
+    monkeypatch.setattr("quorepo.rpc.edge.grpc.services.cluster.tier_service._FREEING_S", 0.0)
     with pytest.raises(errors.Unavailable, match="n1 keeps files of the repository: it is in use"):
         admin.tier.evict(app[0])
 

@@ -21,7 +21,7 @@ from support.raw_http import ZERO, blob_entry, blob_id, commands, pack, packets
 from support.waiting import eventually
 
 from quorepo.rpc.edge.access.users_file import FileUsers, TokenDigest
-from quorepo.rpc.edge.grpc.grpc_server import GrpcServer
+from quorepo.rpc.edge.grpc.transport.grpc_server import GrpcServer
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.v1 import repository_pb2, transfer_pb2, transfer_pb2_grpc
 
@@ -460,7 +460,7 @@ def test_a_client_that_never_reads_holds_bounded_memory(
     api: Api, work: WorkTree, path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Of an answer of 32 MiB little is sent while nobody takes it, and the stream ends."""
-    monkeypatch.setattr("quorepo.rpc.edge.grpc.interceptor._WRITE_TIMEOUT_S", 0.5)
+    monkeypatch.setattr("quorepo.rpc.edge.grpc.calls.interceptor._WRITE_TIMEOUT_S", 0.5)
     work.commit("large", {"large.bin": random_bytes(32 * 1024 * 1024)})
     oid = work.head()
     work.git("push", "--quiet", api.under_test.url(path), "main")

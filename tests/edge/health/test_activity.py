@@ -299,7 +299,7 @@ def test_a_stream_that_is_cancelled_during_its_first_message_ends(api, path, mon
             activity.own.cancel, f"n1/{request_context.current_request().number:x}", "admin"
         )
 
-    monkeypatch.setattr("quorepo.rpc.edge.grpc.interceptor.count_sent", cancel_soon)
+    monkeypatch.setattr("quorepo.rpc.edge.grpc.calls.interceptor.count_sent", cancel_soon)
     metadata = (("authorization", f"Bearer {TOKEN}"),)
     with pytest.raises(grpc.RpcError, match=TOLD):
         list(api.events.Watch(event_pb2.WatchRequest(repository=path), 10, metadata))

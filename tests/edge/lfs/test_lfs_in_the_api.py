@@ -17,7 +17,7 @@ from support.load.operators import ADA
 
 import quorepo
 from quorepo import errors
-from quorepo.rpc.edge.grpc import repository_maintenance
+from quorepo.rpc.edge.grpc.services.repositories import repository_maintenance
 from quorepo.types import FileAction
 
 LARGE = hashlib.shake_256(b"large").digest(700_000)  # several chunks

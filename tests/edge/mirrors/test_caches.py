@@ -462,7 +462,9 @@ def test_sync_stores_all_branches_and_tags(api, old, cache):
 
 
 def test_an_expiry_asks_the_forge_first(old, cache, work, team, monkeypatch):
-    monkeypatch.setattr("quorepo.rpc.edge.grpc.mirror_service._EXPIRE_S_MIN", 0)
+    monkeypatch.setattr(
+        "quorepo.rpc.edge.grpc.services.integrations.mirror_service._EXPIRE_S_MIN", 0
+    )
     monkeypatch.setattr(runner, "_TEND_S", 0.05)
     monkeypatch.setattr(runner, "_SPREAD_S_MAX", 0)
     monkeypatch.setattr(forge_sessions, "_REFUSAL_S", 0)

@@ -389,7 +389,9 @@ def test_the_next_run_finishes_an_interrupted_deletion(api, old):
 
 
 def test_an_unread_mirror_expires_unless_it_has_a_grant(api, old, follow, team, monkeypatch):
-    monkeypatch.setattr("quorepo.rpc.edge.grpc.mirror_service._EXPIRE_S_MIN", 0)
+    monkeypatch.setattr(
+        "quorepo.rpc.edge.grpc.services.integrations.mirror_service._EXPIRE_S_MIN", 0
+    )
     follow()
     refs_of(old.here)
     repository_id = old.client.repositories.get(old.path).repository_id

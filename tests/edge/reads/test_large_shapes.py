@@ -39,7 +39,7 @@ from support.webhook_receiver import SECRET, receiving
 from quorepo import errors
 from quorepo.cluster.state.store import StateStore
 from quorepo.rpc.common.methods import all_services
-from quorepo.rpc.edge.grpc import read_messages
+from quorepo.rpc.edge.grpc.services.common import read_messages
 from quorepo.rpc.edge.http import smart_http
 from quorepo.rpc.edge.reads import blob_chunks
 from quorepo.rpc.edge.request import reply

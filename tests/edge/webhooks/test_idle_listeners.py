@@ -20,7 +20,7 @@ from quorepo.rpc.edge.access.users_file import FileUsers
 from quorepo.rpc.edge.events.event_cursors import parsed
 from quorepo.rpc.edge.events.event_stream import EventStream
 from quorepo.rpc.edge.events.watch_admission import WatchAdmission
-from quorepo.rpc.edge.grpc import event_service
+from quorepo.rpc.edge.grpc.services.integrations import event_service
 from quorepo.rpc.edge.webhooks import checkpoints, dispatch, outbox, records, routing
 from quorepo.storage.errors import Unavailable
 from quorepo.v1.audit_pb2 import ListAuditRecordsRequest

@@ -17,7 +17,8 @@ from support.waiting import eventually
 import quorepo
 from quorepo import errors
 from quorepo.cluster.state.levels import level_of
-from quorepo.rpc.edge.grpc import access_service, repository_updates
+from quorepo.rpc.edge.grpc.services.access import access_service
+from quorepo.rpc.edge.grpc.services.repositories import repository_updates
 from quorepo.rpc.edge.request.log_turns import SHARED_US
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.writes import fork_time, large_entries, ref_parts

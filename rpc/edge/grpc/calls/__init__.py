@@ -1,0 +1,1 @@
+"""What each call passes through on either transport: authentication, deadline, record, status."""

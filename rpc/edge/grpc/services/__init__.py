@@ -1,0 +1,1 @@
+"""The handlers of quorepo.v1, by subject. Each service is beside its helpers."""

@@ -1,0 +1,409 @@
+"""RuleService of quorepo.v1: stores and lists the rules that the transaction gate enforces."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from google.protobuf import text_format
+
+from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.schema.policy_kinds import RULE
+from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
+from quorepo.rpc.edge.access.commit_keys import ServerKeys
+from quorepo.rpc.edge.access.grants import widest_administered
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.path_limits import (
+    listed_rule,
+    may_change,
+    rule_at,
+)
+from quorepo.rpc.edge.access.ref_patterns import advice_on, checked_pattern
+from quorepo.rpc.edge.access.rule_fields import RESTRICTIONS, Trait, has_trait
+from quorepo.rpc.edge.access.rule_reach import count_matches
+from quorepo.rpc.edge.access.visible_refs import VisibleRefs
+from quorepo.rpc.edge.callbacks.records import authenticating
+from quorepo.rpc.edge.grpc.calls.error_status import Context
+from quorepo.rpc.edge.grpc.calls.interceptor import caller
+from quorepo.rpc.edge.grpc.services.access.access_service import (
+    AccessCalls,
+    after_commit,
+    checked_subject,
+)
+from quorepo.rpc.edge.grpc.services.access.path_usage import PathUsage
+from quorepo.rpc.edge.grpc.services.access.removal_warnings import Loss
+from quorepo.rpc.edge.grpc.services.common.conversions import PageKey, page_size
+from quorepo.rpc.edge.grpc.services.common.integrations import KINDS, Integrations
+from quorepo.rpc.edge.grpc.services.common.read_messages import fitting
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.request.rights import NAME, Resource, normalize_scope
+from quorepo.storage.errors import InvalidArgument, PermissionDenied, Rejected
+from quorepo.storage.names import normalize_path
+from quorepo.storage.operations.file_patterns import checked_file_patterns
+from quorepo.v1 import access_pb2, rule_pb2, rule_pb2_grpc
+
+_PAGE_SIZE, _PAGE_SIZE_MAX = 100, 1000
+_RULES_PER_PATH_MAX = 100  # each is matched against every ref of every change
+_PUSHERS_MAX = 100
+_SUB_CHARACTERS_MAX = 256
+
+
+class RuleService(rule_pb2_grpc.RuleServiceServicer):
+    """Manages the rules that protect refs and set quotas. See protos/quorepo/v1/rule.proto."""
+
+    def __init__(
+        self,
+        access_calls: AccessCalls,
+        directory: Directory,
+        guard: Guard,
+        integrations: Integrations,
+        path_usage: PathUsage,
+        reads: Reads,
+        server_keys: ServerKeys,
+        visible_refs: VisibleRefs,
+    ) -> None:
+        self._access_calls = access_calls
+        self._directory = directory
+        self._guard = guard
+        self._integrations = integrations
+        self._path_usage = path_usage
+        self._reads = reads
+        self._server_keys = server_keys
+        self._visible_refs = visible_refs
+
+    async def SetRule(
+        self, request: rule_pb2.SetRuleRequest, context: Context
+    ) -> access_pb2.AccessChange:
+        """Stores the rule without its path, which a rename changes."""
+        given = _given_rule(request)
+        resource = await self._guard.administered(caller(), given.path)
+
+        pattern = checked_pattern(given.ref_pattern)
+        rule = _restrictions(given)
+        if rule.sign_commits:
+            self._check_signing()
+        if has_trait(rule, Trait.QUOTA) and resource.repository_id:
+            raise InvalidArgument(
+                "a quota is for all repositories below a path, "
+                f"and {resource.path!r} is one of them",
+                next_step="end the path with a slash, or set max_repository_bytes",
+            )
+
+        stored = self._directory.rows(access.policies_on, RULE, resource.scopes[:1])
+        replaced = next((row for row in stored if row.name == pattern), None)
+        others = [rule_at(resource, row) for row in stored if row.name != pattern]
+        if replaced and not request.HasField("rule_with_files"):
+            _require_no_files(rule_at(resource, replaced))
+        owned = self._with_owner(rule, resource)
+        _check_rule_count(resource, owned, others)
+
+        policy = self._policy(resource, pattern)
+        policy.summary = text_format.MessageToString(rule, as_one_line=True)
+        policy.record = owned.SerializeToString()
+
+        # Before the commit: an error from these reads would say that nothing was changed.
+        report = await self._report(resource, pattern, rule, replaced)
+        loss = _lost_pushers(resource, rule, replaced)
+
+        change = ChangeAccess(set_policy=policy)
+        answer, _ = await self._access_calls.commit(request, context, change, loss)
+        answer.MergeFrom(report)
+        answer.warnings.extend(await self._ban_warnings(resource, rule))
+        return answer
+
+    async def _report(
+        self,
+        resource: Resource,
+        pattern: str,
+        rule: rule_pb2.Rule,
+        replaced: access.PolicyRow | None,
+    ) -> access_pb2.AccessChange:
+        """Returns how many refs a new rule matches, with warnings of likely mistakes."""
+        report = await self._reach(resource, pattern)
+
+        if has_trait(rule, Trait.QUOTA | Trait.BAN):
+            if pattern == "*":
+                report.ClearField("warnings")  # that no ref matches: the folder may well be empty
+            else:
+                what = "the quota" if has_trait(rule, Trait.QUOTA) else "the ban"
+                report.warnings.append(f"{what} applies to all refs, not only to {pattern!r}")
+        if has_trait(rule, Trait.BAN) and resource.repository_id:
+            report.warnings.append("a fork of this repository has no ban; set it on the folder")
+
+        dropped = _dropped(replaced.record, rule) if replaced else ""
+        if dropped:
+            report.warnings.append(f"this replaces the former rule, and so drops: {dropped}")
+
+        report.warnings.extend(filter(None, map(self._unknown_name, rule.pushers)))
+        editors = (name for name in rule.file_editors if name not in rule.pushers)
+        report.warnings.extend(filter(None, (self._unknown_name(e, "editor") for e in editors)))
+        return report
+
+    async def _ban_warnings(self, resource: Resource, rule: rule_pb2.Rule) -> list[str]:
+        """Returns warnings of the integrations that a committed rule stops, or cannot stop."""
+        banned = [kind for kind in KINDS if getattr(rule, f"no_{kind}s")]
+        if not banned:
+            return []
+
+        with after_commit("which integrations it stops"):
+            found = await self._integrations.around(resource, banned)
+            warnings = list(self._integrations.stopped(found, resource))
+
+        ownerless = sum(not one.owner for one in found)
+        if ownerless:
+            warnings.append(
+                f"{ownerless} callbacks of older releases have no owner, and so stay active; "
+                "see `quorepo access callback list`"
+            )
+        return warnings
+
+    def _check_signing(self) -> None:
+        """Raises unless the caller is an admin of `/` and this node has a signing key.
+
+        One key signs for all tenants, so no tenant may decide what it signs.
+        """
+        if not self._guard.administers(caller(), Resource("/")):
+            raise PermissionDenied("only an admin of '/' may let the server sign", unchanged=True)
+        if not self._server_keys.private_key:
+            raise Rejected(
+                "this node has no key to sign with",
+                unchanged=True,
+                next_step="set git.signing_key_file on every node first",
+            )
+
+    def _policy(self, resource: Resource, pattern: str) -> SetPolicy:
+        """Builds a rule's policy change. Raises PermissionDenied if it needs a higher admin."""
+        for row in self._directory.rows(access.policies_on, RULE, resource.scopes[:1]):
+            rule = rule_at(resource, row)
+            if row.name == pattern and not may_change(self._directory, caller(), rule):
+                raise PermissionDenied(
+                    f"rule {pattern!r} on {resource.path!r} has a limit that only an admin of "
+                    f"{rule.set_from!r} may change",
+                    unchanged=True,
+                    next_step="ask that admin, or give a rule of your own another pattern",
+                )
+        return self._access_calls.in_place_of_stored(RULE, resource.scopes[0], pattern)
+
+    def _with_owner(self, rule: rule_pb2.Rule, resource: Resource) -> rule_pb2.Rule:
+        if not has_trait(rule, Trait.LIMITS_TENANT):
+            return rule
+        owned = rule_pb2.Rule(owner=caller().user)
+        widest = widest_administered(self._directory, caller(), resource)
+        if widest is not None and not widest.repository_id:
+            owned.set_from = widest.path
+        owned.MergeFrom(rule)
+        return owned
+
+    async def _reach(self, resource: Resource, pattern: str) -> access_pb2.AccessChange:
+        reads, hidden = self._reads, self._visible_refs.hidden_from(caller())
+        count, is_cut = await reads.states.in_thread(
+            lambda: count_matches(reads.states, resource, pattern, hidden)
+        )
+        is_cut |= reads.states.confirmations.is_behind
+        report = access_pb2.AccessChange(matched_refs=count, may_match_more=is_cut)
+        advice = advice_on(pattern)
+        if not count:
+            where = "among those checked in the time limit" if is_cut else f"on {resource.path!r}"
+            report.warnings.append(
+                f"{pattern!r} matches no ref {where}" + (advice and f"; {advice}")
+            )
+        elif advice and "*" in pattern:  # else a ref has this odd name
+            report.warnings.append(f"{pattern!r} may match fewer refs than you mean; {advice}")
+        return report
+
+    def _unknown_name(self, name: str, what: str = "pusher") -> str:
+        """A warning if the name stands for nobody now; else empty."""
+        directory, (source, colon, _sub) = self._directory, name.partition(":")
+        if not colon:
+            return self._access_calls.unknown_subject(name)
+        if directory.rows(access.issuer, source) or any(
+            name.startswith(f"{callback.scope}:") for callback in authenticating(directory)
+        ):
+            return ""
+        if NAME.fullmatch(source):
+            return f"{what} {name!r}: issuer {source!r} does not exist"
+        return f"{what} {name!r}: no callback authenticates on exactly that path"
+
+    async def RemoveRule(
+        self, request: rule_pb2.RemoveRuleRequest, context: Context
+    ) -> access_pb2.AccessChange:
+        """Removes a rule. Fails if there is none, so that a mistyped pattern is noticed."""
+        resource = await self._guard.administered(caller(), request.path)
+        policy = self._policy(resource, checked_pattern(request.ref_pattern))
+        return (await self._access_calls.commit(request, context, ChangeAccess(set_policy=policy)))[
+            0
+        ]
+
+    async def ListRules(
+        self, request: rule_pb2.ListRulesRequest, context: Context
+    ) -> rule_pb2.ListRulesResponse:
+        """Returns a page of rules. A folder needs an admin, as its rules name its repositories."""
+        resource = await self._guard.named(request.path or "/")
+        if not self._guard.administers(caller(), resource):
+            self._guard.require(
+                caller(), "admin" if resource.path.endswith("/") else "write", resource
+            )
+        self._guard.require_existing(resource)
+        key = PageKey("rules", resource.path)
+        path, _, pattern = key.key(request.page_token).decode(errors="replace").partition("\0")
+        size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
+        rows = await self._directory.many_rows(
+            access.policies_around,
+            RULE,
+            resource.path,
+            resource.scopes,
+            (path, pattern),
+            size + 1,
+        )
+        rules = [listed_rule(*row) for row in rows[:size]]
+        answer = rule_pb2.ListRulesResponse(rules=rules[: fitting(rules)])
+        if len(rows) > len(answer.rules):
+            last = answer.rules[-1]
+            answer.next_page_token = key.token(f"{last.path}\0{last.ref_pattern}".encode())
+        return answer
+
+    async def GetCommitKeys(
+        self, request: rule_pb2.GetCommitKeysRequest, context: Context
+    ) -> rule_pb2.GetCommitKeysResponse:
+        """Returns the server's public signing keys, which are the same for all repositories."""
+        await self._guard.authorize("read", request.repository)
+        await self._reads.open(normalize_path(request.repository))
+        return rule_pb2.GetCommitKeysResponse(public_keys=self._server_keys.public_keys)
+
+    async def GetPathUsage(
+        self, request: rule_pb2.GetPathUsageRequest, context: Context
+    ) -> rule_pb2.GetPathUsageResponse:
+        """Returns a path's usage. Needs no right: it counts only what the caller may read."""
+        return await self._path_usage.of(caller(), request.path or "/")
+
+
+def _given_rule(request: rule_pb2.SetRuleRequest) -> rule_pb2.Rule:
+    """Returns the rule from the one field of the request that holds it. Raises InvalidArgument.
+
+    Each newer kind of restriction has its own field. An older node then sees no rule and refuses
+    the request, instead of storing the rule without that restriction.
+    """
+    if has_trait(request.rule, Trait.QUOTA):
+        raise InvalidArgument(
+            "an older node would drop a quota in the field rule", next_step="use rule_with_quota"
+        )
+    if has_trait(request.rule, Trait.BAN) or has_trait(request.rule_with_quota, Trait.BAN):
+        raise InvalidArgument(
+            "an older node would drop a ban in this field", next_step="use rule_with_ban"
+        )
+    older_fields = (request.rule, request.rule_with_quota, request.rule_with_ban)
+    if any(has_trait(rule, Trait.SIGNATURES) for rule in older_fields):
+        raise InvalidArgument(
+            "an older node would drop signatures in this field",
+            next_step="use rule_with_signatures",
+        )
+    if any(has_trait(rule, Trait.FILES) for rule in (*older_fields, request.rule_with_signatures)):
+        raise InvalidArgument(
+            "an older node would drop protected files in this field",
+            next_step="use rule_with_files",
+        )
+
+    given = [field.name for field, _ in request.ListFields() if field.message_type]
+    if len(given) > 1:
+        raise InvalidArgument(f"{given[1]} takes the place of {given[0]}; set only one of them")
+    if not given or request.HasField("rule"):
+        return request.rule
+
+    rule: rule_pb2.Rule = getattr(request, given[0])
+    if not rule.path:
+        # Not the usual message for an empty path, by which clients recognize an older node.
+        raise InvalidArgument("the rule's path is missing")
+    return rule
+
+
+def _require_no_files(replaced: rule_pb2.Rule) -> None:
+    """Raises Rejected if a rule protects files, for a request that may not know of them.
+
+    An older client that lists a rule and sets it again would otherwise drop the protection.
+    """
+    if has_trait(replaced, Trait.FILES):
+        raise Rejected(
+            f"rule {replaced.ref_pattern!r} on {replaced.path!r} protects files, and this request "
+            "would end that",
+            unchanged=True,
+            next_step="repeat the protected files, with a client of 0.13.0 or later; "
+            "or remove the rule first",
+        )
+
+
+def _restrictions(given: rule_pb2.Rule) -> rule_pb2.Rule:
+    """Returns a rule's restrictions in their stored form. Raises InvalidArgument."""
+    if given.file_editors and not given.protected_files:
+        raise InvalidArgument("the rule has file editors, but protects no files")
+
+    restrictions = {name: getattr(given, name) for name in RESTRICTIONS}
+    restrictions["pushers"] = _checked_names(given.pushers, "pusher")
+    restrictions["file_editors"] = _checked_names(given.file_editors, "file editor")
+    restrictions["protected_files"] = checked_file_patterns(given.protected_files)
+    rule = rule_pb2.Rule(**restrictions)
+    if not rule.ByteSize():
+        raise InvalidArgument(
+            "the rule restricts nothing",
+            next_step="forbid force or deletion, name pushers, or set a size or a count above 0",
+        )
+    return rule
+
+
+def _check_rule_count(resource: Resource, new: rule_pb2.Rule, others: list[rule_pb2.Rule]) -> None:
+    """Raises Rejected if a path already has the maximum number of other rules."""
+
+    def is_from_above(rule: rule_pb2.Rule) -> bool:
+        return rule.set_from not in ("", resource.path)
+
+    # A tenant must not be able to block a higher admin's limit by filling the path with rules.
+    if is_from_above(new):
+        others = [other for other in others if is_from_above(other)]
+
+    if len(others) >= _RULES_PER_PATH_MAX:
+        raise Rejected(
+            f"{resource.path!r} already has {_RULES_PER_PATH_MAX} rules",
+            next_step="remove a rule, or cover several refs with one pattern",
+        )
+
+
+def _lost_pushers(
+    resource: Resource, rule: rule_pb2.Rule, replaced: access.PolicyRow | None
+) -> Loss | None:
+    """Returns the loss of access if a rule omits a pusher of the rule that it replaces."""
+    if replaced is None or not rule.pushers:  # a rule without pushers excludes nobody
+        return None
+    if set(rule_at(resource, replaced).pushers).issubset(rule.pushers):
+        return None
+
+    # The warnings look up rules by a pusher's name, so any remaining pusher finds this one.
+    return Loss(rule.pushers[0].partition(":")[0], resource, "pushers")
+
+
+def _dropped(record: bytes, rule: rule_pb2.Rule) -> str:
+    """The restrictions of a stored rule that `rule` lacks, as text."""
+    former = rule_pb2.Rule.FromString(record)
+    former.owner = former.set_from = ""
+    for field, _ in rule.ListFields():
+        former.ClearField(field.name)  # type: ignore[arg-type]  # a name of this message
+    return text_format.MessageToString(former, as_one_line=True)
+
+
+def _checked_names(names: Sequence[str], what: str) -> list[str]:
+    if len(names) > _PUSHERS_MAX:
+        raise InvalidArgument(f"a rule has {_PUSHERS_MAX} {what}s at most", next_step="use a group")
+    return sorted({_checked_name(name, what) for name in names})
+
+
+def _checked_name(name: str, what: str) -> str:
+    source, colon, sub = name.partition(":")
+    if not colon:
+        return checked_subject(name)
+    if not NAME.fullmatch(source):
+        folder, slash, sub = name.partition("/:")
+        source = normalize_scope(f"{folder}/") if slash else ""
+    if not (source and 0 < len(sub) <= _SUB_CHARACTERS_MAX and sub.isprintable()):
+        raise InvalidArgument(
+            f"{name[:80]!r} is not a valid {what}",
+            next_step="write ISSUER:SUB, or PATH/:NAME for a callback's user; * stands for all",
+        )
+    return f"{source}:{sub}"

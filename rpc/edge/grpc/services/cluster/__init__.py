@@ -1,0 +1,1 @@
+"""The services for operators: members, backups, the tier, the audit and observation."""

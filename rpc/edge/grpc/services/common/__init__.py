@@ -1,0 +1,1 @@
+"""The helpers that the services of several folders share."""

@@ -1,0 +1,109 @@
+"""Opens the revision of another repository that a request names in its field `foreign`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.grpc.calls.error_status import Context
+from quorepo.rpc.edge.grpc.services.common.views import Views
+from quorepo.rpc.edge.reads.joined_view import JoinedView
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.reads.visible_commits import VisibleCommits
+from quorepo.rpc.edge.request.record import current_change
+from quorepo.storage.errors import InvalidArgument, NotFound, Rejected
+from quorepo.storage.names import AT
+from quorepo.v1 import common_pb2
+
+# The revisions of each request for which `foreign` may stand, and their names for people.
+_REPLACED: dict[str, tuple[Callable[[Any], Sequence[bytes]], str]] = {
+    **dict.fromkeys(("Merge", "MergeCheck"), (lambda r: [r.source], "source")),
+    "CherryPick": (lambda r: [r.commit], "commit"),
+    "Rebase": (lambda r: [r.onto, *_start(r.destination)], "onto or destination.start"),
+    "FetchRef": (lambda r: [b""], ""),
+    **dict.fromkeys(
+        ("Diff", "ListChangedPaths", "GetDiffStats"), (lambda r: [r.range.head], "range.head")
+    ),
+    **dict.fromkeys(
+        ("ListCommits", "CountCommits"),
+        (lambda r: [*r.revisions, *r.exclusions], "one of revisions and exclusions"),
+    ),
+    "CountDivergingCommits": (lambda r: [r.left, r.right], "left or right"),
+    "FindMergeBase": (lambda r: r.commits, "one of commits"),
+}
+
+
+def _start(destination: Any) -> list[bytes]:
+    return [destination.start] if destination.HasField("start") else []
+
+
+def page_fields(request: Any) -> tuple[str, ...]:
+    """The field of a page token that keeps the foreign revision, if the request has one."""
+    return ("foreign",) if request.HasField("foreign") else ()
+
+
+def page_start(view: RepositoryView) -> dict[str, Any]:
+    """Returns the first fields of a page token: offset 0, and the foreign revision's id if any."""
+    return {"offset": 0} | ({"foreign": view.foreign.oid.hex()} if view.foreign else {})
+
+
+class ForeignRevisions:
+    """Makes a revision of another repository readable in a call, with the caller's rights."""
+
+    def __init__(self, commits: VisibleCommits, guard: Guard, views: Views) -> None:
+        self._commits = commits
+        self._guard = guard
+        self._views = views
+
+    async def join(
+        self,
+        context: Context,
+        view: RepositoryView,
+        request: Any,
+        token: Mapping[str, Any] | None = None,
+    ) -> RepositoryView:
+        """Adds the request's revision of another repository, if it names one, to the view.
+
+        Raises:
+            NotFound: the caller sees no such source, or no such revision in it.
+            InvalidArgument, Rejected, Unavailable
+        """
+        if not has_foreign(request):
+            return view
+
+        foreign = request.foreign
+        revisions_of, names = _REPLACED[request.DESCRIPTOR.name.removesuffix("Request")]
+        if b"" not in revisions_of(request):
+            raise InvalidArgument(f"foreign takes the place of {names}, which must be empty")
+        if not (foreign.repository and foreign.revision):
+            raise InvalidArgument("foreign needs a repository and a revision")
+        if AT in foreign.repository and current_change() is not None:
+            raise InvalidArgument(
+                "the source of a write cannot be a repository at a past moment",
+                next_step="clone that moment, and push from the clone",
+            )
+
+        await self._guard.authorize("read", foreign.repository)
+        consistency = getattr(request, "consistency", common_pb2.Consistency())
+        if consistency.HasField("at_least"):  # that is a revision of the target
+            consistency = common_pb2.Consistency()
+        source = await self._views.open(context, foreign.repository, consistency)
+        if source.object_format is not view.object_format:
+            raise Rejected(
+                f"{source.path!r} has {source.object_format.value} objects, and {view.path!r} has "
+                f"{view.object_format.value} objects"
+            )
+
+        try:
+            # Later pages use the id that the first page resolved, because branches move.
+            name = foreign.revision if token is None else str(token["foreign"]).encode()
+            revision = await self._commits.fetchable(source, name)
+            return JoinedView(view, source, revision)
+        except NotFound as error:
+            raise NotFound(f"in the source {source.path!r}: {error.message}") from None
+
+
+def has_foreign(request: Any) -> bool:
+    """Whether the request names a revision of another repository."""
+    return hasattr(request, "foreign") and request.HasField("foreign")

@@ -1,0 +1,1 @@
+"""The services that connect other systems: callbacks, webhooks, mirrors and events."""

@@ -1,0 +1,1 @@
+"""OperationService: the server makes commits, merges, branches and tags."""

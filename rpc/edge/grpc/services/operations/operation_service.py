@@ -1,0 +1,375 @@
+"""OperationService of quorepo.v1: the server makes commits, merges, branches and tags."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from typing import Any
+
+from quorepo.rpc.config.sections import ApiSection
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.visible_refs import VisibleRefs
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
+from quorepo.rpc.edge.grpc.calls.call_deadlines import time_left_s
+from quorepo.rpc.edge.grpc.calls.error_status import (
+    Context,
+    MergeConflicted,
+)
+from quorepo.rpc.edge.grpc.calls.interceptor import caller
+from quorepo.rpc.edge.grpc.services.common.conversions import (
+    ref_name,
+    revision_of,
+)
+from quorepo.rpc.edge.grpc.services.common.views import Views
+from quorepo.rpc.edge.grpc.services.operations.commit_stream import CommitStream
+from quorepo.rpc.edge.grpc.services.operations.merge_calls import MergeCalls
+from quorepo.rpc.edge.grpc.services.operations.operation_steps import OperationSteps, expected_value
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.history import HistoryReads, resolve
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.phases import Phase
+from quorepo.rpc.edge.request.uploads import Incoming, Upload
+from quorepo.rpc.edge.writes.server_commits import Built, Operations
+from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.errors import (
+    InvalidArgument,
+    NotFound,
+    OutcomeUnknown,
+    QuorepoError,
+    Rejected,
+    StorageFull,
+    Unavailable,
+)
+from quorepo.storage.limits import StorageLimits
+from quorepo.storage.names import normalize_path
+from quorepo.storage.operations.operation_jobs import Fetch, MakeTag
+from quorepo.v1 import common_pb2, operation_pb2, operation_pb2_grpc
+
+PB = operation_pb2
+_MESSAGE_BYTES_MAX = 1024 * 1024
+_HELD_BYTES_MAX = 64 * 1024  # content that goes to the worker with its job, without a file
+_TAGS = b"refs/tags/"
+_UP_TO_DATE = PB.MergeResponse.OUTCOME_UP_TO_DATE
+_Method = Callable[[Any, Any, Context], Awaitable[Any]]
+
+
+def _counted(method: _Method) -> _Method:
+    """Counts and times the calls of a method, however they end."""
+    operation = method.__name__
+
+    @functools.wraps(method)
+    async def call(service: OperationService, request: Any, context: Context) -> Any:
+        started, outcome = time.monotonic(), "failed"
+        try:
+            response = await method(service, request, context)
+            outcome = _outcome_of(response)
+            return response
+        except QuorepoError as error:
+            outcome = _outcome_of_error(error)
+            raise
+        except asyncio.CancelledError:
+            outcome = "cancelled"
+            raise
+        finally:
+            seconds, metrics = time.monotonic() - started, service._metrics
+            # After the answer is on its way.
+            asyncio.get_running_loop().call_soon(_count, metrics, operation, outcome, seconds)
+
+    return call
+
+
+class OperationService(operation_pb2_grpc.OperationServiceServicer):
+    """Serves the calls that make commits, merges, branches and tags on the server.
+
+    Has the calls in the order of protos/quorepo/v1/operation.proto.
+    """
+
+    def __init__(
+        self,
+        disk: DiskReserve,
+        guard: Guard,
+        history: HistoryReads,
+        merges: MergeCalls,
+        operations: Operations,
+        reads: Reads,
+        steps: OperationSteps,
+        views: Views,
+        visible_refs: VisibleRefs,
+        metrics: EdgeMetrics,
+        api: ApiSection,
+        limits: StorageLimits,
+    ) -> None:
+        self._disk = disk
+        self._guard = guard
+        self._history = history
+        self._merges = merges
+        self._operations = operations
+        self._reads = reads
+        self._steps = steps
+        self._views = views
+        self._visible_refs = visible_refs
+        self._metrics = metrics
+        self._api = api
+        self._limits = limits
+
+    @_counted
+    async def CommitFiles(
+        self, requests: AsyncIterator[Any], context: Context
+    ) -> PB.CommitFilesResponse:
+        """Spools the content, builds in a worker, moves the branch."""
+        stream = CommitStream(requests, self._api)
+        header = await stream.header()
+        branch = self._steps.destination(header)
+        await self._guard.authorize("write", header.repository)
+        if header.committer.ByteSize() and not (header.author.ByteSize() or header.message):
+            author, committer = b"", self._steps.person(header.committer, "committer")  # mails
+        else:
+            author, committer = self._steps.people(header.author, header.committer)
+        message = _message(header.message)
+        left_s = time_left_s(context, PROPOSE_TIMEOUT_S)
+        async with self._operations.confirming(left_s) as confirmed:
+            view = await self._reads.find_decided(
+                normalize_path(header.repository)
+            ) or await self._views.open(context, header.repository, common_pb2.Consistency())
+            async with contextlib.AsyncExitStack() as stack:
+                spool = Upload(view.layout, self._disk)
+                limits = self._limits
+                incoming = Incoming(stream.content(view.object_format), limits.request_idle_s)
+                no_space = None
+                try:
+                    await stack.enter_async_context(spool)
+                    with Phase("receive", self._metrics.operation_phase("receive")):
+                        await spool.receive(incoming, limits.push_bytes_max, _HELD_BYTES_MAX)
+                except StorageFull as error:  # a retry gets its first answer without a build
+                    no_space = error
+
+                async def build(view: RepositoryView) -> Built:
+                    if no_space is not None:
+                        raise no_space
+                    tip = view.refs.get(branch)
+                    parents = await self._parents(view, tip, header, stream.parents)
+                    files = stream.operation(parents, spool, author, committer, message)
+                    new, answer, packs = await self._steps.make(view, branch, files)
+                    answer["created"] = tip is None
+                    return Built(
+                        new, expected_value(view, branch, tip, header.expected), answer, packs
+                    )
+
+                done = await self._steps.run(
+                    header, branch, build, header.expected, context, confirmed
+                )
+        return PB.CommitFilesResponse(
+            commit_oid=done.answer["commit"],
+            tree_oid=done.answer["tree"],
+            branch_created=done.answer["created"],
+            warnings=done.answer.get("warnings"),
+            revision=revision_of(done.result.revision),
+        )
+
+    @_counted
+    async def CreateBranch(
+        self, request: PB.CreateBranchRequest, context: Context
+    ) -> PB.CreateBranchResponse:
+        """Points a new branch to an existing commit."""
+        branch = self._steps.branch(request.branch, is_new=True)
+
+        async def build(view: RepositoryView) -> Built:
+            oid = await self._steps.commit(view, request.start)
+            return Built(oid, None, {"oid": oid.hex()})
+
+        done = await self._steps.change(request, branch, build, context)
+        return PB.CreateBranchResponse(
+            oid=done.answer["oid"], revision=revision_of(done.result.revision)
+        )
+
+    @_counted
+    async def DeleteBranch(
+        self, request: PB.DeleteBranchRequest, context: Context
+    ) -> PB.DeleteBranchResponse:
+        """Deletes a branch, unless HEAD points to it."""
+        branch = self._steps.branch(request.branch)
+
+        async def build(view: RepositoryView) -> Built:
+            if branch == view.head:
+                raise Rejected(
+                    f"{_text(branch)!r} is the default branch and can't be deleted",
+                    next_step="choose another with RefService.SetDefaultBranch first",
+                )
+            return _deletion(view, branch, request.expected)
+
+        done = await self._steps.change(request, branch, build, context, request.expected)
+        return PB.DeleteBranchResponse(
+            oid=done.answer["oid"], revision=revision_of(done.result.revision)
+        )
+
+    @_counted
+    async def CreateTag(
+        self, request: PB.CreateTagRequest, context: Context
+    ) -> PB.CreateTagResponse:
+        """Creates an annotated tag if the request has a message, else a lightweight tag."""
+        tag = ref_name(request.tag, _TAGS, self._limits, is_new=True)
+        tagger = self._steps.person(request.tagger, "tagger") if request.message else b""
+        message = _message(request.message)
+
+        async def build(view: RepositoryView) -> Built:
+            seen = self._visible_refs.shown_to(caller(), view)
+            target = await self._history.read(
+                seen, lambda history: resolve(history, seen, request.target), small=True
+            )
+            if not message:
+                return Built(target, None, {"oid": target.hex(), "target": target.hex()})
+            annotated = MakeTag(target, tag.removeprefix(_TAGS), tagger, message)
+            new, answer, packs = await self._steps.make(view, tag, annotated)
+            return Built(new, None, answer, packs)
+
+        done = await self._steps.change(request, tag, build, context)
+        return PB.CreateTagResponse(
+            oid=done.answer["oid"],
+            target_oid=done.answer["target"],
+            revision=revision_of(done.result.revision),
+        )
+
+    @_counted
+    async def DeleteTag(
+        self, request: PB.DeleteTagRequest, context: Context
+    ) -> PB.DeleteTagResponse:
+        """Deletes the ref. A tag object stays until a prune."""
+        tag = ref_name(request.tag, _TAGS, self._limits)
+
+        async def build(view: RepositoryView) -> Built:
+            return _deletion(view, tag, request.expected)
+
+        done = await self._steps.change(request, tag, build, context, request.expected)
+        return PB.DeleteTagResponse(
+            oid=done.answer["oid"], revision=revision_of(done.result.revision)
+        )
+
+    @_counted
+    async def FetchRef(self, request: PB.FetchRefRequest, context: Context) -> PB.FetchRefResponse:
+        """Copies what a revision of another repository needs, and moves the ref."""
+        prefix = b"refs/" if request.name.startswith(b"refs/") else b"refs/heads/"
+        ref = ref_name(request.name, prefix, self._limits, is_new=True)
+        request.foreign.SetInParent()  # so that an absent one is refused like an empty one
+
+        async def build(view: RepositoryView) -> Built:
+            assert view.foreign is not None
+            wanted = expected_value(view, ref, view.refs.get(ref), request.expected)
+            is_branch = ref.startswith(b"refs/heads/")
+            oid = await self._steps.commit(view, b"") if is_branch else view.foreign.oid
+            old = None if request.force or request.expected.oid else wanted
+            if old not in (None, oid) and ref.startswith(_TAGS):
+                raise Rejected(
+                    f"the tag {_text(ref)!r} exists with another value",
+                    unchanged=True,
+                    next_step="use another name; force would move a tag that clones may have",
+                )
+            fetch = Fetch(oid, keeps=old if is_branch else None)
+            new, answer, packs = await self._steps.make(view, ref, fetch)
+            return Built(new, wanted, answer, packs)
+
+        done = await self._steps.change(request, ref, build, context, request.expected)
+        return PB.FetchRefResponse(
+            oid=done.answer["oid"], revision=revision_of(done.result.revision)
+        )
+
+    @_counted
+    async def Merge(self, request: PB.MergeRequest, context: Context) -> PB.MergeResponse:
+        return await self._merges.merge(request, context)
+
+    @_counted
+    async def MergeCheck(
+        self, request: PB.MergeCheckRequest, context: Context
+    ) -> PB.MergeCheckResponse:
+        return await self._merges.check(request, context)
+
+    @_counted
+    async def CherryPick(
+        self, request: PB.CherryPickRequest, context: Context
+    ) -> PB.CherryPickResponse:
+        return await self._merges.cherry_pick(request, context)
+
+    @_counted
+    async def Revert(self, request: PB.RevertRequest, context: Context) -> PB.RevertResponse:
+        return await self._merges.revert(request, context)
+
+    @_counted
+    async def Rebase(self, request: PB.RebaseRequest, context: Context) -> PB.RebaseResponse:
+        return await self._merges.rebase(request, context)
+
+    async def _parents(
+        self,
+        view: RepositoryView,
+        tip: bytes | None,
+        header: PB.CommitFilesRequest.Header,
+        given: Sequence[bytes] | None,
+    ) -> list[bytes]:
+        if given is None:
+            base = await self._base(view, tip, header)
+            return [base] if base else []
+        if header.start or header.destination.HasField("start"):
+            raise InvalidArgument("parents take the place of start: set only one of them")
+        parents = [await self._steps.branch_or_commit(view, name) for name in given]
+        if len(set(parents)) < len(parents):
+            raise InvalidArgument("parents name one commit twice")
+        # Otherwise a retry after a lost race would drop the winner's commit.
+        if tip and tip not in parents and header.expected.WhichOneof("kind") != "oid":
+            raise Rejected(
+                f"the ref is at {tip.hex()}, which is not one of the parents",
+                next_step="build on that commit, or name it as the expected value to replace it",
+            )
+        return parents
+
+    async def _base(
+        self, view: RepositoryView, tip: bytes | None, header: PB.CommitFilesRequest.Header
+    ) -> bytes | None:
+        if header.destination.HasField("start"):
+            if header.start:
+                raise InvalidArgument("set only one of start and destination.start")
+            return await self._steps.branch_or_commit(view, header.destination.start)
+        if tip is not None:
+            return tip
+        if not header.start and view.resolve(b"HEAD") is None:
+            return None
+        return await self._steps.commit(view, header.start or b"HEAD")
+
+
+def _message(message: bytes) -> bytes:
+    if len(message) > _MESSAGE_BYTES_MAX or b"\0" in message:
+        raise InvalidArgument(f"a message has at most {_MESSAGE_BYTES_MAX} bytes, none of them NUL")
+    return message if not message or message.endswith(b"\n") else message + b"\n"
+
+
+def _deletion(view: RepositoryView, ref: bytes, expected: PB.BranchExpectation) -> Built:
+    actual = view.refs.get(ref)
+    if actual is None:
+        raise NotFound(f"ref {_text(ref)!r} of {view.path!r} does not exist", missing="ref")
+    return Built(None, expected_value(view, ref, actual, expected), {"oid": actual.hex()})
+
+
+def _text(name: bytes) -> str:
+    return name[:200].decode("utf-8", "backslashreplace")
+
+
+def _count(metrics: EdgeMetrics, operation: str, outcome: str, seconds: float) -> None:
+    metrics.operations.labels(operation, outcome).inc()
+    metrics.operation_seconds.labels(operation).observe(seconds)
+
+
+def _outcome_of(response: Any) -> str:
+    if isinstance(response, PB.MergeResponse) and response.outcome == _UP_TO_DATE:
+        return "up_to_date"
+    if isinstance(response, PB.MergeCheckResponse) and not response.clean:
+        return "conflict"
+    return "ok"
+
+
+def _outcome_of_error(error: QuorepoError) -> str:
+    if isinstance(error, MergeConflicted):
+        return "conflict"
+    if isinstance(error, OutcomeUnknown):
+        return "unknown"
+    return "unavailable" if isinstance(error, Unavailable) else "refused"

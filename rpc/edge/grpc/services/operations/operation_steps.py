@@ -1,0 +1,242 @@
+"""The steps that all calls of OperationService share: names, people, and the change of one ref."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import re
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.visible_refs import VisibleRefs
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
+from quorepo.rpc.edge.grpc.calls.call_deadlines import time_left_s
+from quorepo.rpc.edge.grpc.calls.error_status import (
+    Context,
+    MergeConflicted,
+    NameConflict,
+    ReferencesMismatch,
+)
+from quorepo.rpc.edge.grpc.calls.interceptor import caller
+from quorepo.rpc.edge.grpc.services.common.conversions import (
+    branch_name,
+    ref_name,
+)
+from quorepo.rpc.edge.grpc.services.common.foreign_revisions import ForeignRevisions, has_foreign
+from quorepo.rpc.edge.grpc.services.operations.conflict_messages import conflict_message
+from quorepo.rpc.edge.lfs.committed_files import CommittedFiles
+from quorepo.rpc.edge.reads.history import HistoryReads, commit_named
+from quorepo.rpc.edge.reads.objects import parse_oid
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.origin import Clock, Origins
+from quorepo.rpc.edge.writes.lfs_checks import LfsChecker
+from quorepo.rpc.edge.writes.server_commits import Built, Done, Operations
+from quorepo.rpc.edge.writes.verification import pack_addition
+from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.errors import (
+    InvalidArgument,
+    Rejected,
+)
+from quorepo.storage.history.revisions import shown
+from quorepo.storage.limits import StorageLimits
+from quorepo.storage.names import normalize_path
+from quorepo.storage.operations import merging
+from quorepo.storage.operations.operation_jobs import CommitFiles, Operation
+from quorepo.v1 import commit_pb2, errors_pb2, operation_pb2
+
+PB = operation_pb2
+_OFFSET_MINUTES_MAX = 14 * 60
+_YEAR_10000_S = 253_402_300_800
+_Build = Callable[[RepositoryView], Awaitable[Built]]
+
+
+class OperationSteps:
+    """The shared steps of server-side Git writes: resolve names, build objects, update a ref.
+
+    Acts for the caller of the running call.
+    """
+
+    def __init__(
+        self,
+        disk: DiskReserve,
+        foreign: ForeignRevisions,
+        committed_files: CommittedFiles,
+        guard: Guard,
+        history: HistoryReads,
+        lfs_checker: LfsChecker,
+        operations: Operations,
+        visible_refs: VisibleRefs,
+        origins: Origins,
+        clock: Clock,
+        limits: StorageLimits,
+    ) -> None:
+        self._disk = disk
+        self._foreign = foreign
+        self._committed_files = committed_files
+        self._guard = guard
+        self._history = history
+        self._lfs_checker = lfs_checker
+        self._operations = operations
+        self._visible_refs = visible_refs
+        self._origins = origins
+        self._clock = clock
+        self._limits = limits
+
+    async def commit(self, view: RepositoryView, name: bytes) -> bytes:
+        view = self._visible_refs.shown_to(caller(), view)
+        return await self._history.read(
+            view, lambda history: commit_named(history, view, name), small=True
+        )
+
+    async def branch_or_commit(self, view: RepositoryView, name: bytes) -> bytes:
+        return await self.commit(
+            view, _as_branch(self._visible_refs.shown_to(caller(), view), name)
+        )
+
+    async def tip(self, view: RepositoryView, ref: bytes) -> bytes | None:
+        """The commit of a ref that an operation builds on. A branch can hold nothing else."""
+        tip = view.refs.get(ref)
+        if tip and not ref.startswith(b"refs/heads/") and await self.commit(view, ref) != tip:
+            raise InvalidArgument(
+                f"{shown(ref)} is an annotated tag, not a commit",
+                next_step="set destination.start to replace the tag",
+            )
+        return tip
+
+    async def change(
+        self, request: Any, ref: bytes, build: _Build, context: Context,
+        expected: PB.BranchExpectation | None = None,
+    ) -> Done:  # fmt: skip
+        async def joined(view: RepositoryView) -> Built:
+            """Opens the source late, so a retry gets its stored result even if that is gone."""
+            return await build(await self._foreign.join(context, view, request))
+
+        await self._guard.authorize("write", request.repository)
+        # Without an expectation of the client's a creation expects nothing to be there.
+        wanted = PB.BranchExpectation(oid="") if expected is None else expected
+        left_s = time_left_s(context, PROPOSE_TIMEOUT_S)
+        async with self._operations.confirming(left_s) as confirmed:
+            return await self.run(
+                request, ref, joined, wanted, context, confirmed, is_long=has_foreign(request)
+            )
+
+    async def run(
+        self, request: Any, ref: bytes, build: _Build,
+        expected: PB.BranchExpectation, context: Context, confirmed: asyncio.Task[None],
+        *, is_long: bool = False,
+    ) -> Done:  # fmt: skip
+        self._visible_refs.check_not_hidden(caller(), [ref])
+        done: Done = await self._operations.run(
+            normalize_path(request.repository),
+            ref,
+            self._origins.of(request),
+            build,
+            again=expected.WhichOneof("kind") != "oid",
+            confirmed=confirmed,
+            timeout_s=time_left_s(context, math.inf),
+            is_long=is_long,
+        )
+        _raise_refusal(done)
+        return done
+
+    def branch(self, name: bytes, *, is_new: bool = False) -> bytes:
+        return branch_name(name, self._limits, is_new=is_new)
+
+    def destination(self, request: Any, *, takes_resolutions: bool = False) -> bytes:
+        """The ref that gets the result of a request with `branch` and `destination`."""
+        if not request.HasField("destination"):
+            return self.branch(request.branch)
+        if request.branch:
+            raise InvalidArgument("destination takes the place of branch: set only one of them")
+        if not request.destination.ref.startswith(b"refs/"):
+            raise InvalidArgument("destination.ref must be a full name, which begins with refs/")
+        if request.destination.HasField("resolved") and not takes_resolutions:
+            raise InvalidArgument("only Merge, CherryPick and Revert take resolutions")
+        return ref_name(request.destination.ref, b"refs/", self._limits, is_new=True)
+
+    def people(
+        self, author: commit_pb2.Signature, committer: commit_pb2.Signature
+    ) -> tuple[bytes, bytes]:
+        by = committer if committer.ByteSize() else author
+        return self.person(author, "author"), self.person(by, "committer")
+
+    def person(self, person: commit_pb2.Signature, what: str) -> bytes:
+        """Formats a person as git does. The time defaults to this node's clock."""
+        for value in (person.name, person.email):
+            if not value.strip() or any(byte in value for byte in b"<>\n\0"):
+                raise InvalidArgument(f"{what} needs a name and an email without <, > and newlines")
+        offset = person.utc_offset_minutes
+        if abs(offset) > _OFFSET_MINUTES_MAX:
+            raise InvalidArgument(f"{what}: utc_offset_minutes is {offset}")
+        has_time = person.HasField("time")
+        seconds = person.time.seconds if has_time else self._clock.now_ms() // 1000
+        # `git log` dies of a time that is before 1970 in its own zone.
+        if min(seconds, seconds + offset * 60) < 0 or seconds >= _YEAR_10000_S:
+            raise InvalidArgument(
+                f"{what}: time {seconds} s is out of range: it must be in the years 1970 to 9999"
+            )
+        zone = b"%b%02d%02d" % (b"-" if offset < 0 else b"+", *divmod(abs(offset), 60))
+        return b"%b <%b> %d %b" % (person.name.strip(), person.email.strip(), seconds, zone)
+
+    async def make(
+        self, view: RepositoryView, ref: bytes, operation: Operation
+    ) -> tuple[bytes, merging.Answer, list[log_pb2.PackAddition]]:
+        if view.foreign:
+            await self._disk.await_space()
+        if isinstance(operation, CommitFiles) and operation.apply_attributes:
+            operation.own_urls = await self._lfs_checker.own_urls()
+        made = await self._operations.make(view, ref, operation, self._disk.reserve_bytes, caller())
+        if isinstance(made, merging.Conflicts):
+            assert isinstance(operation, merging.Merge | merging.Pick | merging.Rebase)
+            raise MergeConflicted(conflict_message(made, operation.ours))
+        if isinstance(operation, CommitFiles) and made.lfs_files:
+            await self._committed_files.upload(view, ref, made, operation)
+        await self._committed_files.bring(view, ref, made)
+        return made.oid, made.answer, [] if made.pack is None else [pack_addition(made.pack)]
+
+
+def _raise_refusal(done: Done) -> None:
+    (verdict,) = done.result.refs
+    if verdict.status == log_pb2.REF_STATUS_STALE:
+        raise _mismatch(verdict.name, done.change.expected, verdict.actual_old_oid)
+    if verdict.status == log_pb2.REF_STATUS_NAME_CONFLICT:
+        raise NameConflict(verdict.name, verdict.conflicting_name)
+    if verdict.status != log_pb2.REF_STATUS_OK:
+        raise Rejected(f"refused: {log_pb2.RefStatus.Name(verdict.status)}")
+
+
+def _as_branch(view: RepositoryView, target: bytes) -> bytes:
+    """Expands a branch's short name, since Merge means the branch and a revision prefers a tag.
+
+    A full object id stays an id.
+    """
+    is_id = re.fullmatch(rb"[0-9a-fA-F]{%d}" % (2 * view.object_format.hash_bytes), target)
+    branch = b"refs/heads/" + target
+    is_short = not (is_id or target == b"HEAD" or target.startswith(b"refs/"))
+    return branch if is_short and branch in view.refs else target
+
+
+def expected_value(
+    view: RepositoryView, ref: bytes, actual: bytes | None, expected: PB.BranchExpectation
+) -> bytes | None:
+    """Returns the old value that apply must compare again. Raises ReferencesMismatch."""
+    if expected.WhichOneof("kind") != "oid":
+        return actual
+    wanted = parse_oid(view, expected.oid) if expected.oid else None
+    wanted = None if wanted == view.object_format.zero else wanted
+    if wanted != actual:
+        raise _mismatch(ref, wanted, actual)
+    return wanted
+
+
+def _mismatch(ref: bytes, wanted: bytes | None, actual: bytes | None) -> ReferencesMismatch:
+    """Makes the error for a ref that lacks the expected value."""
+    return ReferencesMismatch(
+        [
+            errors_pb2.ReferenceMismatch.Mismatch(
+                name=ref, expected_oid=(wanted or b"").hex(), actual_oid=(actual or b"").hex()
+            )
+        ]
+    )

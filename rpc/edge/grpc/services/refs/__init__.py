@@ -1,0 +1,1 @@
+"""RefService: lists, updates and restores refs."""

@@ -1,0 +1,1 @@
+"""The services for a whole repository: RepositoryService in its parts, and imports."""

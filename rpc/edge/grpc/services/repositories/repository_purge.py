@@ -1,0 +1,127 @@
+"""`PurgeRepository`: finds the tombstone and its forks, and proposes the purge."""
+
+from __future__ import annotations
+
+import math
+from sqlite3 import Connection
+
+from quorepo.cluster.backup.backup_config import BackupSection
+from quorepo.cluster.state.lookups.by_key import repository_in
+from quorepo.cluster.state.lookups.purges import deleted_at_path, sharing_repositories
+from quorepo.cluster.state.machine.lookups.access import paths_of
+from quorepo.cluster.state.rows import RepositoryRow
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.core_client.rejections import NotDeleted, check_result
+from quorepo.rpc.edge.grpc.calls.call_deadlines import time_left_s
+from quorepo.rpc.edge.grpc.calls.error_status import Context
+from quorepo.rpc.edge.maintenance.purges import Purges
+from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY
+from quorepo.rpc.edge.request.origin import Origin, Origins, Step
+from quorepo.storage.errors import InvalidArgument, NotFound, Rejected
+from quorepo.storage.names import normalize_path
+from quorepo.v1.common_pb2 import Revision
+from quorepo.v1.repository_pb2 import PurgeRepositoryRequest, PurgeRepositoryResponse
+
+_FORKS_MAX = 1000
+_NAMED_MAX = 10
+
+
+class RepositoryPurges:
+    """Erases deleted repositories permanently.
+
+    See protos/quorepo/v1/repository.proto, PurgeRepository.
+    """
+
+    def __init__(
+        self, purges: Purges, guard: Guard, reads: Reads, origins: Origins, backup: BackupSection
+    ) -> None:
+        self._purges = purges
+        self._guard = guard
+        self._reads = reads
+        self._origins = origins
+        self._backup = backup
+
+    async def run(
+        self, request: PurgeRepositoryRequest, context: Context
+    ) -> PurgeRepositoryResponse:
+        """Purges a repository. Needs an admin of `/`, since the answer names forks at any path."""
+        await self._guard.authorize("admin")
+        # A step, so that the kept answer to another kind of request cannot pass for a purge.
+        origin = self._origins.of(request).at(Step.PURGE)
+        if bool(request.path) == bool(request.repository_id):
+            raise InvalidArgument("PurgeRepository needs either `repository_id` or `path`")
+        await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+        group, row = await self._tombstone(request, origin)
+        response = await self.describe(group, row, request.forks_after)
+        if not request.dry_run:
+            timeout_s = time_left_s(context, math.inf)
+            await self._purges.purge(group, row.repository_id, origin, timeout_s)
+        return response
+
+    async def _tombstone(
+        self, request: PurgeRepositoryRequest, origin: Origin
+    ) -> tuple[int, RepositoryRow]:
+        """Returns the deleted repository's group and row. A retry never finds a successor."""
+        path = request.path and normalize_path(request.path)
+        first = await self._reads.results.of(origin)
+
+        def read(connection: Connection) -> list[RepositoryRow]:
+            ids = [request.repository_id]
+            if path:
+                ids = (
+                    deleted_at_path(connection, path)
+                    if first is None
+                    else [check_result(first).repository.repository_id]
+                )
+            return [row for each in ids if (row := repository_in(connection, each))]
+
+        reads, name = self._reads, path or request.repository_id[:80]
+        found = [
+            (group, row)
+            for group in reads.states.groups
+            for row in await reads.states.in_group(group, read)
+        ]
+        if len(found) > 1:
+            ids = ", ".join(row.repository_id for _, row in found[:_NAMED_MAX])
+            raise Rejected(
+                f"{len(found)} repositories were deleted at {path!r} ({ids})",
+                unchanged=True,
+                next_step="quorepo repo purge --id REPOSITORY_ID",
+            )
+        if found and found[0][1].deleted:
+            return found[0]
+        if found or (path and await reads.find(path, consistency="local")):
+            raise NotDeleted(
+                f"repository {name!r} is not deleted",
+                unchanged=True,
+                next_step="delete it first: quorepo repo delete PATH",
+            )
+        raise NotFound(f"there is no deleted repository {name!r}", next_step="quorepo repo deleted")
+
+    async def describe(self, group: int, row: RepositoryRow, after: str) -> PurgeRepositoryResponse:
+        """Names a repository, and a page of the others that keep copies of its objects."""
+        forks = await self._reads.states.in_group(
+            group, lambda state: sharing_repositories(state, row.repository_id)
+        )
+        page = [fork for fork in forks if fork[0] > after][:_FORKS_MAX]
+
+        def named(directory: Connection) -> list[PurgeRepositoryResponse.Fork]:
+            return [
+                PurgeRepositoryResponse.Fork(
+                    repository_id=fork,
+                    path=deleted_path or next(iter(paths_of(directory, fork)), ""),
+                    deleted=deleted_path is not None,
+                )
+                for fork, deleted_path in page
+            ]
+
+        return PurgeRepositoryResponse(
+            repository_id=row.repository_id,
+            revision=Revision(incarnation=row.incarnation, counter=row.counter),
+            path=row.deleted_path or "",
+            forks=await self._reads.states.in_group(GROUP_DIRECTORY, named),
+            fork_count=len(forks),
+            has_backup=bool(self._backup.url),
+        )

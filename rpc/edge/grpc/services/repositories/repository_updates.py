@@ -1,0 +1,214 @@
+"""RepositoryService's calls that change a repository's settings or its path."""
+
+from __future__ import annotations
+
+from quorepo.cluster.state.lookups.paths import has_old_paths
+from quorepo.cluster.state.machine.schema.paths import is_temporary
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.access.access_changes import AccessChanges
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.restrictions import Restrictions
+from quorepo.rpc.edge.access.retries import Retries
+from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
+from quorepo.rpc.edge.core_client.rejections import (
+    check_result,
+)
+from quorepo.rpc.edge.grpc.calls.call_deadlines import time_left_s
+from quorepo.rpc.edge.grpc.calls.error_status import Context
+from quorepo.rpc.edge.grpc.calls.interceptor import caller
+from quorepo.rpc.edge.grpc.services.common.conversions import (
+    revision_message,
+    revision_of,
+)
+from quorepo.rpc.edge.grpc.services.common.views import Views
+from quorepo.rpc.edge.grpc.services.repositories.folder_targets import FolderTargets
+from quorepo.rpc.edge.grpc.services.repositories.path_warnings import PathWarnings
+from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE
+from quorepo.rpc.edge.request.origin import Origins, Step
+from quorepo.rpc.edge.request.rights import Resource
+from quorepo.rpc.edge.writes.repository_paths import Repositories
+from quorepo.rpc.edge.writes.repository_rules import RepositoryRules
+from quorepo.rpc.edge.writes.reservations import Reservation
+from quorepo.storage.errors import (
+    InvalidArgument,
+    LimitExceeded,
+    NotFound,
+    Rejected,
+    RepositoryNotFound,
+)
+from quorepo.storage.names import normalize_path, slash_warnings
+from quorepo.v1 import common_pb2, repository_pb2
+
+_DESCRIPTION_BYTES_MAX = 4096
+_OLD_PATHS_MAX = 20_000
+
+
+class UpdateCalls:
+    """Updates and renames repositories."""
+
+    def __init__(
+        self,
+        access_changes: AccessChanges,
+        core: Core,
+        folder_targets: FolderTargets,
+        guard: Guard,
+        reads: Reads,
+        retries: Retries,
+        repositories: Repositories,
+        repository_rules: RepositoryRules,
+        restrictions: Restrictions,
+        path_warnings: PathWarnings,
+        views: Views,
+        visible_repositories: VisibleRepositories,
+        origins: Origins,
+    ) -> None:
+        self._access_changes = access_changes
+        self._core = core
+        self._folder_targets = folder_targets
+        self._guard = guard
+        self._reads = reads
+        self._retries = retries
+        self._repositories = repositories
+        self._repository_rules = repository_rules
+        self._restrictions = restrictions
+        self._path_warnings = path_warnings
+        self._views = views
+        self._visible_repositories = visible_repositories
+        self._origins = origins
+        self._storage = reads.states.reader(GROUP_STORAGE)
+
+    async def _check_old_paths(self, path: str, repository_id: str) -> None:
+        """Bounds a repository's former paths, because a deletion frees them in one log entry."""
+        if await self._reads.states.in_group(
+            GROUP_DIRECTORY, lambda state: has_old_paths(state, repository_id, _OLD_PATHS_MAX)
+        ):
+            raise LimitExceeded(
+                f"{path!r} has {_OLD_PATHS_MAX} former paths, which is the limit",
+                unchanged=True,
+                limit="former paths",
+                next_step="fork it to the new path instead",
+            )
+
+    async def UpdateRepository(
+        self, request: repository_pb2.UpdateRepositoryRequest, context: Context
+    ) -> repository_pb2.UpdateRepositoryResponse:
+        """Changes only the fields that the request sets."""
+        await self._guard.authorize("admin", request.path)
+        has_setting = request.HasField("description") or request.HasField("read_only")
+        if request.HasField("past_open"):
+            if has_setting:  # an older node would drop `past_open` in silence
+                raise InvalidArgument("set past_open in a request of its own")
+            return await self._open_past(request, context)
+        if not has_setting:
+            raise InvalidArgument("nothing to change: set description, read_only or past_open")
+        size = len(request.description.encode())
+        if size > _DESCRIPTION_BYTES_MAX:
+            raise InvalidArgument(
+                f"description has {size} bytes, at most {_DESCRIPTION_BYTES_MAX} are kept"
+            )
+        view = await self._views.open(context, request.path, common_pb2.Consistency())
+        command = self._origins.of(request).command()
+        change = command.update_repository
+        change.repository_id = view.repository_id
+        if request.HasField("description"):
+            change.description = request.description
+        if request.HasField("read_only"):
+            change.read_only = request.read_only
+        timeout_s = time_left_s(context, PROPOSE_TIMEOUT_S)
+        result = check_result(await self._core.propose(view.group, command, timeout_s))
+        return repository_pb2.UpdateRepositoryResponse(
+            revision=revision_of(result.repository.revision)
+        )
+
+    async def _open_past(
+        self, request: repository_pb2.UpdateRepositoryRequest, context: Context
+    ) -> repository_pb2.UpdateRepositoryResponse:
+        """Opens or closes the repository's past. That changes access, and makes no revision."""
+        view = await self._views.open(context, request.path, common_pb2.Consistency())
+        resource = Resource(view.path, view.repository_id)
+        result = await self._access_changes.propose(
+            self._guard.past_change(caller(), resource, is_open=request.past_open),
+            self._origins.of(request),
+            time_left_s(context, PROPOSE_TIMEOUT_S),
+        )
+        await self._access_changes.nodes_behind(result.log_index)
+        return repository_pb2.UpdateRepositoryResponse(revision=revision_message(view))
+
+    async def RenameRepository(
+        self, request: repository_pb2.RenameRepositoryRequest, context: Context
+    ) -> repository_pb2.RenameRepositoryResponse:
+        """Renames with one log entry of the directory. A retry gets its first answer."""
+        identity = caller()
+        origin = self._origins.of(request)
+
+        # A retry is answered before the guard, because the first attempt took the caller's grant
+        # away from the old path.
+        if not identity.reads_all:
+            for own in await self._reads.results.own(origin, Step.RENAME):
+                is_same = own.result.path.path == normalize_path(request.new_path)
+                if is_same and self._visible_repositories.may_read(identity, own.repository_id):
+                    return await self._renamed(own.result.path)
+
+        await self._guard.authorize("admin", request.path)
+        await self._folder_targets.check(identity, request.new_path, request.path)
+        await self._guard.authorize("create", request.new_path)
+        path = normalize_path(request.path)
+        new_path = normalize_path(request.new_path)
+        if path == new_path:
+            raise InvalidArgument(f"path and new_path are both {path!r}")
+
+        await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+        view = await self._reads.find(path, consistency="local")
+        if view is None:
+            # Renamed by this same request already, or never there: apply keeps the answer.
+            view = await self._reads.find(new_path, consistency="local")
+        if view is None or not self._guard.may(
+            identity, "admin", Resource(path, view.repository_id)
+        ):
+            raise RepositoryNotFound(path)
+
+        if not is_temporary(path):  # a restore ends with a rename to the former name
+            self._reads.check_new_path(new_path)
+        if view.path == path:  # else it is a retry
+            await self._check_old_paths(path, view.repository_id)
+        transfer = await self._repository_rules.check_rename(origin, view, new_path)
+        integrations = self._path_warnings.own_integrations(Resource(path, view.repository_id))
+
+        try:
+            result = await self._repositories.reservations.rename(
+                Reservation(path, view.repository_id, view.group),
+                new_path,
+                view.row.counter,
+                origin,
+                time_left_s(context, PROPOSE_TIMEOUT_S),
+            )
+        except NotFound:
+            raise RepositoryNotFound(path) from None
+
+        # For a request id that was used before, apply returns that earlier request's result.
+        await self._retries.check_answer(origin, result.path.repository_id)
+        if result.path.path != new_path:
+            raise Rejected("the request id belongs to another rename", unchanged=True)
+
+        answer = await self._renamed(result.path)
+        answer.warnings.extend(slash_warnings(request.new_path))
+        if transfer and answer.repository_id == view.repository_id:
+            answer.warnings.extend(
+                self._restrictions.warnings(identity, transfer, view.repository_id)
+            )
+            answer.warnings.extend(self._path_warnings.after(transfer.target, path, integrations))
+        return answer
+
+    async def _renamed(self, result: log_pb2.PathResult) -> repository_pb2.RenameRepositoryResponse:
+        renamed = result.repository_id  # on a retry, the old path may hold another by now
+        row = await self._reads.states.in_thread(lambda: self._storage.repository(renamed))
+        if row is None:
+            raise NotFound(f"repository {renamed!r} does not exist any more", missing="repository")
+        return repository_pb2.RenameRepositoryResponse(
+            repository_id=renamed,
+            path=result.path,
+            revision=common_pb2.Revision(incarnation=row.incarnation, counter=row.counter),
+        )
