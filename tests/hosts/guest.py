@@ -6,6 +6,15 @@ from support.edge import free_ports
 from support.waiting import eventually
 
 SLOW_S = 300  # more than any step takes under emulation
+QEMU = (
+    "qemu-system-x86_64", "-accel", "tcg,tb-size=1024", "-cpu", "Nehalem", "-nodefaults",
+    "-display", "none", "-device", "virtio-rng-pci", "-kernel", "vmlinuz", "-initrd", "initrd.img",
+)  # fmt: skip
+KERNEL = "root=/dev/vda rw console=ttyS0 quiet mitigations=off norandmaps net.ifnames=0"
+SSH = (
+    "ssh", "-F", "none", "-oBatchMode=yes", "-oIdentityAgent=none", "-oLogLevel=error",
+    "-oStrictHostKeyChecking=accept-new", "-oKexAlgorithms=curve25519-sha256",
+)  # fmt: skip
 
 
 class Guest:
@@ -25,16 +34,13 @@ class Guest:
 
     def boot(self):
         forwards = ",".join(f"hostfwd=tcp:127.0.0.1:{to}-:{of}" for of, to in self.ports.items())
-        kernel = "root=/dev/vda rw console=ttyS0 quiet mitigations=off norandmaps net.ifnames=0"
         self._qemu = subprocess.Popen(
             [
-                "qemu-system-x86_64", "-accel", "tcg,tb-size=1024", "-cpu", "Nehalem", "-m", "4096",
+                *QEMU, "-m", "4096", "-serial", "file:console", "-append", KERNEL,
                 # The guest's clock follows its instructions, so the node's own timeouts hold
                 # however slow this machine is.
                 "-icount", "shift=0,sleep=on",
-                "-nodefaults", "-display", "none", "-serial", "file:console",
-                "-device", "virtio-rng-pci", "-kernel", "vmlinuz", "-initrd", "initrd.img",
-                "-append", kernel, "-drive", "file=disk,format=raw,if=virtio,cache=unsafe",
+                "-drive", "file=disk,format=raw,if=virtio,cache=unsafe",
                 "-nic", f"user,model=virtio-net-pci,restrict=on,ipv6=off,{forwards}",
             ],
             cwd=self.folder, stdin=subprocess.DEVNULL,
@@ -53,15 +59,10 @@ class Guest:
 
     def run(self, script):
         """Runs a script as root, and returns its output. Any command that fails is an error."""
-        options = (
-            "BatchMode=yes", "IdentityAgent=none", "ConnectTimeout=20", "LogLevel=error",
-            "UserKnownHostsFile=known_hosts", "StrictHostKeyChecking=accept-new",
-            "KexAlgorithms=curve25519-sha256",
-        )  # fmt: skip
         done = subprocess.run(
             [
-                "ssh", "-F", "none", "-i", "key", "-p", str(self.ports[22]),
-                *(f"-o{option}" for option in options), "root@127.0.0.1", f"set -e\n{script}",
+                *SSH, "-i", "key", "-oUserKnownHostsFile=known_hosts", "-oConnectTimeout=20",
+                "-p", str(self.ports[22]), "root@127.0.0.1", f"set -e\n{script}",
             ],
             cwd=self.folder, stdin=subprocess.DEVNULL, capture_output=True, text=True,
         )  # fmt: skip

@@ -59,8 +59,8 @@ wheels() {
     done
 }
 
-if ! hash buildah debootstrap mke2fs qemu-system-x86_64 ssh 2>/dev/null; then
-    tools=(buildah debootstrap e2fsprogs openssh-client qemu-system-x86)
+if ! hash buildah debootstrap faketime ip mke2fs nft qemu-img qemu-system-x86_64 ssh 2>/dev/null; then
+    tools=(buildah debootstrap e2fsprogs faketime iproute2 nftables openssh-client qemu-system-x86 qemu-utils)
     if [ -z "${CI:-}" ]; then # a developer's machine is not changed unasked
         echo "hosts: programs are missing; run: apt-get install --no-install-recommends ${tools[*]}" >&2
         exit 1

@@ -47,7 +47,7 @@ SECTIONS = {
 _BLOCK = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.DOTALL | re.MULTILINE)
 _COMMAND = re.compile(r"^(\w+)([#$]) ((?:.*\\\n)*.*)\n", re.MULTILINE)
 # These commands look at a state that takes a moment to come. A reader would repeat them too.
-_REPEATED = re.compile(
+REPEATED = re.compile(
     r"quorepo (--context \w+ )?(status|cluster health)|cat \S+/tls/ca\.pem|/readyz"
 )
 
@@ -102,7 +102,7 @@ def run_steps(machines, chosen, groups, checkout=CHECKOUT):
         folder = checkout if sign == "#" else HOME
         for name in names[:1] if "pip install" in command else names:  # they share the result
             step = functools.partial(_run_step, machines, name, sign, command, shown, folder)
-            told = eventually(step, what=command) if _REPEATED.search(command) else step()
+            told = eventually(step, what=command) if REPEATED.search(command) else step()
             print(told, end="", flush=True)
 
 

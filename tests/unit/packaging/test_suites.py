@@ -31,7 +31,7 @@ def test_a_star_in_a_pattern_stands_for_any_text():
 def test_the_sample_has_tests_of_every_suite_that_has_quick_ones():
     found = map(suites.suites_in, TESTS)
     sampled = {name for names in found if "sample" in names for name in names}
-    assert SUITES.keys() - sampled == {"unit", "edge", "hosts"}
+    assert SUITES.keys() - sampled == {"unit", "edge", "hosts", "machines"}
 
 
 def test_make_test_shows_each_guarantee():
