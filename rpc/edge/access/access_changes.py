@@ -53,6 +53,7 @@ from quorepo.internal.v1.access_pb2 import (
     SetSigningKey,
 )
 from quorepo.internal.v1.callback_pb2 import StoredCallback
+from quorepo.rpc.common.option_levels import newest_option
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins
@@ -359,6 +360,10 @@ def _level_of_policy(policy: SetPolicy) -> int:
 
 def _level_of_rule(policy: SetPolicy) -> int:
     rule = Rule.FromString(policy.record)
+    level, _ = newest_option(rule)
+    if level:  # only fields that are newer than those below state one
+        return level
+
     if has_trait(rule, Trait.FILES):
         return FILE_RULE_LEVEL
     if has_trait(rule, Trait.SIGNATURES):

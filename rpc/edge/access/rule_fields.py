@@ -24,6 +24,7 @@ class Trait(enum.Flag):
     NAMES_USERS = enum.auto()  # a new user of such a name is told what it inherits
     LIMITS_TENANT = enum.auto()  # only an admin of `set_from` may change the rule
     # Older nodes drop these, so each has a level, and its own field in `SetRuleRequest`.
+    # A new field needs no such trait: it states its level in `rule.proto`.
     QUOTA = enum.auto()
     BAN = enum.auto()
     SIGNATURES = enum.auto()

@@ -5,6 +5,9 @@ from support.grpc_api import serving_api
 from support.levels import raise_level
 from support.ssh import make_key
 
+from quorepo import errors
+from quorepo.cluster.state.levels import LEVEL
+from quorepo.rpc.common import option_levels
 from quorepo.rpc.edge.access.rule_fields import RESTRICTIONS
 from quorepo.v1.rule_pb2 import Rule
 
@@ -21,6 +24,23 @@ def api(tmp_path_factory):
     with serving_api(folder / "data", git={"signing_key_file": folder / "key"}) as api:
         raise_level(api.under_test)
         yield api
+
+
+@pytest.fixture
+def make_new(monkeypatch):
+    """Returns a function that treats a field of `Rule` as if its proto stated `(level)`."""
+    levels = {}
+    stated = option_levels._level_of
+
+    def make_new(name, level):
+        levels[f"quorepo.v1.Rule.{name}"] = level
+        option_levels.has_levels.cache_clear()
+
+    monkeypatch.setattr(
+        option_levels, "_level_of", lambda field: levels.get(field.full_name) or stated(field)
+    )
+    yield make_new
+    option_levels.has_levels.cache_clear()
 
 
 def example(name):
@@ -43,3 +63,59 @@ def test_a_restriction_is_listed_as_it_was_set_and_a_newer_one_needs_a_level(
     assert getattr(rule, name) == example(name)
     [command] = [one for one in commands[since:] if one.change_access.HasField("set_policy")]
     assert command.level or name in ORIGINAL
+
+
+# The released restrictions decide which field of the request holds the rule.
+BESIDE_RELEASED = pytest.mark.parametrize(
+    "released",
+    [{"no_force": True}, {"no_mirrors": True}, {"protected_files": "a"}],
+    ids=lambda released: next(iter(released)),
+)
+
+
+@BESIDE_RELEASED
+def test_an_older_node_refuses_a_rule_with_a_new_field(admin, team, make_new, released):
+    make_new("no_delete", LEVEL + 1)
+
+    with pytest.raises(errors.ApiError) as refusal:
+        admin.rules.set(team, "*", no_delete=True, **released)
+
+    assert refusal.value.reason == "NODE_TOO_OLD"
+    assert not [rule for rule in admin.rules.list(team) if rule.path == team]
+    admin.rules.set(team, "*", **released)
+
+
+@BESIDE_RELEASED
+def test_no_older_node_applies_a_rule_with_a_new_field(api, admin, team, make_new, released):
+    make_new("no_delete", LEVEL)
+
+    admin.rules.set(team, "*", no_delete=True, **released)
+
+    assert api.under_test.core.commands[-1].level == LEVEL
+
+
+@BESIDE_RELEASED
+def test_an_older_client_cannot_drop_a_new_field_by_listing_and_setting(
+    admin, team, make_new, released
+):
+    make_new("no_delete", LEVEL)
+    admin.rules.set(team, "*", no_delete=True, **released)
+    before = list(admin.rules.list(team))
+
+    with pytest.raises(errors.ApiError, match="no_delete"):
+        admin.rules.set(team, "*", **released)  # all that it saw in the listing
+
+    assert list(admin.rules.list(team)) == before
+
+
+def test_a_client_that_knows_a_new_field_can_change_and_remove_its_rule(admin, team, make_new):
+    make_new("no_delete", LEVEL)
+    make_new("max_push_bytes", LEVEL)
+    admin.rules.set(team, "*", no_delete=True)
+
+    admin.rules.set(team, "*", max_push_bytes=5000)  # a field of the same level
+    [rule] = [rule for rule in admin.rules.list(team) if rule.path == team]
+    assert (rule.no_delete, rule.max_push_bytes) == (False, 5000)
+
+    admin.rules.remove(team, "*")
+    admin.rules.set(team, "*", no_force=True)

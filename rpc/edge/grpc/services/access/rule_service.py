@@ -9,6 +9,7 @@ from google.protobuf import text_format
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.schema.policy_kinds import RULE
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
+from quorepo.rpc.common.option_levels import newest_option
 from quorepo.rpc.edge.access.commit_keys import ServerKeys
 from quorepo.rpc.edge.access.grants import widest_administered
 from quorepo.rpc.edge.access.guard import Guard
@@ -92,8 +93,8 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
         stored = self._directory.rows(access.policies_on, RULE, resource.scopes[:1])
         replaced = next((row for row in stored if row.name == pattern), None)
         others = [rule_at(resource, row) for row in stored if row.name != pattern]
-        if replaced and not request.HasField("rule_with_files"):
-            _require_no_files(rule_at(resource, replaced))
+        if replaced:
+            _require_known(rule_at(resource, replaced), request)
         owned = self._with_owner(rule, resource)
         _check_rule_count(resource, owned, others)
 
@@ -280,8 +281,8 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
 def _given_rule(request: rule_pb2.SetRuleRequest) -> rule_pb2.Rule:
     """Returns the rule from the one field of the request that holds it. Raises InvalidArgument.
 
-    Each newer kind of restriction has its own field. An older node then sees no rule and refuses
-    the request, instead of storing the rule without that restriction.
+    Up to level 15, each new kind of restriction got its own field, so that an older node sees no
+    rule and refuses the request. A later restriction states its level, and fits any of the fields.
     """
     if has_trait(request.rule, Trait.QUOTA):
         raise InvalidArgument(
@@ -316,12 +317,23 @@ def _given_rule(request: rule_pb2.SetRuleRequest) -> rule_pb2.Rule:
     return rule
 
 
-def _require_no_files(replaced: rule_pb2.Rule) -> None:
-    """Raises Rejected if a rule protects files, for a request that may not know of them.
+def _require_known(replaced: rule_pb2.Rule, request: rule_pb2.SetRuleRequest) -> None:
+    """Raises Rejected if the replaced rule has a restriction that the client may not know.
 
-    An older client that lists a rule and sets it again would otherwise drop the protection.
+    An older client that lists a rule and sets it again would otherwise drop that restriction.
+    A client that sends a field of some level knows all fields up to that level.
     """
-    if has_trait(replaced, Trait.FILES):
+    level, name = newest_option(replaced)
+    client_level, _ = newest_option(request)
+    if level > client_level:
+        raise Rejected(
+            f"rule {replaced.ref_pattern!r} on {replaced.path!r} has {name}, and this request "
+            "would drop that",
+            unchanged=True,
+            next_step=f"repeat {name}, with a client that knows it; or remove the rule first",
+        )
+
+    if has_trait(replaced, Trait.FILES) and not request.HasField("rule_with_files"):
         raise Rejected(
             f"rule {replaced.ref_pattern!r} on {replaced.path!r} protects files, and this request "
             "would end that",

@@ -9,11 +9,29 @@ from quorepo.rpc.client.synchronous.rules import Rules
 from quorepo.rpc.edge.access.path_limits import Ban
 from quorepo.rpc.edge.access.ref_rules import RefRule
 from quorepo.rpc.edge.access.rule_fields import OTHER_FIELDS, RESTRICTIONS, Trait, fields_with
-from quorepo.v1.rule_pb2 import Rule
+from quorepo.v1 import options_pb2
+from quorepo.v1.rule_pb2 import Rule, SetRuleRequest
 
 
 def test_each_field_of_a_rule_has_an_entry():
     assert {*RESTRICTIONS, *OTHER_FIELDS} == set(Rule.DESCRIPTOR.fields_by_name)
+
+
+def test_a_new_field_of_a_rule_states_its_level_and_needs_no_field_in_the_request():
+    without_level = [
+        field.number
+        for field in Rule.DESCRIPTOR.fields
+        if not field.GetOptions().Extensions[options_pb2.level]
+    ]
+    holders = [
+        field.number
+        for field in SetRuleRequest.DESCRIPTOR.fields
+        if field.message_type is Rule.DESCRIPTOR
+    ]
+
+    # These were released up to 0.13.0, and neither list may grow.
+    assert without_level == [*range(1, 9), 60, 61, *range(70, 76), 80, 81, 90, 91]
+    assert holders == [2, 60, 70, 80, 90]
 
 
 def test_the_gate_gets_each_restriction_of_refs():
