@@ -74,7 +74,7 @@ class ArchivedLog:
         return f"log/{self.timeline}/{self.group}"
 
     @property
-    def cut_name(self) -> str:
+    def truncation_marker(self) -> str:
         """Returns the name of the marker which says that the start of the log has expired."""
         return f"{self.folder}/cut"
 
@@ -87,7 +87,8 @@ class ArchivedLog:
     def receipt_name(self, stamp: Stamp) -> str:
         return f"{self.folder}/receipts/{stamp}"
 
-    def floor_name(self, stamp: Stamp) -> str:
+    def oldest_base_marker(self, stamp: Stamp) -> str:
+        """Returns the name of the marker which says that an expiry left this base as the oldest."""
         return f"{self.folder}/floors/{stamp}"
 
     def segment(self, first_index: int) -> archive_pb2.Segment | None:
@@ -122,8 +123,8 @@ class ArchivedLog:
         """Lists the receipts, oldest first. They show the log's end even if segments are lost."""
         return self._stamps("receipts", from_index)
 
-    def floors(self) -> list[Stamp]:
-        """Lists the records of the oldest base that each expiry kept. They reveal a lost base."""
+    def recorded_oldest_bases(self) -> list[Stamp]:
+        """Lists the bases that `oldest_base_marker`s name. If the last is missing, it was lost."""
         return self._stamps("floors", 0)
 
     def note_rewind(self, rewind: log_pb2.Rewind) -> None:

@@ -103,7 +103,7 @@ def time_text(time_ms: int) -> str:
 def starts(log: ArchivedLog) -> list[Stamp]:
     """The states from which a replay can start, oldest first."""
     try:
-        first = None if log.archive.bucket.exists(log.cut_name) else log.segment(1)
+        first = None if log.archive.bucket.exists(log.truncation_marker) else log.segment(1)
     except ArchiveDamaged:
         first = None  # the bases remain
     return [EMPTY, *log.bases()] if first and first.entries else log.bases()

@@ -1,5 +1,6 @@
 """Records and detects that two clusters with the same id use one archive.
 
+Each is the other's *rival*. One of them was started from copies of the other's disks.
 A copy of a quiet cluster cannot be told from the original, and may append first. The archive then
 has the copy's history. So nothing is deleted in it while the other cluster shows that it runs.
 """
@@ -13,10 +14,10 @@ from quorepo.cluster.backup.archive.core_feed import now_ms
 from quorepo.cluster.backup.archive.faults import ArchiveUnusable
 
 POLL_INTERVAL_S = 5.0  # of a leader, for a segment that it did not write
-NOTICE_S = 15.0  # by then a running rival has left its sign
+NOTICE_S = 15.0  # by then a running rival has written its record
 _RIVALS = "rivals"
-_SIGN_INTERVAL_MS = 300_000
-_SIGN_VALID_MS = 3 * _SIGN_INTERVAL_MS
+_RECORD_INTERVAL_MS = 300_000
+_RECORD_VALID_MS = 3 * _RECORD_INTERVAL_MS
 
 
 class OtherHistory(ArchiveUnusable):
@@ -28,22 +29,22 @@ class OtherHistory(ArchiveUnusable):
 
 def record_rival(archive: Archive) -> None:
     """Records that two clusters with one id use the archive, at most once in five minutes."""
-    if not archive.bucket.exists(name := f"{_RIVALS}/{now_ms() // _SIGN_INTERVAL_MS}"):
+    if not archive.bucket.exists(name := f"{_RIVALS}/{now_ms() // _RECORD_INTERVAL_MS}"):
         archive.create(name)
 
 
 def refuse_rivals(archive: Archive) -> list[str]:
-    """Raises ArchiveUnusable if a rival cluster was noted recently. Returns older notes' names."""
+    """Raises ArchiveUnusable if a rival was recorded recently. Returns the older records' names."""
     listed = archive.bucket.listing(_RIVALS)
-    signs = [one for one in listed if one.name.rpartition("/")[2].isdecimal()]
-    if any(one.modified_ms > now_ms() - _SIGN_VALID_MS for one in signs):
+    records = [one for one in listed if one.name.rpartition("/")[2].isdecimal()]
+    if any(one.modified_ms > now_ms() - _RECORD_VALID_MS for one in records):
         raise ArchiveUnusable(
             "two clusters with one id use this archive: one was started from copies of the other's "
             "disks",
             next_step="stop the copy. If the real cluster's backup fails, give it a new "
             "backup.url. Then wait 15 minutes",
         )
-    return [one.name for one in signs]
+    return [one.name for one in records]
 
 
 def watch_for_rivals(archive: Archive) -> None:

@@ -73,16 +73,16 @@ def command(
         plan = plan_expiry(archive, scratch, now_ms=now_ms, keep_ms=keep_ms, wait_ms=wait_ms)
         document = {
             "dry_run": dry_run,
-            "keep_from": time_text(plan.horizon_ms),
-            "deleted": len(plan.ended) + len(plan.to_delete),
+            "keep_from": time_text(plan.keep_from_ms),
+            "deleted": len(plan.bases_to_delete) + len(plan.to_delete),
             "deleted_bytes": plan.size_bytes(plan.to_delete),
-            "deleted_records": len(plan.records),
+            "deleted_records": len(plan.records_to_delete),
             "marked": len(plan.to_mark),
             "marked_bytes": plan.size_bytes(plan.to_mark),
             "waiting": len(plan.waiting),
             "waiting_bytes": plan.size_bytes(plan.waiting),
         }
-        if not dry_run and (document["deleted"] or plan.to_mark or plan.records):
+        if not dry_run and (document["deleted"] or plan.to_mark or plan.records_to_delete):
             if not yes:
                 note(_lines(document, wait, is_done=False))
             question = (

@@ -1,9 +1,22 @@
-"""Expires old backup data: one run marks the objects that no retained moment needs, and a later run
-checks again and deletes them.
+"""Deletes the backup data that no restore within the retention period needs (`backup expire`).
 
-Bases go before the objects that they name, so every moment that `starts` offers stays whole, also
-after a kill. A segment or copy that is needed again keeps its mark, because another run may be
-deleting it; the next base writes its packs again.
+A restore loads a *base* (a snapshot of a group's state), replays the log *segments* after it, and
+fetches the packs that both reference. To restore any time since `keep_from_ms`, the archive must
+therefore retain the last intact base before that time, all later bases, the log from there on, and
+their packs. All else has expired. For example, with bases on days 1, 8 and 15 and a period that
+begins on day 10, the base of day 8 is retained, and that of day 1 expires with the log up to day 8.
+
+Uploads and restores may run meanwhile, so deletion has two phases:
+
+1. One run *marks* each expired object. Writers then no longer rely on it; restores still read it.
+2. A run at least `wait_ms` later checks again, and deletes the marked objects that are still
+   expired.
+
+Invariant: a base is deleted before the objects that it references. So an interrupted run leaves no
+base that a restore can choose but not complete.
+
+A segment or pack that is needed again keeps its mark, because another run may be deleting it. The
+next base uploads such packs again. cluster/backup/DESIGN.md lists the archive's objects.
 """
 
 from __future__ import annotations
@@ -39,37 +52,52 @@ from quorepo.cluster.backup.archive.rivals import refuse_rivals
 from quorepo.cluster.state.database import connect_writer
 from quorepo.storage.disk.lfs_files import described
 
-WAIT_MS = 86_400_000
+WAIT_MS = 86_400_000  # the default time between marking an object and deleting it
 
 
 @dataclasses.dataclass(slots=True)
-class Expiry:
-    """The plan of one `backup expire` run: which objects to mark as unneeded, and which to delete.
+class ExpiryPlan:
+    """What one `backup expire` run marks, deletes and writes, by the objects' names.
 
-    The plan lists bases (state snapshots), log segments and pack copies by their archive names.
+    A *copy* is one upload of a pack, an LFS file or a base's file. It is stored in pieces.
     """
 
-    horizon_ms: int
-    objects: dict[str, list[Listed]]  # of each name
+    keep_from_ms: int  # the start of the retention period
+    objects: dict[str, list[Listed]]  # all segments and copies, each with its stored pieces
+
+    # Expired bases, segments and copies without a mark, and the marked ones that must wait.
     to_mark: list[str] = dataclasses.field(default_factory=list)
     waiting: list[str] = dataclasses.field(default_factory=list)
-    ended: list[tuple[ArchivedLog, Stamp]] = dataclasses.field(default_factory=list)
-    cuts: set[str] = dataclasses.field(default_factory=set)  # of logs that lose their beginning
-    floors: list[str] = dataclasses.field(default_factory=list)
+
+    # Expired and marked long enough ago: the bases, and the segments and copies.
+    bases_to_delete: list[tuple[ArchivedLog, Stamp]] = dataclasses.field(default_factory=list)
     to_delete: list[str] = dataclasses.field(default_factory=list)
-    records: list[str] = dataclasses.field(default_factory=list)  # deleted without a mark
+
+    # Small objects that no restore needs, such as old receipts. They are deleted without a mark.
+    records_to_delete: list[str] = dataclasses.field(default_factory=list)
+
+    # Empty objects to write, by which `backup verify` tells expired data from lost data. The first
+    # kind says that a log's beginning has expired, and the second names its oldest remaining base.
+    truncation_markers: set[str] = dataclasses.field(default_factory=set)
+    oldest_base_markers: list[str] = dataclasses.field(default_factory=list)
 
     def size_bytes(self, names: list[str]) -> int:
+        """Returns the stored size of these segments and copies."""
         return sum(one.size_bytes for name in names for one in self.objects.get(name, ()))
 
 
 def plan_expiry(
     archive: Archive, scratch: Path, *, now_ms: int, keep_ms: int, wait_ms: int = WAIT_MS
-) -> Expiry:
-    """Plans what an expiry marks and deletes; changes nothing. Raises ArchiveDamaged if it cannot
-    read what the kept moments need."""
+) -> ExpiryPlan:
+    """Plans an expiry that retains the last `keep_ms`. Changes nothing in the archive.
+
+    Raises:
+        ArchiveDamaged: it cannot read what a restore within that period needs.
+        ArchiveUnusable: the store holds a tier, or two clusters with one id write to it.
+    """
     archive.refuse_tier()
-    old_signs = refuse_rivals(archive)
+    outdated_rival_records = refuse_rivals(archive)
+
     planner = _Planner(archive, scratch, now_ms - keep_ms, now_ms - wait_ms)
     try:
         plan = planner.run()
@@ -79,25 +107,34 @@ def plan_expiry(
             next_step="run quorepo backup verify --all and quorepo backup now --base; if old "
             "moments stay lost, choose a --keep that begins after them",
         ) from fault
-    before_ms = plan.horizon_ms - wait_ms
+
+    # Receipts say how far a log was archived at some time. Each log keeps its last one.
+    records = plan.records_to_delete
+    before_ms = plan.keep_from_ms - wait_ms
     for log in planner.logs:
         old = (stamp for stamp in log.receipts()[:-1] if stamp.made_ms < before_ms)
-        plan.records += map(log.receipt_name, old)
-    verified = verification_times(archive)
-    last = verified[-1:] + [one for one in verified if one[1].endswith("passed")][-1:]
-    plan.records += [one[1] for one in verified if one[0] < before_ms and one not in last]
-    plan.records += [f"{MARKS}/{name}" for name in plan.records if name in planner.marks]
-    plan.records += old_signs
-    left = archive.bucket.listing(INCOMING)
-    plan.records += [one.name for one in left if one.modified_ms < now_ms - WAIT_MS]
+        records += map(log.receipt_name, old)
+
+    # Of the old reports of `backup verify`, the last one and the last successful one stay.
+    reports = verification_times(archive)
+    last = reports[-1:] + [one for one in reports if one[1].endswith("passed")][-1:]
+    records += [one[1] for one in reports if one[0] < before_ms and one not in last]
+
+    # A deleted record's mark goes with it.
+    records += [f"{MARKS}/{name}" for name in records if name in planner.marks]
+    records += outdated_rival_records
+
+    unfinished_uploads = archive.bucket.listing(INCOMING)
+    records += [one.name for one in unfinished_uploads if one.modified_ms < now_ms - WAIT_MS]
     return plan
 
 
-def expire(archive: Archive, plan: Expiry) -> None:
+def expire(archive: Archive, plan: ExpiryPlan) -> None:
     """Marks and deletes the objects that the plan names. May be interrupted at any point."""
 
     def delete(name: str) -> None:
-        # Another run may have deleted it since the plan, and a writer may have made it again.
+        # If the mark is gone, another run has deleted the object since the plan was made. A writer
+        # may then have uploaded a new one under the same name, which must stay.
         if archive.is_marked(name):
             if COPY.fullmatch(name):
                 delete_pieces(archive, name, plan.objects[name])
@@ -105,177 +142,255 @@ def expire(archive: Archive, plan: Expiry) -> None:
                 archive.bucket.delete(name)
             archive.bucket.delete(f"{MARKS}/{name}")
 
-    for name in plan.floors:
+    # Each marker is written before the deletion that it explains, and bases go before their data.
+    for name in plan.oldest_base_markers:
         archive.create(name)
-    for log, stamp in plan.ended:
+    for log, stamp in plan.bases_to_delete:
         archive.bucket.delete(log.base_name(stamp))
-    for name in plan.cuts:
+    for name in plan.truncation_markers:
         archive.create(name)
     list(parallel_map(delete, plan.to_delete))
+
     list(parallel_map(lambda name: archive.mark(name, "expired"), plan.to_mark))
-    list(parallel_map(archive.bucket.delete, plan.records))
+    list(parallel_map(archive.bucket.delete, plan.records_to_delete))
 
 
 class _Planner:
-    def __init__(self, archive: Archive, scratch: Path, horizon_ms: int, ripe_ms: int) -> None:
-        self._archive, self._ripe_ms = archive, ripe_ms
-        self._files = scratch / "state.sqlite3", scratch / "catalog.sqlite3"
-        self.marks, self.logs = archive.marks(), all_logs(archive)
-        # The candidates are listed before the needs are read, so a newer object is no candidate.
+    """Finds the expired objects: it begins with all of them, and takes out those that are needed.
+
+    Each Raft group has one log in each *timeline*; a restored cluster begins a new timeline.
+    A *start* is where the replay of a log can begin: a base, or EMPTY while the log still has its
+    first segment. A start is either retained or expired.
+    """
+
+    def __init__(
+        self, archive: Archive, scratch: Path, keep_from_ms: int, marked_before_ms: int
+    ) -> None:
+        self._archive = archive
+        self._marked_before_ms = marked_before_ms
+        self._state_file = scratch / "state.sqlite3"
+        self._catalog_file = scratch / "catalog.sqlite3"
+        self.marks = archive.marks()
+        self.logs = all_logs(archive)
+
+        # Objects are listed before the references to them are read. In the other order, an object
+        # that is uploaded in between would look unreferenced.
         objects = listed_copies(archive, PACKS, LFS, STATES)
         for log in self.logs:
             for one in archive.bucket.listing(f"{log.folder}/segments"):
                 if one.name.rpartition("/")[2].isdecimal():
                     objects[one.name] = [one]
+
+        # An interrupted run may have deleted an object, and left its mark.
         folders = tuple(f"{log.folder}/segments/" for log in self.logs)
         for name in self.marks:
             if COPY.fullmatch(name) or name.startswith(folders):
                 objects.setdefault(name, [])
-        self._plan = Expiry(horizon_ms, objects)
-        self._unneeded = set(map(_subject, objects))  # by the kept moments
-        self._unoffered = set(self._unneeded)  # also by the moments that wait for their end
+        self._plan = ExpiryPlan(keep_from_ms, objects)
 
-    def run(self) -> Expiry:
-        """Finds what each log still needs, and then plans the removal of the other objects.
+        # What no retained start needs. It may be marked.
+        self._expired = set(map(_without_copy_number, objects))
+        # What no start needs at all, not even an expired one that remains. It may be deleted.
+        self._unreferenced = set(self._expired)
 
-        A *start* is where a replay can begin: a base, or EMPTY while the log has its beginning.
-        """
+    def run(self) -> ExpiryPlan:
+        """Finds what each log still needs, and then plans the removal of the other objects."""
         plan = self._plan
         starts_by_log = {log: starts(log) for log in self.logs}
-        at_horizon = timeline_at(self._archive, Moment(plan.horizon_ms))
+        timeline_at_keep_from = timeline_at(self._archive, Moment(plan.keep_from_ms))
         restorable = _restorable_timelines(starts_by_log)
         if not restorable:
             raise ArchiveDamaged("no timeline has a base of each group")
 
         newest = max(restorable)
-        active = self._active_timelines(restorable, at_horizon)
+        timelines = self._retained_timelines(restorable, timeline_at_keep_from)
         for log, stamps in starts_by_log.items():
-            kept = self._kept(log, stamps) if log.timeline in active else []
-            old = [stamp for stamp in stamps if stamp not in kept]
-            self._plan_log(log, old, kept)
+            retained = self._retained_starts(log, stamps) if log.timeline in timelines else []
+            expired = [stamp for stamp in stamps if stamp not in retained]
+            self._plan_log(log, expired, retained)
             if log.timeline == newest:
-                self._check_packs(log, kept[-1])
-            elif log.timeline > newest and not kept:  # its first base is under way
-                self._need_log(log, EMPTY, 0, is_kept=True)
+                self._check_packs(log, retained[-1])
+            elif log.timeline > newest and not retained:  # its first base is being written
+                self._reference_log(log, EMPTY, 0, is_retained=True)
 
-        # Logs share packs and segments, so only now is it known which objects are unneeded.
-        self._plan_unneeded_objects()
-        # The cut marker tells `starts` and a verification that segment 1 expired, and is not lost.
-        plan.cuts.update(log.cut_name for log in self.logs if log.segment_name(1) in plan.to_delete)
+        # Logs share packs and segments, so only now is it known which objects have expired.
+        self._plan_expired_objects()
+
+        # Without the marker, `backup verify` would report the deleted first segment as lost.
+        plan.truncation_markers.update(
+            log.truncation_marker for log in self.logs if log.segment_name(1) in plan.to_delete
+        )
         return plan
 
-    def _active_timelines(self, restorable: set[int], at_horizon: int) -> set[int]:
-        """Returns the timelines that a restore to the horizon or to a later moment may need."""
-        horizon_ms = self._plan.horizon_ms
-        oldest = max((number for number in restorable if number <= at_horizon), default=0)
+    def _retained_timelines(self, restorable: set[int], timeline_at_keep_from: int) -> set[int]:
+        """Returns the timelines that a restore within the retention period may need."""
+        keep_from_ms = self._plan.keep_from_ms
+        oldest = max((one for one in restorable if one <= timeline_at_keep_from), default=0)
 
         # The cluster of a superseded timeline may have continued to write.
         return {
             log.timeline
             for log in self.logs
-            if log.timeline >= oldest or any(one.time_ms > horizon_ms for one in log.receipts())
+            if log.timeline >= oldest or any(one.time_ms > keep_from_ms for one in log.receipts())
         }
 
-    def _plan_unneeded_objects(self) -> None:
-        """Plans the next step for each object that no kept moment needs: mark, wait or delete."""
+    def _plan_expired_objects(self) -> None:
+        """Plans the next step for each expired segment and copy: mark, wait or delete."""
         plan = self._plan
         for name, pieces in sorted(plan.objects.items()):
-            if _subject(name) not in self._unneeded:
+            file = _without_copy_number(name)
+            if file not in self._expired:
                 continue
 
             # An expired base stays restorable until it is deleted, so its objects wait for it.
-            if self._is_ripe(name) and _subject(name) in self._unoffered:
+            if self._is_marked_long_enough(name) and file in self._unreferenced:
                 plan.to_delete.append(name)
             elif name in self.marks:
                 plan.waiting.append(name)
-            # A young object gets no mark: the record that names it may be unwritten or unlisted.
-            elif all(one.modified_ms <= plan.horizon_ms for one in pieces):
+            # An object that was written within the retention period gets no mark. The base or
+            # segment that references it may not be written yet, or be missing from a listing.
+            elif all(one.modified_ms <= plan.keep_from_ms for one in pieces):
                 plan.to_mark.append(name)
 
-    def _kept(self, log: ArchivedLog, stamps: list[Stamp]) -> list[Stamp]:
-        """The last sound start before the horizon, and all starts after the horizon."""
-        # From the end, because an older base may be dated by a clock that was ahead.
-        horizon_ms = self._plan.horizon_ms
-        young = [*itertools.takewhile(lambda one: one.time_ms > horizon_ms, reversed(stamps))][::-1]
-        for stamp in reversed(stamps[: len(stamps) - len(young)]):
-            with contextlib.suppress(ArchiveDamaged):  # the start before stands in
-                fetch_base(log, stamp, *self._files)
-                return [stamp, *young]
+    def _retained_starts(self, log: ArchivedLog, stamps: list[Stamp]) -> list[Stamp]:
+        """Returns the last intact start before the retention period, and all starts within it.
+
+        If no earlier start is intact, it returns all.
+        """
+        # Search from the newest, because a clock that was ahead can make an old base look recent.
+        keep_from_ms = self._plan.keep_from_ms
+        newest_first = itertools.takewhile(lambda one: one.time_ms > keep_from_ms, reversed(stamps))
+        recent = [*newest_first][::-1]
+
+        for stamp in reversed(stamps[: len(stamps) - len(recent)]):
+            with contextlib.suppress(ArchiveDamaged):  # then try the start before it
+                fetch_base(log, stamp, self._state_file, self._catalog_file)
+                return [stamp, *recent]
         return stamps
 
-    def _plan_log(self, log: ArchivedLog, old: list[Stamp], kept: list[Stamp]) -> None:
+    def _plan_log(self, log: ArchivedLog, expired: list[Stamp], retained: list[Stamp]) -> None:
+        """Plans what happens to a log's expired starts, and records what the others reference."""
         plan = self._plan
-        ended = list(itertools.takewhile(lambda one: self._is_ripe(log.base_name(one)), old))
-        plan.ended += [(log, stamp) for stamp in ended]
-        plan.records += [f"{MARKS}/{log.base_name(stamp)}" for stamp in ended]
-        if ended and EMPTY not in kept:
-            plan.cuts.add(log.cut_name)
-        offered = old[len(ended) :]
-        floor = min([*offered, *kept], default=EMPTY)
-        if floor.time_ms <= plan.horizon_ms:  # else a kept moment may be lost, which must show
-            plan.floors += [] if floor == EMPTY else [log.floor_name(floor)]
-            plan.records += [log.floor_name(stamp) for stamp in log.floors() if stamp != floor]
-        for stamp in offered:
+
+        # Delete expired bases from the oldest on, up to the first that must still wait.
+        deleted = list(
+            itertools.takewhile(
+                lambda one: self._is_marked_long_enough(log.base_name(one)), expired
+            )
+        )
+        plan.bases_to_delete += [(log, stamp) for stamp in deleted]
+        plan.records_to_delete += [f"{MARKS}/{log.base_name(stamp)}" for stamp in deleted]
+        if deleted and EMPTY not in retained:
+            plan.truncation_markers.add(log.truncation_marker)
+
+        remaining = expired[len(deleted) :]
+        self._plan_oldest_base_marker(log, min([*remaining, *retained], default=EMPTY))
+
+        # A restore can still choose the remaining expired starts, so their data must stay too.
+        for stamp in remaining:
             name = log.base_name(stamp)
             (plan.waiting if name in self.marks else plan.to_mark).append(name)
-            with contextlib.suppress(ArchiveDamaged):  # then it offers nothing
-                self._need_base(log, stamp, is_kept=False)
-        if offered:
-            self._need_log(log, offered[0], 0, is_kept=False, end=kept[0] if kept else None)
-        if hints := [self._need_base(log, stamp, is_kept=True) for stamp in kept]:
-            self._need_log(log, kept[0], hints[0], is_kept=True)
-        for last in log.segment_indexes()[-1:]:
-            self._need(log.segment_name(last), is_kept=True)
-        # No writer reads the mark of a base, so a base that is kept again may lose it.
-        marked = {name for name in self.marks if name.startswith(f"{log.folder}/bases/")}
-        plan.records += [f"{MARKS}/{name}" for name in marked - set(map(log.base_name, old))]
+            with contextlib.suppress(ArchiveDamaged):  # no restore can use a damaged base
+                self._reference_base(log, stamp, is_retained=False)
+        if remaining:
+            end = retained[0] if retained else None
+            self._reference_log(log, remaining[0], 0, is_retained=False, end=end)
 
-    def _need_base(self, log: ArchivedLog, stamp: Stamp, *, is_kept: bool) -> int:
-        """Records a base's files and packs as needed. Returns the base's first segment."""
+        first_segments = [self._reference_base(log, one, is_retained=True) for one in retained]
+        if first_segments:
+            self._reference_log(log, retained[0], first_segments[0], is_retained=True)
+
+        # The last segment always stays, because it shows where the log ends.
+        for last in log.segment_indexes()[-1:]:
+            self._reference(log.segment_name(last), is_retained=True)
+
+        # A marked base can be retained again, for example by a longer --keep. No writer reads the
+        # mark of a base, so that mark is safe to remove.
+        marked = {name for name in self.marks if name.startswith(f"{log.folder}/bases/")}
+        no_longer_expired = marked - set(map(log.base_name, expired))
+        plan.records_to_delete += [f"{MARKS}/{name}" for name in no_longer_expired]
+
+    def _plan_oldest_base_marker(self, log: ArchivedLog, oldest: Stamp) -> None:
+        """Plans to replace the log's markers by one that names `oldest`, its oldest start.
+
+        If that start is within the retention period, an older base that is still needed may have
+        been lost. The present marker then stays, so that `backup verify` reports the loss.
+        """
+        plan = self._plan
+        if oldest.time_ms <= plan.keep_from_ms:
+            plan.oldest_base_markers += [] if oldest == EMPTY else [log.oldest_base_marker(oldest)]
+            outdated = [stamp for stamp in log.recorded_oldest_bases() if stamp != oldest]
+            plan.records_to_delete += map(log.oldest_base_marker, outdated)
+
+    def _reference_base(self, log: ArchivedLog, stamp: Stamp, *, is_retained: bool) -> int:
+        """Records that a start needs its base's files, and the packs that the base's catalog lists.
+
+        Returns the index of the segment with which the replay begins.
+        """
         if stamp == EMPTY:
             return 1
-        base, path = log.base(stamp), self._files[1]
+
+        base = log.base(stamp)
         for file in (base.state, base.catalog):
-            self._need(Blob.of_base(file).name, is_kept=is_kept)
-        download(self._archive, Blob.of_base(base.catalog), [path])
-        with contextlib.closing(Catalog(path)) as catalog:
+            self._reference(Blob.of_base(file).name, is_retained=is_retained)
+
+        download(self._archive, Blob.of_base(base.catalog), [self._catalog_file])
+        with contextlib.closing(Catalog(self._catalog_file)) as catalog:
             for source in catalog:
-                # A small pack is a blob too if a later base healed its segment.
-                self._need(Blob.of_pack(source.pack).name, is_kept=is_kept)
+                # A small pack is stored inside a segment. If that was damaged, a later base has
+                # also uploaded the pack by itself, so both places count.
+                self._reference(Blob.of_pack(source.pack).name, is_retained=is_retained)
                 if source.segment:
-                    self._need(_segment_name(log, source), is_kept=is_kept)
+                    self._reference(_segment_name(log, source), is_retained=is_retained)
         return base.segment
 
-    def _need_log(
-        self, log: ArchivedLog, start: Stamp, hint: int, *, is_kept: bool, end: Stamp | None = None
+    def _reference_log(
+        self,
+        log: ArchivedLog,
+        start: Stamp,
+        first_segment: int,
+        *,
+        is_retained: bool,
+        end: Stamp | None = None,
     ) -> None:
+        """Records that a start needs all later segments, and their packs up to `end`.
+
+        `first_segment` is 0 if it is unknown. Raises ArchiveDamaged if a segment after a retained
+        start is missing or unreadable, because it is then unknown which packs are needed.
+        """
+        # First by the listing alone, which also covers the segments that the walk below skips.
         listed = log.segment_indexes()
         first = max((index for index in listed if index <= start.log_index + 1), default=0)
-        for index in listed:  # gaps too
+        for index in listed:
             if index >= first:
-                self._need(log.segment_name(index), is_kept=is_kept)
-        for segment in segments_between(log, listed, start, end, hint):
+                self._reference(log.segment_name(index), is_retained=is_retained)
+
+        for segment in segments_between(log, listed, start, end, first_segment):
             if not isinstance(segment, Hole):
-                self._need(log.segment_name(segment.first_index), is_kept=is_kept)
+                self._reference(log.segment_name(segment.first_index), is_retained=is_retained)
                 for archived in segment.packs:
-                    self._need(Blob.of_pack(archived.pack).name, is_kept=is_kept)
-            elif segment.segment and is_kept:
+                    self._reference(Blob.of_pack(archived.pack).name, is_retained=is_retained)
+            elif segment.segment and is_retained:  # 0 is a gap that the archiver itself recorded
                 raise ArchiveDamaged(segment.why)
 
     def _check_packs(self, log: ArchivedLog, stamp: Stamp) -> None:
-        """Raises ArchiveDamaged if the archive lacks a pack of this base, the newest. An old moment
-        may then be the last that has the pack's objects."""
+        """Raises ArchiveDamaged if the archive lacks a pack of this base, which is the newest.
+
+        Expired data may then hold the only copy of that pack's objects.
+        """
         purged = self._archive.purged()
-        fetch_base(log, stamp, *self._files)
+        fetch_base(log, stamp, self._state_file, self._catalog_file)
         with (
-            contextlib.closing(connect_writer(self._files[0])) as state,
-            contextlib.closing(Catalog(self._files[1])) as catalog,
+            contextlib.closing(connect_writer(self._state_file)) as state,
+            contextlib.closing(Catalog(self._catalog_file)) as catalog,
         ):
             for digest in {digest for holder, digest in holdings(state) if holder not in purged}:
                 if not all(self._exists(log, source) for source in catalog.sources(digest)):
                     raise ArchiveDamaged(f"{log.base_name(stamp)} lacks the {described(digest)}")
 
     def _exists(self, log: ArchivedLog, source: Source) -> bool:
+        """Whether a pack's segment or one of its copies is complete, and not marked as damaged."""
+
         def has(name: str, pieces: list[str]) -> bool:
             if name in self.marks and self._archive.read(f"{MARKS}/{name}") == b"damaged":
                 return False
@@ -287,14 +402,16 @@ class _Planner:
         blob = Blob.of_pack(source.pack)
         return any(has(copy, blob.pieces(copy)) for copy in stored_copies(self._archive, blob))
 
-    def _need(self, name: str, *, is_kept: bool) -> None:
-        self._unoffered.discard(name)
-        if is_kept:
-            self._unneeded.discard(name)
+    def _reference(self, name: str, *, is_retained: bool) -> None:
+        """Records that a start needs an object. Any start prevents the object's deletion, and a
+        retained start also prevents its mark."""
+        self._unreferenced.discard(name)
+        if is_retained:
+            self._expired.discard(name)
 
-    def _is_ripe(self, name: str) -> bool:
-        """Whether the object has been marked for long enough to be deleted."""
-        return name in self.marks and self.marks[name] <= self._ripe_ms
+    def _is_marked_long_enough(self, name: str) -> bool:
+        """Whether the object was marked at least `wait_ms` ago, so that it may be deleted."""
+        return name in self.marks and self.marks[name] <= self._marked_before_ms
 
 
 def _restorable_timelines(starts_by_log: dict[ArchivedLog, list[Stamp]]) -> set[int]:
@@ -303,10 +420,14 @@ def _restorable_timelines(starts_by_log: dict[ArchivedLog, list[Stamp]]) -> set[
     return {log.timeline for log in starts_by_log} - incomplete
 
 
-def _subject(name: str) -> str:
-    """Returns a copy's blob name, or a segment's own name. A needed blob keeps all its copies."""
+def _without_copy_number(name: str) -> str:
+    """Returns the name that all copies of a file share, because a needed file keeps them all.
+
+    A segment's name is returned as it is.
+    """
     return name.partition(".")[0]
 
 
 def _segment_name(log: ArchivedLog, source: Source) -> str:
+    """Returns the name of the segment that holds a small pack. It may be in an earlier timeline."""
     return dataclasses.replace(log, timeline=source.timeline).segment_name(source.segment)

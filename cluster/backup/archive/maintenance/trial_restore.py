@@ -215,13 +215,13 @@ class _Trial:
 
     def check_log(self, log: ArchivedLog) -> None:
         known, everything = starts(log), self._scope.everything
-        if everything and not self._archive.bucket.exists(log.cut_name):
+        if everything and not self._archive.bucket.exists(log.truncation_marker):
             self._check_beginning(log, known)
-        for floor in log.floors()[-1:]:
-            if not known or floor.log_index < known[0].log_index:
-                text = f"{log.base_name(floor)} is missing"
+        for oldest in log.recorded_oldest_bases()[-1:]:
+            if not known or oldest.log_index < known[0].log_index:
+                text = f"{log.base_name(oldest)} is missing"
                 until_ms = known[0].time_ms if known else None
-                self._add(Finding(text, everything, log.timeline, floor.time_ms, until_ms))
+                self._add(Finding(text, everything, log.timeline, oldest.time_ms, until_ms))
         for interval in base_intervals(
             log, known[0 if everything else -2 :], self._scratch, self._check_space
         ):
@@ -312,7 +312,7 @@ class _Trial:
         names = [timeline_name(number) for number in timeline_numbers(archive)]
         if self._scope.everything:
             logs = all_logs(archive)
-            names += [log.cut_name for log in logs]
+            names += [log.truncation_marker for log in logs]
             stamps = (f"{log.folder}/{kind}" for log in logs for kind in ("receipts", "floors"))
             for folder in (*stamps, MARKS, VERIFICATIONS, "purges", "leases"):
                 listed = (one.name for one in archive.bucket.listing(folder))

@@ -124,7 +124,7 @@ def test_damage_among_the_expired_moments_stops_no_expiry(site):
 def test_the_record_of_the_oldest_kept_base_outlasts_later_runs(site):
     run_twice(site)
     run(site, in_days=2)
-    assert site.storage.archived.floors() == site.storage.archived.bases()
+    assert site.storage.archived.recorded_oldest_bases() == site.storage.archived.bases()
 
 
 def test_only_old_records_go_and_their_marks_with_them(site, root):
@@ -141,7 +141,7 @@ def test_only_old_records_go_and_their_marks_with_them(site, root):
     site.archive.create("incoming/young")
     for age_ms in (DAY_MS, 0):
         site.archive.create(f"verifications/{now_ms() - age_ms}-passed")
-    assert sorted(plan(site).records) == sorted([*old, f"marks/{old[0]}"])
+    assert sorted(plan(site).records_to_delete) == sorted([*old, f"marks/{old[0]}"])
 
 
 def test_a_mark_alone_deletes_no_record_and_a_foreign_file_stays(site):

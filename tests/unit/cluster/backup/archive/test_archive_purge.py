@@ -184,7 +184,7 @@ def test_a_damaged_older_timeline_is_named_and_stops_no_purge(site):
     site.push("leak", b"secret", inline=False)
     site.delete("leak", retention_ms=DAY_MS)
     site.base()
-    site.archive.create(site.storage.archived.cut_name)
+    site.archive.create(site.storage.archived.truncation_marker)
     (base,) = site.files("1/bases/*")
     site.next_timeline()
     site.base()
@@ -212,7 +212,7 @@ def test_nothing_is_purged_in_a_store_that_others_use(site, spoil, cause):
 def test_a_live_repository_is_not_purged_even_if_only_the_directory_knows_it(site, has_start):
     site.push("app", b"stays")
     if not has_start:  # the bases of the storage group are lost, or the first is under way
-        site.archive.create(site.storage.archived.cut_name)
+        site.archive.create(site.storage.archived.truncation_marker)
 
     with pytest.raises(Rejected, match="not deleted"):
         purged(site, "app")
