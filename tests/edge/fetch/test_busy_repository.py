@@ -149,6 +149,13 @@ def test_a_kept_answer_is_refused_when_no_visible_ref_reaches_it(busy, client, h
     assert b"not our ref" in busy.ask("side", "deepen 1").body
 
 
+def test_a_visible_want_brings_no_deleted_one_along(busy):
+    busy.derive()  # with a commit graph, a short walk from the tips checks the wants
+    busy.push(":side")
+    deleted = busy.git("rev-parse", "side")
+    assert b"not our ref" in busy.ask("main~1", f"want {deleted}").body
+
+
 def test_a_fork_gets_no_kept_answer_of_its_source(busy, client):
     assert busy.fetch("side", "deepen 1")
     client.repositories.fork(busy.path, f"{busy.path}-fork", only="refs/heads/main")

@@ -120,6 +120,22 @@ def test_a_leader_that_cannot_write_leaves_at_once_even_without_a_fit_majority(f
     assert placed.next_move(status, placed.assess(status, 0), 0).target == "n3@d"
 
 
+@pytest.mark.parametrize(("installs_snapshot", "target"), [(False, "n2@d"), (True, "n3@d")])
+def test_an_urgent_handover_avoids_a_voter_that_installs_a_snapshot(installs_snapshot, target):
+    placed = placement(answers(), **DAMAGED)
+    status = group(installs_snapshot=installs_snapshot, match_index=10)
+    assert placed.next_move(status, placed.assess(status, 0), 0).target == target
+
+
+@pytest.mark.parametrize(("match_index", "hands_over"), [(9, True), (8, False)])
+def test_a_leader_with_a_broken_link_waits_until_its_successor_has_caught_up(
+    match_index, hands_over
+):
+    heard = answers(reports_unheard=True)
+    placed = placement(heard, silent_peers=["n3"], reports_unheard=True)
+    assert bool(moves(placed, group(match_index=match_index))) == hands_over
+
+
 def test_an_unfit_leader_leaves_after_ten_seconds_although_it_is_preferred():
     assert moves(placement(answers(), "n1", **HUNG), group()) == [10, 30, 70]
 

@@ -13,6 +13,7 @@ from support.load.virtual_bursts import Job, arrivals, serve
 
 from quorepo.rpc.edge.request.request_context import counted_as
 from quorepo.rpc.edge.writes.branch_queues import BranchQueues
+from quorepo.storage.workers.queue_order import QueueOrder
 from quorepo.storage.workers.shares import FairSemaphore, LineHooks, Slots, named
 
 BURST_S = 30.0  # when it begins
@@ -186,3 +187,10 @@ def test_the_order_of_arrival_holds_unless_a_long_wait_wasted_work():
     serve(queue, burst + later)
     assert overtakes
     assert later == sorted(later, key=lambda job: job.done_s), "the backlog was over"
+
+
+def test_a_learned_timeout_is_forgotten_although_the_backlog_lasts():
+    order = QueueOrder()
+    order.note_abandoned((), waited_s=7, worked_s=1, now_s=0)
+    assert order.patient_after_s(("ada", "ci"), now_s=63) == 10
+    assert order.patient_after_s(("ada", "ci"), now_s=64) == 0

@@ -32,6 +32,7 @@ from quorepo.cluster.backup.archiver import archiver_node, led_group, needed_obj
 from quorepo.cluster.backup.archiver.archiver_node import CoreAway
 from quorepo.cluster.backup.archiver.archiver_tasks import Archiver
 from quorepo.cluster.backup.archiver.led_group import LedGroup, PacksLost
+from quorepo.cluster.backup.archiver.log_upload import LogUpload
 from quorepo.cluster.backup.archiver.own_timeline import OwnTimeline
 from quorepo.cluster.backup.backup_config import BackupSection
 from quorepo.cluster.repair.record import DamageRecord, save_record
@@ -237,6 +238,22 @@ def test_a_lost_pack_fails_backup_now_until_it_is_back(node, log):
     away.rename(node.layout.retired_pack_paths(digest)[0])  # its index has not moved yet
     node.tick(led)
     node.check_restores()
+
+
+def test_a_node_that_is_cut_off_writes_no_receipt(node, log, monkeypatch):
+    """The receipt would vouch for writes that a new leader has acknowledged meanwhile."""
+    upload = LogUpload(log, node, on_progress=lambda: None, on_gap=pytest.fail)
+    upload.write_receipt()
+    receipts = log.receipts()
+
+    def without_majority(group):
+        raise CoreAway("no majority confirms the leader")
+
+    node.push()
+    monkeypatch.setattr(node, "read_index", without_majority)
+    with pytest.raises(CoreAway):
+        upload.write_receipt()
+    assert log.receipts() == receipts
 
 
 def test_a_quiet_log_gets_one_receipt_and_then_nothing(node, root, log):

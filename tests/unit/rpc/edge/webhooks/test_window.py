@@ -10,6 +10,7 @@ from support.modelled_receivers import Server, now, sending_to
 from support.virtual_time import run_in_virtual_time
 
 from quorepo.rpc.edge.webhooks.outbox import _PAUSE_MAX_S
+from quorepo.rpc.edge.webhooks.receivers import ResizableSemaphore
 from quorepo.rpc.edge.webhooks.slots import _OF_A_WEBHOOK_MAX
 from quorepo.rpc.edge.webhooks.window import Outcome, Window
 
@@ -220,3 +221,12 @@ async def test_no_request_begins_without_the_lease_and_none_is_repeated(build_s)
         sender.is_confirmed = True
         await sender.delivered(events)
     assert server.requests == len(events)
+
+
+async def test_a_cancelled_waiter_frees_no_slot():
+    slots = ResizableSemaphore(1)
+    async with slots.slot("holder"):
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0), slots.slot("waiter"):
+                pass
+        assert slots.taken == 1
