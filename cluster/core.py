@@ -77,7 +77,7 @@ from quorepo.cluster.repair.switch import finish_repair
 from quorepo.cluster.repair.verdicts import Peer
 from quorepo.cluster.repair.watch import StateWatch
 from quorepo.cluster.repair.without_raft import RepairWithoutRaft
-from quorepo.cluster.replica_maintenance import ReplicaMaintenance
+from quorepo.cluster.replica_maintenance import BackupHolds, ReplicaMaintenance
 from quorepo.cluster.state.levels import Wait
 from quorepo.cluster.state.member_levels import Levels, refuse_older_program
 from quorepo.cluster.tier.cached_disk import CachedDisk
@@ -209,7 +209,9 @@ class _Core:
             settings.data_dir, settings.reserve_bytes, settings.reserve_inodes
         )
         self._disk: NodeDisk | None = None
-        self._pause = DeletionPause(settings.data_dir, self._log_time_ms)
+        self._pause = DeletionPause(
+            settings.data_dir, self._log_time_ms, is_state_in_doubt=self._is_state_in_doubt
+        )
         quarantines = [GroupLayout(settings.data_dir, group).quarantine for group in GROUPS]
         self._probe = DiskProbe(settings.data_dir, quarantines)
         self._view = NodeReport(
@@ -238,6 +240,7 @@ class _Core:
         self._handshake: DiskHandshake | None = None
         self._admission: Admission | None = None
         self._host: RaftHost | None = None
+        self._states: StateWatch | None = None
         self._transport: PeerTransport | None = None
         self._background = Background(self._end_process)
         self._stopping = asyncio.Event()
@@ -317,10 +320,9 @@ class _Core:
                 fence_record = await asyncio.to_thread(
                     FenceRecord.read, settings.data_dir, cluster_id
                 )
-                self._start_groups(stack, peers, disk)
-                self._raise_fence(
-                    fence_record
-                )  # no await in between, or a write could slip through
+                fence = Fence(settings.data_dir, fence_record, settings.fence)
+                self._start_groups(stack, peers, disk, fence)
+                self._run_fence(fence)
                 stack.push_async_callback(self._background.cancel)
                 beat_on_loop(loop)
                 await stopping.wait()
@@ -362,7 +364,7 @@ class _Core:
                 return None
 
     def _start_groups(
-        self, stack: contextlib.AsyncExitStack, peers: PeerServer, disk: NodeDisk
+        self, stack: contextlib.AsyncExitStack, peers: PeerServer, disk: NodeDisk, fence: Fence
     ) -> None:
         settings, identity = self._settings, self._formation.identity
         founding = founding_configuration(identity)
@@ -371,7 +373,12 @@ class _Core:
         self._disk = disk
         roster = Roster(self._configurations)
         handshake = DiskHandshake(
-            settings.data_dir, identity, GROUPS, self._clients, self._end_process
+            settings.data_dir,
+            identity,
+            GROUPS,
+            self._clients,
+            self._end_process,
+            settings.on_change,
         )
         self._handshake = handshake
         transport = self._transport = self._make_transport(handshake, roster)
@@ -379,7 +386,6 @@ class _Core:
         stack.push_async_callback(checks.close)
         files, sender, receiver = self._make_exchange(disk, checks, transport)
         apply = ApplyThread(disk.stores, disk.layouts, self._end_process, self._metrics, disk.held)
-        handshake.on_change = settings.on_change
         apply.on_change = lambda: settings.on_change(disk.stores.values())
         maintenance = ReplicaMaintenance(
             replica_id=identity.replica_id,
@@ -409,14 +415,15 @@ class _Core:
         self._members.verify_here = maintenance.verify
         self._open_admission(stack, disk, driver)
         self._open_membership(stack, host, disk, driver)
-        self._watch_states(host, disk, apply, maintenance)
+        states = self._watch_states(host, disk, apply, maintenance)
         boot = handshake.begin(host)
         transport.start(host, boot)
         apply.start(host.applied)
         host.start()
         peers.serve(transport, receiver, sender, roster, maintenance.source, maintenance.verify)
+        describe = self._view.describe_replica
         self._service.serve(
-            host, driver, receiver, disk.stores, checks, self._view.describe_replica
+            host, driver, receiver, disk.stores, checks, describe, states=states, fence=fence
         )
         lfs = self._service.lfs = LfsCopies(driver, sender, receiver, files, disk.layouts)
         # The parts stop in reverse order: callers first, then the parts that they call.
@@ -433,7 +440,7 @@ class _Core:
 
     def _watch_states(
         self, host: RaftHost, disk: NodeDisk, apply: ApplyThread, maintenance: ReplicaMaintenance
-    ) -> None:
+    ) -> StateWatch:
         """Starts the checks and the repair of the states, and tells the parts that they affect."""
         identity, members = self._formation.identity, self._view.members
         assert members is not None
@@ -451,13 +458,17 @@ class _Core:
             self._settings.retention.scrub_interval_s,
             restart=self._stopping.set,
         )
-        self._view.states = self._service.states = states
+        self._states = self._view.states = states
         self._members.states = maintenance.states = states
-        maintenance.receiver.is_damaged = states.is_damaged
-        maintenance.source.is_in_doubt = states.is_in_doubt
-        self._pause.is_state_in_doubt = lambda: any(map(states.is_in_doubt, GROUPS))
         for name, work in states.work().items():
             self._background.keep(work, name)
+        return states
+
+    def _is_state_in_doubt(self) -> bool:
+        """Returns whether a state that is in use may be wrong, or is not watched."""
+        if self._host is None:
+            return False  # nothing deletes yet, and the status should not report a pause
+        return self._states is None or any(map(self._states.is_in_doubt, GROUPS))
 
     def _log_time_ms(self) -> int:
         return max(store.log_time_ms for store in self._disk.stores.values()) if self._disk else 0
@@ -526,9 +537,8 @@ class _Core:
         )
         return any(replica.votes and replica.replica_id == own for replica in replicas)
 
-    def _raise_fence(self, fence_record: FenceRecord) -> None:
-        fence = Fence(self._settings.data_dir, fence_record, self._settings.fence)
-        self._service.fence = self._view.fence = fence
+    def _run_fence(self, fence: Fence) -> None:
+        self._view.fence = fence
         request = core_pb2.CoreStatusRequest()
         self._background.spawn(fence.run(lambda: self._members.ask_peers(request)), "fence")
 
@@ -572,18 +582,22 @@ class _Core:
             ),
             "compare states",
         )
+
+        backup = None
         if settings.backup is not None:
             feed = ArchiveFeed(settings.backup, host, GROUPS, self._space, identity.cluster_id)
             feed.has_tier = settings.tier_stores is not None
-            self._service.feed, maintenance.archive_pin = feed, feed.pinned_index
-            maintenance.archive_bytes_max = settings.backup.journal_bytes_max
+            self._service.feed = feed
+            backup = BackupHolds(
+                feed.pinned_index,
+                settings.backup.journal_bytes_max,
+                functools.partial(writes_base, settings.data_dir),
+            )
             self._background.spawn(feed.run(), "measure the backup")
-        for name, work in maintenance.work(host).items():
+        for name, work in maintenance.work(host, self._pause, backup).items():
             self._background.keep(work, name)
         assert maintenance.sweeper is not None
-        maintenance.sweeper.pause = self._pause
         if self._service.feed is not None:
-            maintenance.sweeper.writes_base = functools.partial(writes_base, settings.data_dir)
             self._service.feed.sweep_held_s = maintenance.sweeper.held_by_base_s
 
     def _open_membership(

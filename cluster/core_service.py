@@ -141,8 +141,8 @@ class CoreService(core_pb2_grpc.CoreServicer):
         self._packs: PackReceiver | None = None
         self._checks: ReplacementChecks | None = None
         self._stores: Mapping[int, StateStore] = {}
-        self.fence: Fence | None = None
-        self.states: StateWatch | None = None
+        self._fence: Fence | None = None
+        self._states: StateWatch | None = None
         self.is_disk_full: Callable[[], bool] = lambda: False
         self._reported = core_pb2.ReportAccessRequest()
         self.on_report: Callable[[], None] = lambda: None
@@ -164,14 +164,20 @@ class CoreService(core_pb2_grpc.CoreServicer):
         stores: Mapping[int, StateStore],
         checks: ReplacementChecks,
         describe_replica: Callable[[core_pb2.CoreGroupStatus], None] = lambda group: None,
+        *,
+        states: StateWatch | None,
+        fence: Fence | None,
     ) -> None:
         """Connects the service to Raft, packs and states, once this node belongs to a cluster.
 
-        `describe_replica(group)` adds what this node knows of its own replica's packs.
+        `describe_replica(group)` adds what this node knows of its own replica's packs. Only tests
+        omit the checks of `states` and `fence`, by passing None.
         """
         self._describe_replica = describe_replica
         self._host, self._driver, self._packs, self._stores = host, driver, packs, stores
         self._checks = checks
+        self._states = states
+        self._fence = fence
 
     async def Propose(
         self, request: core_pb2.ProposeRequest, context: Context
@@ -201,19 +207,19 @@ class CoreService(core_pb2_grpc.CoreServicer):
         payload = request.encoded_command
         command = check_command(payload, request.group)
         try:
-            if self.states is not None:
-                await self.states.admit(request.group, payload)
+            if self._states is not None:
+                await self._states.admit(request.group, payload)
         except DamagedState as error:
             return _not_applied(error.message, error.next_step)
         if command.HasField("prune") and (why := await self._why_wrong(request.group, command)):
             return _not_applied(why, "", core_pb2.OBSTACLE_NEEDED_AGAIN)
         timeout_s = min(request.timeout_ms / 1000, self._deadline_s_max)
         deadline = time.monotonic() + timeout_s
-        if self.fence and (refusal := await self.fence.admit(timeout_s)):
+        if self._fence and (refusal := await self._fence.admit(timeout_s)):
             return _not_applied(refusal.message, refusal.next_step)
         left_s = deadline - time.monotonic()
         answer = await self._driver.propose(request.group, command, left_s, payload)
-        if answer.outcome is Outcome.APPLIED and self.fence and (late := self.fence.obstacle()):
+        if answer.outcome is Outcome.APPLIED and self._fence and (late := self._fence.obstacle()):
             answer = Answer(Outcome.UNKNOWN, reason=late.message)  # the successor may lack it
         return _response(answer)
 
@@ -242,8 +248,8 @@ class CoreService(core_pb2_grpc.CoreServicer):
             g for g in request.groups if g != DIRECTORY_GROUP and request.partial and not is_full
         ]
         try:
-            if self.states is not None:
-                self.states.require_service(request.groups)
+            if self._states is not None:
+                self._states.require_service(request.groups)
             asked = self._ask_together(request.groups, timeout_s, partial)
             # The storage group first: it mostly answers last, and then this task wakes only once.
             positions = [
@@ -516,9 +522,9 @@ class CoreService(core_pb2_grpc.CoreServicer):
         # A learner never campaigns, so it keeps naming a leader that has lost its majority.
         if 0 < status.access.fresh_ms < status.condition.clock_ms - _LEARNER_PATIENCE_MS:
             status.serves_without_majority = status.may_serve_old
-        if request.all_totals and self.states is not None:
+        if request.all_totals and self._states is not None:
             del status.condition.states[:]
-            status.condition.states.extend(self.states.describe(all_totals=True))
+            status.condition.states.extend(self._states.describe(all_totals=True))
         if request.file_user:
             status.access.has_file_user = request.file_user in self._reported.file_users
         if self.feed is not None:
@@ -542,7 +548,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
         try:
             if self.admission is None:
                 raise Unavailable(self._not_serving(0))
-            if self.fence and (refusal := await self.fence.admit(self._deadline_s_max)):
+            if self._fence and (refusal := await self._fence.admit(self._deadline_s_max)):
                 raise refusal
             return await self.admission.create_token(request)
         except QuorepoError as error:

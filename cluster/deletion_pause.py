@@ -36,12 +36,17 @@ class DeletionPause:
         log_time_ms: Callable[[], int],
         clock: Callable[[], float] = time.time,
         monotonic: Callable[[], float] = time.monotonic,
+        *,
+        is_state_in_doubt: Callable[[], bool],
     ) -> None:
-        """Reads what the last process saved. Call it before the disk probe's first write."""
+        """Reads what the last process saved. Call it before the disk probe's first write.
+
+        Deletion also pauses for as long as `is_state_in_doubt()` is true.
+        """
         self._file = data_dir / "clock-seen"
         self._log_time_ms, self._clock, self._monotonic = log_time_ms, clock, monotonic
         self._pause_s = _pause_s()
-        self.is_state_in_doubt: Callable[[], bool] = lambda: False  # that pauses deletion too
+        self._is_state_in_doubt = is_state_in_doubt
         seen_s, left_s = clock(), 0.0
         try:
             seen_s, left_s = map(float, self._file.read_text().split())
@@ -58,7 +63,7 @@ class DeletionPause:
     def left_s(self) -> float:
         """Returns the rest of the pause, or 0. Ask after reading the time that a deletion uses."""
         after_jump_s = self._left_after_jump_s()
-        return _PAUSE_S if self.is_state_in_doubt() else after_jump_s
+        return _PAUSE_S if self._is_state_in_doubt() else after_jump_s
 
     def _left_after_jump_s(self) -> float:
         now = self._monotonic()

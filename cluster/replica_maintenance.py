@@ -8,10 +8,11 @@ import functools
 import logging
 import math
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from quorepo.cluster.apply import ApplyThread
 from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.deletion_pause import DeletionPause
 from quorepo.cluster.disk.compaction import ArchivePin, Compactor
 from quorepo.cluster.disk.disk_watch import DiskWatch
 from quorepo.cluster.disk.divergence import ComparisonRequests, fingerprints
@@ -38,6 +39,14 @@ log = logging.getLogger(__name__)
 
 _APPLIED_EVERYWHERE_S = 2.0  # after one replica has applied an entry
 _REPAIR_INTERVAL_S = 60.0  # between searches for packs that the disk lost
+
+
+class BackupHolds(NamedTuple):
+    """What keeps log entries and files until the backup has them."""
+
+    pinned_index: ArchivePin
+    journal_bytes_max: float  # the most that the pin keeps
+    writes_base: Callable[[int], bool]  # blocks
 
 
 class ReplicaMaintenance:
@@ -75,8 +84,6 @@ class ReplicaMaintenance:
         self.scrub: Scrubber | None = None  # both: once `work` was called
         self.sweeper: Sweeper | None = None
         self.states: StateWatch | None = None  # once the engine exists
-        self.archive_pin: ArchivePin | None = None  # set both before `work`
-        self.archive_bytes_max = math.inf
         self.compare_now = ComparisonRequests()  # a pass was asked for: the states are compared too
         self._comparing: asyncio.TimerHandle | None = None
         self._loop = asyncio.get_running_loop()
@@ -88,6 +95,7 @@ class ReplicaMaintenance:
             founding=founding,
             space=space,
             metrics=metrics,
+            is_in_doubt=self.is_in_doubt,
         )
         self.receiver = SnapshotReceiver(
             replica_id=replica_id,
@@ -103,6 +111,7 @@ class ReplicaMaintenance:
             config=raft,
             metrics=metrics,
             on_fatal=on_fatal,
+            is_damaged=self.is_damaged,
         )
 
         self._repair = PackRepair(
@@ -116,6 +125,14 @@ class ReplicaMaintenance:
             metrics=metrics,
         )
 
+    def is_damaged(self, group: int) -> bool:
+        """Returns whether a state is marked as damaged. An unwatched one counts as damaged."""
+        return self.states is None or self.states.is_damaged(group)
+
+    def is_in_doubt(self, group: int) -> bool:
+        """Returns whether a state is damaged, differs from another, or is not watched yet."""
+        return self.states is None or self.states.is_in_doubt(group)
+
     def describe(self, group: core_pb2.CoreGroupStatus) -> None:
         """Adds to a status what this node's replica lacks, and how it catches up."""
         self._repair.describe(group)
@@ -128,8 +145,13 @@ class ReplicaMaintenance:
         if group.group in self._packs.lacks_space:
             group.catch_up.doing = "disk full"
 
-    def work(self, host: RaftHost) -> dict[str, Callable[[], Coroutine[Any, Any, None]]]:
-        """The tasks that run as long as the node does, by name."""
+    def work(
+        self, host: RaftHost, pause: DeletionPause, backup: BackupHolds | None
+    ) -> dict[str, Callable[[], Coroutine[Any, Any, None]]]:
+        """Returns the tasks that run as long as the node does, by name.
+
+        `backup` is None if the node has no `backup.url`.
+        """
         self.receiver.host = host
         compactor = Compactor(
             host=host,
@@ -137,8 +159,8 @@ class ReplicaMaintenance:
             stores=self._stores,
             locks=self.locks,
             pinned_index=self.source.pinned_index,
-            archive_pin=self.archive_pin,
-            archive_bytes_max=self.archive_bytes_max,
+            archive_pin=backup.pinned_index if backup else None,
+            archive_bytes_max=backup.journal_bytes_max if backup else math.inf,
             space=self._space,
             config=self._raft,
             metrics=self._metrics,
@@ -157,6 +179,8 @@ class ReplicaMaintenance:
             held=self._held,
             wanted=self.receiver.wanted,
             sent=self.source.pinned_files,
+            pause_left_s=pause.left_s,
+            writes_base=backup.writes_base if backup else lambda group: False,
             cut_log=compactor.cut_before,
             wipe_log=wipe_log,
             settled_index=compactor.settled_index,

@@ -44,14 +44,14 @@ class DiskHandshake:
         groups: Sequence[int],
         clients: PeerClients,
         end_process: Callable[[BaseException], None],
+        on_change: Callable[[], None],
     ) -> None:
         self._data_dir = data_dir
         self._identity = identity
         self._groups = groups
         self._clients = clients
         self._end_process = end_process
-        # Told that an edge must not read this disk any more.
-        self.on_change: Callable[[], None] = lambda: None
+        self._on_change = on_change  # tells the edge that it must not read this disk any more
         self._host: RaftHost | None = None
         self.disks = KnownDisks(data_dir / "known-disks.json", self._promises, self._answers_as)
 
@@ -90,7 +90,7 @@ class DiskHandshake:
         if reason == "other-cluster":
             return  # two nodes cannot decide which is wrong; they refuse each other
         record_wrong_disk(self._data_dir, reason, detail, node_of_replica(peer))
-        self.on_change()
+        self._on_change()
         error = FatalError(
             f"the cluster refuses this disk: {detail} (said by {peer})",
             exit_code=FatalError.EXIT_WRONG_DISK,

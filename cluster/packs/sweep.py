@@ -44,7 +44,6 @@ from pathlib import Path
 from typing import TypeVar
 
 from quorepo.cluster.core_metrics import ClusterMetrics
-from quorepo.cluster.deletion_pause import DeletionPause
 from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.gate import pack_needs, packs_inside
 from quorepo.cluster.raft.entries import decode_entry, is_command, payload_of
@@ -133,8 +132,10 @@ class Sweeper:
         retention: Retention,
         metrics: ClusterMetrics,
         cut_log: Callable[[int, int], Awaitable[None]],
+        sent: Callable[[int], frozenset[bytes]],
+        pause_left_s: Callable[[], float],
+        writes_base: Callable[[int], bool],
         clock: Callable[[], float] = time.time,
-        sent: Callable[[int], frozenset[bytes]] = lambda group: frozenset(),
         wipe_log: Callable[[int, int], Awaitable[None]] | None = None,
         settled_index: Callable[[int], Awaitable[int]] | None = None,
         member_pin: Callable[[LogExtent], int | None] = lambda extent: None,
@@ -142,6 +143,8 @@ class Sweeper:
         """`wanted(group)`: packs that a snapshot on its way waits for. `cut_log(group, index)`
         drops the entries before an index, as far as no snapshot or backup needs them.
         `sent(group)`: packs that other replicas still fetch for a snapshot of this node.
+        `pause_left_s()`: how long time-based deletion still pauses; see `DeletionPause`.
+        `writes_base(group)`: whether the backup is reading an earlier state's files. It may block.
         `wipe_log(group, index)` takes the dropped entries before an index off the disk.
         `settled_index` and `member_pin` are those of `Compactor`."""
         self._member_pin = member_pin
@@ -160,8 +163,8 @@ class Sweeper:
         self._metrics = metrics
         self._clock = clock
         self._tombstones = {group: TombstoneWatch() for group in layouts}
-        self.pause: DeletionPause | None = None
-        self.writes_base: Callable[[int], bool] = lambda group: False  # blocks
+        self._pause_left_s = pause_left_s
+        self._writes_base = writes_base
         # Monotonic times, by group and cause: when files first had to wait, and when they last did.
         self._waits: dict[tuple[int, str], tuple[float, float]] = {}
 
@@ -251,7 +254,7 @@ class Sweeper:
         return removed
 
     async def _awaits_base(self, group: int) -> bool:
-        return await asyncio.to_thread(self.writes_base, group)
+        return await asyncio.to_thread(self._writes_base, group)
 
     async def _despite_base(self, group: int, first_index: int, due: list[_Found]) -> list[_Found]:
         """Returns what may go during a base: purged and erased files, and staged packs."""
@@ -319,7 +322,7 @@ class Sweeper:
         """Returns the log time (ms) and the Unix time (s) by which retentions end. Both are 0
         during a pause, so that only purged and erased files go."""
         times = self._stores[group].log_time_ms, self._clock()
-        return (0, 0.0) if self.pause and self.pause.left_s() else times
+        return (0, 0.0) if self._pause_left_s() else times
 
     async def _first_retained_index(self, group: int) -> int:
         """Returns the index of the first log entry whose retention is not over; 0 in a pause."""

@@ -60,10 +60,10 @@ class PeerTransport:
         credentials: Credentials,
         roster: Roster,
         metrics: ClusterMetrics,
+        disks: KnownDisks | None,
+        on_wrong_disk: Callable[[str, str, str], None],
         limits: TransportLimits | None = None,
         rng: random.Random | None = None,
-        disks: KnownDisks | None = None,
-        on_wrong_disk: Callable[[str, str, str], None] = lambda reason, detail, peer: None,
         on_connected: Callable[[str], None] = lambda node: None,
     ) -> None:
         """

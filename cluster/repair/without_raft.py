@@ -155,8 +155,8 @@ class RepairWithoutRaft:
                 founding=founding_configuration(self._identity),
                 space=self._space,
                 metrics=metrics,
+                is_in_doubt=lambda group: self._records[group].damage is not None,
             )
-            source.is_in_doubt = lambda group: self._records[group].damage is not None
             sender = PackSender(links, files, layouts, metrics, limits)
             stack.enter_context(server.serving_copies(sender, source, Roster(self._configurations)))
 

@@ -98,6 +98,7 @@ class SnapshotReceiver(SnapshotDownload):
         config: RaftConfig,
         metrics: ClusterMetrics,
         on_fatal: Callable[[BaseException], None],
+        is_damaged: Callable[[int], bool],
     ) -> None:
         """`stores` gets the new store of a group; `locks` keep others away from the old store.
 
@@ -125,7 +126,7 @@ class SnapshotReceiver(SnapshotDownload):
         self._switches: set[asyncio.Task[bool]] = set()
         self.host: RaftHost | None = None
         # A damaged replica ignores the leader's offers, because only a sound peer may repair it.
-        self.is_damaged: Callable[[int], bool] = lambda group: False
+        self._is_damaged = is_damaged
 
     def offered(
         self, group: int, index_min: int, configuration: log_pb2.Configuration, leader: str
@@ -165,7 +166,7 @@ class SnapshotReceiver(SnapshotDownload):
 
     def _start(self, group: int, offer: _Offer) -> None:
         self._offers[group] = offer
-        if group not in self._running and not self.is_damaged(group):
+        if group not in self._running and not self._is_damaged(group):
             task = self._loop.create_task(self._run(group), name=f"snapshot of group {group}")
             self._running[group] = task
 
@@ -233,7 +234,7 @@ class SnapshotReceiver(SnapshotDownload):
 
         try:
             async with self._locks[group]:
-                if self.is_damaged(group):
+                if self._is_damaged(group):
                     return False
                 await self._check_packs(host, group, [p for p in packs if p.digest not in lost])
 

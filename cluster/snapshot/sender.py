@@ -67,22 +67,23 @@ class SnapshotSource:
         founding: log_pb2.Configuration,
         space: DiskReserve,
         metrics: ClusterMetrics,
+        is_in_doubt: Callable[[int], bool],
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         """`locks` keep a group's store from being replaced. `founding` is the configuration of a
-        state that has applied none yet."""
+        state that has applied none yet. While `is_in_doubt(group)`, no snapshot is offered."""
         self._stores = stores
         self._layouts = layouts
         self._locks = locks
         self._founding = founding
         self._space = space
         self._metrics = metrics
+        self._is_in_doubt = is_in_doubt
         self._monotonic = monotonic
         self._copies: dict[int, list[_Copy]] = {group: [] for group in layouts}
         # A kept copy stops evictions. A sender that fills up would fall behind and need a snapshot
         # itself, and so would the next one.
         self.is_cramped: Callable[[], bool] = lambda: False
-        self.is_in_doubt: Callable[[int], bool] = lambda group: False  # then no copy may spread
 
     def pinned_index(self, group: int) -> int | None:
         """Returns the index of the oldest kept snapshot, whose receiver needs the log after it."""
@@ -100,7 +101,7 @@ class SnapshotSource:
         group = request.group
         if group not in self._stores:
             raise NotFound(f"group {group} is not on this node")
-        if self.is_in_doubt(group):
+        if self._is_in_doubt(group):
             raise Unavailable(f"the state of group {group} is damaged here, or differs from others")
         async with self._locks[group]:
             self._expire(group)

@@ -122,6 +122,9 @@ class FileActions(Protocol):
         """Writes a pack that the entry holds into the repository, before the commit; durable with
         the next `sync`, up to which the journal keeps the entry."""
 
+    def sync(self) -> None:
+        """Makes the packs that `store` has written durable. Any thread may call it."""
+
     def retire(self, *repository_ids: str) -> None:
         """Moves the files of deleted repositories away, after the commit is durable."""
 
@@ -183,9 +186,7 @@ class StateStore:
         self._lock = threading.Lock()
         self._is_closed = False
         self._ended_by: BaseException | None = None  # the failure that ended all writes
-        # Makes durable what `FileActions.store` wrote: before the state is, since the journal may
-        # be cut up to where that is durable.
-        self.sync_files: Callable[[], None] = lambda: None
+        self._pack_writer: FileActions | None = None  # once an entry has held a pack
         # Told of a repository that is not as on the node that proposed a change of it.
         self.on_difference: Callable[[str], None] = lambda repository_id: None
         # Told of the LFS files that a committed entry has added, unless a tier has them.
@@ -279,6 +280,7 @@ class StateStore:
     ) -> list[log_pb2.Result | None]:
         """Applies contiguous entries in one transaction; one result, or None, per entry.
 
+        All batches need the same `files`, which keeps track of the packs that are not synced yet.
         Entries at or below the applied index are skipped and have no result. Raises DamagedState or
         FatalError for everything that is not a typed rejection; the state is then as before. The
         FatalError is a FailingEntry if one entry makes the state machine raise.
@@ -340,6 +342,7 @@ class StateStore:
                 files.promote(repository_id, digest, object_format, holders)
             for repository_id, pack, object_format in effect.store:
                 failpoint("state.apply.before_store")
+                self._pack_writer = files
                 files.store(repository_id, pack, object_format)
         files.finish_batch()
 
@@ -405,6 +408,15 @@ class StateStore:
         with self._lock, self._ending_on_failure("syncing"):
             self._sync()
             return self._position.applied_index
+
+    def sync_files(self) -> None:
+        """Makes the packs that came in applied entries durable. Raises OSError.
+
+        They must be durable before the state is, because the journal with their only other copy may
+        then be compacted.
+        """
+        if self._pack_writer is not None:
+            self._pack_writer.sync()
 
     def _sync(self) -> None:
         self.sync_files()

@@ -75,6 +75,8 @@ class Cache:
             retention=cast(Any, None),
             metrics=_METRICS,
             cut_log=self._cut_log,
+            pause_left_s=lambda: 0,
+            writes_base=lambda group: False,
         )
         self._evictor = Evictor(disk, sweeper, self.lock, CLUSTER)
         self._loader = Loader(disk, self._evictor, me, lambda group, leader: ())

@@ -67,6 +67,7 @@ class _Source(SnapshotSource):
             founding=node.world.founding,
             space=cast(Any, None),
             metrics=cast(Any, None),
+            is_in_doubt=lambda group: False,
             monotonic=lambda: node.events.now,
         )
         self._node = node

@@ -47,6 +47,13 @@ class _Outcomes:
         self.outcomes.append(outcome)
 
 
+class _UnsyncedActions(DiskActions):
+    """Never syncs inline packs, because a fake core has no journal to compact."""
+
+    def sync(self) -> None:
+        pass
+
+
 class FakeCore:
     """Implements `quorepo.rpc.edge.core_client.client.Core`; every command is applied at once, in
     order.
@@ -153,7 +160,7 @@ class FakeCore:
             kind=kind,
             data=data,
         )
-        actions = DiskActions(self._layouts[group], on_lost=self.tier.has_pack)
+        actions = _UnsyncedActions(self._layouts[group], on_lost=self.tier.has_pack)
         (result,) = store.apply_batch([entry], actions)
         self.entries.append(entry)
         return result

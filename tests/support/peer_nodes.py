@@ -208,6 +208,8 @@ class Node:
             credentials=self.credentials,
             roster=roster,
             metrics=self.metrics,
+            disks=None,
+            on_wrong_disk=lambda reason, detail, peer: None,
             limits=self.limits,
             on_connected=self.clients.revive,
         )

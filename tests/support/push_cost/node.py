@@ -29,8 +29,6 @@ class CountedCore(FakeCore):
         super().__init__(data_dir)
         self._changes = changes
         self._actions = {group: DiskActions(layout) for group, layout in self._layouts.items()}
-        for group, store in self._stores.items():
-            store.sync_files = self._actions[group].sync
 
         held = self._checks._held  # it scans the disk, where a real core asks a set
         held.has = counters.part(None)(held.has)

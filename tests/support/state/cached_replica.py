@@ -80,6 +80,8 @@ class CachedReplica(SweptReplica):
             retention=Retention(sweep=True, retired_s=1e6, quarantine_s=1e6),
             metrics=metrics,
             cut_log=self._cut_log,
+            pause_left_s=lambda: 0,
+            writes_base=lambda group: False,
         )
         self.evictor = Evictor(self.disk, sweeper, lock, "own")
         self.loader = Loader(self.disk, self.evictor, self, lambda group, leader: ())

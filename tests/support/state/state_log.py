@@ -246,6 +246,8 @@ class RecordingFiles:
 
     def finish_batch(self) -> None: ...
 
+    def sync(self) -> None: ...
+
     def promote(
         self,
         repository_id: str,

@@ -120,13 +120,14 @@ class SweptReplica:
             "retention": Retention(sweep=on, retired_s=RETIRED_S, quarantine_s=QUARANTINE_S),
             "metrics": ClusterMetrics(CollectorRegistry()),
             "cut_log": self._cut_log,
+            "sent": lambda group: frozenset(),
+            "pause_left_s": lambda: self.pause.left_s() if self.pause else 0,
+            "writes_base": lambda group: self.writes_base(group),
             "settled_index": self._settled_index,
             "member_pin": lambda extent: self.member_needs,
             "clock": lambda: time.time() + self.later_s,
         }
-        sweeper = Sweeper(**arguments | replaced)
-        sweeper.pause, sweeper.writes_base = self.pause, self.writes_base
-        return sweeper
+        return Sweeper(**arguments | replaced)
 
     def sweep(self, *, on=True, merged=None, replaced_s_max=None) -> int:
         """How many files and folders were removed. `merged` has the arguments of `sweep_merged`."""

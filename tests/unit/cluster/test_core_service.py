@@ -45,7 +45,7 @@ async def test_a_pack_without_a_majority_may_be_copied_again(
     anything: Any = None
     service = CoreService(anything, anything, anything)
     failing: Any = Failing(error)
-    service.serve(anything, failing, failing, {}, anything)
+    service.serve(anything, failing, failing, {}, anything, states=None, fence=None)
     context: Any = Context()
     with pytest.raises(AssertionError, match=str(code)):
         await service.ReplicatePack(core_pb2.ReplicatePackRequest(group=1), context)

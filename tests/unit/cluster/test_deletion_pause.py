@@ -14,11 +14,16 @@ YEAR_S = 365 * 86_400
 class Host:
     def __init__(self, folder):
         self.folder, self.wall_s, self.up_s, self.log_ms = folder, 1_800_000_000, 0, 0
+        self.is_in_doubt = False
 
     def start(self):
         self.up_s = 0
         return DeletionPause(
-            self.folder, lambda: self.log_ms, lambda: self.wall_s, lambda: self.up_s
+            self.folder,
+            lambda: self.log_ms,
+            lambda: self.wall_s,
+            lambda: self.up_s,
+            is_state_in_doubt=lambda: self.is_in_doubt,
         )
 
     def wait(self, seconds):
@@ -64,11 +69,11 @@ def test_the_pause_lasts_while_log_time_is_ahead_of_the_clock(host):
 
 def test_the_pause_lasts_while_the_state_is_in_doubt_and_no_longer(host):
     pause = host.start()
-    pause.is_state_in_doubt = lambda: True
+    host.is_in_doubt = True
     host.wait(86_400)
     assert pause.left_s() == 3600
 
-    pause.is_state_in_doubt = lambda: False
+    host.is_in_doubt = False
     assert pause.left_s() == 0
 
 

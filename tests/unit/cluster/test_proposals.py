@@ -115,7 +115,7 @@ async def test_the_bytes_of_the_edge_are_checked_and_go_into_the_log_unchanged()
     host = FakeHost(APPLIED)
     unused: Any = None
     service = CoreService(unused, unused, unused)
-    service.serve(unused, driver(host), unused, {1: unused}, unused)
+    service.serve(unused, driver(host), unused, {1: unused}, unused, states=None, fence=None)
     # The version stands twice; serializing the command again would drop one.
     payload = command().SerializeToString() + log_pb2.Command(version=1).SerializeToString()
     requests = [

@@ -395,6 +395,7 @@ async def test_snapshot_fetches_max_is_how_many_packs_are_pulled_at_once(
         apply=nothing, packs=packs, held=DurablePacks(), clients=nothing, space=space,
         files=nothing, config=configured(snapshot_fetches_max=key),
         metrics=ClusterMetrics(CollectorRegistry()), on_fatal=lambda error: None,
+        is_damaged=lambda group: False,
     )  # fmt: skip
     progress = receiver._progress[GROUP] = core_pb2.CatchUpProgress()
     places = [

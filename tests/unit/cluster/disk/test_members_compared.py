@@ -231,7 +231,10 @@ async def test_a_node_tells_of_a_page_and_compares_what_differed_when_it_applied
         metrics=ClusterMetrics(CollectorRegistry()), pack_sources=lambda group, replica: [],
         files=nothing,
     )  # fmt: skip
-    maintenance.work(nothing)
+    assert maintenance.is_damaged(GROUP)  # until the states are watched
+    assert maintenance.is_in_doubt(GROUP)
+
+    maintenance.work(nothing, SimpleNamespace(left_s=float), backup=None)
     page = core_pb2.CoreVerifyRequest(fingerprints=True, limit=PAGE)
     told = (await maintenance.verify(page)).fingerprints
     assert [one.repository_id for one in told] == IDS[:PAGE]

@@ -180,10 +180,17 @@ async def test_a_snapshot_names_the_unstored_packs_and_its_sender_keeps_them(
         "metrics": ClusterMetrics(CollectorRegistry()),
     }
     space, founding = DiskReserve(replica.folder, 0, 0), log_pb2.Configuration()
-    source = SnapshotSource(**parts, founding=founding, space=space, monotonic=lambda: now_s)
+    source = SnapshotSource(
+        **parts,
+        founding=founding,
+        space=space,
+        is_in_doubt=lambda _: False,
+        monotonic=lambda: now_s,
+    )
     sweeper = Sweeper(
         **parts, host=replica, held=replica.held, wanted=lambda _: frozenset(), cut_log=None,
         retention=Retention(sweep=True, retired_s=0, quarantine_s=0), sent=source.pinned_files,
+        pause_left_s=lambda: 0, writes_base=lambda _: False,
     )  # fmt: skip
     assert (await source.open(peer_pb2.OpenSnapshotRequest(group=GROUP))).pack_count == 1
     replica.apply(stored(THREE))

@@ -86,7 +86,6 @@ class Disk:
         self.store = StateStore.open(self.layout)
         self.stored: list[bytes] = []
         self.actions = DiskActions(self.layout, lambda pack: self.stored.append(pack.digest))
-        self.store.sync_files = self.actions.sync
         self.store.apply_batch(self.log.entries[:-1], self.actions)
 
     def close(self) -> None:

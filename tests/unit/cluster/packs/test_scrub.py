@@ -219,7 +219,7 @@ def configured(
             metrics=ClusterMetrics(CollectorRegistry()), on_fatal=nothing,
             pack_sources=lambda group, replica: [], files=packs,
         )  # fmt: skip
-        maintenance.work(host)
+        maintenance.work(host, SimpleNamespace(left_s=float), backup=None)
         assert maintenance.scrub is not None
         repairs.append(maintenance._repair)
         return maintenance.scrub

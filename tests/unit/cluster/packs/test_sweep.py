@@ -85,6 +85,13 @@ class Replica(SweptReplica):
         return all(path.exists() for path in self.layout.retired_pack_paths(digest))
 
 
+def pause_of(folder, log_time_ms):
+    """Returns the pause of a sound node. It follows a `time.time` that is patched later."""
+    return DeletionPause(
+        folder, lambda: log_time_ms, lambda: time.time(), is_state_in_doubt=lambda: False
+    )
+
+
 @pytest.fixture
 def replica(tmp_path: Path) -> Iterator[Replica]:
     replica = Replica(tmp_path / "node")
@@ -136,7 +143,7 @@ def test_a_new_file_stays_if_the_clock_is_set_back_during_a_sweep(replica, monke
 def test_a_jump_does_not_make_a_running_copy_look_abandoned(replica, tmp_path, monkeypatch):
     replica.layout.copies.mkdir(exist_ok=True)
     (copy := replica.layout.copies / "new.tmp").touch()
-    replica.pause = DeletionPause(tmp_path, lambda: 0, lambda: time.time())
+    replica.pause = pause_of(tmp_path, 0)
     tomorrow = time.time() + 2 * 86_400
     monkeypatch.setattr(time, "time", lambda: tomorrow)
     replica.sweep()
@@ -152,7 +159,7 @@ def test_a_pause_keeps_all_but_what_was_purged(replica: Replica, tmp_path: Path)
     replica.commit(log_pb2.DeleteRepository(repository_id=REPOSITORY))
     replica.wait(2 * max(RETIRED_S, QUARANTINE_S))
     replica.cut()
-    replica.pause = DeletionPause(tmp_path, log_time_ms=lambda: 2**50)
+    replica.pause = pause_of(tmp_path, log_time_ms=2**50)
     assert replica.sweep() == 0
     replica.commit(log_pb2.PurgeRepository(repository_id=REPOSITORY))
     replica.cut()
@@ -163,7 +170,7 @@ def test_a_pause_keeps_all_but_what_was_purged(replica: Replica, tmp_path: Path)
 def test_a_pause_that_is_over_keeps_nothing(replica: Replica, tmp_path: Path) -> None:
     replica.stage(1)
     replica.wait(2 * QUARANTINE_S)
-    replica.pause = DeletionPause(tmp_path, log_time_ms=lambda: 0)
+    replica.pause = pause_of(tmp_path, log_time_ms=0)
     assert replica.sweep() == 2
 
 
@@ -827,7 +834,7 @@ def make_due(replica: Replica, kind: str) -> dict[str, Any]:
 )
 def test_files_wait_for_exactly_their_holds(replica: Replica, tmp_path: Path, kind, holds, hold):
     arguments = make_due(replica, kind)
-    replica.pause = DeletionPause(tmp_path, lambda: 2**50) if hold == "pause" else None
+    replica.pause = pause_of(tmp_path, 2**50) if hold == "pause" else None
     replica.writes_base = lambda group: hold == "base"
     replica.member_needs = 1 if hold == "member" else None
     is_held = hold in holds
@@ -841,7 +848,7 @@ def test_a_base_that_begins_during_the_sweep_keeps_its_files(replica: Replica, k
     arguments, cut_log = make_due(replica, kind), replica._cut_log
 
     async def begin_base(group, index):
-        replica.sweeper.writes_base = lambda group: True
+        replica.writes_base = lambda group: True
         await cut_log(group, index)
 
     replica._cut_log = begin_base

@@ -73,7 +73,7 @@ async def test_a_start_is_not_heard_when_a_later_one_was_let_in_during_its_hello
     transport = PeerTransport(
         replica_id="n1@d1", node="n1", cluster_id=CLUSTER, address="127.0.0.1:1",
         credentials=credentials_of("n1"), roster=Roster(list),
-        metrics=ClusterMetrics(CollectorRegistry()), disks=disks,
+        metrics=ClusterMetrics(CollectorRegistry()), disks=disks, on_wrong_disk=lambda *_: None,
     )  # fmt: skip
     inbox = Inbox()
     transport.start(inbox)

@@ -50,6 +50,7 @@ async def pull(source, node):
         packs=node.receiver, files=node.files, held=node.held, clients=node.clients,
         config=RaftConfig(),
         space=SimpleNamespace(check_new=int), metrics=node.metrics, on_fatal=pytest.fail,
+        is_damaged=lambda group: False,
     )  # fmt: skip
     progress = receiver._progress[GROUP] = core_pb2.CatchUpProgress()
     index = PACKS[0].header.index_digest

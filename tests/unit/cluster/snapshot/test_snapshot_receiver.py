@@ -93,6 +93,7 @@ async def test_snapshot_of_a_newer_format_or_another_group_is_not_received(
         replica_id="n2@d2", layouts={GROUP: layout}, stores=stores, locks={}, apply=nothing,
         packs=nothing, files=nothing, held=nothing, clients=clients, space=space,
         config=RaftConfig(), metrics=ClusterMetrics(CollectorRegistry()), on_fatal=fatal.append,
+        is_damaged=lambda group: False,
     )  # fmt: skip
     configuration = log_pb2.Configuration(replicas=[LEADER])
     with caplog.at_level(logging.WARNING):
@@ -128,6 +129,7 @@ async def test_packs_that_the_disk_lost_are_noticed_before_the_switch(tmp_path: 
         replica_id="n2@d2", layouts={GROUP: layout}, stores={}, locks={GROUP: asyncio.Lock()},
         apply=nothing, packs=nothing, files=nothing, held=held, clients=nothing, space=nothing,
         config=RaftConfig(), metrics=ClusterMetrics(CollectorRegistry()), on_fatal=fatal.append,
+        is_damaged=lambda group: False,
     )  # fmt: skip
 
     def run_on(group: int, errand: Callable[[Any], None]) -> Future[None]:
@@ -152,6 +154,7 @@ async def test_a_full_disk_waits_for_evictions_and_then_asks_for_the_snapshot() 
     source, evicted = Source(peer_pb2.SnapshotManifest()), asyncio.Event()
     parts: Any = dict.fromkeys(("layouts", "stores", "locks", "apply", "packs", "held", "on_fatal"))
     parts |= {"files": None, "clients": source, "space": SimpleNamespace(check_new=check_new)}
+    parts["is_damaged"] = lambda group: False
     metrics = ClusterMetrics(CollectorRegistry())
     receiver = SnapshotReceiver(replica_id="n2@d2", config=RaftConfig(), metrics=metrics, **parts)
 
@@ -177,6 +180,7 @@ async def test_no_load_or_eviction_changes_a_folder_during_the_switch(tmp_path: 
         replica_id="n2@d2", layouts=layouts, stores=stores, locks={}, apply=apply, packs=nothing,
         held=held, clients=nothing, space=nothing, config=RaftConfig(), metrics=metrics,
         files=nothing, on_fatal=pytest.fail,
+        is_damaged=lambda group: False,
     )  # fmt: skip
     seen = []
     staged: Any = SimpleNamespace(

@@ -144,8 +144,8 @@ async def test_a_write_that_outlasts_the_lease_is_unknown(start, clock):
         return Answer(Outcome.APPLIED, log_pb2.Result(done={}))
 
     service = CoreService(None, None, None)
-    service.serve(None, SimpleNamespace(propose=propose), None, {1: None}, None)
-    service.fence = asked(start(30))
+    driver = SimpleNamespace(propose=propose)
+    service.serve(None, driver, None, {1: None}, None, states=None, fence=asked(start(30)))
     push = command(transaction(update("refs/heads/main", 1)), 1, first_seen_ms=START_MS)
     request = core_pb2.ProposeRequest(
         group=1, timeout_ms=9000, encoded_command=push.SerializeToString()
