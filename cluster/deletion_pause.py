@@ -1,5 +1,8 @@
 """Pauses time-based deletion after the clock has jumped forward. Must not know what is deleted.
 
+After such a jump, recent data looks older than its retention, and would be deleted. The pause gives
+an operator an hour to correct the clock. Deletion also pauses while the node's state may be wrong.
+
 A node cannot tell a wrong clock from a long downtime, so both start the pause. The pause counts
 monotonic time while the node runs, and a restart continues it.
 """
@@ -61,11 +64,15 @@ class DeletionPause:
         return max(0, self._log_time_ms() - int(1000 * self._clock()))
 
     def left_s(self) -> float:
-        """Returns the rest of the pause, or 0. Ask after reading the time that a deletion uses."""
+        """Returns the rest of the pause, or 0.
+
+        Read the time that a deletion uses first, or a jump between the two would go unnoticed.
+        """
         after_jump_s = self._left_after_jump_s()
         return _PAUSE_S if self._is_state_in_doubt() else after_jump_s
 
     def _left_after_jump_s(self) -> float:
+        # The clock's offset from monotonic time changes when the clock jumps or the node was off.
         now = self._monotonic()
         before_s, self._offset_s = self._offset_s, self._clock() - now
         jump_s = max(self._offset_s - before_s, self.log_time_ahead_ms() / 1000)

@@ -1,12 +1,14 @@
 """Compacts this node's Raft logs: drops old entries that the states hold durably.
 
-Each replica cuts its own log by its own size, leader and followers alike. It also cuts a log that
-keeps the journal of all groups too long. This module decides when to cut; the engine decides how
-much (raft/snapshots.py). The state is synced on a thread of the pool; the cut itself is a short
-task on the Raft thread, and so is the removal of each segment that is no longer needed.
+Each replica compacts (*cuts*) its own log when that is long enough, leader and followers alike. The
+logs of all groups share one journal on disk, so it also cuts a short log that keeps an old journal
+segment from being deleted. This module decides when to cut; the engine decides how much
+(raft/snapshots.py). The state is synced on a thread of the pool; the cut itself is a short task on
+the Raft thread, and so is the removal of each segment that is no longer needed.
 
-Entries that a member lacks stay, within limits. They never hold back `cut_before`, which erases
-secrets and frees disk space.
+A *pin* is the oldest entry that somebody still needs: an outgoing snapshot, the backup, or a member
+that is behind. A cut stops at the oldest pin. A member's pin holds only within limits, and never
+against `cut_before`, which erases secrets and frees disk space. That member then gets a snapshot.
 """
 
 from __future__ import annotations
@@ -31,7 +33,8 @@ log = logging.getLogger(__name__)
 _POLL_INTERVAL_S = 1.0
 # Bounds the log's index in memory, and the Raft thread's passes over it.
 _CATCH_UP_ENTRIES_MAX = 300_000
-# Of the archive's limit. A longer journal would soon end the archive's pin, and risk a gap.
+# The share of backup.journal_bytes_max up to which entries are kept for members. At that limit the
+# backup loses its pin, and may get a gap.
 _ARCHIVE_SHARE_MAX = 0.75
 
 # The oldest entry of a group that the backup still needs.
@@ -80,8 +83,8 @@ class Compactor:
             await self.compact_due()
 
     def _sync_packs(self) -> None:
-        """Syncs packs early, so that a sync of the state, which must have these packs, does not
-        wait for many, and a start has few to write again."""
+        """Syncs recent small packs early. A sync of the state must sync them first, and a restart
+        must write the unsynced ones again, so both stay quick."""
         for group, store in sorted(self._stores.items()):
             sync_packs_now(self._layouts[group], store)
 
@@ -91,17 +94,19 @@ class Compactor:
         may_free = any(extent.journal_segments > 1 for extent in extents.values())
         for group, extent in extents.items():
             self._metrics.observe_log(group, extent)
-            kept = self._archive_pin(group, extent) if self._archive_pin else None
-            needed = self.member_pin(extent)
-            lacked = max(0, extent.last_index - needed) if needed else 0
+            archive_pin = self._archive_pin(group, extent) if self._archive_pin else None
+            member_pin = self.member_pin(extent)
+            lacked = max(0, extent.last_index - member_pin) if member_pin else 0
             self._metrics.raft_catch_up_entries.labels(group).set(lacked)
-            if any(pin is not None and pin <= extent.first_index for pin in (kept, needed)):
+            if any(
+                pin is not None and pin <= extent.first_index for pin in (archive_pin, member_pin)
+            ):
                 continue  # a cut would sync the state every second and drop nothing
             if self._is_due(extent) or await self._holds_back(group, extent):
-                await self._cut(group, extent, kept)
+                await self._cut(group, extent, archive_pin)
                 may_free = True
 
-        # Between two of these errands the Raft thread has a turn, with heartbeats and all else.
+        # One segment per task, so that the Raft thread can send heartbeats in between.
         while may_free and await asyncio.wrap_future(
             self._host.run_on(min(self._stores), lambda raft: raft.log.free_segment())
         ):
@@ -111,12 +116,12 @@ class Compactor:
         """Drops the entries before an index, however short the log is. Pinned entries stay."""
         extent = (await asyncio.wrap_future(self._host.extents()))[group]
         if extent.first_index < index:
-            kept = self._archive_pin(group, extent) if self._archive_pin else None
-            if kept == index - 1:
+            archive_pin = self._archive_pin(group, extent) if self._archive_pin else None
+            if archive_pin == index - 1:
                 # The archive has the entry at `index`, and pins the entry before only to compare
                 # logs. In a quiet group that pin would never move.
-                kept = index
-            await self._cut(group, extent, kept, index)
+                archive_pin = index
+            await self._cut(group, extent, archive_pin, index)
 
     async def settled_index(self, group: int) -> int:
         """Returns an index before which no restart, snapshot or backup needs the state."""
@@ -124,22 +129,26 @@ class Compactor:
         archived = self._archive_pin(group, extent) if self._archive_pin else None
         async with self._locks[group]:
             durable = await asyncio.to_thread(self._stores[group].sync)
-            pins = durable, self._pinned_index(group), archived and archived + 1  # as above
+            # The archive's pin is one entry before what it needs; see `cut_before`.
+            pins = durable, self._pinned_index(group), archived and archived + 1
         return min(pin for pin in pins if pin is not None)
 
     async def wipe_before(self, group: int, index: int) -> None:
-        """Takes the dropped entries before an index, and so their small packs, out of the journal's
-        files. Cuts the logs that keep those files; after a pin, a later call finishes the work."""
+        """Erases the dropped entries before an index, and the small packs in them, from the disk.
+
+        It also cuts the logs that still use the same journal files. If a pin prevents that, a later
+        call finishes the work.
+        """
         for _ in range(2):
             wiped = self._host.run_on(group, lambda raft: raft.log.wipe(index))
             for long_group, first_index in (await asyncio.wrap_future(wiped)).items():
                 await self.cut_before(long_group, first_index)
 
-    def member_pin(self, extent: LogExtent, unwanted: int = 0) -> int | None:
+    def member_pin(self, extent: LogExtent, drop_before: int = 0) -> int | None:
         """Returns the oldest entry to keep for members that are behind, if the limits allow it."""
         if not extent.needed_index or self._exceeded_limit(extent):
             return None
-        return max(extent.needed_index, extent.first_index, unwanted)
+        return max(extent.needed_index, extent.first_index, drop_before)
 
     def _exceeded_limit(self, extent: LogExtent) -> str:
         """Returns the limit that forbids keeping entries for members; empty if none does."""
@@ -161,16 +170,18 @@ class Compactor:
         )
 
     async def _cut(
-        self, group: int, extent: LogExtent, kept: int | None, unwanted: int = 0
+        self, group: int, extent: LogExtent, archive_pin: int | None, drop_before: int = 0
     ) -> None:
+        """Syncs the state, and drops old entries up to the oldest pin. The entries before
+        `drop_before` go even if they are recent, or a member lacks them."""
         async with self._locks[group]:
             loop = asyncio.get_running_loop()
             durable = await loop.run_in_executor(None, self._stores[group].sync)
-            pins = (self._pinned_index(group), kept, self.member_pin(extent, unwanted))
+            pins = (self._pinned_index(group), archive_pin, self.member_pin(extent, drop_before))
             pinned = min((pin for pin in pins if pin is not None), default=None)
             first = await asyncio.wrap_future(
                 self._host.run_on(
-                    group, lambda raft: raft.snapshots.compact(durable, pinned, unwanted)
+                    group, lambda raft: raft.snapshots.compact(durable, pinned, drop_before)
                 )
             )
         if first > extent.first_index:
@@ -180,7 +191,7 @@ class Compactor:
                 extra=fields(group=group, first_index=first, entries=first - extent.first_index),
             )
         if extent.first_index <= extent.needed_index < first:
-            reason = "removal of files" if first <= unwanted else self._exceeded_limit(extent)
+            reason = "removal of files" if first <= drop_before else self._exceeded_limit(extent)
             log.info(
                 "log compacted past a member, which may need a snapshot",
                 extra=fields(group=group, needed_index=extent.needed_index, reason=reason),

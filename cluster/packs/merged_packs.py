@@ -1,5 +1,9 @@
-"""Decides when a node without a tier frees the packs that merges replaced, before their retention
-ends. The sweep removes them; cluster/disk/DESIGN.md says who may still need one."""
+"""Frees disk space on a node without a tier, by deleting merged packs before their retention ends.
+
+A merge copies small packs into a larger one, so deleting them loses no object. But a running
+request, the backup or a follower that is still before the merge may read them. This module decides
+when to sweep, and up to which log entry. cluster/disk/DESIGN.md has the details.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +20,9 @@ from quorepo.storage.packs.pack_set import REMOVED_PACKS_S
 from quorepo.storage.processes.ticks import next_tick
 
 _POLL_INTERVAL_S = 0.5
-_TIME_SHARE_MAX = 0.02  # for rounds that no write waits for
+_TIME_SHARE_MAX = 0.02  # of the time, for sweeps that no write waits for
 _MARGIN_BYTES_MAX = 1024**3
-_NEEDED_WAIT_S = 6.0  # for the edge and the backup to report that they are past a merge
+_READERS_WAIT_S = 6.0  # for the edge and the backup to report that they are past a merge
 _WAIT_S_MAX = 18.0
 
 
@@ -37,8 +41,8 @@ class MergedPacks:
         self._archived_index = archived_index
         self.readers = core_pb2.PackReaders()  # the edge's last report
         self._waiters = 0
-        self._round_at = self._closed_at = -math.inf
-        self._are_left = False
+        self._swept_at = self._space_freed_at = -math.inf
+        self._found_merged_packs = False
 
     async def run(self) -> None:
         """Removes packs that merges have replaced whenever the disk is low on space, for ever."""
@@ -46,14 +50,14 @@ class MergedPacks:
         while True:
             await next_tick(_POLL_INTERVAL_S)
             began, margin = time.monotonic(), min(space.total_bytes() // 5, _MARGIN_BYTES_MAX)
-            if self._waiters or (began >= due_at and self._lacks(margin)):
-                removed, self._are_left = await self._sweeper.sweep_merged(
+            if self._waiters or (began >= due_at and self._lacks_space(margin)):
+                removed, self._found_merged_packs = await self._sweeper.sweep_merged(
                     self._group, self._index_max(), self.readers.counters
                 )
-                self._round_at, ended = began, time.monotonic()
+                self._swept_at, ended = began, time.monotonic()
                 due_at = began + (ended - began) / _TIME_SHARE_MAX
                 if removed:  # a file keeps its space until every process has closed it
-                    self._closed_at = ended + REMOVED_PACKS_S + 2
+                    self._space_freed_at = ended + REMOVED_PACKS_S + 2
 
     async def reclaim_space(self, size_bytes: int) -> None:
         """Waits until so many bytes fit above the reserve, or no more space is likely to come."""
@@ -61,15 +65,15 @@ class MergedPacks:
         self._waiters += 1
         self._space.drop_measurement()  # the writer has measured later than this process
         try:
-            while self._lacks(size_bytes) and (now := time.monotonic()) < began + _WAIT_S_MAX:
-                may_go = self._are_left and now < began + _NEEDED_WAIT_S
-                if self._round_at >= began and not may_go and now >= self._closed_at:
+            while self._lacks_space(size_bytes) and (now := time.monotonic()) < began + _WAIT_S_MAX:
+                may_free_more = self._found_merged_packs and now < began + _READERS_WAIT_S
+                if self._swept_at >= began and not may_free_more and now >= self._space_freed_at:
                     return
                 await asyncio.sleep(_POLL_INTERVAL_S / 5)
         finally:
             self._waiters -= 1
 
-    def _lacks(self, size_bytes: int) -> bool:
+    def _lacks_space(self, size_bytes: int) -> bool:
         space = self._space
         return space.low() or space.free_bytes() - size_bytes < space.reserve_bytes
 

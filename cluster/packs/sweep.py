@@ -1,29 +1,33 @@
 """Removes files that are no longer needed, after their retention.
 
     upload-*.tmp, *.tmp    uploads and half-received packs whose process died
-    quarantine/<digest>    packs whose transaction never came, was refused, or was applied twice;
-                           halves of packs too
+    quarantine/<digest>    *staged* packs whose transaction never came, was refused, or was applied
+                           twice; also a pack or an index without the other
     retired/               deleted repositories and packs that consolidation or a prune removed
     lfs/                   LFS files whose entry never came, or that no repository has any more
-    copies/                copies of files without free links, once no repository uses them
+    copies/                copies of files that reached the limit of hard links, once unused
 
-It never removes a pack that the pack table names and no tier has, that an entry in this node's
-journal names (replaying or sending it needs the pack: cluster/DESIGN.md, invariant 2), or that a
-snapshot on its way waits for. What the journal names is read from the journal, in pieces, on the
-Raft thread; the last check and the removal from `DurablePacks` are one task there, so that no entry
-comes between. A file that is staged again meanwhile is another file, and stays.
+Invariant: it never removes a pack that is still referenced (cluster/DESIGN.md, invariants 2 and 5)
+- by the state's pack table, unless the tier has the pack,
+- by an entry in this node's log, because replaying or sending that entry needs the pack, or
+- by a snapshot in transit.
 
-The search starts from the files that may go, and asks the state about each. So it reads neither the
-rows nor the folders of the other repositories, and a file that a listing misses merely stays.
-It lists many deleted repositories only once a day (`TombstoneWatch`).
-Any LFS file may go, so the sweep asks about all of them, one folder at a time.
+A sweep has three steps:
 
-The log of a quiet cluster would name its packs for months. So when files wait, the sweep drops
-the log entries that are older than the retention. A purged repository has no retention, and the log
-is compacted up to the purge. The same holds for an `EndRetention`.
+1. It lists the files that may go, and asks the state about each. So it reads neither the rows nor
+   the folders of the other repositories, and a file that a listing misses merely stays. Any LFS
+   file may go, so it asks about all of them. It lists many deleted repositories only once a day
+   (`TombstoneWatch`).
+2. If it finds files, it compacts (*cuts*) the log up to the retention, because the log of a quiet
+   cluster would reference them for months. A purge or an `EndRetention` leaves no retention, so the
+   log is cut up to that entry.
+3. It scans the rest of the log, and deletes the files that no entry references. The last check and
+   the removal from `DurablePacks` are one task on the Raft thread, so that no entry comes between.
+   A file that is uploaded again meanwhile has another inode, and stays.
 
-While this node writes a base of the backup, no retention ends. The sweep asks about that after its
-search, because a base that begins later copies a state that no longer needs the files found.
+While this node writes a *base* (a snapshot for the backup), no retention ends: the base still reads
+the files of an earlier state. The sweep checks for a base after its search, because one that begins
+later copies a state that no longer needs the files found. cluster/DELETION.md lists all such holds.
 """
 
 from __future__ import annotations
@@ -85,8 +89,8 @@ _INTERVAL_S = 600.0
 _PURGE_POLL_S = 5.0
 _UPLOAD_AGE_S_MIN = 3600.0
 _ENTRY_AGE_S_MIN = 60.0  # or one interval, if that is shorter
-_READ_BYTES = 256 * 1024  # of the log, per errand on the Raft thread
-_PAGE_ITEMS = 1000  # per query, and per errand on the Raft thread
+_READ_BYTES = 256 * 1024  # of the log, per task on the Raft thread
+_PAGE_ITEMS = 1000  # per query, and per task on the Raft thread
 _SWEPT = ".swept.tmp"
 _BASE = "a base of the backup"
 _WAIT_WARNING_S = 3600.0  # until the first warning, and between two
@@ -204,8 +208,10 @@ class Sweeper:
             await self.sweep(group)
 
     async def sweep(self, group: int, replaced_s_max: float | None = None) -> int:
-        """Removes a group's unneeded files and folders, and returns their number. `replaced_s_max`
-        shortens the retention of removed packs, and the log is cut for them."""
+        """Removes a group's unneeded files and folders, and returns their number.
+
+        `replaced_s_max` shortens the retention of the packs that a merge or a prune has replaced.
+        """
         loop = asyncio.get_running_loop()
         if not self._retention.sweep:
             layout = self._layouts[group]
@@ -238,8 +244,8 @@ class Sweeper:
                 found = await asyncio.to_thread(
                     self._find, group, first_index, replaced_ms, *self._times(group)
                 )
-                if found and await self._awaits_base(group):
-                    found = await self._despite_base(group, first_index, found)
+                if found and await self._is_base_running(group):
+                    found = await self._removable_during_base(group, first_index, found)
                 if not found:
                     break
                 if first_index == extent.first_index:
@@ -253,11 +259,13 @@ class Sweeper:
         self._waits = {k: at for k, at in self._waits.items() if k[0] != group or at[1] >= began}
         return removed
 
-    async def _awaits_base(self, group: int) -> bool:
+    async def _is_base_running(self, group: int) -> bool:
         return await asyncio.to_thread(self._writes_base, group)
 
-    async def _despite_base(self, group: int, first_index: int, due: list[_Found]) -> list[_Found]:
-        """Returns what may go during a base: purged and erased files, and staged packs."""
+    async def _removable_during_base(
+        self, group: int, first_index: int, due: list[_Found]
+    ) -> list[_Found]:
+        """Returns what may go while a base is written: purged or erased files, and staged packs."""
         found = await asyncio.to_thread(self._find, group, first_index, 0, 0, 0.0)
         found += [item for item in due if item.kind == "quarantine"]
         if len(found) < len(due):
@@ -265,7 +273,7 @@ class Sweeper:
         return found
 
     def held_by_base_s(self) -> float:
-        """Returns for how long every sweep up to the last one has left files for a base."""
+        """Returns for how long a running base has kept the sweep from deleting files, or 0."""
         waits = (at for (_, cause), at in self._waits.items() if cause == _BASE)
         return max((last - first for first, last in waits), default=0.0)
 
@@ -294,7 +302,7 @@ class Sweeper:
 
         def query(connection: sqlite3.Connection) -> list[_Found]:
             found = {
-                row: list(_of_evicted(connection, layout, *row[:2]))
+                row: list(_find_evicted(connection, layout, *row[:2]))
                 for row in rows - done
                 if row[2] <= index
             }
@@ -305,15 +313,15 @@ class Sweeper:
             found = await read(query)
         if not found:
             return 0
-        # Only up to the entries that brought the files, which have mostly left the log already.
-        # An eviction must not cost an absent member a snapshot.
+        # Cut the log only up to the entries that added these files, and keep what an absent member
+        # lacks. A routine eviction must not force that member to install a snapshot.
         pin = self._member_pin((await asyncio.wrap_future(self._host.extents()))[group])
         digests = {digest for item in found for digest in item.digests}
         if await self.cut_behind(group, digests, pin):
             self._note_wait(group, "a member that is down or behind")
         async with self._locks[group]:
             found = await read(query)
-            if await self._awaits_base(group):
+            if await self._is_base_running(group):
                 self._note_wait(group, _BASE)
                 return 0
             return await self._sweep_found(group, found)
@@ -349,12 +357,12 @@ class Sweeper:
         """Removes the packs that merges up to entry `index_max` replaced, whatever their retention,
         and cuts the log for them. `read_counters` has the oldest revision in use, by repository.
 
-        Returns how many files went, and whether there were merged packs at all.
+        Returns how many files were removed, and whether there were merged packs at all.
         """
         layout = self._layouts[group]
 
         def find(index_max: int) -> tuple[list[_Found], int, bool]:
-            retired = retired_packs(layout)  # before the state is read, which then knows why
+            retired = retired_packs(layout)  # first, so that the state read below has their removal
             query = functools.partial(merged_packs, among=retired)
             merged = self._stores[group].read("reading merges of", query) if retired else {}
             found, cut_at = [], 0
@@ -376,7 +384,7 @@ class Sweeper:
             # A snapshot in transit holds the cut back, and may name what later merges replaced.
             extent = (await asyncio.wrap_future(self._host.extents()))[group]
             found, _, _ = await asyncio.to_thread(find, min(index_max, extent.first_index))
-            may_go = found and not await self._awaits_base(group)
+            may_go = found and not await self._is_base_running(group)
             removed = await self._sweep_found(group, found) if may_go else 0
         if removed:
             log.info(
@@ -386,8 +394,8 @@ class Sweeper:
         return removed, True
 
     async def cut_behind(self, group: int, digests: set[bytes], pin: int | None = None) -> bool:
-        """Cuts the log behind the last entry that names one of the packs, as far as it may. Returns
-        whether `pin` has kept such an entry."""
+        """Drops the log's entries up to the last one that adds one of the packs, but none from
+        index `pin` on. Returns whether `pin` has kept such an entry."""
         named, _ = await self.named_by_log(group)
         if last := max((named.get(digest, 0) for digest in digests), default=0):
             await self._cut_log(group, min(last + 1, pin or last + 1))
@@ -416,7 +424,9 @@ class Sweeper:
         await asyncio.to_thread(store.read, "checking removals of", check)
 
         elsewhere = await asyncio.to_thread(
-            store.read, "looking for other copies in", functools.partial(_staying, layout, found)
+            store.read,
+            "looking for other copies in",
+            functools.partial(_with_other_copies, layout, found),
         )
 
         def let_go(page: list[_Found], scanned: int) -> Awaitable[list[_Found]]:
@@ -430,34 +440,41 @@ class Sweeper:
             kept.update(named)
             page = await let_go(_without(found[start : start + _PAGE_ITEMS], kept), scanned)
             removed += await asyncio.to_thread(self._remove, layout, page)
-        clock = functools.partial(self._earliest, self._times(group)[1])
+        clock = functools.partial(self._aging_time_s, self._times(group)[1])
         return removed + await asyncio.to_thread(sweep_copies, layout.copies, clock)
 
-    # ---- what there is; on a thread
+    # ---- finding unused files; on a thread
 
-    def _earliest(self, began_s: float) -> float:
+    def _aging_time_s(self, began_s: float) -> float:
         """Returns the time by which files age. If the clock is set back during a search, files
         that are still being written would look old by the time of its start."""
         return min(began_s, self._clock())
 
     def _sweep_uploads(self, layout: GroupLayout, group: int, now_s: float) -> int:
-        clock = functools.partial(self._earliest, now_s)
+        clock = functools.partial(self._aging_time_s, now_s)
         uploads = sweep_uploads(layout, group, _UPLOAD_AGE_S_MIN, clock)
         return uploads + sweep_copies(layout.copies, clock)
 
     def _find(
         self, group: int, first_index: int, replaced_ms: int, log_ms: int, now_s: float
     ) -> list[_Found]:
+        """Returns the files that the state no longer needs. Also deletes old temporary files.
+
+        Args:
+            first_index: the entries before it count as dropped from the log.
+            replaced_ms: packs that were replaced before this log time go despite their retention.
+            log_ms, now_s: the present, as `_times` returns it.
+        """
         layout, store = self._layouts[group], self._stores[group]
         self._sweep_uploads(layout, group, now_s)
         for folder in (layout.retired_pack_folder, *lfs_folders(layout)):
             _finish_removals(folder)
 
         def staged_s() -> float:
-            return self._earliest(now_s) - self._retention.quarantine_s
+            return self._aging_time_s(now_s) - self._retention.quarantine_s
 
         staged = _staged(layout.quarantine, staged_s)
-        retired = retired_packs(layout)  # before the state is read, which then knows why
+        retired = retired_packs(layout)  # first, so that the state read below has their removal
         retention_ms = int(1000 * self._retention.retired_s)
 
         def query(connection: sqlite3.Connection) -> list[_Found]:
@@ -466,7 +483,7 @@ class Sweeper:
                 _Found("quarantine", frozenset({digest}), tuple(files))
                 for digest, files in staged.items()
                 if not _must_stay(connection, digest, horizon_ms)
-                or _is_in_force(connection, layout, digest)  # the staged files are a duplicate
+                or _has_live_copy(connection, layout, digest)  # the staged files are a duplicate
             ]
             removed_ms = max(horizon_ms, replaced_ms)
             kept = kept_removed_packs(connection, removed_ms, first_index) if retired else set()
@@ -475,13 +492,13 @@ class Sweeper:
                     pack, index = layout.retired_pack_paths(digest)
                     files = with_inodes(index, pack)
                     found.append(_Found("retired pack", frozenset({digest}), files))
-            found += _of_lfs(connection, layout, horizon_ms, first_index, staged_s)
-            found += _of_damaged(connection, layout, first_index)
-            return [*found, *self._of_deleted(connection, group, horizon_ms, first_index)]
+            found += _find_lfs_files(connection, layout, horizon_ms, first_index, staged_s)
+            found += _find_damaged(connection, layout, first_index)
+            return [*found, *self._find_deleted(connection, group, horizon_ms, first_index)]
 
         return store.read("looking for what may be swept in", query)
 
-    def _of_deleted(
+    def _find_deleted(
         self, connection: sqlite3.Connection, group: int, horizon_ms: int, first_index: int
     ) -> Iterator[_Found]:
         """Yields the folders of the repositories that were permanently deleted, or purged."""
@@ -489,7 +506,7 @@ class Sweeper:
         candidates = watch.begin(connection, horizon_ms, self._stores[group].generation)
         waiting, checked = set[str](), 0
         # Forks have the same packs, and each search may pass all deleted forks.
-        is_in_force = functools.cache(functools.partial(_is_in_force, connection, layout))
+        has_live_copy = functools.cache(functools.partial(_has_live_copy, connection, layout))
         if candidates is None:
             _finish_removals(layout.retired)
             retired = names_in(layout.retired, ".git")
@@ -503,7 +520,7 @@ class Sweeper:
                 set(deleted_before(connection, page, horizon_ms)),
             )
             purged = {key for key, index in purges.items() if index <= first_index}
-            # A round that ignores retentions must not forget those that have ended.
+            # In a pause nothing counts as old, so all candidates must stay on the watch list.
             waiting.update(purges, old if candidates is None else page)
             checked += len(page)
             for key in (
@@ -511,12 +528,12 @@ class Sweeper:
             ):
                 folder = layout.retired / f"{key}.git"
                 digests = _digests_in(folder / "objects" / "pack")
-                if key in purged:  # an entry that names such a pack finds the other link
-                    digests = {one for one in digests if not is_in_force(one)}
+                if key in purged:  # the log can read a shared pack from a live fork's folder
+                    digests = {one for one in digests if not has_live_copy(one)}
                 yield _Found("retired repository", frozenset(digests), folder=folder)
         watch.end(waiting, checked)
 
-    # ---- what the journal names; on the Raft thread, in pieces
+    # ---- finding the packs that the log references; on the Raft thread, in small steps
 
     async def named_by_log(self, group: int, scanned: int = 0) -> tuple[dict[bytes, int], int]:
         """Scans the log after index `scanned`.
@@ -548,7 +565,7 @@ class Sweeper:
                 self._held.discard(raft.group, digest)
         return found
 
-    # ---- the end; on a thread
+    # ---- deleting; on a thread
 
     def _remove(self, layout: GroupLayout, found: Iterable[_Found]) -> int:
         removed = 0
@@ -569,7 +586,7 @@ def _finish_removals(folder: Path) -> None:
         shutil.rmtree(half) if half.is_dir() else half.unlink()
 
 
-def _of_damaged(
+def _find_damaged(
     connection: sqlite3.Connection, layout: GroupLayout, first_index: int
 ) -> Iterator[_Found]:
     """Yields the damaged copies of purged and erased packs."""
@@ -583,7 +600,7 @@ def _of_damaged(
             yield _Found("retired pack", frozenset(), with_inodes(copy))
 
 
-def _of_evicted(
+def _find_evicted(
     connection: sqlite3.Connection, layout: GroupLayout, repository_id: str, deleted_ms: int
 ) -> Iterator[_Found]:
     """Yields the remaining files of an evicted repository."""
@@ -592,7 +609,7 @@ def _of_evicted(
 
     if (folder := layout.retired / f"{repository_id}.git").exists():
         digests = _digests_in(folder / "objects" / "pack")
-        only_here = (one for one in digests if not _is_in_force(connection, layout, one))
+        only_here = (one for one in digests if not _has_live_copy(connection, layout, one))
         yield _Found("retired repository", frozenset(only_here), folder=folder)
     packs, oids = unshared_files(connection, repository_id, deleted_ms)
     for digest in packs:
@@ -601,19 +618,22 @@ def _of_evicted(
     for oid in oids:
         with contextlib.suppress(FileNotFoundError):
             status = (path := layout.lfs_path(oid)).stat()
-            if _changed_s(path, status) <= deleted_ms / 1000:  # else it waits for a new entry
+            if _changed_s(path, status) <= deleted_ms / 1000:  # else it was uploaded again
                 yield _Found("LFS file", frozenset({lfs_name(oid)}), ((path, status.st_ino),))
 
 
-def _of_lfs(
+def _find_lfs_files(
     connection: sqlite3.Connection,
     layout: GroupLayout,
     horizon_ms: int,
     first_index: int,
     staged_s: Callable[[], float],
 ) -> Iterator[_Found]:
-    """The LFS files that no repository needs. A file that was written after Unix time `staged_s`
-    may wait for its entry, unless a purge or an erasure has removed it since."""
+    """Yields the LFS files that no repository needs.
+
+    A file that was written after Unix time `staged_s` stays, because its log entry may be yet to
+    come. That does not apply if a purge or an erasure has removed it since.
+    """
     for folder in lfs_folders(layout):
         oids = list(lfs_oids_in(folder))
         for oid, purged_ms in disposable_lfs_files(
@@ -629,8 +649,8 @@ def _of_lfs(
 def _must_stay(connection: sqlite3.Connection, digest: bytes, horizon_ms: int) -> bool:
     """Whether the sweep must keep a pack that lies outside the repositories' folders.
 
-    Eviction never finds it there, so it goes once the tier has it, even if a cold fork still names
-    it.
+    The evictor never looks there. So the sweep removes such a pack once the tier has it, even if
+    an evicted fork still references it.
     """
     return is_needed(connection, digest, horizon_ms) and not stored_among(connection, [digest])
 
@@ -639,31 +659,31 @@ def _without(found: Iterable[_Found], kept: set[bytes]) -> list[_Found]:
     return [item for item in found if item.digests.isdisjoint(kept)]
 
 
-def _is_in_force(connection: sqlite3.Connection, layout: GroupLayout, digest: bytes) -> bool:
-    """Whether a living repository has the pack in its set, and both files in its folder."""
+def _has_live_copy(connection: sqlite3.Connection, layout: GroupLayout, digest: bytes) -> bool:
+    """Whether a live repository uses the pack, and has both of its files in its own folder."""
     holders = pack_holders(connection, digest, deleted_too=False)
-    return any(_are_there(layout.pack_paths(holder, digest)) for holder in holders)
+    return any(_all_exist(layout.pack_paths(holder, digest)) for holder in holders)
 
 
-def _staying(
+def _with_other_copies(
     layout: GroupLayout, found: Sequence[_Found], connection: sqlite3.Connection
 ) -> set[bytes]:
-    """The found packs that are also in a repository that stays, such as a deleted fork."""
+    """Returns the found packs that a remaining repository also has, such as a deleted fork."""
     going = {item.folder.stem for item in found if item.folder}
     return {
         digest
         for digest in {digest for item in found for digest in item.digests}
         if any(
-            _are_there(paths(holder, digest))
+            _all_exist(paths(holder, digest))
             for holder in pack_holders(connection, digest)
             if holder not in going
-            # The first again, because apply may undelete the repository in between.
+            # The live folder twice, because apply may undelete the repository in between.
             for paths in (layout.pack_paths, layout.deleted_pack_paths, layout.pack_paths)
         )
     }
 
 
-def _are_there(paths: Iterable[Path]) -> bool:
+def _all_exist(paths: Iterable[Path]) -> bool:
     return all(path.exists() for path in paths)
 
 
@@ -727,6 +747,7 @@ def _digest_of(text: str) -> bytes | None:
 
 
 def with_inodes(*paths: Path) -> tuple[tuple[Path, int], ...]:
+    """Returns the existing paths with their inodes, as `remove_files` takes them."""
     found = []
     for path in paths:
         with contextlib.suppress(FileNotFoundError):
@@ -735,7 +756,7 @@ def with_inodes(*paths: Path) -> tuple[tuple[Path, int], ...]:
 
 
 def remove_files(files: Iterable[tuple[Path, int]]) -> int:
-    """Removes files that are still the ones that were found."""
+    """Removes each file unless its inode has changed. Returns how many were removed."""
     removed = 0
     for path, inode in files:
         aside = path.with_name(path.name + _SWEPT)
@@ -768,12 +789,12 @@ def sweep_uploads(
     for path in sorted(layout.quarantine.glob("*.tmp")):
         try:
             status = path.stat()
-            # A link that apply is just making of an old pack is as old as that by its bytes only.
+            # By ctime too: a link that apply has just made to an old pack has that pack's mtime.
             if _changed_s(path, status) <= clock() - age_s_min:
                 path.unlink()
                 removed += 1
         except FileNotFoundError:
-            continue  # its owner was quicker
+            continue  # its writer has renamed or removed it
     if removed:
         log.info("abandoned uploads removed", extra=fields(group=group, files=removed))
     return removed

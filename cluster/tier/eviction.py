@@ -1,4 +1,13 @@
-"""Frees disk space by rules E1 to E4 of DESIGN.md, evicting the least recently used files first."""
+"""Frees disk space by deleting local files that the tier (an object store) also has.
+
+The least recently used *unit* goes first: all packs of a repository, or one LFS file. A later read
+loads it from the tier again. A file is evicted only if all of these rules of DESIGN.md hold:
+
+E1. The state on this disk durably records that the tier has the file.
+E2. Neither this node's log nor a snapshot in transit references it.
+E3. No request holds a lease on its unit.
+E4. This node has just downloaded and verified the tier's copy.
+"""
 
 from __future__ import annotations
 
@@ -36,15 +45,15 @@ _POLL_INTERVAL_S = 0.5
 _RETRY_S = 5.0
 _UNITS_MAX = 200  # in one round, which reads the journal and syncs the state
 _ROUND_BYTES_MAX = 256 * 1024**2  # a round frees nothing until it has read all its copies
-_PROOF_S = 60.0  # for a file that was read, and had to stay
-_PROOFS_MAX = 100_000
+_VERIFIED_S = 60.0  # a verified file that could not be evicted is not downloaded again so soon
+_VERIFIED_MAX = 100_000
 _LISTING_AGE_S_MAX = 600.0
 _LISTING_SHARE_MAX = 0.02  # of the time, while nothing can be evicted
 _AWAITED_SHARE_MAX = 0.5  # the same while a load waits for space
 _SWEEP_INTERVAL_S = 60.0
 _REPLACED_KEPT_S = 3600.0  # for readers that began before the replacement
 _REPLACED_KEPT_S_MIN = 10.0  # when nothing else can go: a reader's retry is better than a full disk
-_PASSING = {*NO_SPACE, errno.EMFILE, errno.ENFILE}  # any other error of the disk ends the core
+_TRANSIENT_ERRORS = {*NO_SPACE, errno.EMFILE, errno.ENFILE}  # any other OSError ends the core
 _NOTHING_CAN_GO = "its files are in use, or not stored yet, or the log still needs them"
 
 _Sizes = dict[bytes, int]  # of files, by name
@@ -65,7 +74,7 @@ class Evictor:
         self.awaited_bytes = 0  # that loads and writes wait for
         self.promised_bytes = 0  # that earlier downloads had yet to write at a waiter's last check
         self.is_evicting = False  # a round has chosen its files; reading their copies takes time
-        self._proven: TTLCache[bytes, None] = TTLCache(_PROOFS_MAX, _PROOF_S, time.monotonic)
+        self._verified: TTLCache[bytes, None] = TTLCache(_VERIFIED_MAX, _VERIFIED_S, time.monotonic)
         self._is_exhausted = False  # the last round found nothing that could go
         self._queue: list[tuple[float, Unit]] = []  # the least recently used unit last
         self._listed_at = self._swept_at = self._last_resort_at = -math.inf
@@ -74,18 +83,20 @@ class Evictor:
     async def run(self) -> None:
         """Evicts files whenever the disk is low on space, for ever."""
         disk = self._disk
-        # The edge may count on leases of the core before this one.
-        patient_until = time.monotonic() + LEASE_S
+        # The edge may still hold leases that the core granted before its restart.
+        old_leases_end_at = time.monotonic() + LEASE_S
         while True:
             await next_tick(_POLL_INTERVAL_S)
-            if time.monotonic() < patient_until and not (self.awaited_bytes or disk.space.low()):
+            if time.monotonic() < old_leases_end_at and not (
+                self.awaited_bytes or disk.space.low()
+            ):
                 continue
             try:
                 while (lacking := self._lacking_bytes()) > 0:
                     if not await self._round(lacking):
                         break
-            except Exception as error:  # the node serves without evictions, so it must live on
-                if isinstance(error, OSError) and error.errno not in _PASSING:
+            except Exception as error:  # the node can serve without evictions, so it keeps running
+                if isinstance(error, OSError) and error.errno not in _TRANSIENT_ERRORS:
                     raise
                 is_ours = isinstance(error, QuorepoError)
                 problem = error.message if isinstance(error, QuorepoError) else "see its log"
@@ -166,7 +177,7 @@ class Evictor:
             self._listed_at = time.monotonic()
             self._listing_s = self._listed_at - now
 
-    # ---- which units; on a thread
+    # ---- choosing the units; on a thread
 
     def _list(self) -> list[tuple[float, Unit]]:
         layout = self._disk.layout
@@ -201,7 +212,7 @@ class Evictor:
                     files[unit] = {lfs_name(unit): layout.lfs_path(unit).stat().st_size}
         return files
 
-    # ---- the rules
+    # ---- checking the rules, and deleting
 
     async def _evict(self, units: Mapping[Unit, _Sizes]) -> tuple[int, str]:
         """Evicts the units' files where that is safe. Returns the bytes, and why a file stayed."""
@@ -209,64 +220,66 @@ class Evictor:
         owners = {name: unit for unit, sizes in units.items() for name in sizes}
         names = set(owners)
 
-        def keep_only(going: set[bytes], otherwise: str) -> None:
+        def evict_only(going: set[bytes], otherwise: str) -> None:
+            """Drops all other candidates, and notes the first reason for which a file stays."""
             nonlocal why
             why = why or (otherwise if names - going else "")
             names.intersection_update(going)
 
         stored = await disk.read(functools.partial(stored_among, names=names))
-        keep_only({file.digest for file in stored}, "a file is not stored yet")
+        evict_only({file.digest for file in stored}, "a file is not stored yet")
         if not names:
             return 0, why
-        keep_only(
-            await self._seen_in_the_tier(stored, owners), "the store has no sound copy of a file"
+        evict_only(
+            await self._verify_in_tier(stored, owners), "the store has no sound copy of a file"
         )
         for unit in {owners[name] for name in names}:
             if isinstance(unit, str):
                 await disk.disk_threads.read(prepare_listings, disk.reader, disk.layout, unit)
         await self._sweeper.cut_behind(disk.group, names)
         async with self._lock, contextlib.AsyncExitStack() as stack:
-            # Read again, because the cut may have taken a new push of a file that was released.
+            # Read again: the tier may have released a file since, and the cut may have dropped the
+            # entry that pushed it again. This disk's copy would then not be stored.
             stored = await disk.read(functools.partial(stored_among, names=names))
-            keep_only({file.digest for file in stored}, "a file is not stored yet")
+            evict_only({file.digest for file in stored}, "a file is not stored yet")
             await asyncio.to_thread(disk.sync_state)  # E1
             journal = await self._sweeper.named_by_log(disk.group)
             # Only now, because a long journal takes seconds, and each lease waits for this lock.
             await stack.enter_async_context(disk.evicting)
             idle = {unit: sizes for unit, sizes in units.items() if not disk.leases.is_used(unit)}
-            keep_only({name for sizes in idle.values() for name in sizes}, "it is in use")  # E3
+            evict_only({name for sizes in idle.values() for name in sizes}, "it is in use")  # E3
             paths = [disk.layout.lfs_path(unit) for unit in idle if isinstance(unit, bytes)]
             inodes = dict(await asyncio.to_thread(with_inodes, *paths))
             why_named = "the log still needs a file, for the backup or for a lagging node"
-            keep_only(await self._sweeper.let_go(disk.group, names, *journal), why_named)  # E2
+            evict_only(await self._sweeper.let_go(disk.group, names, *journal), why_named)  # E2
             evicted = await disk.disk_threads.write(self._unlink, idle, names, inodes)
         for name in names:
-            self._proven.pop(name, None)
+            self._verified.pop(name, None)
         return evicted, why
 
-    async def _seen_in_the_tier(
+    async def _verify_in_tier(
         self, files: Sequence[log_pb2.PackAddition], owners: Mapping[bytes, Unit]
     ) -> set[bytes]:
-        """Returns the files that are sound in the tier (rule E4); uploads bad ones again first."""
+        """Returns the files that are intact in the tier (rule E4); uploads bad ones again first."""
         disk, stores = self._disk, self._disk.stores
         if (tier := await disk.read(tier_of)) is None:
             raise Unavailable("the tier is not enabled")
         await disk.check_threads.read(stores.check, tier.tier_id, self._cluster_id)
         await disk.check_threads.read(stores.note_position, self._cluster_id, tier)
-        unread = {file.digest for file in files if file.digest not in self._proven}
+        unread = {file.digest for file in files if file.digest not in self._verified}
 
-        def is_there(file: log_pb2.PackAddition) -> bool:
+        def verify(file: log_pb2.PackAddition) -> bool:
             is_sound = stores.has_copy(file, read=file.digest in unread)
             return is_sound or stores.heal(file, self._paths(owners, file.digest))
 
-        checks = [asyncio.create_task(disk.check_threads.read(is_there, one)) for one in files]
+        checks = [asyncio.create_task(disk.check_threads.read(verify, one)) for one in files]
         try:
             seen = await asyncio.gather(*checks)
         finally:  # after a failure, thousands of checks would each wait for the store's timeout
             for check in checks:
                 check.cancel()
         sound = {file.digest for file, is_seen in zip(files, seen, strict=True) if is_seen}
-        self._proven.update(dict.fromkeys(sound & unread))
+        self._verified.update(dict.fromkeys(sound & unread))
         return sound
 
     def _paths(self, owners: Mapping[bytes, Unit], name: bytes) -> Sequence[Path]:

@@ -1,4 +1,17 @@
-"""Deletes unneeded files from the tier, by the rules D1 to D6 of DESIGN.md.
+"""Deletes the files that the cluster no longer needs from the tier (`quorepo tier expire`).
+
+The tier may hold a file's last copy, so two things must be ruled out. A push may need the file
+again during the run. And another cluster may need it: a restored one, or a *twin*, which has the
+same id because it was started from copied disks. The rules of DESIGN.md prevent both:
+
+D1. Mark the unneeded copies, so that no later upload relies on them.
+D2. Propose `Release`. It removes the state's rows of the files that are still unneeded, and raises
+    the *epoch*, which makes the uploads that are already running fail.
+D3. Check again that no other cluster is registered in the tier.
+D4. Delete the marked copies of the files that now have no row.
+D5. Refuse if the tier records a later *position* (epoch and number of stored files) than this
+    cluster's own. Only a twin can have written it.
+D6. Refuse if another cluster's node answers a *roll call*, which is made through the store.
 
 Only an operator's command runs this.
 """
@@ -32,7 +45,7 @@ class Unneeded:
     """The objects that one `tier expire` run would delete from the store."""
 
     files: dict[bytes, dict[str, list[Listed]]]  # the pieces of each copy; a row may have no copy
-    leftovers: list[str]  # of killed writers and callers, and old positions
+    leftovers: list[str]  # unfinished uploads, old roll calls and old positions
 
     def size_bytes(self, names: Iterable[bytes]) -> int:
         copies = (pieces for name in names for pieces in self.files[name].values())
@@ -64,16 +77,16 @@ class Expiry:
         store.refuse_backup()
         self._store, self._own, self._wait_s = store, own, wait_s
         self._cluster_id = own.cluster_id
-        self._silent: set[str] = set()  # for whom a roll call has passed
-        self.retained: set[bytes] = set()  # unneeded files that the bucket does not give up yet
+        self._found_stopped: set[str] = set()  # clusters that did not answer; "" for all others
+        self.retained: set[bytes] = set()  # unneeded, but protected by the bucket's retention
 
     def plan(self, rows: Iterable[tuple[bytes, bool]]) -> Unneeded:
         """Lists the tier's unneeded files; changes nothing.
 
         `rows` are the cluster's files, each with whether it is needed. They are read after the
-        listing, so a copy that is being written has its row.
+        listing, so that a file that is being uploaded does not look unknown.
         """
-        self._refuse_company()  # marks alone would stop another cluster's evictions
+        self._refuse_other_clusters()  # even marks would stop another cluster's evictions
         files: dict[bytes, dict[str, list[Listed]]] = {}
         for copy, pieces in listed_copies(self._store, PACKS, LFS).items():
             digest = bytes.fromhex(copy.rpartition("/")[2].partition(".")[0])
@@ -98,26 +111,26 @@ class Expiry:
 
         def delete(name: bytes) -> None:
             for copy in plan.files[name].items():
-                if not _unless_retained(delete_pieces, store, *copy):
+                if not _try_delete(delete_pieces, store, *copy):
                     self.retained.add(name)
 
         if names:
             self.refuse_running()
         for start in range(0, len(names), _FILES_AT_ONCE):
             batch = names[start : start + _FILES_AT_ONCE]
-            self._refuse_company()  # the operator may have taken long to confirm
+            self._refuse_other_clusters()  # the operator may have taken long to confirm
             copies = (copy for name in batch for copy in plan.files[name])
             list(parallel_map(lambda copy: store.mark(copy, "expired"), copies))  # D1
             released = sorted(set(release(batch)).intersection(batch))  # D2
-            self._refuse_company()  # D3
+            self._refuse_other_clusters()  # D3
             list(parallel_map(delete, released))  # D4
             deleted += (name for name in released if name not in self.retained)
-        list(parallel_map(lambda name: _unless_retained(store.bucket.delete, name), plan.leftovers))
+        list(parallel_map(lambda name: _try_delete(store.bucket.delete, name), plan.leftovers))
         return deleted
 
     def check_forgettable(self, other: str, *, is_forced: bool = False) -> None:
         """Raises Rejected or NotFound unless `forget` may take this id. It makes no roll call."""
-        others = self._others()
+        others = self._other_clusters()
         if other == self._cluster_id:
             raise Rejected(f"{other} is the cluster that answers, and it needs the tier")
         is_newer_twin = other == copy_of(self._cluster_id) and _is_outdated(self._store, self._own)
@@ -138,7 +151,7 @@ class Expiry:
         store, is_twin = self._store, other == copy_of(self._cluster_id)
         self.check_forgettable(other, is_forced=is_forced)
         self.refuse_running(other)
-        if is_twin:  # a mark would bar both, so this cluster leaves the other behind
+        if is_twin:  # a mark on the shared id would bar both, so overtake the twin's epoch (D5)
             newest_epoch = max((one.epoch for one in store.positions(self._cluster_id)), default=0)
             while self._own.position().epoch <= newest_epoch:
                 release([])
@@ -148,9 +161,11 @@ class Expiry:
         store.bucket.delete(f"{CLUSTERS}/{other}")
 
     def refuse_running(self, other: str = "") -> None:
-        """Rule D6: raises Rejected if a node of that cluster answers, or else of any other cluster.
-        Only the first call takes time."""
-        if not self._wait_s or other in self._silent:
+        """Raises Rejected if a node of the cluster `other` answers a roll call (rule D6).
+
+        By default, any other cluster counts. A roll call that nobody answered is not repeated.
+        """
+        if not self._wait_s or other in self._found_stopped:
             return
         only = self._cluster_id if other == copy_of(self._cluster_id) else other
         if found := call_roll(self._store, self._own.processes, self._wait_s, only):
@@ -162,10 +177,11 @@ class Expiry:
                 unchanged=True,
                 next_step=f"{_IF_A_COPY}. Otherwise stop the other cluster, or fix the network",
             )
-        self._silent.add(other)
+        self._found_stopped.add(other)
 
-    def _refuse_company(self) -> None:
-        others, twin = self._others(), copy_of(self._cluster_id)
+    def _refuse_other_clusters(self) -> None:
+        """Raises Rejected if another cluster or a twin has used the tier (rules D3 and D5)."""
+        others, twin = self._other_clusters(), copy_of(self._cluster_id)
         if twin in others or _is_behind(self._store, self._own):
             raise Rejected(
                 "two clusters with this id have used the tier: one was started from copies of the "
@@ -180,7 +196,7 @@ class Expiry:
                 "is making it: quorepo tier forget CLUSTER_ID",
             )
 
-    def _others(self) -> list[str]:
+    def _other_clusters(self) -> list[str]:
         """Lists the tier's other clusters. Raises Rejected if ours is forgotten or unregistered."""
         clusters, own = self._store.clusters(), self._cluster_id
         if self._store.is_marked(f"{CLUSTERS}/{own}"):
@@ -228,7 +244,7 @@ def _is_behind(store: TierStore, own: OwnCluster) -> bool:
     return recorded[-1] > position
 
 
-def _unless_retained(delete: Callable[..., None], *arguments: object) -> bool:
+def _try_delete(delete: Callable[..., None], *arguments: object) -> bool:
     """Deletes, and returns False if the bucket's retention refuses. A later expiry tries again."""
     try:
         delete(*arguments)

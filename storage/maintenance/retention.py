@@ -1,7 +1,8 @@
 """Finds the objects that a repository needs: all that its current and recent refs reach.
 
-It also checks whether later pushes need an object that was found dead, and finds the pointers that
-keep LFS files. The walk is iterative and takes about 100 bytes per retained object.
+A prune removes the others, which are called *dead*. This module also checks whether later pushes
+need a dead object again, and finds the pointers that keep LFS files. The walk is iterative and
+takes about 100 bytes per retained object.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ def needed_again(
     refers to; None if there is none.
 
     Nothing else is read. That suffices if the other packs and roots reach nothing in `gone`,
-    because every path into `gone` has a first step into it.
+    because any path to a pruned object must then enter `gone` directly from a new root or pack.
     """
     for oid in roots:
         if oid in gone:

@@ -427,7 +427,7 @@ MUTATIONS |= {
     ),
     "tier S4: uploads to any place": _uploads_to_any_place,
     "tier S4: evicts by any place": source(
-        _Evictor, "_seen_in_the_tier", "await disk.check_threads.read(stores.check,", "(0,"
+        _Evictor, "_verify_in_tier", "await disk.check_threads.read(stores.check,", "(0,"
     ),
     "tier S5: a backlog without a limit": source(
         backlog_limit.BacklogLimit, "check", "if self._is_exceeded:", "if False:"
@@ -445,7 +445,7 @@ MUTATIONS |= {
         _Evictor, "_evict", " if not disk.leases.is_used(unit)", ""
     ),
     "tier E4: evicts without a look at the copy": source(
-        _Evictor, "_seen_in_the_tier", "return is_sound or", "return True or"
+        _Evictor, "_verify_in_tier", "return is_sound or", "return True or"
     ),
     "tier L1: a loaded pack is not synced": source(
         _Loader, "_download", "fsync_paths(targets)", "pass"
@@ -470,7 +470,7 @@ MUTATIONS |= {
         tier, "release", "SET epoch = epoch + 1", "SET epoch = epoch"
     ),
     "tier D3: no last look for other clusters": source(
-        _Expiry, "run", "self._refuse_company()  # D3", "pass"
+        _Expiry, "run", "self._refuse_other_clusters()  # D3", "pass"
     ),
     "tier D4: deletes a file that has a row": source(
         _Expiry, "run", "set(release(batch)).intersection(batch)", "(release(batch), batch)[1]"

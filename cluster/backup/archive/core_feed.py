@@ -39,10 +39,10 @@ def now_ms() -> int:
 
 
 def writes_base(data_dir: Path, group: int) -> bool:
-    """Whether this node's archiver is writing a base. Blocks.
+    """Whether this node's archiver is writing a base (a snapshot for the backup). Blocks.
 
-    Its reports would not do: they come late, and end with its leadership although the base
-    continues.
+    It checks the archiver's scratch folder. The archiver's reports are not enough: they come late,
+    and stop when the node loses its leadership, although the base continues.
     """
     return (data_dir / BASES / str(group)).exists()
 
@@ -134,18 +134,22 @@ class ArchiveFeed:
         return view
 
     def pinned_index(self, group: int, extent: LogExtent) -> int | None:
-        """The first entry that the journal must keep for the archive."""
+        """Returns the first entry that the journal must keep because it is not archived yet.
+
+        Returns None if the journal is too large or the disk is low on space. The backup may then
+        get a gap, which the next base closes.
+        """
         bytes_max = self._settings.journal_bytes_max
         self._known.journal_used = extent.journal_bytes / max(1, bytes_max)
         usable_bytes = self._space.free_bytes() - self._space.reserve_bytes
-        is_short = usable_bytes < _FREE_BYTES_MIN or self._space.low()
+        is_disk_low = usable_bytes < _FREE_BYTES_MIN or self._space.low()
         if self.has_tier and now_ms() - self._backlogs[group].oldest_ms < _CACHE_PATIENCE_MS:
-            is_short = False  # each eviction cuts the log, and would leave a gap in a sound archive
-        if extent.journal_bytes > bytes_max or is_short:
+            is_disk_low = False  # with a tier, low space is normal and must not cause a gap
+        if extent.journal_bytes > bytes_max or is_disk_low:
             return None
         archived = self._known.groups[group].progress.index
         if 0 < archived < extent.first_index:
-            return None  # the gap is there, and only a base can close it
+            return None  # unarchived entries are already gone, so keeping the rest is useless
         # The next leader compares the last archived entry with its own.
         return max(1, archived - 1)
 

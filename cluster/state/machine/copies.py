@@ -57,7 +57,7 @@ def undelete(context: Context, command: log_pb2.UndeleteRepository) -> Applied:
     check_rows(context.connection, "packs", command.repository_id)
     living = dataclasses.replace(repository, deleted_ms=None, purge_ms=None, deleted_path=None)
     living = repositories.advance(context, living, "undelete", [])
-    expiries.follow(context, command.repository_id, is_living=True)
+    expiries.set_living(context, command.repository_id, is_living=True)
     result = repositories.repository_result(living)
     result.repository.path = repository.deleted_path or ""
     return _with_packs(context, living, result)

@@ -1,4 +1,12 @@
-"""Applies the commands that remove rows permanently. Pure, see apply.py."""
+"""Applies the commands that delete data permanently. Pure, see apply.py.
+
+- `PurgeRepository` deletes the rows of a deleted repository, so that it cannot be undeleted.
+- `EndRetention` lets a repository's removed packs and LFS files go before their retention ends.
+- `CutHistory` deletes the oldest records of past changes. They can then no longer be undone.
+
+These change only the state. Each node's sweep (cluster/packs/sweep.py) deletes the files later.
+A *tombstone* is the row of a deleted repository in `repositories`.
+"""
 
 from __future__ import annotations
 
@@ -32,9 +40,9 @@ from quorepo.cluster.state.machine.schema.special_values import (
 )
 from quorepo.internal.v1 import log_pb2
 
-# The answer to a repeated request reads the history. See the two windows in apply.py.
+# The answer to a retry is read from the history, so that must outlast the windows in apply.py.
 HISTORY_KEPT_MS_MIN = 26 * 60 * 60 * 1000
-_ROWS_MAX = 2000  # for one entry; only the rows of the last entry that it cuts may exceed it
+_ROWS_MAX = 2000  # per `CutHistory`; exceeded only to delete all rows of an old entry together
 
 
 def purge(context: Context, command: log_pb2.PurgeRepository) -> Applied:
@@ -94,7 +102,7 @@ def not_deleted(repository_id: str) -> Applied:
 
 
 def end_retention(context: Context, command: log_pb2.EndRetention) -> Applied:
-    """Lets the sweep and the tier remove the files that a repository has lost so far."""
+    """Lets the sweep and the tier delete the files that were removed from a repository."""
     connection, key = context.connection, command.repository_id
     repository = repositories.load(connection, key)
     if repository is None:
@@ -177,7 +185,8 @@ def _delete_oldest(
 
 
 def _cut_transactions(context: Context, before_ms: int, rows_max: int) -> int:
-    """Deletes old transactions by whole log entries, which `history_cut` and cursors name."""
+    """Deletes old transactions. All those of one log entry go together, because `history_cut` and
+    the cursors of event streams give positions as log indexes."""
     execute, rows, last_index = context.connection.execute, 0, 0
     oldest = whole_entries(context.connection, "transactions", 0, rows_max)
     for repository_id, counter, kind, index, time_ms, actor, request_id in oldest.fetchall():
@@ -204,12 +213,14 @@ def _cut_transactions(context: Context, before_ms: int, rows_max: int) -> int:
 
 
 def _note_cut(context: Context, index: int, time_ms: int, request_id: bytes) -> None:
+    """Records that the history is deleted up to this entry, and forgets that request's result."""
     execute = context.connection.execute
-    if (
-        index > group_cut(context.connection)[0]
-    ):  # locks and transactions are cut one after the other
+
+    # The tables are cut one after the other, so an earlier table may have got further.
+    if index > group_cut(context.connection)[0]:
         execute("INSERT OR REPLACE INTO history_cut VALUES (1, ?, ?)", (index, time_ms))
-    # A quiet group keeps answers beyond their window, and they would point to missing rows.
+
+    # A quiet group keeps results beyond the retry window, and they would point to missing rows.
     execute("DELETE FROM requests WHERE request_id = ? AND log_index = ?", (request_id, index))
 
 
@@ -226,6 +237,8 @@ def _cut_removed_packs(context: Context, before_ms: int, rows_max: int) -> int:
 
 
 def _empty_tombstones(context: Context, before_ms: int, rows_max: int) -> int:
+    """Deletes the rows of repositories whose deletion has left the history, once their retention
+    has ended. Returns the number of rows."""
     execute, rows = context.connection.execute, 0
     expired = execute(
         "SELECT repository_id FROM cut_repositories CROSS JOIN repositories USING (repository_id)"  # noqa: S608

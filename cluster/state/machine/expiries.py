@@ -1,6 +1,7 @@
-"""Applies the commands on a repository's expiry. Pure, see apply.py.
+"""Stores the time at which a repository expires, in the table `ends`. Pure, see apply.py.
 
-Apply only stores expiries. A leader proposes each deletion, and `problem_with_expiry` decides.
+Apply never deletes an expired repository by itself. The leader proposes each deletion
+(rpc/edge/maintenance/expiry.py), and `problem_with_expiry` checks that it is still due.
 """
 
 from __future__ import annotations
@@ -46,8 +47,9 @@ def problem_with_expiry(context: Context, repository_id: str, end_ms: int) -> lo
     return None
 
 
-def follow(context: Context, repository_id: str, *, is_living: bool) -> None:
-    """Updates the expiry after a deletion or undeletion. A past expiry must not delete again."""
+def set_living(context: Context, repository_id: str, *, is_living: bool) -> None:
+    """Records whether the repository is live, and drops its expiry if that has passed. Otherwise an
+    undeleted repository would be deleted again at once."""
     if has_format(context.connection, WORK_FORMAT):
         check_rows(context.connection, "ends", repository_id)
         execute = context.connection.execute

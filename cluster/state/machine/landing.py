@@ -1,6 +1,8 @@
 """Stores a landing push's original commit ids, and its node's position in the branch's queue.
 
-See cluster/state/DESIGN.md, "Landing". Pure, see apply.py.
+In a *landing*, the server rebases pushed commits onto a branch. `landed_commits` remembers for 90
+days what each commit became, so that a second push of it is recognized. `landing_turns` queues the
+nodes that compete for a branch. See cluster/state/DESIGN.md, "Landing". Pure, see apply.py.
 """
 
 from __future__ import annotations
@@ -11,7 +13,8 @@ from quorepo.cluster.state.machine.schema.migrations import migrate
 from quorepo.internal.v1 import log_pb2
 
 LANDED_KEPT_MS = 90 * 24 * 60 * 60 * 1000
-_FORGOTTEN_MORE = 8  # than the transaction adds
+# A landing deletes up to this many more expired rows than it adds, so that a backlog shrinks.
+_EXTRA_DELETIONS_MAX = 8
 
 
 def record(context: Context, command: log_pb2.Transaction, *, is_applied: bool) -> None:
@@ -43,12 +46,12 @@ def record(context: Context, command: log_pb2.Transaction, *, is_applied: bool) 
         "DELETE FROM landed_commits WHERE (repository_id, branch, pushed_oid) IN"
         " (SELECT repository_id, branch, pushed_oid FROM landed_commits WHERE landed_ms < ?"
         " ORDER BY landed_ms, repository_id, branch, pushed_oid LIMIT ?)",
-        (context.time_ms - LANDED_KEPT_MS, len(landing.commits) + _FORGOTTEN_MORE),
+        (context.time_ms - LANDED_KEPT_MS, len(landing.commits) + _EXTRA_DELETIONS_MAX),
     )
 
 
 def drop(context: Context, repository_id: str) -> None:
-    """Forgets the landings of a repository that cannot return."""
+    """Forgets the landings of a repository that can no longer be undeleted."""
     if has_format(context.connection, WORK_FORMAT):
         key = (repository_id,)
         context.connection.execute("DELETE FROM landed_commits WHERE repository_id = ?", key)

@@ -234,7 +234,7 @@ def delete(context: Context, command: log_pb2.DeleteRepository) -> Applied:
         if refused:
             return Applied(refused)
 
-    expiries.follow(context, command.repository_id, is_living=False)
+    expiries.set_living(context, command.repository_id, is_living=False)
     purge_ms = context.time_ms + command.retention_ms if command.retention_ms else None
     tombstone = dataclasses.replace(
         repository,

@@ -61,7 +61,10 @@ def note_stored(context: Context, command: log_pb2.Stored) -> Applied:
 
 
 def release(context: Context, command: log_pb2.Release) -> Applied:
-    """Ends the epoch, and removes the rows of those files that nothing needs."""
+    """Removes the rows of those files that nothing needs, so that `tier expire` may delete them.
+
+    It also raises the epoch, so that no upload that began earlier can report a file as stored.
+    """
     connection, tier = context.connection, tier_of(context.connection)
     if tier is None or tier.tier_id != command.tier_id:
         return _other_tier()

@@ -1,6 +1,7 @@
 """Finds and deletes the rows of deleted repositories after their retention. Pure, see apply.py.
 
-The tombstone itself, the ref log and the audit stay.
+A *tombstone* is the row of a deleted repository in `repositories`. To *empty* it is to delete its
+refs, packs and the other rows in `_TABLES`. The tombstone itself, the ref log and the audit stay.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ def _tables(connection: Connection) -> list[tuple[str, str]]:
 
 
 def tombstones_after(connection: Connection, after: str, limit: int) -> list[str]:
-    """Returns the ids of the next tombstones."""
+    """Returns a page of the ids of deleted repositories, in order, beginning after `after`."""
     rows = connection.execute(
         "SELECT repository_id FROM repositories INDEXED BY repositories_deleted"
         " WHERE deleted_ms IS NOT NULL AND repository_id > ? ORDER BY repository_id LIMIT ?",
@@ -62,8 +63,10 @@ def deleted_before(connection: Connection, among: list[str], horizon_ms: int) ->
 def unemptied(
     connection: Connection, among: list[str], now_ms: int, horizon_ms: int
 ) -> list[tuple[str, int]]:
-    """Returns those repositories of `deleted_before` that still have rows, each with whether
-    `empty` would delete them."""
+    """Returns which of these repositories were deleted by `horizon_ms` and still have rows.
+
+    Each comes with whether its time for an undelete is over too, so that `empty` would empty it.
+    """
     has_rows = " OR ".join(
         f"EXISTS (SELECT 1 FROM {table} WHERE repository_id = r.repository_id)"
         for table, _ in _tables(connection)

@@ -47,7 +47,7 @@ def command(
       quorepo backup purge team/leaked --from file:///mnt/backup
     """
     from quorepo.cluster.backup.archive.maintenance.archive_purge import (
-        Purge,
+        PurgePlan,
         known_repositories,
         plan_purge,
         purge,
@@ -67,7 +67,7 @@ def command(
         known = known_repositories(archive, scratch)
         repository_id = known.deleted(name)
 
-        def described(plan: Purge, *, is_plan: bool) -> dict[str, Any]:
+        def described(plan: PurgePlan, *, is_plan: bool) -> dict[str, Any]:
             return {
                 "dry_run": is_plan,
                 "repository_id": repository_id,

@@ -54,7 +54,7 @@ class FileSet:
         self._changing = threading.Lock()  # a scan must not take a running write for damage
 
     def append(self, entries: Iterable[Entry]) -> None:
-        """Adds entries, and removes the oldest files to stay within the bound."""
+        """Adds entries, and removes the oldest files to stay within the size limit."""
         with self._changing:
             self._append(entries)
 

@@ -1,6 +1,7 @@
 """Deletes the repositories that have expired. Only the storage group's leader does so.
 
-This node's clock only tells when to try. Apply decides by log time, and by the expiry at that time.
+This node's clock only decides when to propose a deletion. Apply refuses it with NotDue if the
+expiry has changed since, or has not come in log time. A repository that a rule protects is skipped.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from quorepo.storage.processes.logs import fields
 log = logging.getLogger(__name__)
 
 _INTERVAL_S = 1.0
-_HELD_S = 60.0  # until the ends that a rule holds back are checked again
+_RECHECK_S = 60.0  # until the expired repositories that a rule protects are checked again
 _AT_ONCE = 32  # deletions that arrive together share their syncs
 _START = (0, "")
 _NEVER_MS = 2**63 - 1
@@ -48,8 +49,8 @@ class Expiry:
     clock: Clock
     metrics: EdgeMetrics
     node: NodeSection
-    _after = _START  # the expiries up to here are done, or held back
-    _held_until = 0.0
+    _after = _START  # a cursor: earlier expiries are done, or a rule protects their repositories
+    _recheck_at = 0.0
 
     def job(self) -> BackgroundJob:
         """Returns the expiry job.
@@ -83,8 +84,8 @@ class Expiry:
         if oldest and await is_deletion_paused(self.core):
             oldest = []
         self.metrics.expiry_overdue.set((now_ms - oldest[0].end_ms) / 1000 if oldest else 0)
-        if time.monotonic() > self._held_until:
-            self._after, self._held_until = _START, time.monotonic() + _HELD_S
+        if time.monotonic() > self._recheck_at:
+            self._after, self._recheck_at = _START, time.monotonic() + _RECHECK_S
         while oldest and (due := await self._due(now_ms, self._after, _AT_ONCE)):
             if not await leads(self.core, GROUP_STORAGE):
                 return
@@ -113,7 +114,8 @@ class Expiry:
                     extra=fields(**log_fields, rule=rule.name),
                 )
                 return
-        # The log refuses a request that a wrong clock has stamped, and this time has passed.
+        # Apply refuses a request whose time is far from log time. This node's clock may be wrong,
+        # so use a time that is known to have passed.
         origin = Origin.new(actor, clock_ms=lambda: max(log_ms, expiry.end_ms))
         reservation = Reservation(path, expiry.repository_id, GROUP_STORAGE)
         try:

@@ -1,4 +1,8 @@
-"""Cuts the history of all groups: once on demand, and regularly by storage.history_retention_s."""
+"""Deletes (*cuts*) old history: the records of past changes to refs, paths and access.
+
+Live repositories keep their objects and refs. A cut runs on demand (`cluster cut-history`), and
+regularly if storage.history_retention_s is set. Apply keeps what prunes and retries still need.
+"""
 
 from __future__ import annotations
 
@@ -68,9 +72,8 @@ class HistoryCuts:
             more = True
             while more:
                 command = origin.another().command()
-                command.first_seen_ms = (
-                    self._clock.now_ms()
-                )  # a long cut outlasts the window of a request
+                # A long cut can outlast the retry window, so each command gets the current time.
+                command.first_seen_ms = self._clock.now_ms()
                 body = command.cut_history
                 body.before_ms = before_ms
                 body.kept_ms = int(min(settings.prune_grace_s * 1000, _DURATION_MS_MAX))
@@ -100,7 +103,7 @@ class HistoryCuts:
         return [job]
 
     async def _cut_old(self) -> None:
-        # Log time, so that one clock that jumps ahead ends no retention.
+        # Use log time, so that a jump of this node's clock does not shorten the retention.
         now_ms = await self._states.in_thread(self._states.newest_log_time_ms)
         if await is_deletion_paused(self._core):
             return

@@ -15,8 +15,9 @@ the objects that existed then, so each replica checks only the new ones, in mill
 
 An LFS file is removed by the command that drops the last pointer to it.
 
-This module also decides when a prune is due. Most periodic scans find too little dead, so they may
-stop at an estimate before step 1. In case that is wrong, some turns walk anyway.
+This module also decides when a prune is due. Each repository is scanned once per *turn*, an
+interval of storage.prune_interval_s. Most scans find too few dead objects, so they may stop at an
+estimate before step 1. An estimate can be wrong, so in some turns the scan walks anyway.
 
 Must not know HTTP or gRPC, nor what is in a pack.
 """
@@ -71,7 +72,7 @@ log = logging.getLogger(__name__)
 
 _BUILDS_MAX = 3
 _WALKS_KEPT = 1000
-_PAUSE_S_MAX = 0.1  # between two attempts to order it; of random length, as pushes come
+_PAUSE_S_MAX = 0.1  # between two proposals; random, so that they do not keep meeting pushes
 _FILES_MAX = 20_000  # in one command; other entries wait while it is applied
 _FILE_BYTES = 34  # of one file in the command
 _LFS_LEVEL = 8
@@ -84,18 +85,20 @@ class _Options:
     grace_s: float | None
     dead_part: float = 0.0  # of the repository's bytes; less is not worth a prune
     bytes_max: int = 0  # of the packs to rewrite; 0: no limit
-    goes_unnamed: Callable[[bytes], bool] = lambda oid: False  # an LFS file without a pointer
+    # Whether an old LFS file may be removed although the prune drops no pointer to it.
+    may_remove_unnamed: Callable[[bytes], bool] = lambda oid: False
     is_automatic: bool = False
     as_of_ms: int = sys.maxsize  # the grace time counts back from this log time at the latest
     estimate_turns: range | None = None  # an estimate may replace the walk, until these have passed
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class _Clean:
-    """A revision at which everything was old and too little dead, so that it stays that way."""
+class _NothingToPrune:
+    """A revision that needs no further scan: it has too few dead objects for a prune, and nothing
+    in it is within the grace time, so no more can die until the next push."""
 
     counter: int
-    turns: range | None  # in which that is believed, if it was only estimated
+    turns: range | None  # in which an estimate is trusted; None: a walk has confirmed it
 
     def holds(self, counter: int, turn: int) -> bool:
         return counter == self.counter and (self.turns is None or turn in self.turns)
@@ -125,10 +128,10 @@ class _Built:
     roots: PruneRoots
     before_ms: int  # log time: objects that arrived or were reachable since then stay
     removed: list[PackRow]
-    result: IngestResult | None  # None: nothing of them is left
-    dropped: int
-    files: Sequence[bytes]
-    files_left: Sequence[bytes]  # do not fit into the command
+    result: IngestResult | None  # the new pack; None if the removed packs have no live object
+    dropped: int  # the number of dead objects
+    files: Sequence[bytes]  # the LFS files to remove
+    files_left: Sequence[bytes]  # further dead LFS files, which do not fit into the command
 
 
 def _walk_key(job: Prune, digests: Sequence[bytes]) -> bytes:
@@ -164,7 +167,7 @@ class Pruning:
         self._storage = reads.states.reader(GROUP_STORAGE)
         self._checked_s: dict[str, float] = {}  # when repositories were looked at, Unix time
         self._walked_s: dict[str, float] = {}  # when a walk last found too little dead in them
-        self._clean: dict[str, _Clean] = {}
+        self._nothing_to_prune: dict[str, _NothingToPrune] = {}
         # The dead bytes that scans found, by `_walk_key`, the last used last. The forks of a
         # template would otherwise walk the same history, one after the other.
         self._walked: LRUCache[bytes, Pruned] = LRUCache(_WALKS_KEPT)
@@ -181,28 +184,32 @@ class Pruning:
     ) -> MaintenanceOutcome:
         """Removes the objects that have been unreachable for `grace_s` seconds of log time.
 
-        None means storage.prune_grace_s, which a restore starts again. With `unnamed_lfs_files`,
-        older LFS files that no commit here has named go too. The grace time counts back from the
-        last entry, or from `as_of_ms` if that is earlier.
+        None means storage.prune_grace_s; that period begins again after a restore. With
+        `unnamed_lfs_files`, it also removes old LFS files that no commit ever pointed to. The grace
+        time counts back from the last entry, or from `as_of_ms` if that is earlier.
 
         Raises:
             HistoryWasCut: the grace time is longer than the history that is left.
             NotFound, Unavailable, OutcomeUnknown, StorageFull, DamagedPack
             Rejected: a replica refuses the new pack; a bug, or a damaged disk. Nothing changed.
         """
-        options = _Options(grace_s, goes_unnamed=lambda oid: unnamed_lfs_files, as_of_ms=as_of_ms)
+        options = _Options(
+            grace_s, may_remove_unnamed=lambda oid: unnamed_lfs_files, as_of_ms=as_of_ms
+        )
         return await self._prune(path, origin, options, progress)
 
     def is_due(self, use: PackUse, since_s: float) -> bool:
-        """Whether a repository is due for an automatic check: once per storage.prune_interval_s, at
-        a time of its own. Turns before `since_s` are done. A check from the future does not count.
+        """Whether a repository's automatic scan is due: once per turn, at a time of its own.
+
+        The turn of `since_s` counts as done. If the clock was set back to an earlier turn, a scan
+        is due again.
         """
         if not self._storage_config.prune:
             return False
 
         turn = self._turn(use.repository_id, self._now_s())
-        clean = self._clean.get(use.repository_id)
-        if clean is not None and clean.holds(use.counter, turn):
+        known = self._nothing_to_prune.get(use.repository_id)
+        if known is not None and known.holds(use.counter, turn):
             return False
 
         last_s = max(since_s, self._checked_s.get(use.repository_id, 0.0))
@@ -227,7 +234,7 @@ class Pruning:
             estimate_turns=turns,
         )
         await self._prune(path, origin, options, silent)
-        self._checked_s[repository_id] = started_s  # one that failed is tried again before
+        self._checked_s[repository_id] = started_s  # only now, so that a failure is retried soon
 
     def leave_out(self, use: PackUse) -> None:
         """Skips the repository's automatic prune until its next interval."""
@@ -235,7 +242,7 @@ class Pruning:
 
     def forget(self, known: Container[str]) -> None:
         """Drops what is remembered of repositories that are not `known` any more."""
-        for table in (self._checked_s, self._walked_s, self._clean):
+        for table in (self._checked_s, self._walked_s, self._nothing_to_prune):
             for repository_id in [one for one in table if one not in known]:
                 del table[repository_id]
 
@@ -274,7 +281,7 @@ class Pruning:
             outcome, files_left = await self._prune_once(path, origin, options, progress)
             while files_left:  # their pointers are gone already
                 options = dataclasses.replace(
-                    options, goes_unnamed=frozenset(files_left).__contains__
+                    options, may_remove_unnamed=frozenset(files_left).__contains__
                 )
                 last, files_left = await self._prune_once(path, origin, options, progress)
                 outcome = last.after(outcome)
@@ -296,8 +303,8 @@ class Pruning:
                     count = len(view.pack_rows)
                     return MaintenanceOutcome(view.row.revision, count, count), ()
                 try:
-                    await self._prove(view, built, origin, progress)
-                    return await self._order(view, built, origin), built.files_left
+                    await self._have_replicas_check(view, built, origin, progress)
+                    return await self._propose(view, built, origin), built.files_left
                 except (PacksChanged, NeededAgain) as error:
                     log.info("prune starts over", extra=fields(error=str(error)))
                     self._metrics.maintenance_retries.labels("prune").inc()
@@ -351,7 +358,7 @@ class Pruning:
         # But a spared pack may stop being shared while the revision stays.
         if candidates.is_all_old and not pruned.spares_shared:
             turns = options.estimate_turns if pruned.is_estimate else None
-            self._clean[repository_id] = _Clean(candidates.roots.counter, turns)
+            self._nothing_to_prune[repository_id] = _NothingToPrune(candidates.roots.counter, turns)
 
     async def _claim_candidates(self, view: RepositoryView, options: _Options) -> _Candidates:
         """Finds the packs and LFS files from before the grace time, and claims those packs.
@@ -385,7 +392,7 @@ class Pruning:
             roots=roots,
             packs=old_packs,
             files=old_files,
-            unnamed=[file.oid for file in old_files if options.goes_unnamed(file.oid)],
+            unnamed=[file.oid for file in old_files if options.may_remove_unnamed(file.oid)],
             repository_bytes=pack_bytes + file_bytes,
             is_all_old=not has_young and not roots.recent,
         )
@@ -488,7 +495,7 @@ class Pruning:
             ),
         )  # fmt: skip
 
-    async def _prove(
+    async def _have_replicas_check(
         self, view: RepositoryView, built: _Built, origin: Origin, progress: Progress
     ) -> None:
         """Sends the new pack to all reachable replicas, and has them check the prune."""
@@ -510,7 +517,7 @@ class Pruning:
         command = self._command(view, built, origin, built.roots.counter)
         await self._pack_switch.prove(view, pack, command.prune.removed, command)
 
-    async def _order(
+    async def _propose(
         self, view: RepositoryView, built: _Built, origin: Origin
     ) -> MaintenanceOutcome:
         """Proposes the prune, and retries when a push comes first.

@@ -1,6 +1,10 @@
-"""Ends retentions on time: advances an idle cluster's log time, and empties expired tombstones.
+"""Makes sure that deleted data goes when its retention ends, even in an idle cluster.
 
-Only the storage group's leader does so. Its clock tells when to try; apply decides by log time.
+Retentions are measured in log time, which only advances with new log entries. So this job proposes
+an entry without effect while a retention runs and nothing else is written. It also proposes to
+*empty tombstones*: to delete the rows of deleted repositories whose retention has ended.
+
+Only the storage group's leader runs it. Its clock decides when to try; apply decides by log time.
 """
 
 from __future__ import annotations
@@ -32,10 +36,11 @@ from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 
-_LAG_S_MAX = 3600.0  # of log time, while a retention runs
+_LAG_S_MAX = 3600.0  # how far log time may fall behind the clock while a retention runs
 _PAGE = 1000  # tombstones in one query
 _NAMED_MAX = 20  # tombstones in one entry
-# Tombstones stay forever, so the search may use only 1% of the time. Pushes wait behind a deletion.
+# After each step the job sleeps this many times as long as the step took. The search gets 1% of the
+# time, because tombstones accumulate forever. Deleting gets 25%, because pushes wait behind it.
 _SEARCH_PAUSE_FACTOR, _DELETE_PAUSE_FACTOR = 99, 3
 _PAUSE_S_MAX = 2.0
 
@@ -67,7 +72,8 @@ class Retentions:
     async def _step(self) -> None:
         lags = await self.states.in_group(GROUP_STORAGE, self._log_time_lags)
         if lags and not await is_deletion_paused(self.core):
-            # Every release knows this entry. Apply rejects it, and only log time changes.
+            # Update a repository that does not exist. Apply rejects that, so only log time changes.
+            # Unlike a new kind of command, this works with nodes of every release.
             command = self._command()
             command.update_repository.repository_id = "0"
             with contextlib.suppress(NotFound, OutcomeUnknown):  # the next run checks log time

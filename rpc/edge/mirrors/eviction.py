@@ -1,4 +1,12 @@
-"""Evicts the least recently read repositories of a cache. DESIGN.md has the protocol."""
+"""Evicts the least recently read repositories of a cache, when it has reached its quota.
+
+A *cache* is a folder of mirrors that are fetched from their source on demand, so the next read
+brings an evicted repository back. Each reader renews `read_ms` in the mirror's replicated state.
+That is both the order of eviction and a lease, during which the repository is not evicted.
+
+Eviction first marks that state by compare-and-swap, so either a reader or the eviction wins. It
+then deletes the repository. Any node that finds the mark finishes that. DESIGN.md has the details.
+"""
 
 from __future__ import annotations
 
@@ -70,20 +78,23 @@ class Eviction:
             except (NotFound, OutcomeUnknown, StorageFull, Unavailable) as error:
                 log.info("read not recorded", extra=fields(path=mirror.path, error=str(error)))
 
-    async def free(self, needy: Mirror, below: str, size_bytes: int) -> int | None:
-        """Evicts other repositories below a folder: so many bytes, or for 0 one repository.
+    async def free(self, growing: Mirror, below: str, size_bytes: int) -> int | None:
+        """Makes space for the mirror `growing`, by evicting others in the folder `below`.
 
-        Evicts nothing unless that is enough, and then returns the bytes that it could have freed.
+        It frees `size_bytes`, or one repository if that is 0, and returns None. If too little can
+        be evicted, it evicts nothing, and returns the bytes that it could have freed.
         Raises DeletionPaused for one lease after a jump of the clock, until readers have renewed.
         """
-        folder, now_ms = self.folders.folder_above(needy), self.clock.now_ms()
+        folder, now_ms = self.folders.folder_above(growing), self.clock.now_ms()
         if await is_deletion_paused(self.folders.pulls.core, _LEASE_MS / 1000):
             raise DeletionPaused
         below, chosen, total = max(below, folder.path, key=len), [], 0
         ids = await self.folders.directory.many_rows(least_recently_read, below, now_ms, _LEASE_MS)
         async with self._permits.as_owner(folder) as owner:
             for mirror in (mirror for key in ids for mirror in self._permits.of_repository(key)):
-                is_other = mirror.record.folder == folder.record.folder and mirror.key != needy.key
+                is_other = (
+                    mirror.record.folder == folder.record.folder and mirror.key != growing.key
+                )
                 if not is_other or abs(now_ms - mirror.state.read_ms) <= _LEASE_MS:
                     continue
                 size = await self._size(mirror)
@@ -99,7 +110,10 @@ class Eviction:
         return None
 
     async def is_at_source(self, mirror: Mirror) -> bool:
-        """Whether the source still has a repository. If not, it counts as read just now."""
+        """Whether the source still has the repository, so that this is not its last copy.
+
+        If not, it is recorded as read just now, so that the next eviction tries others first.
+        """
         session = self.sessions.of(mirror)
         with contextlib.suppress(SourceFailed):  # then this may be the last copy
             await session.check("")
@@ -137,7 +151,8 @@ class Eviction:
             await self._finish(now, owner)
 
     async def _finish(self, mirror: Mirror, owner: str) -> None:
-        """Deletes a marked repository, unless it got an exemption just before the mark."""
+        """Deletes a marked repository, unless it became exempt just before the mark, for
+        example by a new grant. Then it removes the mark."""
         key, origin = mirror.repository_id, Origin.new(owner, clock_ms=self.clock.now_ms)
         with contextlib.suppress(NotFound):  # another node was first
             is_exempt = not await self._may_evict(mirror)

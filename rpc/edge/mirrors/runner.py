@@ -266,7 +266,7 @@ class MirrorRunner:
         self._swept, ids = time.monotonic(), list(resting)
         now_ms = await self.reads.states.in_group(GROUP_STORAGE, log_time_ms)
         if await is_deletion_paused(self.core):
-            now_ms = 0  # a rewind may bring a repository back, unless it was purged or evicted
+            now_ms = 0  # only purged and evicted ones: setting log time back may revive the rest
         lookup = functools.partial(permanently_deleted, repository_ids=ids, now_ms=now_ms)
         gone = await self.reads.states.in_group(GROUP_STORAGE, lookup)
         for scope, name in [(one, name) for one in gone for name in resting[one]][:_SWEPT_MAX]:

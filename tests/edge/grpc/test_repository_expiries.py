@@ -36,7 +36,7 @@ class Cluster:
 
     def round(self, after_s=0):
         self.pass_s(after_s)
-        self.edge.expiry._held_until = 0.0
+        self.edge.expiry._recheck_at = 0.0
         self.under_test.do(self.edge.expiry.delete_due())
 
     @property

@@ -200,7 +200,7 @@ def test_a_grace_time_beyond_the_cut_history_is_refused(work, tmp_path, monkeypa
         assert bool(node.core.checked.outcomes) != is_cut_first
 
 
-@pytest.mark.parametrize("step", ["_build", "_order"])
+@pytest.mark.parametrize("step", ["_build", "_propose"])
 def test_a_repository_that_is_deleted_meanwhile_is_not_pruned(api, work, path, monkeypatch, step):
     gone = force_away(api, work, path)
     key = view_of(api, path).repository_id

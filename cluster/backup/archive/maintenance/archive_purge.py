@@ -1,7 +1,11 @@
-"""Takes the packs of purged repositories out of an archive, in all moments and timelines.
+"""Removes a deleted repository's packs and LFS files from the whole archive (`backup purge`).
 
-A pack stays while a restorable moment of another repository needs it. Each run also finishes the
-purges before it, so the packs of a purged repository go with its last fork.
+It first records the purge, so that no restore brings the repository back. It then marks the objects
+that hold its packs, so that no writer relies on them. Last, it deletes the large packs, and
+rewrites the log segments that have small ones inside.
+
+Invariant: a pack stays while any restore of another repository needs it, such as a fork's. Each run
+also covers all earlier purges, so a shared pack goes when the last fork is purged.
 """
 
 from __future__ import annotations
@@ -26,7 +30,7 @@ from quorepo.storage.errors import InvalidArgument, NotFound, Rejected
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Known:
+class KnownRepositories:
     """The repositories of all timelines in the backup archive: live, deleted or purged."""
 
     paths: dict[str, str]  # the last path of each id
@@ -35,7 +39,10 @@ class Known:
     newest_ms: int = 0  # the log time of the last entry
 
     def deleted(self, name: str) -> str:
-        """The id of the deleted repository with this id or last path."""
+        """Returns the id of the deleted repository with this id or last path.
+
+        Raises NotFound, Rejected if it is not deleted, and InvalidArgument if several had the path.
+        """
         named = {one for one, path in self.paths.items() if name in (one, path)}
         if not named and name not in self.purged:
             raise NotFound(
@@ -58,20 +65,21 @@ class Known:
 
 
 @dataclasses.dataclass(slots=True)
-class Purge:
+class PurgePlan:
     """The plan for erasing purged repositories from the archive: what goes, and what must stay."""
 
-    digests: set[bytes]
-    copies: dict[str, list[Listed]]
-    segments: list[tuple[ArchivedLog, int]]
+    digests: set[bytes]  # of the packs and LFS files that only purged repositories have
+    copies: dict[str, list[Listed]]  # their uploads, each with its pieces; to be deleted
+    segments: list[tuple[ArchivedLog, int]]  # that have such a pack inside; to be rewritten
     sharing: set[str]  # ids of the repositories that keep some of its packs
-    unreadable: list[str]  # faults of objects that may hold or name more of its packs
+    unreadable: list[str]  # errors of damaged objects, which may hide more of its packs
 
     def names(self) -> set[str]:
+        """Returns the names of all objects that the purge deletes or rewrites."""
         return {*self.copies, *(log.segment_name(first) for log, first in self.segments)}
 
 
-def known_repositories(archive: Archive, scratch: Path) -> Known:
+def known_repositories(archive: Archive, scratch: Path) -> KnownRepositories:
     """Replays all logs to list the repositories. Raises NotFound for an empty archive."""
     archive.refuse_tier()
     refuse_rivals(archive)
@@ -86,7 +94,7 @@ def known_repositories(archive: Archive, scratch: Path) -> Known:
         except ArchiveDamaged:
             if log.timeline == newest:
                 raise
-            continue  # the plan reports it
+            continue  # `PurgePlan.unreadable` reports it
         with contextlib.closing(rebuilt):
             named = dict(rebuilt.state.execute("SELECT repository_id, path FROM paths"))
             query = "SELECT repository_id, deleted_path, deleted_ms FROM repositories"
@@ -101,21 +109,24 @@ def known_repositories(archive: Archive, scratch: Path) -> Known:
         deleted[log.group] = {one for one, _, deleted_ms in rows if deleted_ms is not None}
 
     living = set().union(*present.values()).difference(*deleted.values())
-    return Known(paths, living, archive.purged(), newest_ms)
+    return KnownRepositories(paths, living, archive.purged(), newest_ms)
 
 
-def plan_purge(archive: Archive, repository_id: str, scratch: Path) -> Purge:
+def plan_purge(archive: Archive, repository_id: str, scratch: Path) -> PurgePlan:
     """Returns what a purge of the repository would remove; changes nothing."""
     with read_once(archive, scratch) as once:
         return _plan(once, repository_id)
 
 
-def _plan(archive: ReadOnce, repository_id: str) -> Purge:
+def _plan(archive: ReadOnce, repository_id: str) -> PurgePlan:
     purged, logs = archive.purged() | {repository_id}, all_logs(archive)
-    held, unreadable = archive.holdings()
+    held, unreadable = archive.holdings()  # `held` has pairs of repository id and digest
+
+    # The replay misses the packs of refused pushes, and the segments before the oldest base. So
+    # read all segments, and also note which of them have a small pack inside.
     inline: dict[bytes, list[tuple[ArchivedLog, int]]] = {}
     for log in logs:
-        for segment in log.walk(0):  # also refused pushes, and segments that only a catalog names
+        for segment in log.walk(0):
             if isinstance(segment, Hole):
                 if segment.segment and archive.bucket.exists(log.segment_name(segment.segment)):
                     unreadable.append(segment.why)
@@ -125,9 +136,10 @@ def _plan(archive: ReadOnce, repository_id: str) -> Purge:
                     held.add((one.repository_id, one.pack.digest))
                 if one.pack.pack:
                     inline.setdefault(one.pack.digest, []).append((log, segment.first_index))
+
     own = {digest for holder, digest in held if holder == repository_id}
     digests = {digest for _, digest in held} - {d for holder, d in held if holder not in purged}
-    return Purge(
+    return PurgePlan(
         digests,
         _copies_of(archive, digests),
         list(dict.fromkeys(place for digest in digests for place in inline.get(digest, ()))),
@@ -136,22 +148,27 @@ def _plan(archive: ReadOnce, repository_id: str) -> Purge:
     )
 
 
-def purge(archive: Archive, repository_id: str, scratch: Path) -> Purge:
+def purge(archive: Archive, repository_id: str, scratch: Path) -> PurgePlan:
     """Removes a repository's data from the archive. May be interrupted and repeated. The marks stay
     until an expiry removes them."""
     archive.note_purge(repository_id)
+
+    # Until a pack is marked, another repository that gets the same pack may reuse the stored one.
+    # So plan again after marking, until a plan has only objects that were already marked.
     marked: set[str] = set()
-    # Until the mark, another repository's push of the same pack counts on the stored pack.
     with read_once(archive, scratch) as once:
         while new := (plan := _plan(once, repository_id)).names() - marked:
             list(parallel_map(lambda name: archive.mark(name, "purged"), new))
             marked |= new
+
     list(parallel_map(lambda copy: delete_pieces(archive, *copy), plan.copies.items()))
     list(parallel_map(lambda place: _rewrite(once.whole, *place, plan.digests), plan.segments))
     return plan
 
 
 def _copies_of(archive: Archive, digests: set[bytes]) -> dict[str, list[Listed]]:
+    """Returns the copies of these files, with their pieces. A store's listing may be outdated, so
+    it also asks for each file's first copy by name."""
     blobs = {Blob.of_pack(log_pb2.PackAddition(digest=digest)).name for digest in digests}
     listed = listed_copies(archive, PACKS, LFS)
     copies = {copy: pieces for copy, pieces in listed.items() if copy.partition(".")[0] in blobs}
@@ -161,6 +178,7 @@ def _copies_of(archive: Archive, digests: set[bytes]) -> dict[str, list[Listed]]
 
 
 def _rewrite(archive: Archive, log: ArchivedLog, first_index: int, digests: set[bytes]) -> None:
+    """Replaces a segment by one without the bytes of these packs. Its log entries stay."""
     name = log.segment_name(first_index)
     if segment := archive.record(name, archive_pb2.Segment):
         for one in segment.packs:

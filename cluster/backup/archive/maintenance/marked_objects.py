@@ -1,4 +1,9 @@
-"""Deletes marked objects. Writers never rely on them, so no deletion races an upload."""
+"""Lists and deletes the stored copies of packs, LFS files and bases' files.
+
+A *copy* is one upload of such a file, stored in pieces named `<digest>.<copy>.<piece>`. Callers
+must mark a copy before they delete it. A writer never relies on a marked copy, and uploads another
+one instead, so no deletion races an upload.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +17,7 @@ COPY = re.compile(r"(?:packs|lfs|states)/[0-9a-f]{2}/(?P<digest>[0-9a-f]{64})\.[
 
 
 def listed_copies(archive: Archive, *kinds: str) -> dict[str, list[Listed]]:
-    """The pieces of each copy. Objects with foreign names are left out."""
+    """Returns the pieces of each copy in these folders. Ignores objects with other names."""
     copies: dict[str, list[Listed]] = {}
     for one in itertools.chain.from_iterable(map(archive.bucket.listing, kinds)):
         copy, _, piece = one.name.rpartition(".")

@@ -1,4 +1,9 @@
-"""The cluster's side of `quorepo tier expire`: rules D2 and D4 of cluster/tier/DESIGN.md."""
+"""The cluster's side of `quorepo tier expire`, the command that deletes files from the tier.
+
+The command first lists which files the state still needs. It then asks to *release* the others:
+a log entry removes the rows of those that are still unneeded when it is applied. The command may
+delete only the files that have no row afterwards (rules D2 and D4 of cluster/tier/DESIGN.md).
+"""
 
 from __future__ import annotations
 
@@ -40,7 +45,7 @@ class TierReleases:
         answer = pb.ListTierFilesResponse(place=await self._place())
 
         def fill(state: Connection) -> None:
-            # A quiet log's time stands still.
+            # Log time does not advance without writes, so the clock counts too.
             now_ms = max(load_position(state).log_time_ms, time.time_ns() // 1_000_000)
             horizon_ms = retention_horizon_ms(state, now_ms, self._kept_ms)
             rows = rows_after(state, after, _PAGE_FILES)
@@ -81,7 +86,7 @@ class TierReleases:
 
     async def _place(self) -> pb.TierPlace:
         """Returns the tier's location and epoch. Raises unless this node has the newest state of a
-        cluster that is still in charge."""
+        cluster that no restore or takeover has superseded."""
         await self._states.confirm()
         status = await self._core.status(CORE_TIMEOUT_S, this_node_only=True)
         if status.condition.superseded_by:

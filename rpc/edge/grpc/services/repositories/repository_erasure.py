@@ -1,4 +1,8 @@
-"""`PruneRepository` with `erase`: tells what is lost, prunes, and ends the retention."""
+"""`PruneRepository` with `erase`: removes unreachable objects at once, such as a leaked secret.
+
+A normal prune keeps them for a grace time, and the nodes keep the old packs for a retention after
+that. An erasure skips both. Its response lists what is lost, and who else may still have a copy.
+"""
 
 from __future__ import annotations
 
@@ -54,14 +58,15 @@ class RepositoryErasures:
         else:
             kept = await self.reads.results.of(last, view.repository_id)
             is_done = kept is not None and bool(check_result(kept))
-        if is_done:  # a retry neither takes nor lists what has become unreachable since
+        if is_done:  # a retry neither erases nor lists what has become unreachable since
             erasure.unreachable_objects = erasure.ref_count = 0
             del erasure.refs[:]
         if request.dry_run or is_done:
             return MaintenanceOutcome(
                 view.row.revision, len(view.pack_rows), len(view.pack_rows)
             ), erasure
-        # A prune keeps what was reachable at the log's last entry, which may be the force push.
+        # A prune keeps what was reachable at the time of the log's last entry. That may be the
+        # force push that dropped the secret, so a later time is needed.
         as_of_ms = await self.retries.first_attempt_ms(origin, view)
         outcome = await self.maintenance.prune(
             view.path,
@@ -81,7 +86,7 @@ class RepositoryErasures:
 
     async def _end_retention(self, view: RepositoryView, step: Origin) -> None:
         command = step.command()
-        command.first_seen_ms = self.clock.now_ms()  # a prune may outlast the window of requests
+        command.first_seen_ms = self.clock.now_ms()  # the prune may have outlasted the retry window
         command.end_retention.CopyFrom(
             log_pb2.EndRetention(repository_id=view.repository_id, repository_path=view.path)
         )

@@ -1,4 +1,8 @@
-"""`PurgeRepository`: finds the tombstone and its forks, and proposes the purge."""
+"""`PurgeRepository`: ends a deleted repository's retention, so that the nodes delete its data now.
+
+It finds the *tombstone* (the deleted repository's row), and proposes the purge. The response lists
+the forks, because they keep their copies of its objects.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +52,8 @@ class RepositoryPurges:
     ) -> PurgeRepositoryResponse:
         """Purges a repository. Needs an admin of `/`, since the answer names forks at any path."""
         await self._guard.authorize("admin")
-        # A step, so that the kept answer to another kind of request cannot pass for a purge.
+        # With a step of its own, the stored result of another call with this request id cannot be
+        # mistaken for that of a purge.
         origin = self._origins.of(request).at(Step.PURGE)
         if bool(request.path) == bool(request.repository_id):
             raise InvalidArgument("PurgeRepository needs either `repository_id` or `path`")
@@ -63,7 +68,10 @@ class RepositoryPurges:
     async def _tombstone(
         self, request: PurgeRepositoryRequest, origin: Origin
     ) -> tuple[int, RepositoryRow]:
-        """Returns the deleted repository's group and row. A retry never finds a successor."""
+        """Returns the deleted repository's group and row.
+
+        A retry gets the repository of the first attempt, never a later one with the same path.
+        """
         path = request.path and normalize_path(request.path)
         first = await self._reads.results.of(origin)
 
@@ -101,7 +109,7 @@ class RepositoryPurges:
         raise NotFound(f"there is no deleted repository {name!r}", next_step="quorepo repo deleted")
 
     async def describe(self, group: int, row: RepositoryRow, after: str) -> PurgeRepositoryResponse:
-        """Names a repository, and a page of the others that keep copies of its objects."""
+        """Describes a repository, and a page of the others that keep copies of its objects."""
         forks = await self._reads.states.in_group(
             group, lambda state: sharing_repositories(state, row.repository_id)
         )

@@ -9,7 +9,7 @@ from support.state.state_log import update
 from quorepo.cluster.backup.archive.archive import TIER_ID
 from quorepo.cluster.backup.archive.faults import ArchiveUnavailable, ArchiveUnusable
 from quorepo.cluster.backup.archive.maintenance.archive_purge import (
-    Known,
+    KnownRepositories,
     known_repositories,
     purge,
 )
@@ -228,11 +228,11 @@ def test_a_deleted_repository_is_purged_although_its_path_is_not_released_yet(si
 
 
 def test_a_purge_can_be_repeated_by_id_after_the_repository_has_left_all_states():
-    assert Known({}, set(), {"1"}).deleted("1") == "1"
+    assert KnownRepositories({}, set(), {"1"}).deleted("1") == "1"
 
 
 def test_a_name_must_mean_one_deleted_repository():
-    known = Known({"1": "a", "2": "a", "3": "b", "4": "b", "5": "c"}, {"2", "5"}, set())
+    known = KnownRepositories({"1": "a", "2": "a", "3": "b", "4": "b", "5": "c"}, {"2", "5"}, set())
     assert (known.deleted("a"), known.deleted("4")) == ("1", "4")
     with pytest.raises(InvalidArgument, match="3, 4"):
         known.deleted("b")
