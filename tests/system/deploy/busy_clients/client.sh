@@ -1,7 +1,8 @@
 # client.sh URL REPOSITORY: pushes and pulls LFS files until the file `stop` exists.
 # See ../test_running_clients.py.
 set -e
-again() { until output=$("$@" 2>&1); do echo failed "$@" $output; sleep 0.5; done; }
+# A failure must be one line, and ssh ends its messages with a carriage return.
+again() { until output=$("$@" 2>&1); do echo failed "$@" ${output//$'\r'/}; sleep 0.5; done; }
 for clone in "$2" "$2-copy"; do
     git init -q -b main --object-format=sha1 "$clone"
     git -C "$clone" remote add origin "$1/$2"
