@@ -47,7 +47,7 @@ class Front(ReadPath):
     entry_limit = erasures = fork_space = lfs_uploads = maintenance = minter = purges = _ABSENT
     push_slots = pushes = quotas = readiness = ref_restores = ref_updates = repositories = _ABSENT
     repository_rules = retries = rule_checker = separate_forks = transactions = _ABSENT
-    commit_names = large_entries = path_warnings = restrictions = _ABSENT
+    commit_names = folder_targets = large_entries = path_warnings = restrictions = _ABSENT
 
     def wire(self, joined: Joined, front_count: int) -> None:
         """Adds the parts that need the edge."""
