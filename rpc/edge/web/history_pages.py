@@ -179,7 +179,7 @@ class HistoryPages:
     ) -> dict[str, Any]:
         """The values for `diff.html`. `?file=N` shows more of one file; `?start=N` pages.
 
-        `here` builds the page's URL. The one among the values keeps `?w=` and `?context=`,.
+        `here` builds the page's URL. The one among the values keeps `?w=` and `?context=`.
         """
         ignores_space = bool(page.number("w", 0, 1))
         context = page.number("context", _CONTEXT_LINES, _CONTEXT_LINES_MAX)
