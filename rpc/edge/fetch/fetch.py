@@ -276,10 +276,14 @@ class Fetches:
         open_current = self._opener(may_be_old or bool(cache))
         must_confirm = _owes_confirmation()
         view = await self._local_view(path, cache, must_confirm)
+        # This node may lag behind the first push, which decides the object format.
+        may_be_outdated = view is not None and view.row.is_undecided
         if view is None:
             view = await open_current(path_of(path))
 
         try:
+            if may_be_outdated and not (cache and cache.stand_in):
+                view = await open_current(path_of(path))
             if cache:
                 view = await cache.in_forge_format(view)
 
@@ -324,7 +328,7 @@ class Fetches:
         view = None
         # A cache skips `_catch_up`, where other requests get the read index that they owe.
         if not (cache and must_confirm):
-            view = await self.reads.find_decided(path_of(path))
+            view = await self.reads.find(path_of(path), consistency="local")
 
         if cache and cache.stand_in:
             return cache.stand_in

@@ -168,7 +168,7 @@ def node_problems(
         )
     elif not node.reachable and Sign.EDGE_SILENT in node.condition.unfit:
         yield from fitness_problems(node, status)
-    elif not node.reachable and not node.grpc_address and not _is_running(node, status):
+    elif not node.reachable and _has_never_answered(node) and not _is_running(node, status):
         yield _never_reached(node, status)
     elif not node.reachable:
         yield Problem(
@@ -194,6 +194,11 @@ def name_advice(node: str) -> str:
 def _is_running(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> bool:
     replicas = (one for group in status.groups for one in group.replicas if one.node == node.name)
     return any(is_heard(replica, status) for replica in replicas)
+
+
+def _has_never_answered(node: cluster_pb2.NodeStatus) -> bool:
+    """Returns whether only the address is known under which a node was added."""
+    return bool(node.peer_address) and not node.grpc_address
 
 
 def _never_reached(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> Problem:

@@ -88,7 +88,7 @@ CASES = {
     ),
     "key": ("user key add {team} alice.pub", "--label a", "--label=a", "--label b", "is a, not b"),
     "repository": (
-        "repo create", "{team}/new --default-branch dev --expires-in 1d",
+        "repo create", "{team}/new --default-branch dev --expires-in 1d --object-format sha1",
         "{team}/new.git --default-branch refs/heads/dev --expires-in 24h",
         "{team}/new --object-format sha256",
         "--object-format is sha1, not sha256; --expires-in is 1d, not never",
