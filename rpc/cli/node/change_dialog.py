@@ -198,7 +198,8 @@ def wait_for_end(settings: Settings, client: Client, change: Any) -> Any:
             while not change.ended_ms:
                 waits = [group.waits_for for group in change.groups if group.waits_for]
                 lag = change.catch_up
-                advance(waits[0] if waits else lag.doing or "under way", lag.percent, 100)
+                percent = min(lag.percent, 99)  # a node may have caught up, and still have to wait
+                advance(waits[0] if waits else lag.doing or "under way", percent, 100)
                 time.sleep(_POLL_INTERVAL_S)
                 if (asked := _ask(client, change)) is not None:
                     change, heard_at = asked, time.monotonic()

@@ -300,6 +300,17 @@ def test_a_change_of_members_is_followed_at_the_first_node_that_serves(stub, mon
     assert (len(stub.requests), other.requests) == (2, [])
 
 
+def test_a_change_that_still_waits_is_not_shown_as_complete(stub, monkeypatch, capsys):
+    monkeypatch.setenv("QUOREPO_TOKEN", TOKEN)
+    change = cluster_pb2.MembershipChange(
+        change_id="1" * 32, kind="remove", node="n4", catch_up={"percent": 100}
+    )
+    settings = Settings((stub.address,), None, None, "table", 60.0)
+    with api_client(settings) as client:
+        _wait(settings, client, change)
+    assert "(99 %)" in capsys.readouterr().err
+
+
 def test_a_change_that_no_node_tells_of_any_more_is_said_to_go_on(stub, monkeypatch):
     monkeypatch.setenv("QUOREPO_TOKEN", TOKEN)
     change = cluster_pb2.MembershipChange(change_id="1" * 32, kind="add", node="n4")
