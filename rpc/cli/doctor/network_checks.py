@@ -197,8 +197,9 @@ def check_peers(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]:
     context.set_alpn_protocols(["h2"])
 
     config = machine.config
-    is_founding = bool(config.cluster.bootstrap_expect) and not was_member(config)
-    if not others and not was_member(config):
+    is_new = not was_member(config)
+    is_founding = is_new and bool(config.cluster.bootstrap_expect)
+    if is_new and not others:
         contacts = (one for one in config.cluster.join if one != config.advertise.peer_address)
         others = [Other(_CONTACT, address) for address in contacts]
 

@@ -44,34 +44,43 @@ def state_problems(status: View, cluster: core_pb2.CoreStatus) -> Iterator[State
         )
 
     for state in condition.states:
-        which = f"{node}'s state of group {state.group}"
-        was_repaired = state.repaired_ms > max(0, condition.clock_ms - _REPAIR_SHOWN_MS)
-        if state.damage:
-            yield _damaged(
-                node, which, state, _step(state.group, cluster), is_recurring=was_repaired
-            )
-        elif state.differs_from and _has_two_histories(cluster):
-            continue  # to trust one state would lose the other history's pushes
-        elif state.differs_from:
-            yield StateProblem(
-                kind=Kind.STATE_DIFFERS,
-                severity="critical",
-                what=f"{which} differs from that of {', '.join(state.differs_from)}, and no "
-                "majority shows which is right",
-                next_step=_advice(_step(state.group, cluster), _DISPUTE_GUIDE),
-            )
-        elif state.snapshot_error:
-            yield _failing_snapshot(node, state, cluster)
-        elif not state.sums_version:
-            yield StateProblem(
-                kind=Kind.STATE_UNCHECKED,
-                severity="warning",
-                what=f"{which} has no checksums, so damage would go unnoticed",
-                next_step=f"if its disk was full, restart {node}; if its log has a false alarm, "
-                "report that as a bug",
-            )
-        elif was_repaired:
-            yield _repaired(node, which, state)
+        if problem := _worst_of_state(status, state, cluster):
+            yield problem
+
+
+def _worst_of_state(
+    status: View, state: core_pb2.CoreState, cluster: core_pb2.CoreStatus
+) -> StateProblem | None:
+    """Returns the gravest problem of one of a node's states, if it has any."""
+    node = status.node
+    which = f"{node}'s state of group {state.group}"
+    was_repaired = state.repaired_ms > max(0, status.condition.clock_ms - _REPAIR_SHOWN_MS)
+
+    if state.damage:
+        return _damaged(node, which, state, _step(state.group, cluster), is_recurring=was_repaired)
+
+    if state.differs_from:
+        if _has_two_histories(cluster):
+            return None  # to trust one state would lose the other history's pushes
+        return StateProblem(
+            kind=Kind.STATE_DIFFERS,
+            severity="critical",
+            what=f"{which} differs from that of {', '.join(state.differs_from)}, and no "
+            "majority shows which is right",
+            next_step=_advice(_step(state.group, cluster), _DISPUTE_GUIDE),
+        )
+
+    if state.snapshot_error:
+        return _failing_snapshot(node, state, cluster)
+    if not state.sums_version:
+        return StateProblem(
+            kind=Kind.STATE_UNCHECKED,
+            severity="warning",
+            what=f"{which} has no checksums, so damage would go unnoticed",
+            next_step=f"if its disk was full, restart {node}; if its log has a false alarm, "
+            "report that as a bug",
+        )
+    return _repaired(node, which, state) if was_repaired else None
 
 
 def _other_history(node: str, group: core_pb2.CoreGroupStatus) -> StateProblem:
@@ -86,8 +95,12 @@ def _other_history(node: str, group: core_pb2.CoreGroupStatus) -> StateProblem:
 
 
 def _has_two_histories(cluster: core_pb2.CoreStatus) -> bool:
-    views: Sequence[View] = cluster.views or [cluster]
-    return any(group.other_histories for view in views for group in view.groups)
+    return any(group.other_histories for view in _views(cluster) for group in view.groups)
+
+
+def _views(cluster: core_pb2.CoreStatus) -> Sequence[View]:
+    """Returns the view of each node that answered, or else the asked node's own."""
+    return cluster.views or [cluster]
 
 
 def _failed_core(node: str, failure: core_pb2.CoreFailure, *, is_up: bool) -> StateProblem:
@@ -118,7 +131,7 @@ def returning_from_repair(nodes: Iterable[NodeStatus]) -> list[str]:
 
 def _reports(group: int, cluster: core_pb2.CoreStatus) -> dict[str, core_pb2.CoreState]:
     """Returns each node's report on a group's state; an empty one if it sends none."""
-    views: Sequence[View] = cluster.views or [cluster]
+    views = _views(cluster)
     reports = {view.node: core_pb2.CoreState() for view in views}
     for view in views:
         reports.update((view.node, one) for one in view.condition.states if one.group == group)
