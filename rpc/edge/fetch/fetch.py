@@ -577,9 +577,9 @@ class _Fetch:
 
     async def _send_small(self, reply: SmallReply, source: str) -> int:
         self._answering = True
+        self._fetches.metrics.answers.labels(source).inc()
         with self._phase("send"):
             await self._reply.write_last(reply.data)
-        self._fetches.metrics.answers.labels(source).inc()
         self._fetches.metrics.answer_bytes.labels(source).inc(reply.pack_bytes)
         return reply.pack_bytes
 
