@@ -1,0 +1,65 @@
+"""The cookies of the web pages, while a node lags, has no majority or has no key."""
+
+import pytest
+from support.directories import cut_off, without_state
+from support.edge import TOKEN
+
+from quorepo.rpc.edge.request.rights import ANONYMOUS
+from quorepo.storage.errors import Unauthenticated, Unavailable
+
+
+@pytest.fixture
+def cookies(new_node):
+    return new_node.edge.cookies
+
+
+@pytest.fixture
+async def admin(new_node):
+    return await new_node.edge.logins.by_header(f"Bearer {TOKEN}")
+
+
+async def test_a_key_that_was_replaced_on_another_node_ends_a_sign_in_at_once(node, cookies, admin):
+    sent = await cookies.sealed(admin)
+    assert await cookies.holder(sent) == admin
+    assert node.core.read_indexes == 0
+
+    with node.elsewhere():
+        node.change_access(set_signing_key={"key": b"k" * 32, "replace": True})
+    with node.overdue():
+        assert await cookies.holder(sent) == ANONYMOUS
+
+
+async def test_a_visitor_without_our_cookie_waits_for_no_majority(node, cookies):
+    with node.overdue():
+        assert await cookies.holder({"another-site": "value"}) == ANONYMOUS
+    assert node.core.read_indexes == 0
+
+
+async def test_the_rest_of_an_earlier_long_cookie_is_ignored(node, cookies, admin):
+    sent = await cookies.sealed(admin)
+    second = (await cookies.names())[1]
+
+    assert await cookies.holder(sent | {second: "rest"}) == admin
+
+
+async def test_nobody_is_signed_in_while_the_cluster_has_no_key(node, cookies, admin):
+    node.core.has_leader = False
+
+    with pytest.raises(Unavailable):
+        await cookies.sealed(admin)
+    with pytest.raises(Unauthenticated):
+        await cookies.ticket_holder("anything")
+    assert await cookies.names() == []
+
+
+async def test_a_node_without_majority_and_state_signs_in_the_users_of_its_file(
+    new_node, cookies, admin
+):
+    with cut_off(new_node), without_state():
+        assert await cookies.holder(await cookies.sealed(admin)) == admin
+
+
+async def test_a_node_without_a_majority_does_not_wait_for_a_new_key(node, cookies, admin):
+    with cut_off(node):
+        await cookies.sealed(admin)
+    assert not node.core.commands

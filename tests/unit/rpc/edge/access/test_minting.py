@@ -1,0 +1,100 @@
+"""A minted token has the rights that were asked for, and a wrong request gets no token."""
+
+import pytest
+from support.bare_edge import DIRECTORY
+from support.directories import add_issuer
+from support.edge import TOKEN
+
+from quorepo.cluster.state.machine.schema.access import TENANT_LEVEL
+from quorepo.rpc.edge.core_client.rejections import MembersTooOld
+from quorepo.rpc.edge.request.rights import Resource
+from quorepo.storage.errors import InvalidArgument, NotFound, RepositoryNotFound
+from quorepo.v1.access_pb2 import MintOptions
+
+TEAM = Resource("team/")
+
+
+async def mint(node, maker, resource, refs=(), **options):
+    """Returns the identity of a new token."""
+    minting = await node.edge.minter.prepare(maker, resource, MintOptions(**options), refs)
+    return await node.edge.logins.by_header(f"Bearer {minting.token(resource).token}")
+
+
+async def test_a_token_writes_only_if_asked_for_and_has_no_limit_on_refs_by_default(node):
+    maker, app = node.user("admin"), node.create("team/app")
+
+    for resource in (app, TEAM):
+        for write in (False, True):
+            minted = await mint(node, maker, resource, write=write)
+            assert node.edge.guard.may(minted, "read", app)
+            assert node.edge.guard.may(minted, "write", app) == write
+            assert minted.limits[-1].refs_at(app) is None
+
+
+async def test_a_token_acts_under_its_makers_name(node):
+    maker = node.user("read")
+
+    assert (await mint(node, maker, TEAM)).user == maker.user
+    assert (await mint(node, maker, TEAM, as_name="job")).user == f"{maker.user}:job"
+
+
+async def test_also_read_follows_a_repository_and_not_its_path(node):
+    maker, source = node.user("read"), node.create("lib/source")
+    minted = await mint(node, maker, TEAM, also_read=[source.path, "docs/"])
+    moved = node.rename(source, "lib/moved")
+
+    assert node.edge.guard.may(minted, "read", moved)
+    assert node.edge.guard.may(minted, "read", node.create("docs/manual"))
+    assert not node.edge.guard.may(minted, "read", node.create(source.path))
+
+
+async def test_also_read_takes_only_what_exists_and_the_maker_reads(node):
+    maker = node.user("read", "team/")
+    node.create("lib/secret")
+
+    for path, expected in [("lib/secret", RepositoryNotFound), ("team/missing", NotFound)]:
+        with pytest.raises(NotFound) as caught:
+            await mint(node, maker, TEAM, also_read=[path])
+        assert type(caught.value) is expected
+
+
+async def test_also_read_waits_until_all_members_know_it(new_node):
+    new_node.apply(DIRECTORY, raise_level={"level": TENANT_LEVEL - 1})
+    maker = await new_node.edge.logins.by_header(f"Bearer {TOKEN}")
+
+    await mint(new_node, maker, TEAM)
+    with pytest.raises(MembersTooOld):
+        await mint(new_node, maker, TEAM, also_read=["lib/"])
+
+
+async def test_a_token_without_a_limit_on_refs_mints_one_with_a_limit(node):
+    parent = await mint(node, node.user("write"), TEAM, write=True)
+
+    child = await mint(node, parent, TEAM, ["agent/*"], write=True)
+    assert [ref.pattern for ref in child.limits[-1].refs] == ["agent/*"]
+
+
+async def test_a_request_beyond_the_limits_is_refused(node):
+    maker = node.user("read")
+    await mint(node, maker, TEAM, as_name="x" * 255, also_read=["lib/"] * 10)
+
+    for options in (
+        {"as_name": "x" * 256},
+        {"also_read": ["lib/"] * 11},
+        {"ttl_s": -1},
+        {"ttl_s": float("nan")},
+        {"ttl_s": 101 * 366 * 86_400},
+    ):
+        with pytest.raises(InvalidArgument):
+            await mint(node, maker, TEAM, **options)
+
+
+async def test_a_token_that_fits_no_header_is_refused_with_advice(node):
+    many = [f"{'x' * 200}{number}/" for number in range(20)]
+    token = add_issuer(node)(repositories=[TEAM.path, *many])
+    long_maker = await node.edge.logins.by_header(f"Bearer {token}")
+
+    with pytest.raises(InvalidArgument, match="shorter token"):
+        await mint(node, long_maker, TEAM)
+    with pytest.raises(InvalidArgument, match="fewer patterns"):
+        await mint(node, node.user("write"), TEAM, [f"{one}*" for one in many], write=True)

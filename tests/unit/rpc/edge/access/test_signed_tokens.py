@@ -1,0 +1,83 @@
+"""The keys, claims and cache of signed tokens, without a cluster."""
+
+from unittest import mock
+
+import jwt
+import pytest
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import ed448, rsa
+from support.issuers import KEYS, pem
+
+from quorepo.rpc.common.tokens import SHORT_HEADER_CHARACTERS
+from quorepo.rpc.edge.access.signed_tokens import (
+    AccessClaims,
+    Minted,
+    RefusedToken,
+    cached_by_token,
+    check_minted,
+    issuer_of,
+    public_key,
+    sign,
+)
+from quorepo.storage.errors import InvalidArgument, Unauthenticated
+
+
+def test_a_short_rsa_key_and_a_key_of_another_kind_are_refused():
+    short = rsa.generate_private_key(65537, 1024)
+
+    for key in (short, ed448.Ed448PrivateKey.generate()):
+        with pytest.raises(InvalidArgument):
+            public_key(pem(key))
+
+
+def test_a_private_key_is_refused_even_behind_its_public_key():
+    key = KEYS["EdDSA"]()
+    private = key.private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
+
+    with pytest.raises(InvalidArgument, match="private key"):
+        public_key(pem(key) + private.decode())
+
+
+@pytest.mark.parametrize("name", ["förge", "\ud800"])
+def test_an_issuers_name_is_ascii(name):
+    with pytest.raises(Unauthenticated):
+        issuer_of(jwt.encode({"iss": name}, b"x" * 32).encode())
+
+
+def test_only_write_includes_read():
+    assert AccessClaims(operations=("write",)).limit().actions == {"write", "read"}
+    assert AccessClaims(operations=("create", "delete")).limit().actions == {"create", "delete"}
+
+
+def test_only_a_token_limited_to_refs_is_invalid_for_releases_that_ignore_the_limit():
+    key = b"k" * 32
+    claims = {"iss": "quorepo", "sub": "ada", "exp": 1, "maker": "ada", "maker_id": "0" * 16}
+    unlimited, limited = (
+        sign(Minted(reach=[reach], **claims), key).encode() for reach in ({}, {"refs": []})
+    )
+
+    assert check_minted(limited, (key,)).reach[0].refs == ()
+    assert jwt.api_jws.decode(unlimited, key, ["HS256"])
+    with pytest.raises(jwt.InvalidSignatureError):
+        jwt.api_jws.decode(limited, key, ["HS256"])
+
+
+def test_the_audit_text_of_a_refusal_names_an_actor_only_if_there_is_one():
+    assert RefusedToken("too old", actor="ci:job").why == "ci:job: too old"
+    assert RefusedToken("too old").why == "too old"
+
+
+def test_the_cache_keeps_many_short_tokens_but_few_long_ones():
+    check = mock.Mock()
+    cached = cached_by_token(1000)(check)
+    long = "x" * SHORT_HEADER_CHARACTERS
+    for number in range(500):
+        cached(f"short {number}")
+        cached(f"{long} {number}")
+
+    check.reset_mock()
+    cached("short 0")
+    cached(f"{long} 0")
+    check.assert_called_once_with(f"{long} 0")
