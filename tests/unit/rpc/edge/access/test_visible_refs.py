@@ -1,0 +1,16 @@
+"""Whose view of a repository lacks `git.hidden_refs`."""
+
+from unittest import mock
+
+from quorepo.rpc.config.git_settings import GitSection
+from quorepo.rpc.edge.access.visible_refs import VisibleRefs
+
+
+async def test_only_an_admin_of_all_gets_the_listing_with_hidden_refs(node):
+    visible = VisibleRefs(node.edge.guard, GitSection(hidden_refs=("refs/internal",)))
+    view = mock.Mock()
+    view.refs_view.return_value = "all refs"
+    view.git_view.return_value = "without the hidden"
+
+    assert visible.shown_to(node.user("admin"), view).refs_view() == "all refs"
+    assert visible.shown_to(node.user("admin", "team/"), view).refs_view() == "without the hidden"
