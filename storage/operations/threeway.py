@@ -14,6 +14,7 @@ from typing import TypeVar
 from quorepo.storage.errors import InvalidArgument, Rejected
 from quorepo.storage.history.attributes import Attributes
 from quorepo.storage.history.changed_paths import Side, changed_paths
+from quorepo.storage.history.history_source import is_folder
 from quorepo.storage.history.revisions import shown
 from quorepo.storage.operations.carried_edits import CarriedEdit, FileRule, prohibited, refusal
 from quorepo.storage.operations.conflicts import (
@@ -124,7 +125,8 @@ class ThreeWay:
         def agree(path: bytes) -> bool:
             entry, names = self._objects.history.entry, path.split(b"/")
             own = entry(ours, names)
-            return own is not None and own == entry(theirs, names)
+            # If both sides have moved the file, the ancestor still decides at its next path.
+            return own is not None and not is_folder(own[0]) and own == entry(theirs, names)
 
         return [edit for edit in self._carried_in_bases if not agree(edit.new)]
 
