@@ -67,7 +67,7 @@ def negotiate(
         if request.version == 2 and len(request.haves) < _HAVES_OF_A_ROUND:
             # The client has no more to name. Like git, look past the ends, and save it a request.
             ready = ready or wants_reach_common(reader, wants.commits, common_commits)
-        elif ready and uses_haves and len(ends) > 1:
+        elif ready and uses_haves:
             # A branch that the client has not named yet may run through the new boundary.
             ready = not reached_above(reader, reader.roots(tips).commits, ends, plan.shallow)
     return Negotiation(tuple(common), ready, plan.shallow, plan.unshallow)

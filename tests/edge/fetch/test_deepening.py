@@ -8,6 +8,7 @@ import pytest
 from support.edge import EdgeUnderTest
 from support.git import git
 from support.repositories.histories import random_repository
+from support.repositories.moved_files import dated_commit
 
 
 def commits_of(repository: Path) -> set[str]:
@@ -49,3 +50,26 @@ def test_deepening_takes_no_commit_away(
         assert ends_of(target) <= after, "a history ends at a commit that is not in it"
         git("fsck", "--full", "--strict", cwd=target)
     assert commits_of(target) == set(parents)
+
+
+def test_deepening_the_only_shallow_branch_takes_no_commit_from_a_complete_one(
+    server: EdgeUnderTest, path: str, tmp_path: Path
+) -> None:
+    """The client names `side` only after its first 16 haves, and the new end lies inside it."""
+    lines = dated_commit("side", 1, [], {})
+    lines += dated_commit("side", 2, [1], {}) + dated_commit("side", 3, [2], {})
+    for mark in range(4, 24):
+        lines += dated_commit("main", mark, [2 if mark == 4 else mark - 1], {})
+    source, client = tmp_path / "source", tmp_path / "client"
+    for repository in (source, client):
+        git("init", "--quiet", "--bare", str(repository))
+    git("fast-import", "--quiet", cwd=source, stdin=b"\n".join(lines))
+    git("push", "--quiet", "--mirror", server.url(path), cwd=source)
+
+    fetch = "-c", "protocol.version=2", "fetch", "--quiet", server.url(path)
+    git(*fetch, "--depth=20", "main:main", cwd=client)
+    git(*fetch, "side:side", cwd=client)
+    assert (len(ends_of(client)), commits_of(client)) == (1, commits_of(source))
+
+    git(*fetch, "--deepen=1", "main:main", cwd=client)
+    assert commits_of(client) == commits_of(source)

@@ -1,0 +1,152 @@
+"""When the server of a fetch is ready, where it ends a history, and what it answers at once."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+from support.repositories.small_histories import SmallHistory
+
+from quorepo.storage.errors import NotFound
+from quorepo.storage.git.builder.negotiation import negotiate, negotiate_at_once
+from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
+from quorepo.storage.git.tables import commit_graph
+from quorepo.storage.git.tables.commit_reader import CommitReader
+
+
+def unknown(count):
+    """Ids that the repository lacks."""
+    return tuple(number.to_bytes(20, "big") for number in range(1, count + 1))
+
+
+FULL_ROUND = unknown(16)  # after so many haves, a client may have more
+
+
+@pytest.fixture(scope="module")
+def repo(tmp_path_factory):
+    """`main` has ten commits, and `side` starts at main[3]. `other` shares no commit with them.
+    No tip reaches `hidden`."""
+    history = SmallHistory(tmp_path_factory.mktemp("negotiation"))
+    main = []
+    for _ in range(10):
+        main.append(history.commit({}, *main[-1:]))
+    side, hidden = history.commit({}, main[3]), history.commit({}, main[9])
+    other = history.commit({}, history.commit({}))
+    tips = [main[9], side, other]
+    return SimpleNamespace(
+        packs=history.packs, main=main, side=side, other=other, hidden=hidden, tips=tips
+    )
+
+
+def fetch(repo, *haves, version=2, **fields):
+    """A request for `main`, unless `wants` is given."""
+    return FetchRequest(version, haves=haves, **{"wants": (repo.main[9],)} | fields)
+
+
+def answer(repo, request):
+    return negotiate(CommitReader(repo.packs), request, repo.tips)
+
+
+@pytest.mark.parametrize("version", [0, 2])
+def test_the_server_is_ready_once_every_want_reaches_a_common_commit(repo, version):
+    request = fetch(repo, *unknown(1), repo.main[5], version=version)
+    assert answer(repo, request) == Negotiation((repo.main[5],), ready=True)
+    assert not answer(repo, replace(request, wants=(repo.main[9], repo.other))).ready
+    assert answer(repo, replace(request, haves=unknown(1))) == Negotiation()
+
+
+@pytest.mark.parametrize("fields", [{"done": True}, {"wait_for_done": True}, {"wants": ()}])
+def test_ready_is_not_said_to_a_client_that_does_not_ask_for_it(repo, fields):
+    assert answer(repo, fetch(repo, repo.main[5], **fields)) == Negotiation((repo.main[5],))
+
+
+def test_a_common_commit_below_a_shallow_end_suffices_only_after_the_last_have(repo):
+    request = fetch(repo, repo.main[2], client_shallow=(repo.main[6],))
+    assert answer(repo, request).ready
+    assert not answer(repo, replace(request, haves=(repo.main[2], *FULL_ROUND))).ready
+    assert not answer(repo, replace(request, version=0)).ready
+
+
+def test_a_depth_ends_the_history_of_a_clone(repo):
+    assert answer(repo, fetch(repo, depth=3)) == Negotiation(shallow=(repo.main[7],))
+
+
+def deepen(repo, *haves, depth=2, **fields):
+    """The client's `main` ends at main[5], so the usual depth reaches the start of `side`."""
+    fields = {"client_shallow": (repo.main[5],), "deepen_relative": True} | fields
+    return fetch(repo, *haves, depth=depth, **fields)
+
+
+def test_deepening_sets_no_end_in_a_branch_that_the_client_has_named(repo):
+    assert answer(repo, deepen(repo, repo.main[9])).shallow == (repo.main[3],)
+    assert answer(repo, deepen(repo, repo.main[9], repo.side)).shallow == ()
+
+
+def test_haves_do_not_move_the_boundary_before_protocol_2(repo):
+    first = answer(repo, deepen(repo, version=0))
+    later = answer(repo, deepen(repo, repo.main[9], repo.side, version=0))
+    assert first.shallow == later.shallow == (repo.main[3],)
+
+
+@pytest.mark.parametrize("more_ends", [0, 1])
+def test_deepening_waits_for_all_haves_if_another_branch_runs_through_the_new_end(repo, more_ends):
+    ends = (repo.main[5], repo.other)[: 1 + more_ends]
+    request = deepen(repo, repo.main[9], *FULL_ROUND, client_shallow=ends)
+    assert not answer(repo, request).ready
+    assert answer(repo, replace(request, depth=1)).ready
+    assert not answer(repo, replace(request, depth=1, haves=(repo.side, *FULL_ROUND))).ready
+
+
+def test_an_absolute_depth_does_not_wait_for_other_branches(repo):
+    ends = repo.main[5], repo.other
+    found = answer(repo, fetch(repo, repo.main[9], *FULL_ROUND, client_shallow=ends, depth=7))
+    assert (found.ready, found.shallow) == (True, (repo.main[3],))
+
+
+def test_clones_and_finished_negotiations_get_the_same_answer_at_once(repo):
+    for request in (
+        fetch(repo),
+        fetch(repo, depth=1),
+        fetch(repo, wants=(repo.main[2], repo.main[7], repo.side)),
+        fetch(repo, repo.main[5], *unknown(1), done=True),
+    ):
+        assert negotiate_at_once(repo.packs, request, repo.tips) == answer(repo, request)
+
+
+def test_more_rounds_and_other_boundaries_are_left_to_a_worker(repo):
+    for request in (
+        fetch(repo, repo.main[5]),
+        fetch(repo, depth=1, client_shallow=(repo.main[9],)),
+        fetch(repo, depth=2),
+        fetch(repo, deepen_since=1),
+        fetch(repo, depth=1, deepen_relative=True),
+        fetch(repo, depth=1, deepen_not=(b"side",)),
+    ):
+        assert negotiate_at_once(repo.packs, request, repo.tips) is None, request
+
+
+def test_a_hidden_want_or_a_missing_tip_is_never_granted(repo):
+    [missing] = unknown(1)
+    for want, tips in ((repo.hidden, repo.tips), (missing, [*repo.tips, missing])):
+        request = fetch(repo, wants=(repo.main[9], want))
+        assert negotiate_at_once(repo.packs, request, tips) is None
+        with pytest.raises(NotFound):
+            negotiate(CommitReader(repo.packs), request, tips)
+
+
+def test_very_many_haves_are_left_to_a_worker(repo):
+    request = fetch(repo, *unknown(20_000), done=True)
+    assert negotiate_at_once(repo.packs, request, repo.tips) is None
+
+
+def test_among_many_tips_only_a_tip_is_granted_at_once(repo):
+    tips = repo.tips * 34
+    assert negotiate_at_once(repo.packs, fetch(repo), tips) == Negotiation()
+    assert negotiate_at_once(repo.packs, fetch(repo, wants=(repo.main[8],)), tips) is None
+
+
+def test_a_walk_in_a_large_pack_without_a_graph_is_left_to_a_worker(tmp_path, monkeypatch):
+    history = SmallHistory(tmp_path)
+    tip = history.commit({}, want := history.commit({}))
+    packs = history.packs
+    monkeypatch.setattr(commit_graph, "GRAPH_OBJECTS_MIN", 1)
+    assert negotiate_at_once(packs, FetchRequest(2, (want,)), [tip]) is None
