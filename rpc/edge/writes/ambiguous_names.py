@@ -31,42 +31,14 @@ def ambiguous(
 ) -> Iterator[tuple[bytes, bytes, RefRule]]:
     """Yields (new name, rival, the rule that protects either). All `rules` protect refs.
 
-    A rival that does not exist counts only where it is sure to come. Otherwise a rule for all tags
-    would forbid every branch. A rule that protects only files allows rivals if it covers both and
-    neither is the default branch: whichever the name means, only editors have changed its files.
+    `head` is the default branch, and `coming_head` the one that the new refs make the default.
     """
-    taken = {_HEAD, head}
-    named = {name: rule for rule in rules for name in rule.literal_names}
-
-    lenient = [rule for rule in rules if rule.protects_only_files]
-    default_names = {_HEAD, head, coming_head}
-
-    def rule_of(name: bytes, exempt: Sequence[RefRule] = ()) -> RefRule | None:
-        meant = (name, head) if name == _HEAD else (name,)
-        matching = (rule for rule in rules if any(map(rule.matches, meant)))
-        return next((rule for rule in matching if rule not in exempt), None)
-
-    def allowing(*pair: bytes) -> list[RefRule]:
-        if not default_names.isdisjoint(pair):
-            return []
-        return [rule for rule in lenient if all(map(rule.matches, pair))]
-
-    def against(name: bytes, rival: bytes, is_spelled_out: bool) -> RefRule | None:
-        if rival in taken or exists(rival):
-            exempt = allowing(name, rival)
-            return rule_of(rival, exempt) or rule_of(name, exempt)
-        if is_spelled_out:
-            return rule_of(rival, allowing(name, rival))
-        return None if name in named else named.get(rival)
-
-    # Of two new rivals, the protected ref gets the name; of two protected refs, the branch.
-    for name in sorted(names, key=lambda n: (not rule_of(n), not n.startswith(_BRANCHES))):
-        for rival, is_spelled_out in rivals(name):
-            if rule := against(name, rival, is_spelled_out):
-                yield name, rival, rule
-                break
+    namespace = _Namespace(exists, head, rules, coming_head)
+    for name in sorted(names, key=namespace.rank):
+        if conflict := namespace.conflict(name):
+            yield name, *conflict
         else:
-            taken.add(name)
+            namespace.add(name)
 
 
 def rivals(name: bytes) -> Iterator[tuple[bytes, bool]]:
@@ -87,3 +59,68 @@ def rivals(name: bytes) -> Iterator[tuple[bytes, bool]]:
                 yield branch if branch == _HEAD else _BRANCHES + branch, True
             has_kind = before == b"refs/" and rival.startswith((_BRANCHES, _TAGS))
             yield rival, has_kind or not before
+
+
+class _Namespace:
+    """The refs of a repository, with the new ones that were allowed so far."""
+
+    def __init__(
+        self,
+        exists: Callable[[bytes], bool],
+        head: bytes,
+        rules: Sequence[RefRule],
+        coming_head: bytes,
+    ) -> None:
+        self._exists = exists
+        self._head = head
+        self._rules = rules
+        self._taken = {_HEAD, head}  # these count even if they do not exist yet
+        self._default_names = {_HEAD, head, coming_head}
+        self._rule_naming = {name: rule for rule in rules for name in rule.literal_names}
+        self._file_rules = [rule for rule in rules if rule.protects_only_files]
+
+    def rank(self, name: bytes) -> tuple[bool, bool]:
+        """Orders new rivals by who gets the name: a protected ref first, and then a branch."""
+        return not self._protecting(name), not name.startswith(_BRANCHES)
+
+    def add(self, name: bytes) -> None:
+        """Counts a new ref as existing."""
+        self._taken.add(name)
+
+    def conflict(self, name: bytes) -> tuple[bytes, RefRule] | None:
+        """Returns the first rival beside which a rule forbids a new ref, and that rule."""
+        for rival, is_spelled_out in rivals(name):
+            if rule := self._forbidding(name, rival, is_spelled_out):
+                return rival, rule
+        return None
+
+    def _forbidding(self, name: bytes, rival: bytes, is_spelled_out: bool) -> RefRule | None:
+        """Returns a rule that forbids a new ref because of this rival.
+
+        A rival that does not exist counts only where it is sure to come: the new name spells it
+        out, or a rule names it. Otherwise a rule for all tags would forbid every branch.
+        """
+        if rival in self._taken or self._exists(rival):
+            exempt = self._allowing(name, rival)
+            return self._protecting(rival, exempt) or self._protecting(name, exempt)
+        if is_spelled_out:
+            return self._protecting(rival, self._allowing(name, rival))
+
+        # If rules name both, the first to come gets the name.
+        return None if name in self._rule_naming else self._rule_naming.get(rival)
+
+    def _protecting(self, name: bytes, exempt: Sequence[RefRule] = ()) -> RefRule | None:
+        """Returns the first rule for a ref that is not `exempt`. HEAD also means its branch."""
+        meant = (name, self._head) if name == _HEAD else (name,)
+        matching = (rule for rule in self._rules if any(map(rule.matches, meant)))
+        return next((rule for rule in matching if rule not in exempt), None)
+
+    def _allowing(self, *pair: bytes) -> list[RefRule]:
+        """Returns the rules that let two refs share a name, unless one is the default branch.
+
+        Such a rule protects only files, and covers both refs: whichever the name means, only
+        editors have changed its files.
+        """
+        if not self._default_names.isdisjoint(pair):
+            return []
+        return [rule for rule in self._file_rules if all(map(rule.matches, pair))]
