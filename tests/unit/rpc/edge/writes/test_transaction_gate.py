@@ -1,7 +1,6 @@
 """The gate alone, without the guard before it and apply after it."""
 
 import asyncio
-import dataclasses
 from types import SimpleNamespace
 from unittest import mock
 
@@ -9,7 +8,7 @@ import pytest
 from support.bare_edge import STORAGE, bare_edge
 from support.lfs_pointers import oid as lfs_oid
 from support.lfs_pointers import pointer
-from support.repositories.packing import PackWriter, commit, object_id, tree
+from support.proposals import Commit, check, proposed, refused, store
 from support.state.state_log import pack as pretended_pack
 
 from quorepo.cluster.state.machine.schema.policy_kinds import CALLBACK
@@ -18,14 +17,9 @@ from quorepo.rpc.edge.callbacks.records import record_of
 from quorepo.rpc.edge.core_client.rejections import Reverify
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.record import RefChange
-from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.rights import Identity, Limit
-from quorepo.rpc.edge.writes.reservations import Reservation
 from quorepo.rpc.edge.writes.rule_checks import RefsRefused
 from quorepo.rpc.edge.writes.space_requests import SPACE_ADVICE
-from quorepo.rpc.edge.writes.transaction_gate import Proposal, Verdict
-from quorepo.rpc.edge.writes.transactions import transaction_command
-from quorepo.rpc.edge.writes.verification import Target, Verified
 from quorepo.storage.errors import (
     PermissionDenied,
     RepositoryNotFound,
@@ -33,29 +27,13 @@ from quorepo.storage.errors import (
     Unavailable,
 )
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
 from quorepo.storage.workers.shares import Slots
 from quorepo.v1.callback_pb2 import Callback
 
 APP = "team/app"
 RESTORING = "team/.restoring-0123456789ab-0123456789ab"
-ADMIN = Identity("admin")
 MAIN, TOPIC, OTHER = b"refs/heads/main", b"refs/heads/topic", b"refs/heads/other"
 LFS_FILE = b"large"
-
-
-class Commit:
-    """A commit of one file, with the pack of its three objects."""
-
-    def __init__(self, content, *parents):
-        root = tree(("100644", b"file", object_id(BLOB, content)))
-        body = commit(object_id(TREE, root), [parent.oid for parent in parents])
-        self.oid = object_id(COMMIT, body)
-
-        writer = PackWriter()
-        for kind, raw in [(COMMIT, body), (TREE, root), (BLOB, content)]:
-            writer.whole(kind, raw)
-        self.pack = writer.finish()
 
 
 FIRST = Commit(b"first")
@@ -103,49 +81,6 @@ def callback(node):
     node.edge.sender.ask = ask
     node.policy(CALLBACK, "team/", "", record_of(Callback(), "secret"))
     return callback
-
-
-async def proposed(node, resource, *changes, by=ADMIN, brings=None, marks=(), **fields):
-    """Returns a proposal that is verified against the present state.
-
-    `brings` is a `Commit`, or a pack that no check may open. `marks` are fields of `Verified`.
-    """
-    view = await node.edge.reads.find(resource.path, consistency="local")
-    target = Target(resource.path, view, ObjectFormat.SHA1)
-    if isinstance(brings, Commit):
-        verification = node.edge.verifier.begin([creation(TOPIC, brings)], print)
-        upload = node.edge.states.layout(STORAGE).new_upload()
-        verified = await verification.verify_upload(target, upload, held=brings.pack)
-        node.worker_jobs.clear()
-    else:
-        verified = Verified(target, [brings] if brings else [])
-
-    usual = Proposal(
-        Origin.new(by.user, ctx=RequestContext(node.edge.guard, by)),
-        Reservation(*resource, STORAGE),
-        dataclasses.replace(verified, **dict.fromkeys(marks, True)),
-        changes,
-        atomic=False,
-        push_options=(),
-        is_begun=False,
-        final_path="",
-        walks=None,
-    )
-    return dataclasses.replace(usual, **fields)
-
-
-def store(node, proposal):
-    command = transaction_command(proposal, Verdict(proposal.changes, {}))
-    node.apply(STORAGE, transaction=command.transaction)
-
-
-async def check(node, *arguments, **named):
-    return await node.edge.gate.check(await proposed(node, *arguments, **named))
-
-
-async def refused(node, *arguments, **named):
-    """Returns the names of the refused refs."""
-    return set((await check(node, *arguments, **named)).refused)
 
 
 def add_lfs_file(node, resource, content=b"another"):
