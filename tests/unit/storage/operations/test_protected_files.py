@@ -94,6 +94,8 @@ def test_a_merge_must_have_the_newer_version(commits):
     [
         (TOP, END, b"top\n" + END),
         (("100755", TEXT), END, ("100755", END)),
+        (END, ("100755", TEXT), ("100755", END)),
+        (("100755", TEXT), b"\0", ("100755", b"\0")),
         (TOP, ("100755", END), ("100755", b"top\n" + END)),
         (TOP, b"other\n" + TEXT, None),
         (TOP, END + b"\0", None),
@@ -110,6 +112,40 @@ def test_two_changes_of_editors_pass_only_as_their_clean_merge(commits, ours, th
     assert found(commits, sides, *bad) == [(CI, oid) for oid in bad]
     if merged:
         assert found(commits, sides, commits.add({CI: merged} | attributes, *sides)) == [None]
+
+
+def test_the_changes_of_three_editors_pass_as_their_clean_merge(commits):
+    base = commits.add(FIRST)
+    middle = TEXT.replace(b"line 4", b"middle")
+    sides = [commits.add({CI: text}, base) for text in (TOP, END, middle)]
+    good, bad = (commits.add({CI: b"top\n" + text + b"end\n"}, *sides) for text in (middle, TOP))
+    assert found(commits, sides, good, bad) == [None, (CI, bad)]
+
+
+def test_an_editor_must_merge_a_large_file(commits, monkeypatch):
+    monkeypatch.setattr(protected_files, "_MERGED_BYTES_MAX", len(TEXT))
+    base = commits.add(FIRST)
+    sides = [commits.add({CI: text}, base) for text in (TOP, END)]
+    merges = [commits.add({CI: text}, *sides) for text in (b"top\n" + END, b"")]
+    assert found(commits, sides, *merges) == [(CI, oid) for oid in merges]
+
+
+def test_a_change_to_or_from_the_empty_tree_is_found(commits):
+    base = commits.add(FIRST)
+    emptied = commits.add({}, base)
+    filled = commits.add(FIRST, emptied)
+
+    assert found(commits, [base], emptied) == [(CI, emptied)]
+    assert found(commits, [emptied], filled) == [(CI, filled)]
+
+
+def test_a_ref_gains_no_protected_file_by_way_of_a_tree(commits):
+    base = commits.add({"code": b""})
+    main = commits.add(FIRST, base)
+    moves = (base, commits.tree(FIRST)), (commits.tree({"code": b""}), main)
+
+    job = FindProtectedChanges([], [RefMove(*move, False) for move in moves], [main], ["/ci/"])
+    assert [fault.is_outside_history for fault in commits.run(job)] == [True, False]
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -168,6 +204,20 @@ def test_a_second_entry_of_the_same_name_does_not_hide_in_a_merge(commits):
     job = FindProtectedChanges([], [RefMove(b"", merge, False)], sides, ["/ci/"])
     [fault] = commits.run(job, FsckPolicy({"duplicateEntries": "ignore"}))
     assert (fault.path.decode(), fault.commit) == (CI, merge)
+
+
+def test_a_change_to_either_of_two_entries_of_the_same_name_is_found(commits):
+    def with_folders(folders, *parents):
+        root = commits.keep(TREE, tree(*(("40000", b"ci", commits.tree(one)) for one in folders)))
+        return commits.keep(COMMIT, commit(root, parents))
+
+    top, text = {"jobs/run": TOP}, {"jobs/run": TEXT}
+    base = with_folders([top, text])
+    changes = [with_folders([one, one | {"other": b""}], base) for one in (top, text)]
+
+    moves = [RefMove(b"", oid, False) for oid in changes]
+    job = FindProtectedChanges([], moves, [base], ["/ci/jobs/"])
+    assert all(commits.run(job, FsckPolicy({"duplicateEntries": "ignore"})))
 
 
 def test_a_commit_with_too_many_paths_is_refused_only_where_a_pattern_can_match(

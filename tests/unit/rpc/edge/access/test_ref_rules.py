@@ -1,0 +1,284 @@
+"""Which rules a caller gets, and what their refusals say."""
+
+import dataclasses
+from unittest import mock
+
+import pytest
+from support.bare_edge import bare_edge
+from support.ref_rules import rule, rule_for_pushers, token_limit
+
+from quorepo.cluster.state.machine.schema.policy_kinds import MIRROR
+from quorepo.rpc.edge.access.mirror_records import MirrorRecord, encoded
+from quorepo.rpc.edge.access.ref_rules import (
+    caller_name,
+    file_rules,
+    pusher_names,
+    rules_for,
+    signs_commits,
+    who_can_edit,
+    who_can_push,
+)
+from quorepo.rpc.edge.access.rule_fields import RESTRICTIONS
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.request.rights import ANYONE, Identity, Limit, RefLimit
+from quorepo.storage.errors import Unavailable
+from quorepo.storage.operations.carried_edits import FileRule
+
+MAIN, TOPIC = b"refs/heads/main", b"refs/heads/topic"
+ADMIN = Identity("admin")
+WRITING = Limit(frozenset({"read", "write"}), frozenset({"team/"}))
+
+
+@pytest.fixture
+async def node(tmp_path):
+    async with bare_edge(tmp_path) as node:
+        node.raise_level()
+        yield node
+
+
+@pytest.fixture
+def app(node):
+    return node.create("team/app")
+
+
+@pytest.fixture
+def rules_of(node, app):
+    def rules_of(identity, **options):
+        return rules_for(node.edge.directory, identity, app, **options)
+
+    return rules_of
+
+
+# ---- one rule
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        ({}, True),
+        ({"set_from": "/"}, True),
+        ({"pushers": frozenset()}, True),
+        ({"set_from": "team/app"}, False),
+        ({"pushers": frozenset({"alice", "bob"})}, False),
+        ({"require_signatures": False}, False),
+    ],
+)
+def test_only_an_equally_strict_signature_rule_vouches_for_history(change, expected):
+    strict = rule("main", require_signatures=True, set_from="team/", pushers=frozenset({"alice"}))
+    assert dataclasses.replace(strict, **change).satisfies(strict) == expected
+
+
+def test_a_tokens_limit_protects_refs_and_a_size_limit_does_not():
+    assert token_limit("agent/*").protects
+    assert rule("main", no_delete=True).protects
+    assert not rule("main", max_file_bytes=1).protects
+
+
+def test_only_a_rule_without_wildcards_names_refs():
+    assert rule("main").literal_names == [MAIN, b"refs/tags/main"]
+    assert rule("main*").literal_names == token_limit("main").literal_names == []
+
+
+def test_a_rule_tells_where_its_refs_can_be():
+    assert rule("heads/release/*").starts == [b"refs/heads/release/"]
+    assert token_limit("agent/*").starts == [b""]
+
+
+def test_a_cache_is_warned_only_of_restrictions_that_hold_for_its_owner():
+    exempt = rule("*", no_delete=True, pushers=frozenset({"alice"}), protected_files=("/ci/",))
+    assert exempt.cache_failures == []
+
+    bound = dataclasses.replace(exempt, no_force=True, may_push=False, may_edit=False)
+    names = "no_force", "pushers", "protected_files"
+    assert bound.cache_failures == [RESTRICTIONS[name].fails_cache for name in names]
+
+
+# ---- callers
+
+
+@pytest.mark.parametrize(
+    ("identity", "names"),
+    [
+        (Identity("alice", account="alice"), ("alice", ANYONE)),
+        (Identity("sso:1", account="alice"), ("alice", ANYONE)),
+        (Identity("alice"), (ANYONE,)),
+        (Identity("ci:a:b"), ("ci:a:b", "ci:*")),
+        (Identity("agent", minted_by="ci:job"), ("ci:job", "ci:*")),
+        (Identity("ci:x/:bob", revalidator=mock.Mock()), ("ci:x/:bob", "ci:x/:*")),
+    ],
+    ids=["user", "linked user", "file's user", "issuer's", "minted", "callback's"],
+)
+async def test_a_caller_has_only_the_pusher_names_of_its_own_source(node, app, identity, names):
+    node.rule(app, "main", no_delete=True)
+    assert pusher_names(node.edge.directory, caller_name(identity)) == names
+
+
+async def test_a_rule_exempts_only_its_own_pushers_and_editors(node, app, rules_of):
+    alice, bob = node.user("write"), node.user("write")
+    node.rule(app, "a", pushers=[alice.user])
+    node.rule(app, "b", protected_files=["/ci/"], file_editors=[alice.user])
+
+    def rights(identity):
+        return {one.pattern: (one.may_push, one.may_edit) for one in rules_of(identity)}
+
+    assert rights(alice) == {"a": (True, True), "b": (True, True)}
+    assert rights(bob) == {"a": (False, True), "b": (True, False)}
+
+
+async def test_a_minted_token_or_a_ci_job_is_never_a_file_editor(node, app, rules_of):
+    node.rule(app, "*", protected_files=["/ci/"], file_editors=["ci:*"])
+
+    def may_edit(*limits, **fields):
+        [stored] = rules_of(Identity("ci:job", limits=limits, **fields))
+        return stored.may_edit
+
+    assert may_edit(WRITING)
+    assert not may_edit(WRITING, minted_by="ci:job")
+    assert not may_edit(WRITING._replace(is_minted=True))
+    assert not may_edit(WRITING._replace(parts=(WRITING,)))
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [{"pushers": ["alice"]}, {"protected_files": ["/ci/"], "file_editors": ["alice"]}],
+    ids=["pushers", "editors"],
+)
+async def test_a_refusal_that_readers_can_see_names_no_users(node, app, rules_of, fields):
+    writer = node.user("write")
+    node.rule(app, "*", **fields)
+
+    def shown(identity, **options):
+        return "".join(r.shown_pushers + r.shown_editors for r in rules_of(identity, **options))
+
+    assert shown(writer) == "alice"
+    assert not shown(node.user("read"))
+    assert not shown(writer, is_import=True)
+    assert not shown(dataclasses.replace(writer, mirror=node.mirror(app)))
+
+
+# ---- tokens and mirrors
+
+
+@pytest.mark.parametrize("flag", ["no_force", "no_delete"])
+async def test_a_token_can_carry_each_protection_alone(rules_of, flag):
+    refs = RefLimit("main", **{flag: True}), RefLimit("topic")
+    _limit, own = rules_of(Identity("job", limits=(WRITING._replace(refs=refs),)))
+
+    assert getattr(own, flag)
+    assert own.matches(MAIN)
+
+
+async def test_a_limit_to_refs_counts_as_minted_unless_an_issuer_has_set_it(rules_of):
+    claimed = WRITING._replace(refs=(RefLimit("topic"),))
+    limits = claimed, claimed._replace(is_minted=True), WRITING._replace(parts=(claimed,)), WRITING
+
+    rules = rules_of(Identity("job", limits=limits))
+    assert [(one.is_minted, one.name) for one in rules] == [
+        (False, "the token's claim 'refs'"),
+        (True, "the token's limit to 'topic'"),
+        (True, "the token's limit to 'topic'"),
+    ]
+
+
+async def test_only_the_current_pull_mirror_writes_its_refs(node, app, rules_of):
+    lineage = node.mirror(app)
+    assert not rules_of(Identity("admin", mirror=lineage))
+
+    [reserved] = rules_of(ADMIN)
+    assert not reserved.may_push
+    assert reserved.matches(MAIN)
+    assert not reserved.matches(b"refs/notes/ci")
+
+    [stopped] = rules_of(Identity("admin", mirror=b"a former one"))
+    assert not stopped.may_push
+    assert stopped.matches(b"refs/notes/ci")
+
+
+async def test_a_push_mirror_neither_reserves_refs_nor_may_write(node, app, rules_of):
+    record = MirrorRecord("https://forge.invalid/", "", (), False, 0, b"", 1, "id")
+    node.policy(MIRROR, app, "backup", encoded(record))
+    assert not rules_of(ADMIN)
+
+    [stopped] = rules_of(Identity("admin", mirror=record.lineage.encode()))
+    assert not stopped.may_push
+
+
+@pytest.mark.parametrize("is_sealed", [False, True])
+async def test_nobody_is_advised_to_remove_a_sealed_mirror(node, app, rules_of, is_sealed):
+    node.mirror(app, is_sealed=is_sealed)
+    [reserved] = rules_of(ADMIN)
+    assert ("remove it" in reserved.name) != is_sealed
+
+
+# ---- the server's commits
+
+
+async def test_the_server_signs_only_for_the_refs_of_a_rule_that_asks_for_it(node, app):
+    directory = node.edge.directory
+    assert not signs_commits(directory, app, MAIN)
+
+    node.rule(app, "main", sign_commits=True)
+    node.rule(app, "topic", no_delete=True)
+    assert signs_commits(directory, app, MAIN)
+    assert not signs_commits(directory, app, TOPIC)
+
+
+async def test_merges_get_the_protected_files_of_all_rules(node, app):
+    directory = node.edge.directory
+    assert file_rules(directory, app) == []
+
+    node.rule("team/", "a", protected_files=["/ci/"])
+    node.rule(app, "b", protected_files=["*.env"])
+    node.rule(app, "c", no_delete=True)
+    assert sorted(file_rules(directory, app), key=repr) == [
+        FileRule("rule 'a' on 'team/'", ("/ci/",)),
+        FileRule("rule 'b' on 'team/app'", ("*.env",)),
+    ]
+
+
+async def test_a_cluster_without_access_settings_needs_no_lookup_of_rules(node, app, rules_of):
+    directory = node.edge.directory
+    with mock.patch.object(Directory, "remembered", side_effect=Unavailable("the file is busy")):
+        assert not rules_of(ADMIN)
+        assert not file_rules(directory, app)
+        assert not signs_commits(directory, app, MAIN)
+
+
+# ---- refusals
+
+
+def test_a_refusal_mentions_only_the_other_rules_that_could_stop_a_pusher():
+    refusing = rule_for_pushers("main", "alice", "bob")
+    harmless = [
+        refusing,
+        rule("*", no_force=True),
+        rule_for_pushers("m*", ANYONE),
+        rule_for_pushers("ma*", "alice", "bob", "carol"),
+    ]
+    narrower = rule_for_pushers("*n", "alice")
+
+    text = ": only alice and bob can push"
+    assert who_can_push(refusing, harmless) == text
+    text += ", and *n allows only alice"
+    assert who_can_push(refusing, [*harmless, narrower]) == text
+    assert who_can_push(refusing, [narrower, narrower]) == f"{text} (3 rules apply)"
+
+
+def test_a_refusal_without_names_to_show_says_what_to_do():
+    assert who_can_push(token_limit("topic"), []) == ""
+    assert "--file-editor" in who_can_edit(rule("*"))
+    assert "only alice can change it" in who_can_edit(rule("*", shown_editors="alice"))
+
+
+@pytest.mark.parametrize(
+    ("pushers", "shown"),
+    [
+        (["a"], "a"),
+        ([*"abc"], "a, b and c"),
+        ([*"abcdefg"], "a, b, c, d, e and 2 more"),
+        (["a" * 81], "a" * 80 + "..."),
+    ],
+)
+async def test_a_refusal_shows_few_and_short_names(node, app, rules_of, pushers, shown):
+    node.rule(app, "main", pushers=pushers)
+    assert [one.shown_pushers for one in rules_of(ADMIN)] == [shown]

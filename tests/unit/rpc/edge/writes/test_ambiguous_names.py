@@ -1,0 +1,116 @@
+"""Which new refs would share a name with a protected ref. Names here leave out `refs/`."""
+
+import pytest
+from support.ref_rules import rule, token_limit
+
+from quorepo.rpc.edge.writes.ambiguous_names import ambiguous, rivals
+
+
+def full(name):
+    return name.encode() if name == "HEAD" else f"refs/{name}".encode()
+
+
+def short(name):
+    return name.decode().removeprefix("refs/")
+
+
+def refused(names, rules, existing=(), coming_head=""):
+    """Maps each refused name to its rival. The default branch is `main`, and does not exist."""
+    refs = set(map(full, existing))
+    found = ambiguous(
+        map(full, names), refs.__contains__, full("heads/main"), rules, full(coming_head)
+    )
+    return {short(name): short(rival) for name, rival, _rule in found}
+
+
+def kept(pattern):
+    return rule(pattern, no_delete=True)
+
+
+def with_files(pattern, **more):
+    return rule(pattern, protected_files=("/ci/",), **more)
+
+
+def test_the_rivals_of_a_branch_are_the_other_refs_that_git_tries_for_its_names():
+    by_name = ["x", "tags/x", "remotes/x", "remotes/x/HEAD"]
+    by_longer_names = [
+        place.format(name)
+        for name in ("heads/x", "refs/heads/x")
+        for place in ("tags/{}", "heads/{}", "remotes/{}", "remotes/{}/HEAD")
+    ]
+
+    found = [short(rival) for rival, _ in rivals(full("heads/x"))]
+    assert sorted(found) == sorted([*by_name, *by_longer_names, "refs/heads/x"])
+
+
+@pytest.mark.parametrize(
+    ("name", "rival"),
+    [
+        ("tags/x", "heads/x"),
+        ("remotes/x/HEAD", "heads/x"),
+        ("tags/origin/x", "heads/x"),
+        ("tags/main", "heads/main"),
+        ("tags/origin", "HEAD"),
+        ("heads/HEAD", "HEAD"),
+    ],
+)
+def test_a_new_ref_may_not_hide_a_protected_one(name, rival):
+    assert refused([name], [kept("heads/[xm]*")], ["heads/x"]) == {name: rival}
+    assert refused([name], [kept("heads/other")], ["heads/x"]) == {}
+
+
+def test_only_a_tag_hides_a_branch_in_a_clone():
+    assert refused(["heads/origin/x", "remotes/origin/x"], [kept("heads/x")], ["heads/x"]) == {}
+
+
+def test_only_a_remotes_head_stands_for_its_folder():
+    assert refused(["tags/x/HEAD"], [kept("*")], ["tags/x"]) == {}
+
+
+def test_a_rule_for_the_default_branch_leaves_other_rivals_free():
+    assert refused(["tags/x"], [kept("main")], ["heads/x"]) == {}
+
+
+def test_a_protected_ref_may_not_come_beside_a_rival():
+    assert refused(["tags/v1"], [kept("tags/*")], ["heads/v1"]) == {"tags/v1": "heads/v1"}
+
+
+@pytest.mark.parametrize(
+    ("name", "pattern", "expected"),
+    [
+        ("tags/x", "heads/x", {"tags/x": "heads/x"}),
+        ("tags/heads/x", "heads/*", {"tags/heads/x": "heads/x"}),
+        ("tags/refs/heads/x", "heads/x*", {"tags/refs/heads/x": "heads/x"}),
+        ("tags/x", "heads/*", {}),
+        ("tags/x", "heads/x*", {}),
+        ("tags/x", "x", {}),
+        ("tags/x", "*", {}),
+    ],
+)
+def test_a_missing_rival_counts_only_if_a_rule_or_the_new_name_spells_it_out(
+    name, pattern, expected
+):
+    assert refused([name], [kept(pattern)]) == expected
+
+
+def test_a_token_for_tags_cannot_hide_a_branch():
+    found = refused(["tags/x", "tags/y"], [token_limit("tags/*")], ["heads/x"])
+    assert found == {"tags/x": "heads/x"}
+
+
+@pytest.mark.parametrize("names", [["heads/x", "tags/x"], ["tags/x", "heads/x"]])
+def test_of_two_new_rivals_the_protected_one_gets_the_name_or_else_the_branch(names):
+    assert refused(names, [kept("tags/*")]) == {"heads/x": "tags/x"}
+    assert refused(names, [kept("*")]) == {"tags/x": "heads/x"}
+
+
+def test_a_rule_for_only_files_allows_rivals_if_it_covers_both():
+    assert refused(["tags/x", "tags/heads/y"], [with_files("*")], ["heads/x"]) == {}
+
+    for strict in with_files("heads/*"), with_files("*", no_delete=True):
+        assert refused(["tags/x"], [strict], ["heads/x"]) == {"tags/x": "heads/x"}
+
+
+def test_a_rule_for_only_files_allows_no_rival_of_the_default_branch():
+    found = refused(["tags/main", "tags/x", "heads/x"], [with_files("*")], coming_head="heads/x")
+    assert found == {"tags/main": "heads/main", "tags/x": "heads/x"}
