@@ -21,6 +21,9 @@ answers are not kept: REQUEST_EXPIRED, TOMBSTONE, TURN_TAKEN and REVERIFY. So a 
 were checked again can be proposed again under its request id; a late duplicate of the first attempt
 only meets REVERIFY again, because prune epochs never come back.
 
+No command deletes expired answers: each entry deletes a few of the oldest (`_advance`). A retry
+gets an expired answer for as long as it is there, and REQUEST_EXPIRED afterwards.
+
 A kept answer names its asker from level 7 on. Another actor gets it only for the same request.
 
 The members of a shared entry pass through all of this one by one; the entry itself keeps no answer.
@@ -77,9 +80,10 @@ from quorepo.cluster.state.machine.turns import take_turn
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import FatalError
 
-# Old answers dropped per request of an entry: bounded work, and more than the entry can add.
+# Expired answers that an entry deletes for each of its requests. The limit bounds the entry's work.
+# A request adds at most one answer, so a backlog shrinks.
 _FORGOTTEN_PER_REQUEST_MAX = 8
-# The answer to a younger request has just been written, so it is read from memory, unchecked.
+# If a younger request has an answer, that has just been written, so its row is read unchecked.
 _FRESH_REQUEST_MS = 1000
 
 _NOTHING = Applied()
@@ -177,6 +181,7 @@ def _is_applied(position: Position, entry: Entry) -> bool:
 def _advance(
     connection: sqlite3.Connection, batch: Batch, position: Position, entry: Entry
 ) -> tuple[Position, Applied]:
+    """Applies the next entry, of any kind, and then deletes some expired answers."""
     position = Position(
         position.group,
         entry.index,
@@ -211,8 +216,13 @@ def _advance(
         )
     elif entry.kind != "noop":
         raise FatalError(f"entry {entry.index} in group {entry.group} is of kind {entry.kind!r}")
-    requests = 1 if applied.result is None else len(applied.result.shared_entry.results) or 1
-    batch.forget(position.log_time_ms - REQUEST_WINDOW_MS, requests * _FORGOTTEN_PER_REQUEST_MAX)
+
+    # A shared entry has one request for each member. Any other entry counts as one, even a no-op.
+    request_count = 1 if applied.result is None else len(applied.result.shared_entry.results) or 1
+    batch.forget(
+        before_ms=position.log_time_ms - REQUEST_WINDOW_MS,
+        count_max=request_count * _FORGOTTEN_PER_REQUEST_MAX,
+    )
     return position, applied
 
 
@@ -320,9 +330,10 @@ def _apply_once(
         if command.request_digest:
             applied.result.asker.actor = command.actor
             applied.result.asker.request_digest = command.request_digest
-        age_ms = max(position.log_time_ms, command.first_seen_ms)
+        # The answer must stay for as long as `_outside_window` would let a retry through.
+        window_start_ms = max(position.log_time_ms, command.first_seen_ms)
         kept = applied.result.SerializeToString(deterministic=True)
-        batch.keep(command.request_id, scope, position.applied_index, age_ms, kept)
+        batch.keep(command.request_id, scope, position.applied_index, window_start_ms, kept)
     return applied
 
 
@@ -399,6 +410,13 @@ def _dispatch(context: Context, kind: CommandKind, command: log_pb2.Command) -> 
 
 
 def _outside_window(command: log_pb2.Command, log_time_ms: int, last: log_pb2.Rewind) -> str | None:
+    """Returns why a request without a kept answer must not be applied, or None if it may be.
+
+    Its answer may have been deleted, or would have to be kept for too long. `last` records when log
+    time was last set back; its `number` is 0 if that never happened.
+    """
+    # While log time was ahead, answers were deleted early: those of requests first seen before
+    # `forgotten_ms`. Such a request is new only if it is dated between the rewind and now.
     seen_ms = command.first_seen_ms
     may_be_forgotten = last.number and seen_ms < last.forgotten_ms
     if may_be_forgotten and not last.to_ms <= seen_ms <= log_time_ms + CLOCKS_AGREE_MS:

@@ -3,16 +3,16 @@
 A pushed pack joins the set with its transaction. ReplacePacks (consolidation) and Prune take packs
 out and put others in their place; refs stay as they are. Refusals of both, in this order: the
 repository is unknown or deleted, another object format, a command that contradicts itself, and
-PACKS_CHANGED: the prune epoch differs, a removed pack is not in the set, or, for Prune, any
-transaction was applied since the revision that it was computed from.
+PACKS_CHANGED: the prune epoch differs, or a removed pack is not in the set. Prune has further
+refusals, in `_refuse_prune`.
 
 Apply never looks into a pack. Every replica checked the contents of the added packs before the
 entry got into its journal (cluster/packs/replacements.py; cluster/DESIGN.md, invariant 7).
 
 A pack that is both removed and added stays as it is: the merge of packs may be, byte for byte, one
-of them. A removed pack leaves a row in `removed_packs`, from which retention is counted. A pack
-keeps the log time at which its objects came (`arrived_ms`) through consolidations, so that the
-grace time of a prune counts from the push.
+of them. A removed pack leaves a row in `removed_packs`, from which retention is counted; the sweep
+deletes its file afterwards. A pack keeps the log time at which its objects came (`arrived_ms`)
+through consolidations, so that the grace time of a prune counts from the push.
 
 Pure, see apply.py.
 """
@@ -120,7 +120,12 @@ def replace_packs(context: Context, command: log_pb2.ReplacePacks) -> Applied:
 
 
 def prune(context: Context, command: log_pb2.Prune) -> Applied:
-    """Drops objects and LFS files. Raises the prune epoch, so that earlier checks are repeated."""
+    """Swaps packs for others without the unreachable objects, and takes LFS files from the
+    repository. It deletes no file: the sweep does, after the retention.
+
+    The proposer has chosen what goes. It keeps whatever a ref has reached during the grace time,
+    which began at `unreachable_before_ms`. Apply only checks that this choice is still valid.
+    """
     repository = repositories.load(context.connection, command.repository_id)
     if repository is None:
         return repositories.not_found(command.repository_id)
@@ -128,18 +133,24 @@ def prune(context: Context, command: log_pb2.Prune) -> Applied:
         context, command, repository
     ):
         return Applied(refused)
+
+    # A push that was verified before this entry may rely on an object that goes now. It names the
+    # old epoch, so it gets REVERIFY.
     repository = dataclasses.replace(repository, prune_epoch=repository.prune_epoch + 1)
     context.connection.execute(
         "UPDATE repositories SET prune_epoch = ? WHERE repository_id = ?",
         (repository.prune_epoch, repository.repository_id),
     )
     applied = _replace(context, repository, "prune", command)
+
+    # An upload makes no revision, so `_refuse_prune` misses a file that was uploaded again since
+    # the choice. Its pointer may be about to be pushed, so it stays.
     files = lfs_files_among(context.connection, command.repository_id, command.lfs_files).values()
-    old = [file.oid for file in files if file.arrived_ms < command.unreachable_before_ms]
+    old_oids = [file.oid for file in files if file.arrived_ms < command.unreachable_before_ms]
     assert applied.result is not None
     response = applied.result.repository
     response.lfs_files_dropped, response.lfs_bytes_dropped = lfs.drop_files(
-        context, command.repository_id, old
+        context, command.repository_id, old_oids
     )
     return applied
 
@@ -174,20 +185,27 @@ def _refuse(
 def _refuse_prune(
     context: Context, command: log_pb2.Prune, repository: Repository
 ) -> log_pb2.Result | None:
+    """Returns a refusal if the prune might drop an object that is needed, or in its grace time."""
+    # A later transaction may have made one of the objects reachable again.
     if command.computed_from != repository.counter:
         return _changed(
             f"computed from revision {command.computed_from},"
             f" the repository is at {repository.counter}"
         )
-    horizon_ms = command.unreachable_before_ms
+
+    horizon_ms = command.unreachable_before_ms  # the start of the grace time
     if horizon_ms > context.time_ms:
         return rejection(
             log_pb2.REJECTION_REASON_INVALID,
             f"prunes what was unreachable before {horizon_ms} ms at log time {context.time_ms} ms",
         )
+
+    # Only the history says what refs pointed to during the grace time, so that part must be whole.
     cut = repository_cut(context.connection, repository.repository_id)
     if cut is not None and cut.time_ms >= horizon_ms:
         return _changed(f"the history was cut at {cut.time_ms} ms, after {horizon_ms} ms")
+
+    # A pack that arrived during the grace time stays whole, even if no ref has reached its objects.
     for digest in command.removed:
         arrived_ms = _arrived_ms(context, repository.repository_id, digest)
         if arrived_ms is None or arrived_ms >= horizon_ms:
