@@ -17,8 +17,8 @@ KEPT_INDEX = 3  # the first entry, the leader's no-op, and one command
 class RevertingCluster(Cluster):
     """Records all messages. Those of the `older` nodes, and to them, lack the fields of 0.14.0."""
 
-    def __init__(self):
-        super().__init__(3)
+    def __init__(self, voters=3):
+        super().__init__(3, voters=voters)
         self.sent = []
         self.older = set()
         self.first = self.wait_for_leader()
@@ -43,6 +43,16 @@ class RevertingCluster(Cluster):
         for name in names:
             assert self.apply(self.first, name).outcome is Outcome.APPLIED
         self.run(0.3)
+
+    def write_to_minority(self, follower, *names):
+        """Lets only `follower` acknowledge the commands. The others stay among themselves."""
+        rest = [node for node in self.others if node is not follower]
+        self.partition([self.first, follower], rest)
+        self.run(0.01)
+        for name in names:
+            self.propose(self.first, name)
+        self.run(0.1)
+        assert self.commands_of(follower) == ["kept", *names]
 
     def revert(self, node: Node, *, grows_by=0):
         """Cuts all links, and takes the running node back to the time of the command "kept"."""
@@ -152,6 +162,24 @@ def test_a_reverted_leader_stops_when_it_meets_its_successor(cluster, grows_by):
         cluster.run(5)
 
 
+def test_a_reverted_leader_stops_when_it_is_sent_an_entry_that_it_wrote(cluster):
+    leader, successor = cluster.first, cluster.others[0]
+    cluster.write("forgotten")
+    cluster.revert(leader)
+    log = successor.group().log
+    append = peer_pb2.AppendEntries(
+        prev_log_index=KEPT_INDEX,
+        prev_log_term=log.last_term,
+        prev_checksum=log.checksum_at(KEPT_INDEX),
+    )
+    data, index, term = successor.journal.log(1)[KEPT_INDEX]
+    append.entries.add(data=data, index=index, term=term)
+
+    message = peer_pb2.GroupMessage(group=1, term=term + 1, append_entries=append)
+    with pytest.raises(Reverted):
+        deliver(leader, successor.replica_id, message)
+
+
 def test_a_reverted_and_restarted_leader_gets_no_vote_with_its_longer_log(cluster, caplog):
     """It no longer knows that it wrote both entries."""
     leader = cluster.first
@@ -174,6 +202,26 @@ def test_a_reverted_and_restarted_leader_gets_no_vote_with_its_longer_log(cluste
     assert cluster.commands_of(leader) == ["kept", "later 0", "later 1", "later 2"]
 
 
+def test_a_replica_is_reported_with_another_history_until_its_log_agrees(cluster):
+    node, peer = cluster.others
+    own = node.group().log.last_entry
+    reported = []
+    for checksum in (own.checksum ^ 1, own.checksum):
+        message = peer_pb2.GroupMessage(
+            group=1,
+            term=own.term,
+            last_index=own.index,
+            last_term=own.term,
+            last_checksum=checksum,
+            term_notice={},
+        )
+        deliver(node, peer.replica_id, message)
+        cluster.run(0.3)  # until the status is published
+        reported.append(node.host.status(1).other_histories)
+
+    assert reported == [(peer.replica_id,), ()]
+
+
 def test_a_reverted_follower_stops_as_soon_as_it_is_connected(cluster):
     follower = cluster.others[0]
     cluster.write("forgotten")
@@ -185,6 +233,40 @@ def test_a_reverted_follower_stops_as_soon_as_it_is_connected(cluster):
         cluster.run(5)
     assert not any(message.HasField("append_reply") for sender, _, message in cluster.sent
                    if sender == follower.replica_id)  # fmt: skip
+
+
+def test_a_follower_that_forgot_an_uncommitted_entry_stops():
+    """The leader still counts its acknowledgement towards a majority."""
+    cluster = RevertingCluster(voters=5)
+    follower = cluster.others[0]
+    cluster.write_to_minority(follower, "forgotten")
+    cluster.revert(follower)
+
+    cluster.partition([cluster.first, follower])
+    with pytest.raises(Reverted):
+        cluster.run(5)
+
+
+def test_uncommitted_entries_that_a_later_leader_replaced_never_look_like_a_revert():
+    cluster = RevertingCluster(voters=5)
+    follower, *majority = cluster.others
+    cluster.write_to_minority(follower, *(f"replaced {number}" for number in range(5)))
+    cluster.run_until(lambda: cluster.leader() in majority)
+    cluster.heal()  # the new leader meets longer logs than its own
+    cluster.run(1)
+
+    # The first leader learns the follower's new term from its campaign, and reminds it of that.
+    for node in cluster.alive():
+        node.group().elections.is_reluctant = node is not follower
+    cluster.crash(cluster.leader())
+    assert cluster.wait_for_leader() is follower
+    cluster.partition()
+    cluster.run(0.01)
+    cluster.heal()
+    cluster.run(1)
+
+    assert cluster.apply(follower, "goes on").outcome is Outcome.APPLIED
+    assert cluster.commands_of(follower) == ["kept", "goes on"]
 
 
 def test_a_replica_that_forgot_its_vote_stops_when_it_meets_that_candidate(cluster):
