@@ -179,6 +179,34 @@ def test_after_a_walk_the_periodic_scans_estimate_again(repository, walks):
     assert [call.args[0].may_estimate for call in walks.call_args_list] == [False, True]
 
 
+def test_a_walk_that_falls_due_during_an_estimate_is_not_skipped(repository, dead, walks):
+    def slow_estimate(*_):
+        repository.clock.days += TURNS_PER_WALK
+        walks.side_effect = None
+        return Pruned(0, is_estimate=True)
+
+    walks.side_effect = slow_estimate
+    repository.scan()
+    repository.scan()
+    assert [call.args[0].may_estimate for call in walks.call_args_list] == [True, False]
+
+
+def test_an_estimate_is_not_repeated_for_the_same_packs_and_refs(repository, walks, wrong_tables):
+    repository.pass_days()
+    repository.scan()
+    repository.scan()
+    assert walks.call_count == 1
+
+
+def test_a_scan_that_walks_in_place_of_an_estimate_needs_no_later_walk(repository, walks):
+    walks.side_effect = lambda *_: Pruned(0, is_estimate=False)
+    repository.pass_days()
+    repository.scan()
+
+    repository.clock.days += TURNS_PER_WALK
+    assert not repository.is_due()
+
+
 def test_an_unchanged_repository_is_estimated_once_and_walked_once(repository):
     repository.pass_days()
     repository.scan()
@@ -317,7 +345,7 @@ def test_a_repository_that_leaves_the_state_is_not_found(repository, dead, monke
     storage = mock.Mock(wraps=repository.pruning._storage, **{f"{lookup}.return_value": None})
     monkeypatch.setattr(repository.pruning, "_storage", storage)
     with pytest.raises(NotFound):
-        repository.prune_automatically()
+        repository.scan()
 
 
 def test_a_prune_whose_packs_are_merged_at_the_last_moment_starts_over(

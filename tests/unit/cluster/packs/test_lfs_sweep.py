@@ -145,6 +145,21 @@ async def test_a_low_disk_is_swept_again_when_a_long_purge_ends(replica, monkeyp
     assert sweeper.sweep.await_count == 2
 
 
+async def test_a_purge_starts_no_sweep_while_the_disk_has_space(replica, monkeypatch):
+    monkeypatch.setattr(sweep, "_PURGE_POLL_S", 0)
+    replica.commit(
+        adding(FILE),
+        log_pb2.DeleteRepository(repository_id=REPOSITORY),
+        log_pb2.PurgeRepository(repository_id=REPOSITORY),
+    )
+    sweeper = replica.new_sweeper()
+    sweeper.sweep = mock.AsyncMock()
+
+    with pytest.raises(EOFError):
+        await sweeper.run_after_purges(mock.Mock(side_effect=[False, False, False, EOFError]))
+    sweeper.sweep.assert_not_awaited()
+
+
 def test_emptying_a_tombstone_starts_no_second_retention_and_spares_a_fork(replica):
     replica.upload(b"later")
     replica.commit(

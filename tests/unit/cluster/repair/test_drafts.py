@@ -6,6 +6,7 @@ import errno
 import os
 import shutil
 import sqlite3
+from unittest import mock
 
 import pytest
 from support.links import limit_links
@@ -18,7 +19,9 @@ from quorepo.cluster.repair import acceptance, record
 from quorepo.cluster.repair.acceptance import KEPT_FOLDER, drafted
 from quorepo.cluster.repair.record import Damage, DamageRecord, save_record
 from quorepo.cluster.repair.salvage import ANY_TABLE, Loss
+from quorepo.cluster.state.failing_entry import FailingEntry
 from quorepo.cluster.state.generations import current_generation
+from quorepo.cluster.state.machine import apply
 from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.state.sums.head import Trust
 from quorepo.internal.v1 import log_pb2 as pb
@@ -237,6 +240,18 @@ def test_a_state_that_the_journal_does_not_continue_is_refused(node, script, fin
     run(node, script)
 
     with pytest.raises(DamagedState, match=finding):
+        drafts_of(node)
+
+
+@pytest.mark.parametrize(("is_sound", "blamed"), [(True, FailingEntry), (False, DamagedState)])
+def test_a_failing_entry_is_blamed_only_if_the_state_is_sound(node, monkeypatch, is_sound, blamed):
+    node.push("app", 4)
+    node.write_journal()
+    if not is_sound:
+        note_damage(node)
+    monkeypatch.setattr(apply, "transact", mock.Mock(side_effect=KeyError))
+
+    with pytest.raises(blamed):
         drafts_of(node)
 
 

@@ -134,6 +134,14 @@ def test_a_step_of_emptying_checks_only_the_rows_that_it_deletes(monkeypatch):
     assert apply(content, entry, damage.format(9)).cut.rows == 2
 
 
+def test_a_second_purge_does_not_replace_the_lost_record_of_the_first():
+    with Machine() as machine:
+        machine.push(update("refs/heads/main", 1), repository_id="gone")
+        machine.apply(log_pb2.DeleteRepository(repository_id="gone"))
+        assert not machine.rejection(PURGE)
+        assert_stops_at("DELETE FROM purged", with_sums(machine), machine.log.command(PURGE))
+
+
 def test_a_retry_whose_answer_was_lost_is_not_applied_again():
     with Machine() as machine:
         machine.apply(PUSH, request=7)

@@ -365,6 +365,36 @@ async def test_a_new_ref_may_not_shadow_a_protected_one(node, app):
     assert await refused(node, new, creation(MAIN), CASE_TWIN) == {CASE_TWIN.name}
 
 
+@pytest.mark.parametrize(
+    ("stored", "pushed_first", "becomes_default"),
+    [
+        ([], [], True),
+        ([creation(b"refs/tags/v1")], [], True),
+        ([], [creation(b"refs/tags/v1")], True),
+        ([], [RefChange(MAIN, None, None, any_old=True)], True),
+        ([], [creation(MAIN)], False),
+        ([creation(MAIN)], [], False),
+        ([creation(MAIN), creation(OTHER), DELETION], [], False),
+    ],
+)
+async def test_a_rule_for_files_allows_no_tag_named_like_the_coming_default_branch(
+    node, stored, pushed_first, becomes_default
+):
+    app = node.create(APP)
+    for change in stored:
+        store(node, await proposed(node, app, change, brings=FIRST))
+    node.rule(app, "refs/*", protected_files=["/secret"])
+    tag = b"refs/tags/topic"
+    changes = [*pushed_first, creation(TOPIC), creation(tag)]
+    proposal = await proposed(node, app, *changes, brings=FIRST)
+
+    assert (tag in (await node.edge.gate.check(proposal)).refused) == becomes_default
+
+    store(node, proposal)
+    view = await node.edge.reads.find(APP, consistency="local")
+    assert (view.head == TOPIC) == becomes_default
+
+
 ALL_NAMES = {MISNAMED.name, REPLACEMENT.name, CASE_TWIN.name}
 
 
