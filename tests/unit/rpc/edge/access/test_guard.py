@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
-from support.bare_edge import DIRECTORY, bare_edge
+from support.bare_edge import DIRECTORY
 
 from quorepo.rpc.edge.access.mirror_records import FolderOptions
 from quorepo.rpc.edge.callbacks.previews import PreviewReader
@@ -28,20 +28,6 @@ THEN = ".git/at/1.1"
 FILE_ADMIN = Identity("admin")
 FILE_WRITER = Identity("ci", "write")
 FILE_READER = Identity("monitor", "read")
-
-
-@pytest.fixture
-async def new_node(tmp_path):
-    """A node of a cluster that has no access settings."""
-    async with bare_edge(tmp_path) as node:
-        yield node
-
-
-@pytest.fixture
-def node(new_node):
-    new_node.raise_level()
-    new_node.user()
-    return new_node
 
 
 @pytest.fixture
