@@ -106,7 +106,8 @@ class DemoNode:
     @property
     def argv(self) -> list[str]:
         """The command line that starts this node from any folder, even with an empty disk."""
-        return [sys.executable, "-m", "quorepo", "serve", "--config", str(self.config)]
+        # Without -P, Python would import a folder named `quorepo` from the working directory.
+        return [sys.executable, "-P", "-m", "quorepo", "serve", "--config", str(self.config)]
 
     @property
     def addresses(self) -> tuple[tuple[str, str], ...]:

@@ -175,7 +175,7 @@ def quorepo_command() -> str:
         return "quorepo"
     if script.exists():
         return _shown(script)
-    return f"{shlex.quote(sys.executable)} -m quorepo"
+    return f"{shlex.quote(sys.executable)} -P -m quorepo"
 
 
 def _shown(path: Path) -> str:

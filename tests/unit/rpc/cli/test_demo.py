@@ -186,15 +186,23 @@ def test_demo_json_is_private_and_says_how_to_start_each_node_again(tmp_path: Pa
     assert stat.S_IMODE(layout.json_path.stat().st_mode) == 0o600
     content = json.loads(layout.json_path.read_text())
     assert set(content) == {"nodes", "admin_token"}
+    serve = sys.executable, "-P", "-m", "quorepo", "serve"
     assert content["nodes"][1] == {
         "name": "n2",
         "pid": 12,
-        "argv": [sys.executable, "-m", "quorepo", "serve", "--config", str(layout.nodes[1].config)],
+        "argv": [*serve, "--config", str(layout.nodes[1].config)],
         "http": "http://127.0.0.1:9010",
         "grpc": "127.0.0.1:9011",
         "metrics": "http://127.0.0.1:9012/metrics",
         "data_dir": str(tmp_path / "d" / "n2"),
     }
+
+
+def test_a_node_starts_beside_a_folder_named_quorepo(tmp_path: Path) -> None:
+    (tmp_path / "quorepo").mkdir()
+    (tmp_path / "quorepo/__init__.py").write_text("raise SystemExit('another package')")
+    (node,) = prepare(tmp_path / "d", 1, 9000).nodes
+    subprocess.run([*node.argv, "--help"], cwd=tmp_path, check=True, capture_output=True)
 
 
 def test_the_help_names_the_sections_that_can_be_set(tmp_path: Path) -> None:
