@@ -295,6 +295,8 @@ def info(path: str, settings: Settings) -> None:
     )
     document["past_open"] = repository.past_open
     document.update(http_url=repository.http_url, ssh_url=repository.ssh_url)
+    if repository.object_format_undecided:
+        document["object_format_undecided"] = True
 
     if settings.output == "table":
         # Scripts may parse the lines above, so the explanations are lines of their own.

@@ -133,6 +133,12 @@ def test_a_new_repository_comes_with_url_and_token(run, app, git_may, verb, role
     assert (git_may(f"{app}2", made["token"]), git_may(app, made["token"])) == (role, "none")
 
 
+def test_getting_a_ref_by_a_short_name_asks_for_the_full_one(run, app):
+    assert "full name" in run(f"ref get {app} main", 1).stderr
+    assert "full name" not in run(f"ref get {app} refs/heads/main", 1).stderr
+    assert "full name" not in run(f"ref get {app} HEAD", 1).stderr
+
+
 def test_all_options_of_a_fork_work_together(run, api, app, work):
     raise_level(api.under_test)
     work.commit("first")

@@ -59,6 +59,14 @@ def test_a_repeated_creation_says_that_it_chose_no_format(
     assert "its first push decides" in again.stderr
 
 
+def test_info_says_whether_the_format_is_still_open(push, endpoint, path, tmp_path):
+    run = runner(tmp_path, endpoint)
+    run("repo", "create", path)
+    assert '"object_format_undecided": true' in run("repo", "info", path, "-o", "json").stdout
+    assert push(path, "sha1")
+    assert "undecided" not in run("repo", "info", path, "-o", "json").stdout
+
+
 def test_a_chosen_format_and_that_of_an_older_repository_stay(push, client, path, older):
     client.repositories.create(path, object_format="sha1")
     assert not push(path, "sha256")

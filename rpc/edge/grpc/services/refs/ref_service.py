@@ -192,8 +192,10 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
         else:
             row = await self._reads.states.in_thread(lambda: view.refs_view().table.find(name))
         if row is None:
+            is_short = not (is_head or name.startswith(b"refs/"))
+            hint = "; give its full name, such as refs/heads/main" if is_short else ""
             raise NotFound(
-                f"ref {shown(request.name)} of {view.path!r} does not exist", missing="ref"
+                f"ref {shown(request.name)} of {view.path!r} does not exist{hint}", missing="ref"
             )
         (ref,) = refs_message([row]).refs
         if is_head:
