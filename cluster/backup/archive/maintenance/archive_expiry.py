@@ -12,6 +12,9 @@ Uploads and restores may run meanwhile, so deletion has two phases:
 2. A run at least `wait_ms` later checks again, and deletes the marked objects that are still
    expired.
 
+`backup verify` and the archiver also mark objects, as damaged. Writers avoid those in the same way,
+so the wait counts from either kind of mark. Small records, such as old receipts, need no mark.
+
 Invariant: a base is deleted before the objects that it references. So an interrupted run leaves no
 base that a restore can choose but not complete.
 
@@ -69,15 +72,16 @@ class ExpiryPlan:
     to_mark: list[str] = dataclasses.field(default_factory=list)
     waiting: list[str] = dataclasses.field(default_factory=list)
 
-    # Expired and marked long enough ago: the bases, and the segments and copies.
+    # Expired and marked long enough ago: the bases, and the segments and copies. EMPTY, the start
+    # of a log, counts as a base here, although it has no object.
     bases_to_delete: list[tuple[ArchivedLog, Stamp]] = dataclasses.field(default_factory=list)
     to_delete: list[str] = dataclasses.field(default_factory=list)
 
     # Small objects that no restore needs, such as old receipts. They are deleted without a mark.
     records_to_delete: list[str] = dataclasses.field(default_factory=list)
 
-    # Empty objects to write, by which `backup verify` tells expired data from lost data. The first
-    # kind says that a log's beginning has expired, and the second names its oldest remaining base.
+    # Markers are no marks: they are empty objects by which `backup verify` tells expired data from
+    # lost data. One kind says that a log's beginning has expired, and one names its oldest base.
     truncation_markers: set[str] = dataclasses.field(default_factory=set)
     oldest_base_markers: list[str] = dataclasses.field(default_factory=list)
 
@@ -96,7 +100,7 @@ def plan_expiry(
         ArchiveUnusable: the store holds a tier, or two clusters with one id write to it.
     """
     archive.refuse_tier()
-    outdated_rival_records = refuse_rivals(archive)
+    outdated_rival_records = refuse_rivals(archive)  # a rival is a second cluster with this id
 
     planner = _Planner(archive, scratch, now_ms - keep_ms, now_ms - wait_ms)
     try:
@@ -124,6 +128,7 @@ def plan_expiry(
     records += [f"{MARKS}/{name}" for name in records if name in planner.marks]
     records += outdated_rival_records
 
+    # These always get a day, because a shorter `wait_ms` could delete an upload that still runs.
     unfinished_uploads = archive.bucket.listing(INCOMING)
     records += [one.name for one in unfinished_uploads if one.modified_ms < now_ms - WAIT_MS]
     return plan
@@ -325,6 +330,7 @@ class _Planner:
     def _reference_base(self, log: ArchivedLog, stamp: Stamp, *, is_retained: bool) -> int:
         """Records that a start needs its base's files, and the packs that the base's catalog lists.
 
+        A catalog says for each pack of the base's state where the archive stores it.
         Returns the index of the segment with which the replay begins.
         """
         if stamp == EMPTY:
@@ -370,7 +376,8 @@ class _Planner:
                 self._reference(log.segment_name(segment.first_index), is_retained=is_retained)
                 for archived in segment.packs:
                     self._reference(Blob.of_pack(archived.pack).name, is_retained=is_retained)
-            elif segment.segment and is_retained:  # 0 is a gap that the archiver itself recorded
+            # A hole without a segment's index is no damage, but a gap that the archiver recorded.
+            elif segment.segment and is_retained:
                 raise ArchiveDamaged(segment.why)
 
     def _check_packs(self, log: ArchivedLog, stamp: Stamp) -> None:
