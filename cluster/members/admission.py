@@ -113,7 +113,7 @@ class Admission:
         authority = await self._read_authority.run(STALLED_S)
         now = datetime.datetime.now(datetime.UTC)
         token = make_join_token(authority, now, lifetime)
-        expires_ms = int((now + lifetime).timestamp() * 1000)
+        expires_ms = int(token.expires_at.timestamp() * 1000)
         command = self._command(request.actor)
         command.asked_as = request.request_id
         command.add_join_token.token_digest = token.digest

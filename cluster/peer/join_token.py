@@ -46,6 +46,8 @@ class MintedToken:
 
     text: str = dataclasses.field(repr=False)
     digest: bytes
+    # The certificate's end, which is a whole second and no later than the CA's end.
+    expires_at: datetime.datetime
 
 
 def is_joiner(dns_names: Iterable[str]) -> bool:
@@ -73,14 +75,15 @@ def make_join_token(
         now=now,
         lifetime=lifetime,
     )
+    certificate = x509.load_pem_x509_certificate(pem)
     der = serialization.Encoding.DER
     content = peer_pb2.JoinToken(
         ca_certificate=x509.load_pem_x509_certificate(authority.certificate_pem).public_bytes(der),
-        certificate=x509.load_pem_x509_certificate(pem).public_bytes(der),
+        certificate=certificate.public_bytes(der),
         key=key.private_bytes(der, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()),
     )
     encoded = base64.urlsafe_b64encode(content.SerializeToString()).rstrip(b"=").decode()
-    return MintedToken(_PREFIX + encoded, token_digest(pem))
+    return MintedToken(_PREFIX + encoded, token_digest(pem), certificate.not_valid_after_utc)
 
 
 def read_join_token(path: Path, now: datetime.datetime) -> Credentials:

@@ -110,6 +110,23 @@ async def test_a_token_is_made_recorded_and_not_kept(member: Member, tmp_path: P
     assert made.token.encode() not in command.SerializeToString()
 
 
+async def test_a_token_is_recorded_to_expire_with_its_certificate(
+    member: Member, tmp_path: Path
+) -> None:
+    """Otherwise `node token list` calls a token open that a node refuses as expired."""
+    path = tmp_path / "token"
+    path.touch(0o600)
+    for lifetime_ms in (60_000, 60_500):  # at most one of them ends on a whole second
+        made = await member.admission.create_token(
+            core_pb2.CoreJoinTokenRequest(lifetime_ms=lifetime_ms)
+        )
+        path.write_text(made.token)
+
+        expires_ms = read_join_token(path, now()).expires_at.timestamp() * 1000
+        assert member.driver.commands[-1].add_join_token.expires_ms == expires_ms
+        assert made.expires_ms == expires_ms
+
+
 async def test_a_newcomer_gets_a_certificate_for_its_own_key(
     member: Member, tmp_path: Path
 ) -> None:
