@@ -163,6 +163,10 @@ class Site:
             if not node.alive():
                 return restart_log(self.demo, name)[log_start:]
             if (node.data_dir / "wrong-disk").exists():
+                # A refused node cannot know whether the others have a majority, so it leaves the
+                # advice to their health report.
+                if "quorepo cluster health on another node" in said:
+                    said += self.demo.cli("cluster", "health", node="n1", check=False).stdout
                 return EXPORT_THEN_EMPTY in said and said
             return self.pushes(name) and "serves"
 
