@@ -12,6 +12,7 @@ import hashlib
 import json
 import re
 import subprocess
+import sys
 import time
 import urllib.error
 import urllib.request
@@ -511,7 +512,7 @@ def test_every_node_tells_what_it_did_with_a_request(cluster: Cluster, work: Wor
 def test_unknown_values_of_the_section_are_refused(tmp_path: Path, cluster: Cluster) -> None:
     config = cluster.demo.directory / "config" / f"{ASKED}.toml"
     done = subprocess.run(
-        [*cluster.demo.nodes[ASKED].argv[:3], "config", "validate", "--config", str(config)],
+        [sys.executable, "-m", "quorepo", "config", "validate", "--config", str(config)],
         env={"QUOREPO_LOG__LEVEL": "loud", "QUOREPO_LOG__FORMAT": "xml", "PATH": "/usr/bin:/bin"},
         capture_output=True, text=True, timeout=60, check=False,
     )  # fmt: skip
