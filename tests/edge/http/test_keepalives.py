@@ -24,8 +24,11 @@ slow = pytest.mark.slow
 
 @pytest.fixture
 def lag(server, monkeypatch):
-    """`lag(seconds)` makes every wait for this node last so long, and then raise any `error`."""
-    monkeypatch.setattr(confirmations, "_KEEPALIVE_S", 0)
+    """`lag(seconds)` makes every wait for this node last so long, and then raise any `error`.
+
+    Each wait has a first round with a keepalive, even if a busy machine lets the time pass before.
+    """
+    monkeypatch.setattr(confirmations, "_KEEPALIVE_S", -1)
     monkeypatch.setattr(lfs_endpoint, "_KEEPALIVE_S", 0.02)
     monkeypatch.setattr(lfs_transfers, "RETRY_AFTER_S", 0)
     raise_level(server)
@@ -33,8 +36,10 @@ def lag(server, monkeypatch):
 
     def lag(seconds, error=None):
         async def catch_up_slowly(*arguments):
-            ends = time.monotonic() + seconds
-            monkeypatch.setattr(confirmations, "lacks", lambda *_: time.monotonic() < ends)
+            ends, first = time.monotonic() + seconds, iter([True])
+            monkeypatch.setattr(
+                confirmations, "lacks", lambda *_: next(first, False) or time.monotonic() < ends
+            )
             await catch_up(*arguments)
             if error:
                 raise error
