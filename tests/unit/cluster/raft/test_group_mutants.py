@@ -28,8 +28,9 @@ from quorepo.storage.errors import FatalError
 
 pytestmark = pytest.mark.slow
 
-# 40 of the seeds that test_group_seeds.py runs with --slow. Two mutants need the last two.
-SEEDS = (*range(38), 45, 72)
+# The last three are for mutants that few seeds detect. A change of the engine can alter what a
+# seed does; then search for another one.
+SEEDS = (*range(38), 45, 72, 82)
 Patch = Callable[[pytest.MonkeyPatch], None]
 
 
@@ -160,6 +161,12 @@ MUTANTS: dict[str, Patch] = {
         COMMANDS, "note_applied", "if term == self._term_of(index):", "if True:"
     ),
 }
+
+
+def test_the_real_engine_passes_these_seeds() -> None:
+    for seed in SEEDS:
+        for members_change in (False, True):
+            run_schedule(seed, membership=members_change)
 
 
 @pytest.mark.parametrize("name", MUTANTS)
