@@ -48,6 +48,7 @@ _COUNTERS = {  # the columns that hold revisions of a repository
     "packs": "added_counter",
     "removed_packs": "removed_counter",
 }
+_SIZES = ("pack_bytes", "index_bytes", "thin_bytes", "size")  # the columns of a file's size
 
 
 class Change(NamedTuple):
@@ -73,6 +74,7 @@ def make_consistent(state: sqlite3.Connection, suspect_tables: Collection[str]) 
 
     fixes = list(_log_fixes(columns, suspect_tables))
     if load_position(state).group != DIRECTORY_GROUP:
+        fixes += _size_fixes(columns)
         fixes += _repository_fixes(columns, current_timeline(state))
     if "users" in columns:
         fixes += _access_fixes(columns)
@@ -112,6 +114,17 @@ def _log_fixes(tables: Collection[str], suspect_tables: Collection[str]) -> Iter
             "unknown levels lowered",
             f"UPDATE cluster_level SET level = {LEVEL} WHERE level > {LEVEL}",
         )
+
+
+def _size_fixes(columns: dict[str, dict[str, str]]) -> Iterator[Fix]:
+    # Apply copies sizes into messages, whose fields are unsigned. The row stays, to keep its file.
+    for table, types in columns.items():
+        returning = " RETURNING repository_id" if "repository_id" in types else ""
+        for column in (one for one in _SIZES if one in types):
+            yield (
+                f"negative {column} in {table} set to 0",
+                f"UPDATE {table} SET {column} = 0 WHERE {column} < 0{returning}",
+            )
 
 
 def _repository_fixes(columns: dict[str, dict[str, str]], timeline: int) -> Iterator[Fix]:
