@@ -25,6 +25,7 @@ from support.webhook_receiver import SECRET, receiving
 
 import quorepo
 from quorepo import errors
+from quorepo.storage.packs.object_cache import CACHE_BYTES_MAX
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -194,8 +195,10 @@ def test_eight_callers_add_little_memory_and_delay_nobody(tmp_path, name):
 
     print("MiB added:", watch.added_mib.most_common(3), "waits:", watch.waited_s.most_common(3))
     print("MiB in total:", watch.total_mib)
-    # The cache of views keeps the refs of the forks, imports and mirrors.
-    assert watch.total_mib <= ADDED_MIB_MAX + (REF_CACHES_MIB if shape.refs else 0)
+    # Earlier calls fill the cache of objects, or that of views with the refs of the forks, imports
+    # and mirrors.
+    cached_mib = REF_CACHES_MIB if shape.refs else CACHE_BYTES_MAX // 2**20
+    assert watch.total_mib <= ADDED_MIB_MAX + cached_mib
     assert {call: mib for call, mib in watch.added_mib.items() if mib > ADDED_MIB_MAX} == {}
     if shape.refs:  # a fork is one log entry; docs/large-writes.md gives its time
         del watch.waited_s["ForkRepository"]
