@@ -22,6 +22,10 @@ TAKEN = "already exists"
 STATES_MAX = 500_000  # bounds the memory of a search; 400 calls usually need a few thousand
 
 
+class NoVerdict(AssertionError):
+    """The search for an order has reached its limit."""
+
+
 class Timed(Protocol):
     """A call: when it began and ended, by the monotonic clock, in seconds."""
 
@@ -168,7 +172,8 @@ def explained(calls: Sequence[Timed], start: Any = State()) -> tuple[int, list[T
         seen.add((first, done, found, state))
         if first == heard:
             return len(calls), []
-        assert len(seen) < STATES_MAX, f"no verdict: the search gave up after {best} calls"
+        if len(seen) >= STATES_MAX:
+            raise NoVerdict(f"no verdict: the search gave up after {best} calls")
         possible = _possible(calls[:heard], first, done)
         count = first + sum(n < heard for n in done)
         if count > best:
