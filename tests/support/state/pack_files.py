@@ -12,6 +12,7 @@ import contextlib
 import random
 import shutil
 import sqlite3
+import traceback
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, cast
@@ -99,7 +100,10 @@ class _Replica(SweptReplica):
                 with _killed_after(left):
                     action()
                 return
-            except _Killed:
+            except _Killed as killed:
+                # A cursor in these frames would keep the closed connection alive, and with it
+                # SQLite's index of a WAL that `end` may cut. A real kill leaves none.
+                traceback.clear_frames(killed.__traceback__)
                 self.end(power=self.rng.random() < 0.5)
                 action = self.start
 
