@@ -20,7 +20,7 @@ from quorepo.cluster.state.machine.apply import load_position
 from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP, ROLES, rejection
 from quorepo.cluster.state.machine.repositories import DEFAULT_HEAD
 from quorepo.cluster.state.machine.schema.policy_kinds import REWIND, RULE, VALID_SINCE, WEBHOOK
-from quorepo.cluster.state.machine.schema.recovery import current_timeline
+from quorepo.cluster.state.machine.schema.recovery import FIRST_TIMELINE, current_timeline
 from quorepo.cluster.state.machine.schema.special_values import UNDECIDED_FORMAT
 from quorepo.cluster.state.sums.tables import tables_in
 from quorepo.internal.v1 import log_pb2, webhook_pb2
@@ -48,7 +48,9 @@ _COUNTERS = {  # the columns that hold revisions of a repository
     "packs": "added_counter",
     "removed_packs": "removed_counter",
 }
-_SIZES = ("pack_bytes", "index_bytes", "thin_bytes", "size")  # the columns of a file's size
+_SIZES = ("pack_bytes", "index_bytes", "thin_bytes", "size", "object_count", "thin_object_count")
+_EPOCHS = ("prune_epoch", "epoch")
+_STORAGE_GROUP = 1
 
 
 class Change(NamedTuple):
@@ -72,10 +74,9 @@ def make_consistent(state: sqlite3.Connection, suspect_tables: Collection[str]) 
     state.create_function("is_result", 1, _is_result)
     state.create_function("is_policy", 4, _is_policy)
 
-    fixes = list(_log_fixes(columns, suspect_tables))
+    fixes = [*_log_fixes(columns, suspect_tables), *_range_fixes(columns)]
     if load_position(state).group != DIRECTORY_GROUP:
-        fixes += _size_fixes(columns)
-        fixes += _repository_fixes(columns, current_timeline(state))
+        fixes += _repository_fixes(columns, max(current_timeline(state), FIRST_TIMELINE))
     if "users" in columns:
         fixes += _access_fixes(columns)
     if "tier" in columns:
@@ -116,15 +117,26 @@ def _log_fixes(tables: Collection[str], suspect_tables: Collection[str]) -> Iter
         )
 
 
-def _size_fixes(columns: dict[str, dict[str, str]]) -> Iterator[Fix]:
-    # Apply copies sizes into messages, whose fields are unsigned. The row stays, to keep its file.
+def _range_fixes(columns: dict[str, dict[str, str]]) -> Iterator[Fix]:
+    """Yields the fixes for numbers that do not fit the unsigned fields of messages."""
+    # An entry raises an epoch by at most one, so no check that is under way has seen this one.
+    unused_epoch = "(SELECT applied_index + 1 FROM position)"
+    values = dict.fromkeys(_SIZES, "0") | dict.fromkeys(_EPOCHS, unused_epoch)
     for table, types in columns.items():
         returning = " RETURNING repository_id" if "repository_id" in types else ""
-        for column in (one for one in _SIZES if one in types):
-            yield (
-                f"negative {column} in {table} set to 0",
-                f"UPDATE {table} SET {column} = 0 WHERE {column} < 0{returning}",
+        for column in (one for one in values if one in types):
+            yield (  # the row stays, to keep its files
+                f"negative {column} in {table} replaced",
+                f"UPDATE {table} SET {column} = {values[column]} WHERE {column} < 0{returning}",
             )
+
+    yield (
+        "impossible groups of paths corrected",
+        f"UPDATE paths SET group_id = {_STORAGE_GROUP} WHERE group_id NOT BETWEEN 0 AND {2**32 - 1}"
+        " RETURNING path",
+    )
+    if "timelines" in columns:
+        yield "timelines with a negative number removed", "DELETE FROM timelines WHERE number < 0"
 
 
 def _repository_fixes(columns: dict[str, dict[str, str]], timeline: int) -> Iterator[Fix]:

@@ -31,9 +31,11 @@ from quorepo.cluster.repair.consistency import make_consistent
 from quorepo.cluster.repair.record import Damage, DamageRecord, read_record, save_record
 from quorepo.cluster.repair.salvage import ANY_TABLE
 from quorepo.cluster.state.generations import Origin, current_generation, state_path
+from quorepo.cluster.state.machine.lookups.pack_table import live_additions
 from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.state.sums.checks import check_everything
 from quorepo.cluster.state.sums.tables import tables_in
+from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.cli.node.clear_disk_error import clear_disk_error
 from quorepo.rpc.config import node_config
 from quorepo.storage.disk.layout import GroupLayout
@@ -44,6 +46,7 @@ def apply(layout, entries):
     with contextlib.closing(StateStore.open(layout)) as store:
         store.apply_batch(entries, Files())
         store.read("checking", check_everything)
+        store.read("listing packs", lambda state: list(live_additions(state)))
         return store.path
 
 
@@ -123,6 +126,8 @@ def continue_log(layout, node, rng):
     log = Log(layout.group)
     vars(log).update(vars(node.log), entries=list(node.log.entries))
     add_round(log, 4)
+    if layout.group == DIRECTORY:  # the answer has the row of a path that is taken
+        log.command(log_pb2.ReservePath(path="a/0", repository_id="late", group=STORAGE))
     add_every_kind(log, rng)
     apply(layout, log.entries)
 
@@ -248,6 +253,12 @@ def test_repositories_without_a_row_keep_their_refs_and_stay_deleted(sound, copy
         (STORAGE, "UPDATE stored SET pack_bytes = -31756"),
         (STORAGE, "UPDATE packs SET index_bytes = -1"),
         (STORAGE, "UPDATE lfs_files SET size = -1"),
+        (STORAGE, "UPDATE packs SET object_count = -1"),
+        (STORAGE, "UPDATE packs SET thin_object_count = -1"),
+        (STORAGE, "UPDATE tier SET epoch = -127"),
+        (STORAGE, "UPDATE timelines SET number = number - 128"),
+        (DIRECTORY, "UPDATE paths SET group_id = -127"),
+        (DIRECTORY, "UPDATE paths SET group_id = 1 << 32"),
         (STORAGE, "UPDATE configurations SET log_index = log_index + applied_index FROM position"),
         (DIRECTORY, "UPDATE policies SET record = x'ff'"),
         (DIRECTORY, "UPDATE policies SET name = '0000000004' WHERE name = '0000000001'"),
@@ -261,8 +272,20 @@ def test_a_wrong_row_is_fixed_before_apply_meets_it(sound, copy_of, group, chang
 
     [draft] = accept_all(layout)
 
-    assert draft.fixes
     continue_log(layout, sound[group], random.Random(0))
+    assert draft.fixes
+
+
+def test_a_negative_prune_epoch_becomes_one_that_no_earlier_check_has_seen(sound, copy_of):
+    layout, path = copy_of(STORAGE)
+    change_rows(path, "UPDATE repositories SET prune_epoch = -128")
+
+    accept_all(layout)
+
+    with contextlib.closing(sqlite3.connect(current(layout))) as state:
+        [(lowest,)] = state.execute("SELECT min(prune_epoch) FROM repositories")
+        [(applied,)] = state.execute("SELECT applied_index FROM position")
+    assert lowest > applied
 
 
 @pytest.mark.parametrize("group", [DIRECTORY, STORAGE])
