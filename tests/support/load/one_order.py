@@ -7,7 +7,9 @@ a text into them and read it. What others do needs a call and a state of its own
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import itertools
 import math
 import random
 from collections.abc import Iterator, Mapping, Sequence
@@ -20,6 +22,7 @@ ABSENT = "not found"
 TAKEN = "already exists"
 
 STATES_MAX = 500_000  # bounds the memory of a search; 400 calls usually need a few thousand
+KEPT_UNHEARD_MAX = 3  # bounds the time of the searches that follow one without a verdict
 
 
 class NoVerdict(AssertionError):
@@ -147,6 +150,22 @@ class State:
 
 def _state(paths: Mapping[str, str], texts: Mapping[str, str]) -> State:
     return State(tuple(sorted(paths.items())), tuple(sorted(texts.items())))
+
+
+def is_explained(calls: Sequence[Timed], start: Any = State()) -> bool:
+    """Returns whether one order explains all calls. Raises NoVerdict."""
+    with contextlib.suppress(NoVerdict):
+        return explained(calls, start)[0] == len(calls)
+
+    # A call without an answer may never have happened, so an order that leaves some out is valid.
+    # Few are needed, and the search is short without the others.
+    heard = [call for call in calls if math.isfinite(call.ended)]
+    unheard = [call for call in calls if math.isinf(call.ended)]
+    for count in range(KEPT_UNHEARD_MAX + 1):
+        for some in itertools.combinations(unheard, count):
+            if explained([*heard, *some], start)[0] == len(heard) + count:
+                return True
+    raise NoVerdict(f"no verdict: {KEPT_UNHEARD_MAX} calls without an answer do not explain it")
 
 
 def explained(calls: Sequence[Timed], start: Any = State()) -> tuple[int, list[Timed]]:

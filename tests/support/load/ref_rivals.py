@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from quorepo import Client, errors
 from quorepo.types import RefUpdate
 from support.git import WorkTree
-from support.load.one_order import explained, told
+from support.load.one_order import is_explained, told
 from support.load.owner import Cluster
 from support.load.rivals import Rival, linearizable
 from support.other_clients import INSTALLED, installed
@@ -118,7 +118,7 @@ def start(cluster: Cluster, work: WorkTree, path: str, count: int) -> list[RefRi
 def check(rivals: Sequence[RefRival]) -> list[RefCall]:
     """Waits for their calls, and returns them: one order of them has to explain every answer."""
     calls = [call for rival in rivals for call in rival.finish()]
-    assert explained(calls, Refs())[0] == len(calls), told(calls, Refs())
+    assert is_explained(calls, Refs()), told(calls, Refs())
     if (INSTALLED / "porcupine").exists():  # CI fails without it, in test_same_paths.py
         assert porcupine_says(calls) == "Ok"
     return calls

@@ -11,7 +11,7 @@ import pytest
 from support.demo import Demo
 from support.git import WorkTree
 from support.load import one_order, ref_rivals
-from support.load.one_order import KINDS, Call, explained, told
+from support.load.one_order import KINDS, Call, NoVerdict, explained, is_explained, told
 from support.load.rivals import PathRival, linearizable
 from support.nodes.mishaps import Mishaps
 from support.waiting import eventually
@@ -30,7 +30,7 @@ def check(rivals: list[PathRival], folder: Path) -> None:
             calls[number] = dataclasses.replace(call, detail="unread")
     # No answer depends on a write that was neither answered nor read.
     calls = [call for call in calls if (call.detail, call.ended) != ("unread", math.inf)]
-    assert explained(calls)[0] == len(calls), told(calls)
+    assert is_explained(calls), told(calls)
 
 
 def start(demo: Demo, name: str, count: int, kinds: dict[str, int]) -> list[PathRival]:
@@ -64,10 +64,15 @@ def test_the_search_is_short_and_bounded_when_many_answers_were_lost(monkeypatch
     ]
     assert explained([*calls, Call("read", "a", "", "A second", 7, 8)]) == (15, [])
 
+    overtaken = [*calls, Call("read", "a", "", "A first", 7, 8)]
+    with pytest.raises(NoVerdict):
+        explained(overtaken)
+    assert is_explained(overtaken)
+
     stale = Call("read", "a", "", "A ", 7, 8)
     assert explained([*calls[:4], stale]) == (4, [stale])
-    with pytest.raises(AssertionError, match="no verdict"):
-        explained([*calls, stale])
+    with pytest.raises(NoVerdict):
+        is_explained([*calls, stale])
 
 
 def test_one_order_explains_every_answer(cluster: Demo, tmp_path: Path) -> None:

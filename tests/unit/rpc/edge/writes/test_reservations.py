@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import itertools
-import math
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from support.load.one_order import Call, NoVerdict, explained, told
+from support.load.one_order import is_explained, told
 from support.state.two_groups import run
 
 from quorepo.internal.v1 import log_pb2
@@ -22,21 +19,6 @@ def check(seed: int) -> None:
     # A read whose client died changed nothing and told nothing, but would multiply the search.
     calls = [call for call in run(seed) if call.kind != "read" or call.answer]
     assert is_explained(calls), f"seed {seed}: {told(calls)}"
-
-
-def is_explained(calls: list[Call]) -> bool:
-    with contextlib.suppress(NoVerdict):
-        return explained(calls)[0] == len(calls)
-
-    # A call without an answer may never have happened, so an order that leaves some out is valid.
-    # Few are needed, and the search is short without the others.
-    heard = [call for call in calls if math.isfinite(call.ended)]
-    unheard = [call for call in calls if math.isinf(call.ended)]
-    return any(
-        explained([*heard, *some])[0] == len(heard) + count
-        for count in range(len(unheard))
-        for some in itertools.combinations(unheard, count)
-    )
 
 
 @pytest.mark.parametrize("seed", range(30))
