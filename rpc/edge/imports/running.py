@@ -300,7 +300,9 @@ class Imports:
         except asyncio.CancelledError:
             self._cancelled(operation)
         except Exception as error:  # whatever it is, the operation has an end  # noqa: BLE001
-            operation.error = self._report(operation, error)
+            operation.error = failure = self._report(operation, error)
+            # The operation is kept for long, and these frames hold its refs and its credential.
+            failure.__traceback__ = failure.__context__ = failure.__cause__ = None
             self._end(operation, "failed")
 
     def _cancelled(self, operation: Operation) -> None:

@@ -290,6 +290,10 @@ class Change(Work):
         if self.on_end is not None:
             self.on_end(self)
 
+        # The record outlives its request in cycles, and in the context of each task that it began.
+        self.request = self._results = self._former = None
+        self.names = self._changes = self._refused = ()
+
     @property
     def has_line(self) -> bool:
         """Whether this outcome is logged here; `rpc/edge/access/refused_logins.py` logs logins."""

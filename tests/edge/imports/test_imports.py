@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,11 @@ from support.git import WorkTree, clone, git, refs_of
 from support.grpc_api import Api
 from support.http_backend import Backend, backend, bare_clone
 from support.importing import begin, end_of, exists, failed, imported
+from support.waiting import eventually
 
+from quorepo.rpc.edge.imports.fetching import Source
+from quorepo.rpc.edge.imports.source_messages import Fetched
+from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.storage.errors import QuorepoError
 from quorepo.v1 import import_pb2
@@ -148,6 +153,22 @@ def test_a_failure_that_nobody_foresaw_ends_the_import_and_is_counted(
     assert "division" not in operation.error_message
     assert errors._value.get() == before + 1
     assert not exists(api, path)
+
+
+@pytest.mark.parametrize("answers_lost", [0, 1], ids=["done", "failed"])
+def test_an_ended_import_keeps_neither_its_refs_nor_its_credential(api, path, source, answers_lost):
+    def kept():
+        gc.collect()
+        kinds = Fetched, RefChange, Source
+        return {id(one): one for one in gc.get_objects() if type(one) in kinds}
+
+    before = kept()
+    api.under_test.core.answers_lost = answers_lost
+
+    operation = end_of(api, begin(api, path, source.url("app.git")))
+
+    assert (operation.state == STATES.STATE_FAILED) == bool(answers_lost)
+    eventually(lambda: kept().keys() <= before.keys(), timeout_s=20, what="freed memory")
 
 
 def test_the_source_sends_deltas_in_their_short_form(api, work, path, tmp_path):

@@ -8,6 +8,7 @@ import json
 import logging
 import re
 import sys
+import weakref
 from collections.abc import Iterator
 from typing import Any
 
@@ -188,6 +189,27 @@ async def test_work_that_goes_on_without_its_client_has_the_last_word() -> None:
     await task
     line = change.line()
     assert (line["outcome"], line["abandoned"]) == ("applied", True)
+
+
+def test_an_ended_record_frees_its_request_and_refs() -> None:
+    """A finished import's task keeps its record for as long as the node lists the import."""
+
+    class Many(list):
+        """Unlike a list, it can have a weak reference."""
+
+    change = Change("ImportRepository", "grpc", "127.0.0.1")
+    parts = [Many() for _ in range(6)]
+    change.request, change.names = parts[:2]
+    change.asked([], parts[2])
+    change.transacted(*parts[3:])
+    alive = weakref.WeakValueDictionary(enumerate(parts))
+    del parts
+
+    change.hold()
+    change.end()
+    assert len(alive) == 6
+    change.end()
+    assert not alive
 
 
 async def test_a_flood_of_refused_logins_has_few_lines(caplog: pytest.LogCaptureFixture) -> None:
