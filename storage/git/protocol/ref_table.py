@@ -32,6 +32,7 @@ _BLOCK_ROWS = 256
 _ROWS_PER_STEP = 10  # of a read budget
 _PEELED = b" peeled:"
 _SEARCHES_MAX = 16  # for a name in a block; parsing the block costs about twice as much
+_PARSED_BLOCKS_MAX = 128  # that a `RefMap` keeps: about 4 MiB, twice the size of their lines
 
 
 class Form(Enum):
@@ -379,9 +380,13 @@ class RefMap(Mapping[bytes, bytes]):
             raise KeyError(name)
         found = self._found.get(number)
         if found is None:
+            if len(self._found) >= _PARSED_BLOCKS_MAX:
+                # Searching again for a while bounds the cost of lookups in a scattered order.
+                self._found, self._searches = {}, 0
+
             block = self._table.blocks[number]
             self._searches += 1
-            if self._searches <= _SEARCHES_MAX * len(self._table.blocks):
+            if self._searches <= _SEARCHES_MAX * min(len(self._table.blocks), _PARSED_BLOCKS_MAX):
                 start, end = block.span(name)
                 if start == end:
                     raise KeyError(name)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 from unittest import mock
 
@@ -189,3 +190,19 @@ def test_a_table_that_cannot_be_stored_is_no_failure(
         RefTable.of([], ObjectFormat.SHA1),
     )
     assert "could not write" in caplog.text
+
+
+@pytest.mark.parametrize("step", [1, 7919], ids=["in order", "scattered"])
+def test_looking_up_every_ref_leaves_only_a_few_blocks_parsed(monkeypatch, step):
+    monkeypatch.setattr(ref_table, "_PARSED_BLOCKS_MAX", 2)
+    rows = [(b"refs/heads/%05d" % n, n.to_bytes(20), None) for n in range(10_000)]
+    table = RefTable.of(rows, ObjectFormat.SHA1)
+    refs = RefMap(table)
+
+    before = sys.getallocatedblocks()
+    for n in range(len(rows)):
+        name, oid, _ = rows[n * step % len(rows)]
+        assert refs[name] == oid
+        assert name + b"x" not in refs
+
+    assert sys.getallocatedblocks() - before < len(rows) / 4
