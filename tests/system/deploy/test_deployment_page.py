@@ -125,7 +125,7 @@ def test_nodes_work_through_a_dns_outage_and_follow_a_name(tmp_path, version):
                 push_megabytes(site, "git2")
             assert_clones(site, "git3")
             push_megabytes(site, "git3")
-            wait_for_problems(site, "name_unresolved")
+            wait_for_problems(site, "dns_stalled", "name_unresolved")
         wait_for_problems(site)
 
         zone.move("git2")
