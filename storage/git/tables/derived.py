@@ -86,7 +86,8 @@ def write_derived(pack: PackFile, kind: str, content: bytes) -> None:
         write_unsynced(path, content, _MODE)
         _sweep(path.parent, pack.path.parent)
     except OSError as error:
-        _not_stored(path, error)
+        if os.path.exists(pack.path):  # else its repository was deleted meanwhile
+            _not_stored(path, error)
 
 
 def link_derived(layout: GroupLayout, pack: PackFile, holder_id: str) -> None:

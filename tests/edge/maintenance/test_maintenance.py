@@ -24,7 +24,7 @@ from support.waiting import eventually
 
 from quorepo.rpc.edge.maintenance import consolidation
 from quorepo.storage.disk.inventory import retired_packs
-from quorepo.storage.errors import Unavailable
+from quorepo.storage.errors import RepositoryNotFound, Unavailable
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.maintenance import maintenance_plan
 from quorepo.v1 import ref_pb2, repository_pb2
@@ -415,3 +415,18 @@ def test_ref_to_an_object_that_is_pruned_meanwhile_is_refused(
     assert heads[0] in refused[0].text
     view = api.under_test.do(api.under_test.edge.reads.open(path))
     assert b"refs/heads/back" not in view.refs
+
+
+@pytest.mark.parametrize("error", [RepositoryNotFound("old"), Unavailable("no leader")])
+def test_a_failed_run_warns_unless_its_repository_has_moved(api, work, path, caplog, error):
+    push_many(api, work, path, 1)
+    edge = api.under_test.edge
+    repository_id = api.under_test.do(edge.reads.open(path)).repository_id
+    run = mock.AsyncMock(side_effect=error)
+
+    for _ in range(2):
+        api.under_test.do(edge.maintenance._run_with_backoff(repository_id, "short", run))
+
+    assert run.await_count == 1  # it pauses in either case
+    warnings = [one.msg for one in caplog.records if one.levelname == "WARNING"]
+    assert ("repository not consolidated" in warnings) == isinstance(error, Unavailable)

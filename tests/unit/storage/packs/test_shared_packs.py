@@ -18,7 +18,7 @@ from quorepo.storage.errors import AbsentPack, NotFound
 from quorepo.storage.git.builder.small_fetch import open_graph
 from quorepo.storage.git.tables import commit_graph, entry_types, pack_changes
 from quorepo.storage.git.tables.commit_reader import CommitReader
-from quorepo.storage.git.tables.derived import has_derived
+from quorepo.storage.git.tables.derived import has_derived, write_derived
 from quorepo.storage.git.tables.pack_changes_build import write_pack_changes
 from quorepo.storage.packs import packfile
 from quorepo.storage.packs.open_packs import open_newest
@@ -226,3 +226,15 @@ def test_a_pack_stays_open_until_its_last_link_is_removed(source):
     source.cache.let_removed_go()
     gc.collect()
     assert shared() is None
+
+
+def test_a_derived_file_that_is_not_written_warns_unless_its_pack_is_gone(source, caplog):
+    pack = source.packs.packs[0]
+    path = derived_path(pack.path, pack.digest, COMMITS_KIND)
+    path.mkdir(parents=True)
+    write_derived(pack, COMMITS_KIND, b"")
+    assert caplog.messages == ["could not write a derived file"]
+
+    shutil.rmtree(os.path.commonpath([path, pack.path]))
+    write_derived(pack, COMMITS_KIND, b"")
+    assert len(caplog.messages) == 1
