@@ -74,6 +74,7 @@ class Rejected(QuorepoError):
     grpc_code = "FAILED_PRECONDITION"
     http_status = 409
     reason = "REJECTED"
+    is_transient = False  # whether the same request may succeed later
 
 
 class InvalidArgument(Rejected):
@@ -170,6 +171,7 @@ class DeadlineExceeded(Rejected):
     grpc_code = "DEADLINE_EXCEEDED"
     http_status = 504
     reason = "DEADLINE_EXCEEDED"
+    is_transient = True
 
 
 class StorageFull(Rejected):
@@ -178,6 +180,7 @@ class StorageFull(Rejected):
     grpc_code = "RESOURCE_EXHAUSTED"
     http_status = 507
     reason = "STORAGE_FULL"
+    is_transient = True
 
 
 class CorruptPack(Rejected):
@@ -209,6 +212,7 @@ class Unavailable(Rejected):
     grpc_code = "UNAVAILABLE"
     http_status = 503
     reason = "UNAVAILABLE"
+    is_transient = True
 
 
 class DamagedState(Unavailable):

@@ -57,6 +57,16 @@ def failed(api: Api, path: str, url: str, **arguments: str) -> Any:
     return operation
 
 
+def change_line(caplog: Any, path: str) -> dict[str, Any]:
+    """Waits for the fields of the path's first `change` line, which follows the import's end."""
+
+    def logged() -> Any:
+        lines = (one.fields for one in caplog.records if one.msg == "change")
+        return next((line for line in lines if line["path"] == path), None)
+
+    return eventually(logged, what="the import's log line")
+
+
 def exists(api: Api, path: str) -> bool:
     request = repository_pb2.CheckRepositoryExistsRequest(path=path)
     return bool(api.call(api.repositories.CheckRepositoryExists, request).exists)

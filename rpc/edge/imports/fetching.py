@@ -78,6 +78,10 @@ class SourceFailed(Rejected):
     is_page = False  # a web page came instead of git's answer: for maintenance, or for a login
     serves_no_lfs = False  # and a retry would not change that
 
+    def __init__(self, message: str, *, next_step: str = "", unchanged: bool = False) -> None:
+        super().__init__(message, next_step=next_step, unchanged=unchanged)
+        self.is_transient = next_step == TRY_LATER
+
     @property
     def is_refusal(self) -> bool:
         """Whether the credential may not read the repository. Forges hide some behind a 404."""

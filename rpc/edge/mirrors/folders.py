@@ -19,7 +19,7 @@ from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
 from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.mirror_records import PULL, digest_of, encoded, folder_of
 from quorepo.rpc.edge.access.owners import owner_name
-from quorepo.rpc.edge.imports.fetching import TRY_LATER, SourceFailed
+from quorepo.rpc.edge.imports.fetching import SourceFailed
 from quorepo.rpc.edge.mirrors.permits import Permits
 from quorepo.rpc.edge.mirrors.pulling import PullRuns
 from quorepo.rpc.edge.mirrors.records import Mirror, State, inheriting_record
@@ -226,7 +226,7 @@ class FolderRepositories:
             raise Unavailable(f"{planned.url} did not answer within {_PROBE_S:g} s") from None
         except SourceFailed as error:
             if not error.is_refusal:
-                step = "try again later" if error.next_step == TRY_LATER else _CONTACT_ADMIN
+                step = "try again later" if error.is_transient else _CONTACT_ADMIN
                 raise Unavailable(error.message, next_step=step) from error
             advice = self._absent[folder, path] = f"check {planned.url}: {error.message}"
             raise RepositoryNotFound(path, next_step=advice) from error

@@ -25,13 +25,10 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.storage.errors import (
     AppliedBefore,
-    DeadlineExceeded,
     OutcomeUnknown,
     QuorepoError,
     Rejected,
-    StorageFull,
     Unauthenticated,
-    Unavailable,
 )
 from quorepo.storage.processes.logs import Work, current_work, forget_work, request_text, work_for
 
@@ -44,7 +41,6 @@ _REASONS_MAX = 3
 _BARE = re.compile(r'[^\s"]+')
 _OK = log_pb2.REF_STATUS_OK
 _AGENT_CHARACTERS_MAX = 80
-_NOT_APPLIED = (Unavailable, StorageFull, DeadlineExceeded)  # the same request may succeed later
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -349,7 +345,7 @@ def outcome_of(error: QuorepoError) -> str:
         return "applied"
     if isinstance(error, OutcomeUnknown) or not isinstance(error, Rejected):
         return "unknown"
-    return "not_applied" if isinstance(error, _NOT_APPLIED) else "refused"
+    return "not_applied" if error.is_transient else "refused"
 
 
 def _why(error: QuorepoError) -> str:

@@ -417,13 +417,13 @@ class NewRepositories:
             if isinstance(error, NotFound):
                 raise Unavailable(f"{error.message}; nothing was made") from error
             raise _exists(path) from None
+        finally:
+            # The log line must count the refs of all parts.
+            if len(parts) > 1 and (record := current_change()) is not None:
+                record.asked(_changes(content))
 
         for position, reason in refusal_reasons(result, parts[-1], content.object_format).items():
             raise Rejected(f"ref {_shown(parts[-1][position].name)}: {reason}; nothing was made")
-
-        # The log line must count the refs of all parts.
-        if len(parts) > 1 and (record := current_change()) is not None:
-            record.asked(_changes(content))
 
         # Prepares a view for the next reader, and the derived files of a large pack.
         lookup = self._reads.find(path, consistency="local")

@@ -8,7 +8,7 @@ import pytest
 from support.git import WorkTree, refs_of
 from support.grpc_api import Api, serving_api
 from support.http_backend import Backend, bare_clone
-from support.importing import PB, failed, imported
+from support.importing import PB, answer, change_line, failed, imported
 
 from quorepo.rpc.request_ids import new_request_uuid
 
@@ -48,3 +48,21 @@ def test_an_import_that_fails_halfway_is_told_as_failed(api: Api, path: str, url
     core.transactions_lost = 1
     assert failed(api, path, url, request_id=request_id).error_reason == "UNAVAILABLE"
     assert imported(api, path, url, request_id=request_id).path == path
+
+
+def test_the_log_line_of_a_late_failure_has_the_refs_of_all_parts(api, path, url, caplog):
+    caplog.set_level("INFO", "quorepo.rpc.record")
+    api.under_test.core.transactions_lost = 1
+    failed(api, path, url)
+
+    logged = {ref["name"] for ref in change_line(caplog, path)["refs"]}
+    assert logged == refs_of(url).keys() - {"HEAD", "refs/pull/1/head", "refs/tags/v1^{}"}
+
+
+@pytest.mark.parametrize(("status", "outcome"), [(503, "not_applied"), (404, "refused")])
+def test_the_log_line_says_whether_a_retry_may_succeed(api, path, source, caplog, status, outcome):
+    caplog.set_level("INFO", "quorepo.rpc.record")
+    source.instead = lambda handler: not answer(handler, status, Retry_After="0")
+    failed(api, path, source.url("app.git"))
+
+    assert change_line(caplog, path)["outcome"] == outcome
