@@ -177,7 +177,7 @@ def finding_damage(state_dir: Path | None = None) -> Iterator[None]:
             raise
         except UnicodeDecodeError as error:
             # Python fails to decode SQLite's message if that quotes a damaged name.
-            if error.object.startswith(b"malformed database schema"):
+            if error.object.startswith((b"malformed database schema", b"unknown function: ")):
                 raise DamagedState("SQLite cannot read its schema") from error
             raise
     except DamagedState:

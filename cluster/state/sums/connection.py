@@ -28,6 +28,9 @@ _TRUSTED_S = 1.0
 _SPANS_REMEMBERED_MAX = 1000
 _START = operator.attrgetter("start")
 _DAMAGE_CODES = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
+# These have no code of their own. The first is about a byte of the header. The second is about an
+# index's condition, because a query's mistake would be "no such function".
+_DAMAGE_MESSAGES = ("unsupported file format", "unknown function: ")
 
 
 def is_damage(error: sqlite3.Error) -> bool:
@@ -35,8 +38,7 @@ def is_damage(error: sqlite3.Error) -> bool:
     code: int | None = getattr(error, "sqlite_errorcode", None)
     if code is None:  # Python raises this one itself, and only its message tells it apart
         return str(error).startswith("Could not decode to UTF-8")
-    # The second is about a byte of the header, and has no code of its own.
-    return code & 0xFF in _DAMAGE_CODES or str(error) == "unsupported file format"
+    return code & 0xFF in _DAMAGE_CODES or str(error).startswith(_DAMAGE_MESSAGES)
 
 
 def damage_of(error: sqlite3.Error) -> DamagedState:

@@ -145,7 +145,8 @@ def test_flipped_bits_in_what_a_start_reads(sample, name, seed):
 
 @pytest.mark.parametrize("bit", [0, 7])
 @pytest.mark.parametrize(
-    "word", [b"schema_crc", b"TABLE refs", b"applied_term", b"syncs", b"INDEX local_forks"]
+    "word",
+    [b"schema_crc", b"TABLE refs", b"applied_term", b"syncs", b"INDEX local_forks", b"AND instr"],
 )
 def test_a_flipped_bit_in_the_schema_is_noticed(sample, word, bit):
     sample.reset()
