@@ -144,6 +144,8 @@ def root(context: click.Context, /, **options: object) -> None:
     if context.invoked_subcommand not in ("serve", "demo"):
         # gRPC would log each failed handshake, which the command explains itself.
         os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
+        # gRPC's own resolver waits for a silent name server, even if /etc/hosts has the name.
+        os.environ.setdefault("GRPC_DNS_RESOLVER", "native")
 
 
 def main() -> None:

@@ -40,10 +40,17 @@ _CLOSED = ConnectFailure(
     "the connection was closed",
     "look at the node's log, and check that the client has a CA file if the node uses TLS",
 )
+_UNKNOWN_HOST = (
+    "Domain name not found",  # gRPC's own resolver
+    "Name or service not known",  # glibc
+    "Name does not resolve",  # musl
+    "nodename nor servname provided",  # macOS
+    "No such host is known",  # Windows
+)
 # By gRPC's words, because its status code is the same for all. The first match counts.
 _FAILURES = {
     "Connection refused": ConnectFailure("connection refused", is_final=True),
-    "Domain name not found": ConnectFailure("unknown host", _CHECK_NAME, is_final=True),
+    **dict.fromkeys(_UNKNOWN_HOST, ConnectFailure("unknown host", _CHECK_NAME, is_final=True)),
     "errors resolving": ConnectFailure("the host name could not be resolved", _CHECK_NAME),
     "Hostname Verification Check failed": ConnectFailure(
         "the certificate is for other host names",

@@ -120,6 +120,9 @@ def test_the_guide_works_on_ordinary_hosts(tmp_path, network):
 @pytest.mark.parametrize("version", [4, 6])
 def test_nodes_work_through_a_dns_outage_and_follow_a_name(tmp_path, version):
     with six_steps(tmp_path, Network(versions=(version,))) as (site, zone):
+        typo = "--endpoint typo.example.com:7421 --ca-file prod/ca.pem"
+        assert "(unknown host)" in site.laptop(f"QUOREPO_TOKEN=x quorepo {typo} repo list || true")
+
         with zone.outage():
             with refused(site, "git3"):
                 push_megabytes(site, "git2")

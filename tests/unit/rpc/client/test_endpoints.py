@@ -5,12 +5,15 @@ from __future__ import annotations
 import contextlib
 import datetime
 import ipaddress
+import os
+import re
 import socket
 import socketserver
 import ssl
+import subprocess
+import sys
 import threading
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 
 import grpc
@@ -25,8 +28,15 @@ import quorepo
 from quorepo import errors
 from quorepo.cluster.peer.authority import issue_listener_certificate
 from quorepo.cluster.peer.certificates import Issued, key_pem, sign_certificate
+from quorepo.rpc.common.endpoints import connect_failure, parse_endpoint
+
+GET_AT_ANY_ENDPOINT = """
+import dataclasses, sys, quorepo
 from quorepo.rpc.client.options import make_options
-from quorepo.rpc.common.endpoints import parse_endpoint
+options = make_options("127.0.0.1", "token", None, None, float(sys.argv[2]), 10, "linearizable")
+options = dataclasses.replace(options, endpoints=(sys.argv[1],))
+quorepo.Client.with_options(options).repositories.get("a")
+"""
 
 
 @pytest.mark.parametrize(
@@ -206,13 +216,32 @@ def test_an_unknown_host_is_said_at_once(endless_s):
     with socketserver.UDPServer(("127.0.0.1", 0), NoSuchName) as dns:
         threading.Thread(target=dns.serve_forever, args=(0.01,), daemon=True).start()
         endpoint = f"dns://127.0.0.1:{dns.server_address[1]}/typo.test:7421"
-        options = make_options("127.0.0.1", TOKEN, None, None, endless_s, 10, "linearizable")
-        with (
-            quorepo.Client.with_options(replace(options, endpoints=(endpoint,))) as client,
-            pytest.raises(errors.Unavailable, match="unknown host"),
-        ):
-            client.repositories.get("a")
+        # A process chooses its resolver once, and a command in this one may have chosen another.
+        done = subprocess.run(
+            [sys.executable, "-c", GET_AT_ANY_ENDPOINT, endpoint, str(endless_s)],
+            env=os.environ | {"GRPC_DNS_RESOLVER": "ares"},
+            capture_output=True,
+            text=True,
+            check=False,
+        )
         dns.shutdown()
+
+    assert re.search(r"Unavailable: .*\(unknown host\)", done.stderr), done.stderr
+
+
+@pytest.mark.parametrize(
+    ("words", "is_final"),
+    [
+        ("Name or service not known", True),
+        ("Name does not resolve", True),
+        ("nodename nor servname provided, or not known", True),
+        ("No such host is known.", True),
+        ("Temporary failure in name resolution", False),
+    ],
+)
+def test_the_systems_resolver_tells_an_unknown_host_from_an_outage(words, is_final):
+    details = f"errors resolving a:1: [Address lookup failed for a:1 os_error: {words} syscall: …]"
+    assert connect_failure("a:1", details).is_final == is_final
 
 
 def test_each_endpoint_has_its_own_cause():
