@@ -95,6 +95,9 @@ class Reminder(Header):
     type: Literal["reminder"]
     acked_index: int  # acknowledged in `term`
     committed_index: int  # acknowledged and committed, in any term
+    # The terms of those two entries; 0 if the sender no longer knows.
+    acked_entry_term: int
+    committed_entry_term: int
 
 
 class TimeoutNow(Header):

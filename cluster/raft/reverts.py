@@ -114,11 +114,18 @@ class Reverts:
         engine = self._engine
         promised = self._promises.promised_by(node, leading=engine.is_leader)
         acked_term, acked_index = promised.acked
+        if acked_term != promised.term:
+            acked_index = 0
+
+        # In a later term, this log may have another entry in place of an uncommitted one.
+        has_acked_entry = acked_term == engine.current_term
         reminder: Reminder = {
             "type": "reminder",
             "term": promised.term,
-            "acked_index": acked_index if acked_term == promised.term else 0,
+            "acked_index": acked_index,
             "committed_index": promised.committed,
+            "acked_entry_term": self._term_at(acked_index) if has_acked_entry else 0,
+            "committed_entry_term": self._term_at(promised.committed),
         }
         engine.send(node, reminder)
 
@@ -129,6 +136,26 @@ class Reverts:
         promised = Promised(term, (term, message["acked_index"]), message["committed_index"])
         if broken := promised.broken_by(engine.current_term, engine.log.last_index):
             raise Reverted(f"in group {engine.group}, {broken}", node.id)
+
+        # The log's length alone proves too little: a revert can bring back uncommitted entries
+        # that the promised ones had replaced, and there may be more of those.
+        self._check_entry(node, message["committed_index"], message["committed_entry_term"])
+        if term == engine.current_term:
+            self._check_entry(node, message["acked_index"], message["acked_entry_term"])
+
+    def _check_entry(self, node: Node, index: int, term: int) -> None:
+        """Raises Reverted if this log has another entry in place of one promised to `node`."""
+        own_term = self._term_at(index)
+        if term and own_term and own_term != term:
+            raise Reverted(
+                f"in group {self._engine.group}, it acknowledged entry {index} of term {term}, "
+                f"and has one of term {own_term} in its place",
+                node.id,
+            )
+
+    def _term_at(self, index: int) -> int:
+        """Returns the term of an entry; 0 if the log does not have it."""
+        return self._engine.log.term_at(index) if self._engine.log.has(index) else 0
 
 
 def previous_entry(append: AppendEntries) -> EntryId:

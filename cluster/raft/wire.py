@@ -91,8 +91,11 @@ def encode_message(group: int, message: Message) -> peer_pb2.GroupMessage:
         case "term_notice":
             out.term_notice.SetInParent()
         case "reminder":
-            out.term_notice.reminder.acked_index = message["acked_index"]
-            out.term_notice.reminder.committed_index = message["committed_index"]
+            reminder = out.term_notice.reminder
+            reminder.acked_index = message["acked_index"]
+            reminder.committed_index = message["committed_index"]
+            reminder.acked_entry_term = message["acked_entry_term"]
+            reminder.committed_entry_term = message["committed_entry_term"]
         case "timeout_now":
             out.timeout_now.SetInParent()
         case _:
@@ -198,6 +201,8 @@ def _decode_term_notice(message: peer_pb2.GroupMessage) -> TermNotice | Reminder
         "term": message.term,
         "acked_index": reminder.acked_index,
         "committed_index": reminder.committed_index,
+        "acked_entry_term": reminder.acked_entry_term,
+        "committed_entry_term": reminder.committed_entry_term,
     }
 
 

@@ -38,6 +38,9 @@ REGRESSIONS: dict[int, str] = {
     "(test_leader_that_knows_no_current_voters_clock_uses_former_voters_clocks)",
     453327890061: "a leader that had stood still heard first of the term after its own, whose "
     "leader lacked what a later one had committed: it may remove that (the simulator's own rule)",
+    1799158160786: "a reverted leader's uncommitted entries hid that it had forgotten later ones, "
+    "so it neither stopped nor caught up "
+    "(test_a_longer_log_of_an_older_term_does_not_hide_a_forgotten_entry)",
     239: "compaction and a leader that begins to probe again",
     1620: "a learner with 500 entries to catch up missed its deadline, because fetches of packs "
     "stayed slow and unreliable after the faults had ended: a bug of the simulator",

@@ -505,19 +505,26 @@ class Reminder(_message.Message):
 
     ACKED_INDEX_FIELD_NUMBER: _builtins.int
     COMMITTED_INDEX_FIELD_NUMBER: _builtins.int
+    ACKED_ENTRY_TERM_FIELD_NUMBER: _builtins.int
+    COMMITTED_ENTRY_TERM_FIELD_NUMBER: _builtins.int
     acked_index: _builtins.int
     """in the message's term"""
     committed_index: _builtins.int
     """in any term"""
+    acked_entry_term: _builtins.int
+    """The terms of those two entries; 0 if the sender no longer knows."""
+    committed_entry_term: _builtins.int
     def __init__(
         self,
         *,
         acked_index: _builtins.int = ...,
         committed_index: _builtins.int = ...,
+        acked_entry_term: _builtins.int = ...,
+        committed_entry_term: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_index", b"acked_index", "committed_index", b"committed_index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_entry_term", b"acked_entry_term", "acked_index", b"acked_index", "committed_entry_term", b"committed_entry_term", "committed_index", b"committed_index"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

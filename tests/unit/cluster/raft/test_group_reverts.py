@@ -21,11 +21,14 @@ class RevertingCluster(Cluster):
         super().__init__(3, voters=voters)
         self.sent = []
         self.older = set()
+        self.drops_appends = False
         self.first = self.wait_for_leader()
         self.others = [node for node in self.alive() if node is not self.first]
         assert self.apply(self.first, "kept").index == KEPT_INDEX
 
     def carry(self, sender, to_replica, messages):
+        if self.drops_appends:
+            messages = [one for one in messages if not one.HasField("append_entries")]
         for message in messages:
             if self.older & {sender.replica_id, to_replica}:
                 message.last_index = message.last_term = message.last_checksum = 0
@@ -245,6 +248,86 @@ def test_a_follower_that_forgot_an_uncommitted_entry_stops():
     cluster.partition([cluster.first, follower])
     with pytest.raises(Reverted):
         cluster.run(5)
+
+
+def replace_first_leader(cluster):
+    """Returns the first leader's uncommitted entries, after a later leader has replaced them."""
+    cluster.partition(cluster.others)
+    cluster.run(0.01)
+    for number in range(6):
+        cluster.propose(cluster.first, f"replaced {number}")
+    cluster.run_until(lambda: cluster.leader() in cluster.others)
+    return cluster.first.journal.log(1)[KEPT_INDEX:]
+
+
+def revert_to_longer_log(cluster, entries):
+    """Gives the first leader its replaced entries back. It has heard of the new term again."""
+    cluster.revert(cluster.first)
+    for entry in entries:
+        cluster.first.group().log.append(*entry)
+    cluster.first.journal.sync()
+
+
+@pytest.mark.parametrize("has_later_term", [False, True])
+def test_a_longer_log_of_an_older_term_does_not_hide_a_forgotten_entry(cluster, has_later_term):
+    replaced = replace_first_leader(cluster)
+    leader = cluster.leader()
+    cluster.heal()
+    assert cluster.apply(leader, "forgotten").index == 5
+    cluster.run(1)
+
+    revert_to_longer_log(cluster, replaced)
+    if has_later_term:
+        for node in (leader, cluster.first):
+            node.group().elections.step_down(3)
+    cluster.heal()
+    with pytest.raises(Reverted, match="acknowledged entry 5 of term 2, and has one of term 1"):
+        cluster.run(5)
+
+
+def test_a_longer_log_does_not_hide_a_forgotten_uncommitted_entry():
+    cluster = RevertingCluster(voters=5)
+    cluster.run(0.3)
+    cluster.drops_appends = True  # so that the next leader's no-op gets no majority
+    replaced = replace_first_leader(cluster)
+    leader = cluster.leader()
+    cluster.partition([leader, cluster.first])
+    cluster.drops_appends = False
+    cluster.run_until(lambda: leader.group().promises_of(str(cluster.first)).acked == (2, 4))
+    assert leader.group().engine.commit_index < 4
+
+    revert_to_longer_log(cluster, replaced)
+    cluster.partition([leader, cluster.first])
+    with pytest.raises(Reverted, match="acknowledged entry 4 of term 2, and has one of term 1"):
+        cluster.run(5)
+
+
+@pytest.mark.parametrize("replaced_on", ["leader", "follower"])
+def test_an_uncommitted_entry_that_only_one_side_has_replaced_is_no_revert(replaced_on):
+    cluster = RevertingCluster(voters=5)
+    follower, *majority = cluster.others
+    cluster.write_to_minority(follower, "replaced")
+    moves_on = cluster.first if replaced_on == "leader" else follower
+    cluster.run_until(lambda: cluster.leader() in majority)
+    cluster.partition([moves_on, *majority])
+    cluster.run_until(lambda: cluster.commands_of(moves_on) == ["kept"])
+
+    cluster.partition([cluster.first, follower])
+    cluster.run(1)
+    cluster.heal()
+    assert cluster.apply(cluster.wait_for_leader(), "goes on").outcome is Outcome.APPLIED
+
+
+def test_a_promised_entry_that_was_compacted_is_no_revert(cluster, monkeypatch):
+    follower = cluster.others[0]
+    cluster.write("promised", "later")
+    monkeypatch.setattr(follower.journal, "first_index", lambda group: 5)
+
+    reminder = {"committed_index": 4, "committed_entry_term": 1}
+    message = peer_pb2.GroupMessage(group=1, term=1, term_notice={"reminder": reminder})
+    deliver(follower, cluster.first.replica_id, message)
+    cluster.write("goes on")
+    assert cluster.commands_of(follower)[-1] == "goes on"
 
 
 def test_uncommitted_entries_that_a_later_leader_replaced_never_look_like_a_revert():
