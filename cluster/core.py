@@ -34,6 +34,7 @@ from quorepo.cluster.disk.disk_probe import DiskProbe
 from quorepo.cluster.disk.divergence import watch_divergence
 from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.disk.opening import NodeDisk, UnusableState, founding_configuration, open_disk
+from quorepo.cluster.groups import GROUP_DIRECTORY, GROUP_STORAGE, GROUPS
 from quorepo.cluster.last_failure import FailureRecord, lack_of
 from quorepo.cluster.lfs_copies import LfsCopies
 from quorepo.cluster.members.addresses import (
@@ -97,9 +98,6 @@ from quorepo.storage.processes.process import report_io_error, report_listening
 
 log = logging.getLogger(__name__)
 
-GROUP_DIRECTORY = 0
-GROUP_STORAGE = 1
-GROUPS = (GROUP_DIRECTORY, GROUP_STORAGE)
 
 _LOCK_WAIT_S = 5.0  # a starting node waits this long for the previous process
 _STOP_GRACE_S = 1.0

@@ -23,6 +23,7 @@ from quorepo.cluster.core_calls import (
     NO_MAJORITY_STEP,
     serve_calls,
 )
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.lfs_copies import LfsCopies
 from quorepo.cluster.members.admission import Admission
 from quorepo.cluster.members.member_calls import MemberCalls
@@ -38,7 +39,7 @@ from quorepo.cluster.raft.lacked_changes import Lag
 from quorepo.cluster.raft.read_index import Read
 from quorepo.cluster.repair.watch import StateWatch
 from quorepo.cluster.state.levels import FINISH_UPGRADE
-from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP, check_command
+from quorepo.cluster.state.machine.commands import check_command
 from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.tier.eviction import Evictor
 from quorepo.cluster.tier.loading import Loader
@@ -245,7 +246,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
             timeout_s = min(timeout_s, _FULL_DISK_READ_S)
         deadline = time.monotonic() + timeout_s
         partial = [
-            g for g in request.groups if g != DIRECTORY_GROUP and request.partial and not is_full
+            g for g in request.groups if g != GROUP_DIRECTORY and request.partial and not is_full
         ]
         try:
             if self._states is not None:

@@ -26,10 +26,10 @@ from dulwich.repo import Repo
 
 from quorepo.cluster.disk.pending import Pending, describe, revocations_first
 from quorepo.cluster.disk.stopped_disk import StoppedDisk, kept_stopped
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.database import finding_damage
 from quorepo.cluster.state.machine import repositories
 from quorepo.cluster.state.machine.apply import load_position
-from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
 from quorepo.cluster.state.machine.lookups.lfs import lfs_files_page
 from quorepo.cluster.state.machine.lookups.pack_table import pack_holders
 from quorepo.cluster.state.machine.lookups.tier import stored_among
@@ -89,7 +89,7 @@ def export_node(
         disk = StoppedDisk(data_dir, groups, scratch, stack)
         exported: list[Exported] = []
         paths = _paths(disk)
-        for group in (group for group in groups if group != DIRECTORY_GROUP):
+        for group in (group for group in groups if group != GROUP_DIRECTORY):
             if (state := disk.state(group)) is None:
                 disk.faults.append(f"the disk has no state of group {group}")
                 continue
@@ -127,7 +127,7 @@ def _refuse_folders(data_dir: Path, target: Path) -> None:
 def _paths(disk: StoppedDisk) -> dict[str, str]:
     """Returns the path of each repository id; nothing if the directory is unreadable."""
     try:
-        if directory := disk.state(DIRECTORY_GROUP):
+        if directory := disk.state(GROUP_DIRECTORY):
             return dict(directory.execute("SELECT repository_id, path FROM paths"))
     except (FatalError, sqlite3.Error, FileNotFoundError) as error:
         disk.faults.append(f"the paths cannot be read: {str(error).partition(';')[0]}")

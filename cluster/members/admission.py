@@ -24,13 +24,14 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.peer.authority import fingerprint, load_authority
 from quorepo.cluster.peer.certificates import Issued, sign_node, strict_pem
 from quorepo.cluster.peer.join_token import make_join_token
 from quorepo.cluster.peer.roster import node_of_replica
 from quorepo.cluster.proposals import ProposalDriver
 from quorepo.cluster.raft.interface import Outcome
-from quorepo.cluster.state.machine.commands import COMMAND_VERSION, DIRECTORY_GROUP
+from quorepo.cluster.state.machine.commands import COMMAND_VERSION
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.disk.layout import GroupLayout
@@ -236,7 +237,7 @@ class Admission:
         )
 
     async def _propose(self, command: log_pb2.Command) -> None:
-        answer = await self._driver.propose_own(DIRECTORY_GROUP, command, _TIMEOUT_S)
+        answer = await self._driver.propose_own(GROUP_DIRECTORY, command, _TIMEOUT_S)
         if answer.needs_level:
             raise Rejected(
                 f"{answer.reason}; no token was made",

@@ -10,9 +10,9 @@ import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.changes import Changes
 from quorepo.cluster.state.lookups.members import DesiredMembers, desired_members
-from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout
@@ -43,7 +43,7 @@ class CommittedMembers:
         number = None if self._changes is None else self._changes.number
         if self._known is not None and self._known[0] == number:
             return self._known[1]
-        reader = self._readers[DIRECTORY_GROUP]
+        reader = self._readers[GROUP_DIRECTORY]
         found: DesiredMembers = await self._in_thread(reader.read, desired_members)
         self._known = None if number is None else (number, found)
         return found

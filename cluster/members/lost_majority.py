@@ -21,6 +21,7 @@ from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.disk.opening import NodeDisk, founding_configuration, open_disk
 from quorepo.cluster.disk.pending import PathOf, Pending, describe
 from quorepo.cluster.disk.stopped_disk import copy_without_packs
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.members.histories import Mark, Trail
 from quorepo.cluster.raft.entries import (
     decode_configuration,
@@ -29,7 +30,6 @@ from quorepo.cluster.raft.entries import (
 )
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.generations import refuse_out_of_service
-from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
 from quorepo.cluster.state.machine.schema.recovery import current_timeline
 from quorepo.cluster.state.sums.checks import check_everything
 from quorepo.cluster.wrong_disk import read_wrong_disk
@@ -239,7 +239,7 @@ def _rows(disk: NodeDisk, group: int, query: str) -> list[Any]:
 
 
 def _read_paths(disk: NodeDisk) -> PathOf:
-    paths = dict(_rows(disk, DIRECTORY_GROUP, "SELECT repository_id, path FROM paths"))
+    paths = dict(_rows(disk, GROUP_DIRECTORY, "SELECT repository_id, path FROM paths"))
     return lambda key: paths.get(key, key)
 
 

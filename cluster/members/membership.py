@@ -19,6 +19,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
 from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.members.formation import remove_node
 from quorepo.cluster.members.membership_steps import Step, expects, is_done, next_step, replica_of
 from quorepo.cluster.proposals import ProposalDriver
@@ -26,7 +27,7 @@ from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import GroupStatus, Outcome
 from quorepo.cluster.state.levels import LEVEL_MIN
 from quorepo.cluster.state.lookups.members import ChangeRow, DesiredMembers
-from quorepo.cluster.state.machine.commands import COMMAND_VERSION, DIRECTORY_GROUP
+from quorepo.cluster.state.machine.commands import COMMAND_VERSION
 from quorepo.cluster.state.member_levels import Levels
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.errors import Unavailable
@@ -155,7 +156,7 @@ class Membership:
         for group in self._groups:
             async with self._changing:
                 await self._advance(group)
-        if running is not None and self._leads(DIRECTORY_GROUP):
+        if running is not None and self._leads(GROUP_DIRECTORY):
             await self._end(running)
         async with self._changing:  # no replica is admitted meanwhile
             await self._raise_level()
@@ -183,10 +184,10 @@ class Membership:
         """Raises the cluster's level once all members have served with a higher one. Only the
         directory's leader does."""
         level = self._levels.may_rise_to()
-        if not level or not self._leads(DIRECTORY_GROUP):
+        if not level or not self._leads(GROUP_DIRECTORY):
             return
         try:  # a new leader may not have applied the last registrations yet
-            await asyncio.wrap_future(self._host.read_index(DIRECTORY_GROUP, _READ_TIMEOUT_S))
+            await asyncio.wrap_future(self._host.read_index(GROUP_DIRECTORY, _READ_TIMEOUT_S))
         except Unavailable:
             return  # the next check tries again
         await self._read()
@@ -198,7 +199,7 @@ class Membership:
             raise_level=log_pb2.RaiseLevel(level=level),
         )
         failpoint("membership.before_raise")
-        answer = await self._driver.propose_own(DIRECTORY_GROUP, command, _PROPOSE_TIMEOUT_S)
+        answer = await self._driver.propose_own(GROUP_DIRECTORY, command, _PROPOSE_TIMEOUT_S)
         failpoint("membership.after_raise")
         log.info(
             "the cluster's level rises",
@@ -218,7 +219,7 @@ class Membership:
         # Before anything is done the desired members must be current: this node's directory may
         # be behind.
         try:
-            await asyncio.wrap_future(self._host.read_index(DIRECTORY_GROUP, _READ_TIMEOUT_S))
+            await asyncio.wrap_future(self._host.read_index(GROUP_DIRECTORY, _READ_TIMEOUT_S))
         except Unavailable as error:
             self._wait(group, f"the directory does not answer: {error}")
             return
@@ -249,8 +250,8 @@ class Membership:
     def _step(self, group: int) -> Step | None:
         running = self.desired_members.running
         others_done = True
-        if running is not None and group == DIRECTORY_GROUP:
-            others = (g for g in self._groups if g != DIRECTORY_GROUP)
+        if running is not None and group == GROUP_DIRECTORY:
+            others = (g for g in self._groups if g != GROUP_DIRECTORY)
             others_done = all(self._is_done(running, g) for g in others)
         status = self._host.status(group)
         return next_step(
@@ -329,7 +330,7 @@ class Membership:
             end_membership_change=log_pb2.EndMembershipChange(change_id=change.change_id, end=end),
         )
         failpoint("membership.before_end")
-        answer = await self._driver.propose_own(DIRECTORY_GROUP, command, _PROPOSE_TIMEOUT_S)
+        answer = await self._driver.propose_own(GROUP_DIRECTORY, command, _PROPOSE_TIMEOUT_S)
         failpoint("membership.after_end")
         log.info(
             "membership change ended",

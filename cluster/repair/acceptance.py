@@ -22,6 +22,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.raft.entries import decode_entry
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.raft.journal import Journal
@@ -36,7 +37,6 @@ from quorepo.cluster.state.database import check_file, check_version, connect_re
 from quorepo.cluster.state.failing_entry import FailingEntry, replay_entries
 from quorepo.cluster.state.generations import Origin, current_generation, install, state_path
 from quorepo.cluster.state.machine.apply import load_position
-from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
 from quorepo.cluster.state.sums.head import Head, Trust
 from quorepo.storage.disk.layout import GroupLayout, write_durably
 from quorepo.storage.disk.syncing import sync_file_system
@@ -83,7 +83,7 @@ class Draft:
     @property
     def loses_access_data(self) -> bool:
         """Whether a revoked right may be back, or a restriction gone."""
-        is_directory = self.layout.group == DIRECTORY_GROUP
+        is_directory = self.layout.group == GROUP_DIRECTORY
         return is_directory and any(loss.table in _ACCESS_TABLES for loss in self.losses)
 
 
@@ -178,7 +178,7 @@ def _draft(layout: GroupLayout, path: Path, journal: Journal) -> Draft | None:
 def _with_spare_paths(draft: Draft, drafts: Sequence[Draft]) -> Draft:
     """Gives each living repository a path, if the draft is a directory's that has lost paths."""
     has_lost_paths = any(loss.is_in("paths") for loss in draft.losses)
-    if draft.layout.group != DIRECTORY_GROUP or not has_lost_paths:
+    if draft.layout.group != GROUP_DIRECTORY or not has_lost_paths:
         return draft
 
     groups = {key: one.layout.group for one in drafts for key in one.outcome.living}

@@ -15,9 +15,10 @@ from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
+from quorepo.cluster.groups import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.cluster.state.levels import LEVEL
 from quorepo.cluster.state.machine.apply import load_position
-from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP, ROLES, rejection
+from quorepo.cluster.state.machine.commands import ROLES, rejection
 from quorepo.cluster.state.machine.repositories import DEFAULT_HEAD
 from quorepo.cluster.state.machine.schema.policy_kinds import REWIND, RULE, VALID_SINCE, WEBHOOK
 from quorepo.cluster.state.machine.schema.recovery import FIRST_TIMELINE, current_timeline
@@ -50,7 +51,6 @@ _COUNTERS = {  # the columns that hold revisions of a repository
 }
 _SIZES = ("pack_bytes", "index_bytes", "thin_bytes", "size", "object_count", "thin_object_count")
 _EPOCHS = ("prune_epoch", "epoch")
-_STORAGE_GROUP = 1
 
 
 class Change(NamedTuple):
@@ -75,7 +75,7 @@ def make_consistent(state: sqlite3.Connection, suspect_tables: Collection[str]) 
     state.create_function("is_policy", 4, _is_policy)
 
     fixes = [*_log_fixes(columns, suspect_tables), *_range_fixes(columns)]
-    if load_position(state).group != DIRECTORY_GROUP:
+    if load_position(state).group != GROUP_DIRECTORY:
         fixes += _repository_fixes(columns, max(current_timeline(state), FIRST_TIMELINE))
     if "users" in columns:
         fixes += _access_fixes(columns)
@@ -132,7 +132,7 @@ def _range_fixes(columns: dict[str, dict[str, str]]) -> Iterator[Fix]:
 
     yield (
         "impossible groups of paths corrected",
-        f"UPDATE paths SET group_id = {_STORAGE_GROUP} WHERE group_id NOT BETWEEN 0 AND {2**32 - 1}"
+        f"UPDATE paths SET group_id = {GROUP_STORAGE} WHERE group_id NOT BETWEEN 0 AND {2**32 - 1}"
         " RETURNING path",
     )
     if "timelines" in columns:

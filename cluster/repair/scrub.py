@@ -10,11 +10,11 @@ import sqlite3
 import time
 from collections.abc import Callable, Iterator
 
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.packs.rate_limit import ScanPace
 from quorepo.cluster.repair.replica import Replica
 from quorepo.cluster.state.database import connect_reader, finding_damage, reader_error
 from quorepo.cluster.state.generations import check_current
-from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
 from quorepo.cluster.state.machine.schema.row_checks import Key
 from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.state.sums.checks import (
@@ -98,7 +98,7 @@ class StateScrub:
     async def _run_regular_passes(self) -> None:
         # Some searches of access data use indexes without sums. The directory gets few writes, so
         # its write-ahead log does not grow much during SQLite's long check.
-        has_access_data = self._replica.group == DIRECTORY_GROUP
+        has_access_data = self._replica.group == GROUP_DIRECTORY
         while True:
             await asyncio.sleep(self._rows_at - time.monotonic())
             is_due = await asyncio.to_thread(self._schedule.is_due)

@@ -13,12 +13,12 @@ import sys
 import threading
 from pathlib import Path
 
+from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.storage.processes.heartbeat import beat_on_thread
 from quorepo.storage.processes.process import run_child
 
 log = logging.getLogger(__name__)
 
-_GROUP_STORAGE = 1
 _NICENESS = 5  # pushes come first, but a busy node must still get its backup
 
 
@@ -58,7 +58,7 @@ def _run() -> int:
     beat_on_thread()
     if config.tier.url:
         limit = config.tier.backlog_limit(space.total_bytes())
-        tier = TierTasks(node, stores, GroupLayout(data_dir, _GROUP_STORAGE), limit)
+        tier = TierTasks(node, stores, GroupLayout(data_dir, GROUP_STORAGE), limit)
         if not config.backup.url:
             tier.run()
         threading.Thread(target=tier.run, name="tier", daemon=True).start()

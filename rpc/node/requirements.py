@@ -15,6 +15,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.state.database import SQLITE_VERSION_MIN
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.mounts import is_apart, stranded_folders
@@ -33,7 +34,6 @@ _NETWORK = frozenset((
 _IN_MEMORY = frozenset(("tmpfs", "ramfs"))
 
 _FEW_FOLDERS = frozenset(("ext2", "ext3"))
-_GROUP_STORAGE = 1  # the directory's group has no repositories
 _TO_ONE_MOUNT = (
     "stop the node, and put these folders on one mount. To use a larger disk, move the whole data "
     'directory: "Move to a larger disk" in docs/disk-space.md'
@@ -108,7 +108,7 @@ def machine_problems(data_dir: Path, pid: int | None = None) -> Iterator[Machine
 
 def mount_problems(data_dir: Path) -> Iterator[MachineProblem]:
     """Yields the parts of a data directory that lie on different mounts, and must not."""
-    layout = GroupLayout(data_dir, _GROUP_STORAGE)
+    layout = GroupLayout(data_dir, GROUP_STORAGE)
     try:
         stranded = next(stranded_folders(layout, (point for point, _ in _mounts())), None)
     except PermissionError:  # the node reports that itself, and the doctor names the right user

@@ -12,6 +12,7 @@ import sqlite3
 from pathlib import Path
 
 from quorepo.cluster.disk.identity import NodeIdentity, stored_node_name
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.members.enrolment import is_ca_of_secret
 from quorepo.cluster.peer.certificates import node_of_certificate, read_certificates
 from quorepo.cluster.state.lookups.members import configurations
@@ -19,8 +20,6 @@ from quorepo.cluster.state.reader import StateReader
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import ConfigError, FatalError, QuorepoError
-
-_GROUP_DIRECTORY = 0
 
 RESTORE_TLS = (
     "restore the node's TLS files; or copy the files of cluster.tls.ca_file and ca_key_file from "
@@ -120,7 +119,7 @@ def other_members(config: NodeConfig) -> list[str]:
         return []
 
     replicas = identity.founding.replicas
-    reader = StateReader(GroupLayout(config.node.data_dir, _GROUP_DIRECTORY))
+    reader = StateReader(GroupLayout(config.node.data_dir, GROUP_DIRECTORY))
     # Without a readable state, the founders are all that is known.
     unreadable = contextlib.suppress(QuorepoError, FatalError, sqlite3.Error, OSError)
     with contextlib.closing(reader), unreadable:

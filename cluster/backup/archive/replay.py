@@ -24,6 +24,7 @@ from quorepo.cluster.backup.archive.faults import (
     BaseOfDamagedNode,
 )
 from quorepo.cluster.backup.archive.timelines import groups_of, read_timeline, timeline_numbers
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.database import (
     check_format,
@@ -34,7 +35,7 @@ from quorepo.cluster.state.database import (
 from quorepo.cluster.state.failing_entry import FailingEntry, replay_entries
 from quorepo.cluster.state.levels import LEVEL, cluster_level
 from quorepo.cluster.state.machine.apply import Position, load_position
-from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP, decode_command
+from quorepo.cluster.state.machine.commands import decode_command
 from quorepo.cluster.state.machine.shared_entries import share_entry
 from quorepo.cluster.state.sums.checks import check_everything
 from quorepo.cluster.state.sums.head import read_head
@@ -159,7 +160,7 @@ def timeline_at(archive: Archive, moment: Moment = LATEST) -> int:
 def _begun_ms(archive: Archive, number: int) -> int:
     with contextlib.suppress(ArchiveDamaged):  # the bases tell nearly the same
         if record := read_timeline(archive, number):
-            rewinds = ArchivedLog(archive, number, DIRECTORY_GROUP).rewinds()
+            rewinds = ArchivedLog(archive, number, GROUP_DIRECTORY).rewinds()
             return corrected_ms(rewinds, 0, record.begun_ms)
     logs = (ArchivedLog(archive, number, group) for group in groups_of(archive, number))
     return min((stamp.time_ms for log in logs for stamp in log.bases()), default=_NEVER)
@@ -283,7 +284,7 @@ def _apply_log(rebuilt: Rebuilt, moment: Moment, hint: int) -> bool:
                 return False
             entries = log.entries(segment)
             due = list(itertools.takewhile(lambda e: moment.includes(e.index, e.time_ms), entries))
-            for entry in due if log.group == DIRECTORY_GROUP else ():
+            for entry in due if log.group == GROUP_DIRECTORY else ():
                 if entry.kind == "command":
                     _check_level(log, decode_command(entry.data).raise_level.level, entry.index)
             _apply(rebuilt, due)

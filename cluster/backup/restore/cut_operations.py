@@ -18,9 +18,9 @@ from typing import NamedTuple
 from quorepo.cluster.backup.restore.archived_access import place_in
 from quorepo.cluster.backup.restore.cut_restrictions import late_arrivals, missing_restrictions
 from quorepo.cluster.backup.restore.draft import Draft
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.lookups.by_key import applied_index_in
 from quorepo.cluster.state.lookups.lost_and_found import spare_paths, subjects_to_deny
-from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
 from quorepo.cluster.state.machine.history_details import former_path
 from quorepo.cluster.state.machine.lookups.access import paths_of
 from quorepo.cluster.state.machine.repositories import load
@@ -81,7 +81,7 @@ class _Repairer:
                 continue
             if repository is None:  # or a retry of the request would create it without a path
                 self._draft.apply(group, log_pb2.BuryRepository(repository_id=key))
-            self._draft.apply(DIRECTORY_GROUP, log_pb2.ReleasePath(path=path, repository_id=key))
+            self._draft.apply(GROUP_DIRECTORY, log_pb2.ReleasePath(path=path, repository_id=key))
             yield Repaired(path, key, "stays deleted" if repository else "creation undone")
 
     def _repair(
@@ -92,7 +92,7 @@ class _Repairer:
             self._draft.apply(group, log_pb2.DeleteRepository(repository_id=key))
             if path:
                 release = log_pb2.ReleasePath(path=path, repository_id=key)
-                self._draft.apply(DIRECTORY_GROUP, release)
+                self._draft.apply(GROUP_DIRECTORY, release)
             return Repaired(imported.path if imported else path, key, "import undone")
         if path and not is_hidden:
             return None
@@ -138,7 +138,7 @@ class _Repairer:
     def _grant(self, key: str, roles: dict[str, str]) -> None:
         for subject, role in roles.items():
             grant = access_pb2.SetGrant(subject=subject, scope=key, role=role)
-            self._draft.apply(DIRECTORY_GROUP, access_pb2.ChangeAccess(set_grant=grant))
+            self._draft.apply(GROUP_DIRECTORY, access_pb2.ChangeAccess(set_grant=grant))
 
     def _is_undeleted_since(self, group: int, key: str) -> bool:
         query = "SELECT coalesce(max(tombstone), 0) FROM buried WHERE repository_id = ?"
@@ -164,7 +164,7 @@ class _Repairer:
     def _name(self, group: int, key: str, wanted: list[str], what: str, old: str = "") -> Repaired:
         path = next(filter(self._is_free, itertools.chain(wanted, spare_paths(key))))
         self._draft.apply(
-            DIRECTORY_GROUP,
+            GROUP_DIRECTORY,
             self._rename(group, key, old, path)
             if old
             else log_pb2.ReservePath(path=path, repository_id=key, group=group),
@@ -173,7 +173,7 @@ class _Repairer:
             return Repaired(path, key, what)
         for subject in subjects_to_deny(self._directory):
             denial = access_pb2.SetGrant(subject=subject, scope=key, role="none")
-            self._draft.apply(DIRECTORY_GROUP, access_pb2.ChangeAccess(set_grant=denial))
+            self._draft.apply(GROUP_DIRECTORY, access_pb2.ChangeAccess(set_grant=denial))
         why = f"{wanted[0]} is taken" if wanted else "its path is unknown"
         return Repaired(path, key, f"{what}, but {why}")
 

@@ -12,14 +12,11 @@ from collections.abc import Mapping
 
 from google.protobuf.message import Message
 
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.raft.interface import Entry, EntryKind
 from quorepo.cluster.state.levels import SINCE
 from quorepo.cluster.state.machine.apply import apply_entry, load_position
-from quorepo.cluster.state.machine.commands import (
-    COMMAND_VERSION,
-    DIRECTORY_GROUP,
-    REQUEST_ID_BYTES,
-)
+from quorepo.cluster.state.machine.commands import COMMAND_VERSION, REQUEST_ID_BYTES
 from quorepo.cluster.state.machine.effects import Applied
 from quorepo.cluster.state.machine.repositories import load
 from quorepo.cluster.state.machine.schema.recovery import purged_repositories
@@ -44,8 +41,8 @@ class Draft:
     ) -> None:
         """The new entries get a term above `term_seen` and above the terms of the states."""
         self.states = states
-        self.directory = states[DIRECTORY_GROUP]
-        self.storage = {group: one for group, one in states.items() if group != DIRECTORY_GROUP}
+        self.directory = states[GROUP_DIRECTORY]
+        self.storage = {group: one for group, one in states.items() if group != GROUP_DIRECTORY}
         self.directory_end_ms = load_position(self.directory).log_time_ms  # before the new entries
         self.actor = actor
         self._now_ms = now_ms
@@ -82,7 +79,7 @@ class Draft:
             state.execute("UPDATE requests SET age_ms = age_ms + ?", (jump_ms,))
             self.apply(group, body)
         # The highest level of a draft's commands. The nodes raise it further, unless it is held.
-        self.apply(DIRECTORY_GROUP, log_pb2.RaiseLevel(level=SINCE["enable_tier"]))
+        self.apply(GROUP_DIRECTORY, log_pb2.RaiseLevel(level=SINCE["enable_tier"]))
 
     def purge(self, repository_ids: set[str]) -> list[str]:
         """Deletes and purges those of the repositories that the states have; returns their ids."""
@@ -96,7 +93,7 @@ class Draft:
                 if repository.deleted_ms is None:
                     self.apply(group, log_pb2.DeleteRepository(repository_id=key, path=path))
                 if path:
-                    self.apply(DIRECTORY_GROUP, log_pb2.ReleasePath(path=path, repository_id=key))
+                    self.apply(GROUP_DIRECTORY, log_pb2.ReleasePath(path=path, repository_id=key))
                 self.apply(group, log_pb2.PurgeRepository(repository_id=key))
                 purged.append(key)
         return purged

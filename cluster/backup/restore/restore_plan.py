@@ -33,8 +33,8 @@ from quorepo.cluster.backup.restore.cut_operations import Repaired, repair_cut_o
 from quorepo.cluster.backup.restore.draft import Draft
 from quorepo.cluster.backup.restore.revocations import Narrowing, carry_revocations
 from quorepo.cluster.backup.restore.unread_changes import unread_changes
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.levels import cluster_level
-from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
 from quorepo.cluster.state.machine.lookups.access import paths_of
 from quorepo.cluster.state.machine.lookups.lfs import live_lfs_rows
 from quorepo.cluster.state.machine.lookups.tier import stored_among, tier_of
@@ -86,7 +86,7 @@ class Plan:
 
         # Access that was revoked after the moment must stay revoked, so later states are read too.
         later = list(self._later_directories())
-        newest = later[-1] if later else self.groups[DIRECTORY_GROUP]
+        newest = later[-1] if later else self.groups[GROUP_DIRECTORY]
         self.revocations_known_until_ms = newest.known_until_ms or newest.position.log_time_ms
 
         states = {group: one.state for group, one in self.groups.items()}
@@ -94,7 +94,7 @@ class Plan:
         self.draft = draft
         draft.begin_timeline(number, CAUSE, owner_of(wanted.archive, self.timeline) or "")
         for one in later:  # a revocation may bring a record of its level along
-            draft.apply(DIRECTORY_GROUP, log_pb2.RaiseLevel(level=cluster_level(one.state)))
+            draft.apply(GROUP_DIRECTORY, log_pb2.RaiseLevel(level=cluster_level(one.state)))
         self.voters = draft.forget_members()
 
         self.purged = draft.purge(wanted.archive.purged())
@@ -213,7 +213,7 @@ class Plan:
         first = self.timeline + (self._wanted.moment == LATEST)
         for number in (n for n in timeline_numbers(archive) if first <= n < self._number):
             try:
-                later = self._readable_end(ArchivedLog(archive, number, DIRECTORY_GROUP))
+                later = self._readable_end(ArchivedLog(archive, number, GROUP_DIRECTORY))
             except (NotFound, ArchiveDamaged) as error:
                 self.notes.append(f"revocations may be missing: {error.message}")
                 continue

@@ -13,8 +13,8 @@ from google.protobuf.message import Message
 from quorepo.cluster.backup.restore.archived_access import folders_above, last_path, place_in
 from quorepo.cluster.backup.restore.draft import Draft, wrap
 from quorepo.cluster.backup.restore.withdrawals import Move, Restriction, keep_withdrawn, lost_rules
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.machine.apply import load_position
-from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.lookups.access import GrantRow
 from quorepo.cluster.state.machine.schema.access import ID_BYTES
@@ -81,7 +81,7 @@ def carry_revocations(
             revoked.append(text)
             if body is not None:
                 wrap(change := access_pb2.ChangeAccess(), body)
-                draft.apply(DIRECTORY_GROUP, change)
+                draft.apply(GROUP_DIRECTORY, change)
     # Last, since a lowered role on a repository would outlast a revocation on its folder.
     return Carried(revoked, keep_withdrawn(draft, moves), sorted(rules))
 

@@ -14,7 +14,7 @@ from quorepo.cluster.backup.restore.archived_access import (
     rules_in,
 )
 from quorepo.cluster.backup.restore.draft import Draft
-from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.machine.lookups.access import admins_on, paths_of
 from quorepo.cluster.state.machine.schema.policy_kinds import CALLBACK, RULE
 from quorepo.cluster.state.role_changes import Place, gains
@@ -53,7 +53,7 @@ def keep_withdrawn(draft: Draft, moves: Sequence[Move]) -> list[Restriction]:
         for gain in (one for one in found if one.subject not in admins):
             grant = SetGrant(subject=gain.subject, scope=key, role=gain.old)
             with _as_if_named(directory, key, path) if is_deleted else contextlib.nullcontext():
-                draft.apply(DIRECTORY_GROUP, ChangeAccess(set_grant=grant))
+                draft.apply(GROUP_DIRECTORY, ChangeAccess(set_grant=grant))
             added[key, gain.subject] = Restriction(path, gain.subject, gain.old, last_path)
     return sorted(added.values())
 

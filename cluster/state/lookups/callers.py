@@ -7,7 +7,7 @@ from collections.abc import Collection
 from sqlite3 import Connection
 from typing import NamedTuple
 
-from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.machine.lookups.access import GrantRow
 from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.row_checks import check_each, check_rows
@@ -68,7 +68,7 @@ def stored_results(connection: Connection, request_ids: Collection[bytes]) -> li
     check_each(connection, "requests", request_ids)
     (group,) = connection.execute("SELECT group_id FROM position").fetchone()
     # A storage group of format 4 has the access tables too, but they stay empty.
-    has_access = group == DIRECTORY_GROUP and has_format(connection, ACCESS_FORMAT)
+    has_access = group == GROUP_DIRECTORY and has_format(connection, ACCESS_FORMAT)
     history = "access_history" if has_access else "transactions"
     rows = connection.execute(
         f"SELECT actor, requests.scope, result FROM requests LEFT JOIN {history}"  # noqa: S608

@@ -14,12 +14,12 @@ from typing import Literal
 
 from google.protobuf.message import DecodeError
 
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.machine.shared_entries import commands_in, sharing_problem
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import FatalError, InvalidArgument
 
 COMMAND_VERSION = 1
-DIRECTORY_GROUP = 0
 REQUEST_ID_BYTES = 16
 # Bounds of a command's first-seen time; apply.py explains them.
 REQUEST_WINDOW_MS = 2 * 60 * 60 * 1000
@@ -159,7 +159,7 @@ def malformed(command: log_pb2.Command, group: int) -> str | None:
     kind = command_kind(command)
     if kind in _EVERY_GROUP_KINDS:
         return None
-    if (group == DIRECTORY_GROUP) != (kind in _DIRECTORY_KINDS):
+    if (group == GROUP_DIRECTORY) != (kind in _DIRECTORY_KINDS):
         return f"{kind} does not belong to group {group}"
     if kind == "shared_entry" and (problem := _members_problem(command)):
         return problem
@@ -192,7 +192,7 @@ def check_command(data: bytes, group: int) -> log_pb2.Command:
         raise InvalidArgument(str(error)) from error
     if (problem := malformed(command, group)) is not None:
         raise InvalidArgument(problem)
-    if group == DIRECTORY_GROUP:
+    if group == GROUP_DIRECTORY:
         _check_for_directory(command)
     return command
 

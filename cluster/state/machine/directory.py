@@ -7,9 +7,10 @@ apply.py.
 
 from __future__ import annotations
 
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.machine.access import end_grants, note_release, note_rename
 from quorepo.cluster.state.machine.actor_labels import record_label
-from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP, rejection
+from quorepo.cluster.state.machine.commands import rejection
 from quorepo.cluster.state.machine.effects import Applied, Context
 from quorepo.cluster.state.machine.schema.formats import PATH_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.paths import is_temporary
@@ -19,7 +20,7 @@ from quorepo.internal.v1 import log_pb2
 
 def reserve_path(context: Context, command: log_pb2.ReservePath) -> Applied:
     """Gives the path to the repository, or tells whose it is already (`created` false)."""
-    if not command.path or not command.repository_id or command.group == DIRECTORY_GROUP:
+    if not command.path or not command.repository_id or command.group == GROUP_DIRECTORY:
         return _invalid(
             f"path {command.path!a} for repository {command.repository_id!a}"
             f" in group {command.group}"

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from quorepo.cluster.groups import GROUPS
 from quorepo.rpc.cli.cluster.takeover_dialog import (
     access_line,
     after_claim,
@@ -158,7 +159,6 @@ def recover(
 
 def _inspect(data_dir: Path, compare: Sequence[Path], scratch: Path | None) -> list[Survivor]:
     """Summarizes the node's own disk, and then the others. Raises Rejected, FatalError."""
-    from quorepo.cluster.core import GROUPS
     from quorepo.cluster.members.lost_majority import inspect_disk, require_one_cluster
 
     survivors = [asyncio.run(inspect_disk(data_dir, GROUPS, scratch))]

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from quorepo.cluster.groups import GROUPS
 from quorepo.rpc.cli.cluster.takeover_dialog import (
     access_line,
     after_claim,
@@ -93,7 +94,6 @@ def _take_over(
 ) -> Report:
     from quorepo.cluster.backup.site.old_site import OldSite
     from quorepo.cluster.backup.site.takeover import Takeover
-    from quorepo.cluster.core import GROUPS
     from quorepo.cluster.members.lost_majority import inspect_disk
     from quorepo.rpc.config.node_config import load_peer_credentials
 

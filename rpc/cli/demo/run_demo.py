@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from quorepo import aio, errors
+from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.rpc.cli.demo.demo_folder import DemoLayout, DemoNode
 from quorepo.rpc.cli.demo.guide import guide, majority_hint
@@ -34,7 +35,6 @@ _STATUS_WAIT_S = 15.0  # the node first waits for members that do not answer
 _POLL_INTERVAL_S = 0.1
 _LOG_TAIL_LINES = 15
 _LOG_LINE_CHARACTERS_MAX = 500  # a traceback is one line
-_STORAGE_GROUP = 1
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 Say = Callable[[str], None]
@@ -281,7 +281,7 @@ class _Demo:
     def _guide(
         self, status: cluster_pb2.GetStatusResponse, pids: Sequence[int], seconds: float
     ) -> str:
-        leader = next((g.leader for g in status.groups if g.group == _STORAGE_GROUP), "")
+        leader = next((g.leader for g in status.groups if g.group == GROUP_STORAGE), "")
         members = {replica.node for group in status.groups for replica in group.replicas}
         added = members | {node.name for node in status.nodes if node.member == "removed"}
         stopped = [node for node in self._stopped_spares() if node.name in members]

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import click
 
+from quorepo.cluster.groups import GROUPS
 from quorepo.rpc.cli.common.failures import EXIT_FOUND, EXIT_REFUSED, Failure
 from quorepo.rpc.cli.common.options import config_option, output_option
 from quorepo.rpc.cli.common.output import emit, note, say
@@ -38,7 +39,6 @@ def export(target: Path, config: str, below: str, output: str) -> None:
     import resource
     import sqlite3
 
-    from quorepo.cluster.core import GROUPS
     from quorepo.cluster.disk.exporting import export_node
     from quorepo.cluster.tier.offline_loads import OfflineLoads
     from quorepo.rpc.config.node_config import load_config

@@ -13,7 +13,7 @@ from quorepo.cluster.backup.archive.archived_log import ArchivedLog
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
 from quorepo.cluster.backup.archive.replay import Moment, Rebuilt, rebuild, time_text
 from quorepo.cluster.backup.archive.timelines import groups_of
-from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.machine.effects import object_format_of
 from quorepo.cluster.state.machine.repositories import load
 from quorepo.cluster.state.machine.repository_row import Repository
@@ -125,7 +125,7 @@ class ArchivedState:
         A repository needs both its path and its living row. So a creation that the moment cuts in
         two has not happened, and such a deletion has.
         """
-        directory, found = self.whole_group(DIRECTORY_GROUP), []
+        directory, found = self.whole_group(GROUP_DIRECTORY), []
         rows = directory.state.execute(
             "SELECT path, repository_id, group_id FROM paths"
             " WHERE path = :path OR (:is_prefix AND instr(path || '/', :path) = 1)"

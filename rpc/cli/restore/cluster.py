@@ -19,7 +19,7 @@ from quorepo.cluster.backup.restore.restore_plan import Wanted
 from quorepo.cluster.backup.restore.revocations import Narrowing
 from quorepo.cluster.backup.restore.target_disk import TargetDisk
 from quorepo.cluster.backup.restore.whole_restore import Order, Report
-from quorepo.cluster.core import GROUPS
+from quorepo.cluster.groups import GROUPS
 from quorepo.cluster.members.enrolment import enrol_founder
 from quorepo.rpc.cli.backup.archive_options import ArchiveOptions, may_pass
 from quorepo.rpc.cli.cluster.takeover_dialog import lost_line, next_steps

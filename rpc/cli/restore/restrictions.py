@@ -21,7 +21,7 @@ from quorepo.cluster.backup.restore.archived_access import (
     place_in,
     rules_in,
 )
-from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.machine.lookups.access import GrantRow, paths_of
 from quorepo.cluster.state.role_changes import Gain, Place, gains
 from quorepo.rpc.cli.restore.archived_state import ArchivedState
@@ -155,7 +155,7 @@ class Restrictions:
             self._timelines = sorted(timeline_numbers(self.latest.archive), reverse=True)
         log, key = plan.former.group.log, plan.former.row.repository_id
         for timeline in (number for number in self._timelines if number >= log.timeline):
-            for state in self._end(plan, timeline, DIRECTORY_GROUP):
+            for state in self._end(plan, timeline, GROUP_DIRECTORY):
                 if path := last_path(state, key, self._end(plan, timeline, log.group)):
                     return state, path
                 if timeline == log.timeline:  # its last path is lost, but not its last grants

@@ -23,7 +23,8 @@ from quorepo.cluster.backup.archive.replay import (
     timeline_at,
 )
 from quorepo.cluster.backup.archive.timelines import timeline_numbers
-from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP, decode_command
+from quorepo.cluster.groups import GROUP_DIRECTORY
+from quorepo.cluster.state.machine.commands import decode_command
 from quorepo.cluster.state.machine.repositories import load
 from quorepo.cluster.state.machine.repository_row import Repository
 from quorepo.cluster.state.machine.schema.formats import RECOVERY_FORMAT, has_format
@@ -157,7 +158,7 @@ def before_revision(latest: ArchivedState, path: str, revision: Revision) -> Arc
             f"{path!r} did not exist before revision {revision}", next_step="give a later revision"
         )
     return ArchivedRepository(
-        path, row, group, latest.at(Moment(time_ms), timeline).group(DIRECTORY_GROUP)
+        path, row, group, latest.at(Moment(time_ms), timeline).group(GROUP_DIRECTORY)
     )
 
 
@@ -197,7 +198,7 @@ def absence(archived: ArchivedState, path: str) -> NotFound:
 def _named(archived: ArchivedState, row: Repository) -> tuple[str, int]:
     """The repository's path, and the time of its creation or undeletion in the directory."""
     query = "SELECT path, created_ms FROM paths WHERE repository_id = ?"
-    found = archived.group(DIRECTORY_GROUP).state.execute(query, (row.repository_id,)).fetchone()
+    found = archived.group(GROUP_DIRECTORY).state.execute(query, (row.repository_id,)).fetchone()
     return found or ("", 0)
 
 
@@ -209,7 +210,7 @@ def _holders(latest: ArchivedState, path: str) -> list[tuple[Rebuilt, Repository
         " UNION SELECT repository_id FROM repositories WHERE deleted_path = :path"
     )
     ids = {one for group in groups for (one,) in group.state.execute(query, {"path": path})}
-    ids = ids or set(_renamed_from(latest.group(DIRECTORY_GROUP), path))
+    ids = ids or set(_renamed_from(latest.group(GROUP_DIRECTORY), path))
     found = [(group, row) for group in groups for one in ids if (row := load(group.state, one))]
     return sorted(found, key=lambda holder: holder[1].created_ms)
 

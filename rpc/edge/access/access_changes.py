@@ -14,6 +14,7 @@ import os
 import time
 from sqlite3 import Connection
 
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.packs.reserve_commands import ACCESS_BYTES_MAX
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.lookups.access import CredentialRow, grant_after, grants_below
@@ -64,7 +65,6 @@ from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import check_result, foreign_request
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY
 from quorepo.rpc.edge.request.damage import skipped_if_unavailable
 from quorepo.rpc.edge.request.origin import Clock, Origin, Step
 from quorepo.rpc.edge.request.rights import Resource

@@ -12,6 +12,7 @@ import hashlib
 import logging
 import time
 
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.schema.access import OUTSIDE_LEVEL
 from quorepo.internal.v1.access_pb2 import SetIssuer
@@ -24,7 +25,6 @@ from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import check_result
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.directory import Directory
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY
 from quorepo.rpc.edge.request.origin import Clock, Origin
 from quorepo.storage.errors import InvalidArgument, NotFound, QuorepoError, Unavailable
 from quorepo.storage.processes.logs import fields

@@ -12,6 +12,7 @@ import dataclasses
 from collections.abc import Sequence
 from functools import partial
 
+from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.state.lookups import restrictions as lookups
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.lookups.access import GrantRow
@@ -22,7 +23,7 @@ from quorepo.rpc.edge.access.grants import grants_on
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.mirror_records import is_sealed
 from quorepo.rpc.edge.reads.directory import Directory
-from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
+from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.rights import ALLOWED, ANYONE, Identity, Resource, highest
 from quorepo.storage.errors import NotFound, OutcomeUnknown, PermissionDenied, Unavailable

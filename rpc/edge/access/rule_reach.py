@@ -6,10 +6,11 @@ import contextlib
 import time
 from collections.abc import Iterator
 
+from quorepo.cluster.groups import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.cluster.state.reader import StateReader
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.edge.access.ref_patterns import compile_patterns, starts_of
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE, States
+from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.rights import Resource
 
 _COUNTING_S = 2.0  # a rule on `/` must not wait for all refs of a cluster

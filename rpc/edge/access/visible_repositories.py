@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable
 from functools import partial
 
+from quorepo.cluster.groups import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.cluster.state.lookups import listings
 from quorepo.cluster.state.lookups.key_ranges import Range, at_or_below, intersection, starting_with
 from quorepo.cluster.state.lookups.listings import Selection
@@ -18,7 +19,6 @@ from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.mirror_records import is_sealed
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.rpc.edge.request.rights import (
     ALLOWED,
     ANONYMOUS,

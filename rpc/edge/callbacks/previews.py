@@ -15,6 +15,7 @@ import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
+from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.state.machine.transactions import first_head
 from quorepo.cluster.state.rows import PackRow, PathRow, RefRow, RepositoryRow, RepositorySnapshot
 from quorepo.internal.v1.log_pb2 import PackAddition
@@ -23,7 +24,6 @@ from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.core_client.rejections import other_format
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.reads.states import GROUP_STORAGE
 from quorepo.rpc.edge.request.origin import Clock
 from quorepo.rpc.edge.request.rights import ALLOWED, Identity, Limit
 from quorepo.rpc.edge.request.tasks import Tasks

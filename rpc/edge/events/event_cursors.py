@@ -14,12 +14,12 @@ import struct
 from sqlite3 import Connection
 from typing import NamedTuple
 
+from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.state.lookups.by_key import applied_index_in
 from quorepo.cluster.state.lookups.paths import last_rename_before, renames_cut
 from quorepo.cluster.state.lookups.timelines import timeline_of_entry, timeline_starts
 from quorepo.cluster.state.machine.schema.recovery import FIRST_TIMELINE, group_cut
 from quorepo.cluster.state.rows import TransactionRow
-from quorepo.rpc.edge.reads.states import GROUP_STORAGE
 from quorepo.storage.errors import InvalidArgument, Rejected
 from quorepo.v1.event_pb2 import WatchRequest
 

@@ -12,6 +12,7 @@ from typing import NamedTuple, TypeVar
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from quorepo.cluster.groups import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.cluster.state.lookups.by_key import applied_index_in
 from quorepo.cluster.state.lookups.paths import PathChange, renames_after, renames_cut
 from quorepo.cluster.state.lookups.timelines import timeline_of_entry, timeline_starts
@@ -33,7 +34,6 @@ from quorepo.rpc.edge.events.event_cursors import (
 from quorepo.rpc.edge.events.event_history import PAGE, creates, filled_with, in_order
 from quorepo.rpc.edge.events.event_paths import EventPaths, Paths, current_location, topics_of
 from quorepo.rpc.edge.reads.reads import Reads
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.storage.errors import RepositoryNotFound
 from quorepo.storage.names import normalize_path

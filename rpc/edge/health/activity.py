@@ -11,6 +11,7 @@ import heapq
 from collections.abc import Callable, Iterable, Mapping
 from typing import Protocol
 
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.rows import NodeRow
 from quorepo.rpc.common.methods import all_methods
 from quorepo.rpc.config.sections import NodeSection
@@ -18,7 +19,7 @@ from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.imports.running import Imports, Operation
 from quorepo.rpc.edge.members.peer_channels import NoAnswer, PeerChannels
 from quorepo.rpc.edge.reads.query_workers import QueryWorkers
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, States
+from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.rights import ANYONE
 from quorepo.rpc.edge.request.usage import WINDOW_S, Used, busiest, summed

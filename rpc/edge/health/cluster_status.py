@@ -18,6 +18,7 @@ from collections.abc import Awaitable
 from quorepo.cluster.backup.archiver.backup_status import backup_status
 from quorepo.cluster.backup.backup_config import BackupSection
 from quorepo.cluster.disk.identity import restored_voters
+from quorepo.cluster.groups import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.state.lookups.members import configurations, desired_members
 from quorepo.cluster.state.machine.membership import HISTORY_ROWS_MAX
@@ -38,7 +39,7 @@ from quorepo.rpc.edge.members.member_views import (
 )
 from quorepo.rpc.edge.members.peer_channels import PeerChannels
 from quorepo.rpc.edge.mirrors.runner import MirrorRunner
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE, States
+from quorepo.rpc.edge.reads.states import States
 from quorepo.storage.errors import Unavailable
 from quorepo.v1 import cluster_pb2, tier_pb2
 

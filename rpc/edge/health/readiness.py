@@ -17,6 +17,7 @@ import math
 import time
 from collections.abc import Awaitable, Callable, Sequence
 
+from quorepo.cluster.groups import GROUP_STORAGE, GROUPS
 from quorepo.cluster.members.fitness import Sign, own_signs
 from quorepo.cluster.raft.interface import EVERY_SCOPE
 from quorepo.internal.v1 import core_pb2
@@ -29,11 +30,9 @@ from quorepo.rpc.edge.health.services import Service, service_of
 from quorepo.rpc.edge.health.slow_service import SlowService
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.rpc.edge.request.slots import PushSlots
 from quorepo.storage.errors import QuorepoError
 
-_GROUPS = (GROUP_DIRECTORY, GROUP_STORAGE)
 _CONFIRM_TIMEOUT_S = 1.5
 _ANSWER_S = 3.0
 _KEPT_S = 0.5
@@ -300,7 +299,7 @@ class Readiness:
 
     async def _confirm(self, *, partial: bool, timeout_s: float = _CONFIRM_TIMEOUT_S) -> None:
         """Waits for a read index. Raises Unavailable."""
-        lag = (await self._core.read_index(_GROUPS, timeout_s, partial))[GROUP_STORAGE].lag
+        lag = (await self._core.read_index(GROUPS, timeout_s, partial))[GROUP_STORAGE].lag
         # While a large pack arrives, the node serves the other repositories.
         if lag and (EVERY_SCOPE in lag.repository_ids or not lag.is_copying):
-            await self._core.read_index(_GROUPS, timeout_s)
+            await self._core.read_index(GROUPS, timeout_s)

@@ -13,6 +13,7 @@ from collections.abc import AsyncGenerator, Callable, Collection, Iterator, Sequ
 from pathlib import Path
 from typing import Literal
 
+from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.rpc.config.sections import ImportsSection, NodeSection
 from quorepo.rpc.edge.core_client.rejections import MembersTooOld
 from quorepo.rpc.edge.imports.fetching import (
@@ -28,7 +29,7 @@ from quorepo.rpc.edge.imports.source_messages import LocalLfsFile, TransferLfs
 from quorepo.rpc.edge.lfs.content import LfsFile
 from quorepo.rpc.edge.lfs.files import LfsFiles
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
+from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.rpc.edge.writes.verification import Verified
 from quorepo.storage.disk.disk_space import DiskReserve

@@ -17,6 +17,7 @@ import uuid
 from collections.abc import Callable
 from typing import Literal
 
+from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.sections import ImportsSection, NodeSection
 from quorepo.rpc.edge.access.guard import Guard
@@ -26,7 +27,7 @@ from quorepo.rpc.edge.core_client.rejections import foreign_request
 from quorepo.rpc.edge.imports.fetching import Source, fetch
 from quorepo.rpc.edge.imports.lfs_import import LfsImport, LfsImports, LfsMode, LfsOutcome
 from quorepo.rpc.edge.metrics import EdgeMetrics
-from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
+from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.damage import after_proposal
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.origin import Clock, Origin, Origins

@@ -13,6 +13,7 @@ import math
 import time
 from functools import partial
 
+from quorepo.cluster.groups import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.cluster.state.machine.lookups.expiries import ExpiryRow, expiries_until
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.access.ref_rules import rules_for
@@ -21,7 +22,7 @@ from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.core_client.rejections import NotDue
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.directory import Directory
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE, States
+from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.origin import Clock, Origin
 from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.rpc.edge.writes.repository_paths import Repositories

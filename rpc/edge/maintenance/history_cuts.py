@@ -10,12 +10,13 @@ import logging
 import math
 from datetime import UTC, datetime
 
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.machine.rewind_records import CLOCKS_AGREE_MS
 from quorepo.rpc.config.sections import NodeSection, StorageSection
 from quorepo.rpc.edge.background import BackgroundJob, is_deletion_paused
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import check_result
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, States
+from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.origin import Clock, Origin, Origins
 from quorepo.rpc.edge.webhooks.records import waiting_since
 from quorepo.storage.disk.schedules import Schedule

@@ -17,6 +17,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterable, Itera
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
+from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.state.lookups.pack_use import shared_packs
 from quorepo.cluster.state.lookups.usage import merged_thin_bytes
 from quorepo.cluster.state.machine.lookups.tier import tier_of
@@ -29,7 +30,6 @@ from quorepo.rpc.edge.core_client.rejections import PacksChanged
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.reads.states import GROUP_STORAGE
 from quorepo.rpc.edge.request.origin import Clock, Origin
 from quorepo.rpc.edge.writes.verification import pack_addition
 from quorepo.storage.disk.disk_space import DiskReserve

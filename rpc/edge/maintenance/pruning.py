@@ -35,6 +35,7 @@ from sqlite3 import Connection
 
 from cachetools import LRUCache
 
+from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.state.lookups.undo import log_time_ms
 from quorepo.cluster.state.machine.lookups.lfs import lfs_files_page
 from quorepo.cluster.state.machine.schema.recovery import repository_cut, retention_horizon_ms
@@ -55,7 +56,6 @@ from quorepo.rpc.edge.maintenance.pack_switch import (
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.reads.states import GROUP_STORAGE
 from quorepo.rpc.edge.request.origin import Clock, Origin
 from quorepo.rpc.edge.writes.ref_parts import EntryLimit
 from quorepo.rpc.edge.writes.repository_paths import object_format_message

@@ -7,6 +7,7 @@ import logging
 import math
 import time
 
+from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.state.machine.purging import PURGE_IN_PARTS_LEVEL, unfinished_purges
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.sections import NodeSection
@@ -14,7 +15,7 @@ from quorepo.rpc.edge.background import IDLE, BackgroundJob, leads
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import check_result
 from quorepo.rpc.edge.reads.directory import Directory
-from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
+from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.log_turns import SHARED_US, LogTurns
 from quorepo.rpc.edge.request.origin import Clock, Origin
 from quorepo.storage.errors import OutcomeUnknown, QuorepoError, Unavailable

@@ -13,12 +13,13 @@ from collections.abc import Mapping, Sequence
 
 from cachetools import LRUCache
 
+from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.state.machine.schema.special_values import INHERITED_COUNTER
 from quorepo.rpc.config.sections import StorageSection
 from quorepo.rpc.edge.maintenance.derivation import Derivation, underived
 from quorepo.rpc.edge.maintenance.pack_switch import PackSwitch
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
+from quorepo.rpc.edge.reads.states import States
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.git.tables.pack_changes import CHANGES_OBJECTS_MIN
 from quorepo.storage.maintenance.maintenance_plan import (

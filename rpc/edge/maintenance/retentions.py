@@ -17,6 +17,7 @@ import math
 import time
 from sqlite3 import Connection
 
+from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.state.levels import SINCE
 from quorepo.cluster.state.lookups.undo import log_time_ms
 from quorepo.cluster.state.machine.schema.recovery import retention_horizon_ms
@@ -28,7 +29,7 @@ from quorepo.rpc.edge.background import BackgroundJob, is_deletion_paused
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import check_result
 from quorepo.rpc.edge.reads.directory import Directory
-from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
+from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.origin import Clock, Origin
 from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.errors import NotFound, OutcomeUnknown

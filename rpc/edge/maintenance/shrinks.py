@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from cachetools import LRUCache
 
+from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.state.lookups.pack_use import forks_with_leftovers
 from quorepo.cluster.state.lookups.usage import merged_thin_bytes
 from quorepo.cluster.state.rows import PackRow
@@ -21,7 +22,7 @@ from quorepo.rpc.config.sections import StorageSection
 from quorepo.rpc.edge.maintenance.pack_switch import PackSwitch
 from quorepo.rpc.edge.maintenance.repacks import GAIN_MIN, Repacks
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
+from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.writes.quotas import Quotas
 from quorepo.rpc.edge.writes.space_requests import SpaceRequest, appended_bytes
 from quorepo.storage.maintenance.maintenance_plan import (

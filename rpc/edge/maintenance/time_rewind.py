@@ -7,6 +7,7 @@ import logging
 from functools import partial
 from sqlite3 import Connection
 
+from quorepo.cluster.groups import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.cluster.state.levels import SINCE
 from quorepo.cluster.state.lookups import rewinds
 from quorepo.cluster.state.lookups.by_key import repository_in
@@ -22,7 +23,7 @@ from quorepo.rpc.edge.background import is_deletion_paused
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import NotDue
 from quorepo.rpc.edge.reads.directory import Directory
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE, States
+from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.origin import Clock, Origin
 from quorepo.storage.certainty import with_conclusion
 from quorepo.storage.disk.lfs_files import lfs_name

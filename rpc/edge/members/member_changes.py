@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import TypeVar
 
+from quorepo.cluster.groups import GROUP_DIRECTORY, GROUPS
 from quorepo.cluster.state.lookups.members import (
     ChangeRow,
     ConfigurationRow,
@@ -41,7 +42,6 @@ from quorepo.rpc.edge.members.membership_plan import (
     vote_plan,
 )
 from quorepo.rpc.edge.reads.reads import Reads
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.record import current_change
 from quorepo.rpc.edge.request.request_context import current_request
@@ -53,7 +53,6 @@ from quorepo.v1 import cluster_pb2
 
 T = TypeVar("T")
 
-GROUPS = (GROUP_DIRECTORY, GROUP_STORAGE)
 _REQUEST_ID_BYTES = 16
 _STATUS_TIMEOUT_S = 4.0
 _IDENTIFY_TIMEOUT_S = 5.0  # four round trips, with a new connection

@@ -10,6 +10,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Ite
 
 from msgspec.structs import replace
 
+from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.state.rows import PathRow, RepositoryRow, RepositorySnapshot
 from quorepo.rpc.edge.access.ref_patterns import starts_of
 from quorepo.rpc.edge.access.ref_rules import rules_for
@@ -35,7 +36,6 @@ from quorepo.rpc.edge.mirrors.refusals import bisect
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView, SelectedView
 from quorepo.rpc.edge.reads.sources import NoSpace
-from quorepo.rpc.edge.reads.states import GROUP_STORAGE
 from quorepo.rpc.edge.request.origin import Clock
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.request_context import current_request, user_served

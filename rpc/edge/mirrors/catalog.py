@@ -7,12 +7,12 @@ import itertools
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 
+from quorepo.cluster.groups import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.cluster.state.lookups import mirrors
 from quorepo.cluster.state.lookups.access_changes import changes_after
 from quorepo.cluster.state.machine.schema.policy_kinds import MIRROR
 from quorepo.rpc.edge.mirrors.permits import Permits
 from quorepo.rpc.edge.mirrors.records import Mirror
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE
 
 Key = tuple[str, str]  # a mirror's scope and name
 _BATCH = 50  # scopes that the event loop decodes and checks at once

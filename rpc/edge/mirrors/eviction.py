@@ -17,6 +17,7 @@ import math
 
 from msgspec.structs import replace
 
+from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.state.lookups.eviction import least_recently_read
 from quorepo.cluster.state.lookups.usage import files_of
 from quorepo.cluster.state.machine.lookups.access import policies_on
@@ -28,7 +29,6 @@ from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.mirrors.folders import FolderRepositories
 from quorepo.rpc.edge.mirrors.forge_sessions import ForgeSessions
 from quorepo.rpc.edge.mirrors.records import HEAD, Mirror, State
-from quorepo.rpc.edge.reads.states import GROUP_STORAGE
 from quorepo.rpc.edge.request.origin import Clock, Origin
 from quorepo.rpc.edge.shared_calls import SharedCalls
 from quorepo.storage.errors import NotFound, OutcomeUnknown, StorageFull, Unavailable

@@ -21,6 +21,7 @@ from urllib.parse import urlsplit
 
 from msgspec.structs import replace
 
+from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.state.lookups.mirrors import counters, permanently_deleted
 from quorepo.cluster.state.lookups.undo import log_time_ms
 from quorepo.cluster.state.machine.schema.policy_kinds import MIRROR
@@ -50,7 +51,6 @@ from quorepo.rpc.edge.mirrors.records import (
 )
 from quorepo.rpc.edge.mirrors.sending import MirrorSender
 from quorepo.rpc.edge.reads.reads import Reads
-from quorepo.rpc.edge.reads.states import GROUP_STORAGE
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.origin import Clock, Origin
 from quorepo.rpc.edge.request.request_context import counted_as, share_of_owner

@@ -15,6 +15,7 @@ from collections.abc import Callable, Hashable, Sequence
 from sqlite3 import Connection
 from typing import Any, TypeVar, TypeVarTuple
 
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.levels import FINISH_UPGRADE
 from quorepo.cluster.state.lookups.access_changes import AccessChange, changes_after
 from quorepo.cluster.state.lookups.by_key import path_in
@@ -32,7 +33,7 @@ from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.core_client.rejections import MembersTooOld
 from quorepo.rpc.edge.memory_caches import MemoryCaches
 from quorepo.rpc.edge.reads.confirmations import FRESH_S, OVERLAP_AFTER_S
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, States
+from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.reads.timestamp_file import TimestampFile
 from quorepo.rpc.edge.request.origin import Clock
 from quorepo.rpc.edge.request.rights import Resource

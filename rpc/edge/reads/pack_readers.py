@@ -5,11 +5,12 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Mapping
 
+from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.state.machine.apply import load_position
 from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.core_client.client import Core
-from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
+from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.storage.errors import Unavailable
 

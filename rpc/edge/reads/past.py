@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from sqlite3 import Connection
 
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.lookups.moments import path_taken_until
 from quorepo.cluster.state.lookups.undo import log_time_ms
 from quorepo.cluster.state.machine.rewind_records import last_rewind
@@ -22,7 +23,6 @@ from quorepo.rpc.edge.memory_caches import MemoryCaches
 from quorepo.rpc.edge.reads.moment_history import MomentHistory, NotYet
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import PastView, RepositoryView, Then
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY
 from quorepo.rpc.edge.request.origin import Clock, Origin
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.shared_calls import SharedCalls

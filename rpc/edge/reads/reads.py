@@ -15,6 +15,7 @@ import functools
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from typing import Literal
 
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.lookups.paths import counter_at_rename
 from quorepo.cluster.state.machine.schema.paths import is_temporary
 from quorepo.cluster.state.reader import StateReader
@@ -28,7 +29,7 @@ from quorepo.rpc.edge.reads.loads import Loads
 from quorepo.rpc.edge.reads.ref_tables import PeeledCache, RefTables, StoredTable, to_peel
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.sources import Sources
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, States
+from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.reads.stored_results import StoredResults
 from quorepo.rpc.edge.reads.used_files import UsedFiles
 from quorepo.rpc.edge.reads.view_cache import ViewCache

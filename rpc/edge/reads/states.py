@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from sqlite3 import Connection
 from typing import TypeVar
 
+from quorepo.cluster.groups import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.cluster.state.changes import Changes
 from quorepo.cluster.state.machine.lookups.tier import tier_of
 from quorepo.cluster.state.nonblocking_reader import NonblockingReader
@@ -25,9 +26,6 @@ from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import AbsentPack, LimitExceeded, Unavailable
 from quorepo.storage.packs.read_budget import ThreadBudget, TooMuchWork, at_once
 from quorepo.storage.workers.excerpts import NeedsExcerpt, keep_excerpt
-
-GROUP_DIRECTORY = 0
-GROUP_STORAGE = 1
 
 _READER_THREADS = 4
 _LOADS_MAX = 5  # for one read, which may open two repositories

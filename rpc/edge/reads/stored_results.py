@@ -9,12 +9,13 @@ import itertools
 from collections.abc import Callable, Sequence
 from sqlite3 import Connection
 
+from quorepo.cluster.groups import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.cluster.state.lookups.by_key import result_in
 from quorepo.cluster.state.lookups.callers import StoredResult, stored_results
 from quorepo.cluster.state.path_answer import PathAnswer
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.core_client.rejections import foreign_request
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE, States
+from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.origin import Origin, Step
 from quorepo.rpc.edge.request.request_context import current_request
 

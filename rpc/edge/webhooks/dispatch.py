@@ -14,6 +14,7 @@ import time
 from collections.abc import Iterable
 from functools import partial
 
+from quorepo.cluster.groups import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.cluster.state.lookups.purges import last_purge_index, purged_after
 from quorepo.cluster.state.machine.schema.policy_kinds import WEBHOOK
 from quorepo.internal.v1.access_pb2 import ChangeAccess, NoteDeliveries, SetPolicy
@@ -29,7 +30,7 @@ from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.events.event_cursors import CursorOutOfRange
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.directory import Directory
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE, States
+from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.origin import Origins
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.webhooks import records

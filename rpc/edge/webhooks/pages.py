@@ -9,6 +9,7 @@ from functools import partial
 from sqlite3 import Connection
 from typing import NamedTuple, cast
 
+from quorepo.cluster.groups import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.cluster.state.lookups.paths import PathChange, path_at
 from quorepo.cluster.state.lookups.purges import is_purged
 from quorepo.cluster.state.machine.schema.paths import is_temporary
@@ -21,7 +22,6 @@ from quorepo.rpc.edge.events.event_cursors import Cursor, continued, parsed
 from quorepo.rpc.edge.events.event_paths import CurrentLocation, EventPaths, Paths
 from quorepo.rpc.edge.events.event_stream import EventStream
 from quorepo.rpc.edge.reads.reads import Reads
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.rpc.edge.webhooks.records import Webhook
 from quorepo.v1.event_pb2 import Event, WatchRequest, WatchResponse

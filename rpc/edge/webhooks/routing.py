@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.machine.schema.policy_kinds import WEBHOOK, WEBHOOK_SKIP
 from quorepo.internal.v1.webhook_pb2 import Checkpoint
 from quorepo.rpc.edge.events.event_cursors import Cursor, CursorOutOfRange, later
 from quorepo.rpc.edge.events.event_stream import EventStream
 from quorepo.rpc.edge.key_index import KeyIndex
 from quorepo.rpc.edge.reads.directory import Directory
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, States
+from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.webhooks import checkpoints, records
 from quorepo.rpc.edge.webhooks.deliverer import Deliverer
 from quorepo.rpc.edge.webhooks.lease import Lease

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import grpc
 from aiohttp import web
 
+from quorepo.cluster.groups import GROUPS
 from quorepo.cluster.state.changes import Changes
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.credential_expiry import expiring_credentials_job
@@ -36,7 +37,6 @@ from quorepo.rpc.edge.wiring.api import read_services, wrapped_methods
 from quorepo.rpc.edge.wiring.edge_api import edge_services
 from quorepo.rpc.edge.wiring.maintenance import MaintenanceParts
 from quorepo.rpc.edge.wiring.pages import web_site
-from quorepo.rpc.edge.wiring.read_path import GROUPS
 from quorepo.storage.errors import FatalError
 
 if TYPE_CHECKING:  # `start_ssh` loads it

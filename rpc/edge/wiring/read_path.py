@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
+from quorepo.cluster.groups import GROUPS
 from quorepo.cluster.state.changes import Changes
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.access_changes import AccessChanges
@@ -64,7 +65,7 @@ from quorepo.rpc.edge.reads.past import Past
 from quorepo.rpc.edge.reads.query_workers import Queries
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE, States
+from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.reads.visible_commits import VisibleCommits
 from quorepo.rpc.edge.request.client_address import TrustedProxies
 from quorepo.rpc.edge.request.failures import Failures
@@ -101,9 +102,6 @@ from quorepo.storage.workers.shares import Shares
 
 if TYPE_CHECKING:  # `ssh_server` loads it
     from quorepo.rpc.edge.ssh.ssh_server import SshServer
-
-
-GROUPS = (GROUP_DIRECTORY, GROUP_STORAGE)
 
 
 class ReadPath:

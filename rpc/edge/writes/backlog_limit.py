@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from sqlite3 import Connection
 
+from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.state.machine.lookups.tier import tier_of
 from quorepo.cluster.tier.tier_config import TierSection
 from quorepo.rpc.edge.reads.reads import Reads
-from quorepo.rpc.edge.reads.states import GROUP_STORAGE
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import QuorepoError, StorageFull
 

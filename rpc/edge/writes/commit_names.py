@@ -7,12 +7,12 @@ import logging
 from collections.abc import Sequence
 from sqlite3 import Connection
 
+from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.ref_rules import RefRule
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.reads import Reads
-from quorepo.rpc.edge.reads.states import GROUP_STORAGE
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.request.request_context import RequestContext, current_request
 from quorepo.rpc.edge.writes.portable_names import PortableNames

@@ -12,6 +12,7 @@ import functools
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.lookups.undo import tips_since_prune
 from quorepo.cluster.state.machine.lookups.lfs import lfs_files_among, lfs_totals
 from quorepo.cluster.state.machine.lookups.locks import locks_from, uses_lfs
@@ -20,7 +21,7 @@ from quorepo.rpc.config.listener_config import AdvertiseSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, States
+from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.rpc.edge.writes.new_history import find_faults

@@ -13,8 +13,9 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from sqlite3 import Connection
 
+from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.rpc.config.git_settings import GitSection, is_hidden
-from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
+from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.writes.case_twins import STEPS_MAX, SearchTooLarge, TwinSearch
 from quorepo.rpc.edge.writes.reservations import Reservation

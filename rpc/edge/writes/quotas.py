@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
+from quorepo.cluster.groups import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.cluster.state.generations import current_generation
 from quorepo.cluster.state.lookups.access_changes import changes_after
 from quorepo.cluster.state.lookups.usage import files_of
@@ -30,7 +31,6 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.folder_tallies import FolderTallies, Tally
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.saved_totals import load_totals, save_totals
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.rpc.edge.request.request_context import RequestContext, current_request
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.request.tasks import Tasks

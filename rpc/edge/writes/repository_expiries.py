@@ -6,13 +6,14 @@ import dataclasses
 import math
 from collections.abc import Sequence
 
+from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.state.machine.expiries import LIFE_MS_MAX
 from quorepo.cluster.state.machine.lookups.expiries import expiries_of
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
+from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.rpc.edge.writes.repository_rules import RepositoryRules

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.levels import UNDECIDED_LEVEL
 from quorepo.cluster.state.lookups.restrictions import all_grants_on
 from quorepo.cluster.state.machine.schema.recovery import uses_access
@@ -17,7 +18,6 @@ from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Consistency, Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY
 from quorepo.rpc.edge.request.origin import Origin, Step
 from quorepo.rpc.edge.writes.push_checks import require_usable_name
 from quorepo.rpc.edge.writes.quotas import Quotas

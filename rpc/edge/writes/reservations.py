@@ -30,6 +30,7 @@ import random
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 
+from quorepo.cluster.groups import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.cluster.state.machine.schema.access import EVICTION_LEVEL
 from quorepo.cluster.state.machine.schema.work import WORK_LEVEL
 from quorepo.internal.v1 import log_pb2
@@ -42,7 +43,6 @@ from quorepo.rpc.edge.core_client.rejections import (
     RequestExpired,
     RetentionOver,
 )
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.rpc.edge.request.origin import Origin, Step
 from quorepo.storage.disk.layout import new_repository_id
 from quorepo.storage.errors import (

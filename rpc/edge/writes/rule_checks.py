@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import cached_property, partial
 from typing import NamedTuple, TypeVar
 
+from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.state.lookups.usage import counted_bytes
 from quorepo.cluster.state.machine.lookups.lfs import lfs_totals
 from quorepo.cluster.state.machine.schema.special_values import INHERITED_COUNTER
@@ -21,7 +22,7 @@ from quorepo.rpc.edge.access.commit_keys import CommitKeys
 from quorepo.rpc.edge.access.ref_rules import RefRule, pusher_names, who_can_edit, who_can_push
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
+from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.writes.ambiguous_names import ambiguous
 from quorepo.rpc.edge.writes.case_twins import CaseTwins, SearchTooLarge

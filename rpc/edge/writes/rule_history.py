@@ -7,13 +7,14 @@ import dataclasses
 from collections.abc import Sequence
 from sqlite3 import Connection
 
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.lookups import undo
 from quorepo.cluster.state.lookups.history import former_paths
 from quorepo.cluster.state.machine.history_details import rule_versions
 from quorepo.cluster.state.machine.schema.recovery import group_cut
 from quorepo.rpc.edge.access.ref_rules import RefRule
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, States
+from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.request.rights import Resource
 

@@ -17,12 +17,12 @@ import logging
 import os
 from collections.abc import Sequence
 
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.path_answer import PathAnswer
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
 from quorepo.rpc.edge.core_client.rejections import foreign_request
 from quorepo.rpc.edge.reads.reads import Reads
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY
 from quorepo.rpc.edge.reads.stored_results import STAGING_PREFIX
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.record import RefChange

@@ -18,8 +18,8 @@ from support.pages import Browser
 
 import quorepo
 from quorepo import errors
+from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.state.machine import chosen_refs
-from quorepo.rpc.edge.reads.states import GROUP_STORAGE
 from quorepo.rpc.edge.writes.ref_parts import EntryLimit
 from quorepo.types import RefUpdate
 

@@ -17,12 +17,12 @@ from support.waiting import eventually
 
 import quorepo
 from quorepo import errors
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.internal.v1 import core_pb2
 from quorepo.internal.v1.core_pb2 import CoreCondition
 from quorepo.rpc.edge.health.assessment import assess
 from quorepo.rpc.edge.imports import fetching
 from quorepo.rpc.edge.mirrors import runner
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.v1.cluster_pb2 import GetStatusRequest
 from quorepo.v1.cluster_pb2_grpc import ClusterServiceStub

@@ -10,7 +10,7 @@ from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog
 from quorepo.cluster.backup.archive.replay import LATEST, Moment, rebuild
 from quorepo.cluster.backup.archive.unpacking import fetch_packs, fetched_paths, plan_packs
-from quorepo.cluster.core import GROUPS
+from quorepo.cluster.groups import GROUPS
 from quorepo.cluster.state.database import connect_reader
 from quorepo.cluster.state.machine.apply import load_position
 from quorepo.cluster.state.machine.export import export_lines

@@ -27,7 +27,7 @@ from quorepo.cluster.backup.archive.replay import (
     timeline_at,
 )
 from quorepo.cluster.backup.archive.timelines import read_timeline, timeline_numbers
-from quorepo.cluster.state.machine.commands import DIRECTORY_GROUP
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.internal.v1 import archive_pb2
 
 Span = tuple[int, int]  # the first and the last log time
@@ -87,7 +87,7 @@ def overview(archive: Archive) -> Overview:
 
 def paths_at(archive: Archive, moment: Moment, scratch: Path) -> tuple[dict[str, str], str]:
     """The repository id of each path, and why later changes may be missing."""
-    log = ArchivedLog(archive, timeline_at(archive, moment), DIRECTORY_GROUP)
+    log = ArchivedLog(archive, timeline_at(archive, moment), GROUP_DIRECTORY)
     refuse_too_old(archive, log.timeline, moment)
     purged = archive.purged()
     with contextlib.closing(rebuild(log, scratch, moment)) as rebuilt:

@@ -9,6 +9,7 @@ from functools import partial
 from sqlite3 import Connection
 from typing import Protocol
 
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.lookups.access import GrantRow
 from quorepo.cluster.state.machine.schema.access import TENANT_LEVEL
@@ -47,7 +48,7 @@ from quorepo.rpc.edge.grpc.services.access.removal_warnings import Loss, Removal
 from quorepo.rpc.edge.grpc.services.common.conversions import PageKey, page_size
 from quorepo.rpc.edge.grpc.services.common.integrations import Integrations
 from quorepo.rpc.edge.reads.directory import Directory
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, States
+from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.origin import Origins
 from quorepo.rpc.edge.request.rights import (
     ANYONE,

@@ -7,11 +7,12 @@ from collections.abc import Collection
 from functools import partial
 from sqlite3 import Connection
 
+from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.state.lookups.usage import lfs_files_of, living_among, packs_of
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
 from quorepo.rpc.edge.reads.folder_tallies import Tally
-from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
+from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.rpc.edge.writes.quotas import Quotas
 from quorepo.v1.rule_pb2 import GetPathUsageResponse

@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import functools
 
+from quorepo.cluster.groups import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.cluster.state.machine.schema.recovery import group_cut
 from quorepo.cluster.state.rows import NodeRow
 from quorepo.rpc.config.sections import NodeSection
@@ -21,7 +22,7 @@ from quorepo.rpc.edge.grpc.calls.interceptor import caller
 from quorepo.rpc.edge.grpc.services.cluster.audit_pages import Page
 from quorepo.rpc.edge.grpc.services.common.conversions import page_size
 from quorepo.rpc.edge.members.peer_channels import PeerChannels, was_passed_on
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE, States
+from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.request_context import user_served
 from quorepo.storage.workers.shares import FairSemaphore

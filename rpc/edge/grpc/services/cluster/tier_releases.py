@@ -11,6 +11,7 @@ import re
 import time
 from sqlite3 import Connection
 
+from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.state.machine.apply import load_position
 from quorepo.cluster.state.machine.lookups.tier import has_row, may_release, rows_after, tier_of
 from quorepo.cluster.state.machine.schema.recovery import retention_horizon_ms
@@ -19,7 +20,7 @@ from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.background import DeletionPaused, is_deletion_paused
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import check_result
-from quorepo.rpc.edge.reads.states import GROUP_STORAGE, States
+from quorepo.rpc.edge.reads.states import States
 from quorepo.storage.errors import ConfigError, InvalidArgument, Rejected
 from quorepo.storage.processes.external_calls import STALLED_S, ExternalCall
 from quorepo.v1 import tier_pb2 as pb

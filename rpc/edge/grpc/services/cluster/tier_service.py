@@ -9,6 +9,7 @@ import time
 from collections.abc import Awaitable, Callable
 from sqlite3 import Connection
 
+from quorepo.cluster.groups import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.cluster.state.machine.lookups.access import paths_of
 from quorepo.cluster.state.machine.lookups.tier import backlog_of, tier_of
 from quorepo.cluster.state.rows import NodeRow
@@ -42,7 +43,6 @@ from quorepo.rpc.edge.members.peer_channels import (
 )
 from quorepo.rpc.edge.reads.loads import IN_USE
 from quorepo.rpc.edge.reads.reads import Reads
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.rpc.edge.request.origin import Origins
 from quorepo.storage.disk.lfs_files import described
 from quorepo.storage.errors import Rejected

@@ -15,6 +15,7 @@ import resource
 from collections.abc import AsyncGenerator, AsyncIterator
 from functools import partial
 
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.machine.lookups.access import paths_of
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.guard import Guard
@@ -31,7 +32,6 @@ from quorepo.rpc.edge.health.readiness import Readiness
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.reads import Reads
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY
 from quorepo.rpc.edge.request.request_context import current_request, user_served
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.request.slots import OwnSlots

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.state.rows import RepositoryRow
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.guard import Guard
@@ -35,7 +36,6 @@ from quorepo.rpc.edge.grpc.services.repositories.repository_purge import Reposit
 from quorepo.rpc.edge.grpc.services.repositories.repository_queries import PAGE_SIZE, PAGE_SIZE_MAX
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.reads import Reads
-from quorepo.rpc.edge.reads.states import GROUP_STORAGE
 from quorepo.rpc.edge.request.origin import Origins, Step
 from quorepo.rpc.edge.request.request_context import note_repository
 from quorepo.rpc.edge.request.rights import Identity, Resource

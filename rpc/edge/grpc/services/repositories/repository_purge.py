@@ -10,6 +10,7 @@ import math
 from sqlite3 import Connection
 
 from quorepo.cluster.backup.backup_config import BackupSection
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.lookups.by_key import repository_in
 from quorepo.cluster.state.lookups.purges import deleted_at_path, sharing_repositories
 from quorepo.cluster.state.machine.lookups.access import paths_of
@@ -21,7 +22,6 @@ from quorepo.rpc.edge.grpc.calls.error_status import Context
 from quorepo.rpc.edge.maintenance.purges import Purges
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.reads import Reads
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY
 from quorepo.rpc.edge.request.origin import Origin, Origins, Step
 from quorepo.storage.errors import InvalidArgument, NotFound, Rejected
 from quorepo.storage.names import normalize_path

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
+from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.state.lookups.key_ranges import at_or_below
 from quorepo.cluster.state.lookups.listings import with_counts
 from quorepo.cluster.state.machine.lookups.lfs import lfs_totals
@@ -26,7 +27,6 @@ from quorepo.rpc.edge.grpc.services.common.read_messages import fitting
 from quorepo.rpc.edge.grpc.services.common.views import Views
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.reads.states import GROUP_STORAGE
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.writes.repository_expiries import RepositoryExpiries
 from quorepo.storage.errors import (

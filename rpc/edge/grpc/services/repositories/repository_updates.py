@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from quorepo.cluster.groups import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.cluster.state.lookups.paths import has_old_paths
 from quorepo.cluster.state.machine.schema.paths import is_temporary
 from quorepo.internal.v1 import log_pb2
@@ -26,7 +27,6 @@ from quorepo.rpc.edge.grpc.services.repositories.folder_targets import FolderTar
 from quorepo.rpc.edge.grpc.services.repositories.path_warnings import PathWarnings
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.reads import Reads
-from quorepo.rpc.edge.reads.states import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.rpc.edge.request.origin import Origins, Step
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.writes.repository_paths import Repositories
