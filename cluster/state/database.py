@@ -31,6 +31,7 @@ from quorepo.cluster.state.sums.connection import (
     StateConnection,
     damage_of,
     is_damage,
+    quotes_damage,
     report_suspect,
 )
 from quorepo.storage.disk.disk_space import hides_full_disk
@@ -176,8 +177,7 @@ def finding_damage(state_dir: Path | None = None) -> Iterator[None]:
                 raise damage_of(error) from error
             raise
         except UnicodeDecodeError as error:
-            # Python fails to decode SQLite's message if that quotes a damaged name.
-            if error.object.startswith((b"malformed database schema", b"unknown function: ")):
+            if quotes_damage(error):
                 raise DamagedState("SQLite cannot read its schema") from error
             raise
     except DamagedState:

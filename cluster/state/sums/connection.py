@@ -41,6 +41,12 @@ def is_damage(error: sqlite3.Error) -> bool:
     return code & 0xFF in _DAMAGE_CODES or str(error).startswith(_DAMAGE_MESSAGES)
 
 
+def quotes_damage(error: UnicodeDecodeError) -> bool:
+    """Returns whether Python failed to decode SQLite's message because it quotes a damaged name."""
+    message = error.object.decode(errors="replace")
+    return message.startswith(("malformed database schema", *_DAMAGE_MESSAGES))
+
+
 def damage_of(error: sqlite3.Error) -> DamagedState:
     """Converts an error for which `is_damage` holds. Python's message would quote the row."""
     cause = error if hasattr(error, "sqlite_errorcode") else "a text is not UTF-8"
