@@ -23,9 +23,9 @@ def errors_of(tmp_path):
     port = server.add_secure_port("127.0.0.1:0", credentials)
     command = [sys.executable, "-m", "quorepo", "--ca-file", ca_file]
 
-    def run(*arguments, **variables):
+    def run(*arguments, host="127.0.0.1", **variables):
         variables |= {"HOME": str(tmp_path), "LC_ALL": "C", "QUOREPO_TOKEN": TOKEN}
-        variables["QUOREPO_ENDPOINT"] = f"127.0.0.1:{port}"
+        variables["QUOREPO_ENDPOINT"] = f"{host}:{port}"
         done = subprocess.run([*command, *arguments], env=variables, capture_output=True, text=True)
         assert done.returncode
         return done.stderr
@@ -45,3 +45,9 @@ def test_grpc_logs_a_failed_handshake_only_on_request(errors_of):
     said = errors_of("repo", "list")
     assert "not signed by a trusted CA" in said.splitlines()[0]
     assert ".cc:" in errors_of("repo", "list", GRPC_VERBOSITY="INFO")
+
+
+def test_names_go_to_the_systems_resolver_unless_the_user_chooses_another(errors_of):
+    traced = {"host": "localhost", "GRPC_VERBOSITY": "INFO", "GRPC_TRACE": "cares_resolver"}
+    assert "c-ares resolver" not in errors_of("repo", "list", **traced)
+    assert "c-ares resolver" in errors_of("repo", "list", **traced, GRPC_DNS_RESOLVER="ares")
