@@ -42,7 +42,6 @@ _URL_CHARACTERS_MAX = 2048
 _AUTHORIZATION_CHARACTERS_MAX = 4096
 _LINES_KEPT = 20
 _CHARACTERS_SHOWN = 500
-TRY_LATER = "try again later; a mirror does so by itself"
 _REUSED_S = 60.0  # a process reads the CAs only once
 # What the process may see of this one's environment: nothing secret, and no proxy.
 _ENVIRONMENT = (
@@ -78,9 +77,12 @@ class SourceFailed(Rejected):
     is_page = False  # a web page came instead of git's answer: for maintenance, or for a login
     serves_no_lfs = False  # and a retry would not change that
 
-    def __init__(self, message: str, *, next_step: str = "", unchanged: bool = False) -> None:
-        super().__init__(message, next_step=next_step, unchanged=unchanged)
-        self.is_transient = next_step == TRY_LATER
+    @classmethod
+    def transient(cls, message: str) -> SourceFailed:
+        """Returns the error for a cause that may pass, such as an outage."""
+        error = cls(message, next_step="try again later; a mirror does so by itself")
+        error.is_transient = True
+        return error
 
     @property
     def is_refusal(self) -> bool:
@@ -341,11 +343,14 @@ def error_of(failure: FailureReport, outcome: str = "") -> QuorepoError:
             message, next_step="use a public address, or ask the operator for imports.allow_private"
         )
 
-    next_step = {
-        "SourceDown": TRY_LATER,
-        "ProxyFailed": "check the url, or ask the operator about the proxy",
-    }.get(failure.kind, "check the url and the authorization")
-    error = SourceFailed(message, next_step=next_step)
+    if failure.kind == "SourceDown":
+        error = SourceFailed.transient(message)
+    elif failure.kind == "ProxyFailed":
+        advice = "check the url, or ask the operator about the proxy"
+        error = SourceFailed(message, next_step=advice)
+    else:
+        error = SourceFailed(message, next_step="check the url and the authorization")
+
     error.status = failure.status
     error.wait_s = failure.wait_s
     error.is_page = failure.is_page

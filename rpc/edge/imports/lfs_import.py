@@ -17,7 +17,6 @@ from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.rpc.config.sections import ImportsSection, NodeSection
 from quorepo.rpc.edge.core_client.rejections import MembersTooOld
 from quorepo.rpc.edge.imports.fetching import (
-    TRY_LATER,
     Ask,
     Source,
     SourceFailed,
@@ -100,6 +99,7 @@ class LfsImport:
     _missing: dict[LfsFile, bytes] = dataclasses.field(default_factory=dict)  # each with a path
     _reason: str = ""  # the first
     _lost: str = ""  # the first reason that `may_be_lost` excuses
+    _may_pass: bool = False  # a retry may bring all that the last batch lacked
 
     async def are_needed(
         self, verified: Verified, tips: Sequence[bytes], accepted: Sequence[bytes] = ()
@@ -152,7 +152,9 @@ class LfsImport:
             summary += f" ({shown}{', …' if len(paths) > _PATHS_SHOWN else ''}): "
             summary += self._reason or self._lost
             if self.is_required and self._reason:
-                raise self._conclude(SourceFailed(summary))
+                failure = SourceFailed(summary)
+                failure.is_transient = self._may_pass
+                raise self._conclude(failure)
             self.outcome.warning = f"{summary}; {_BY_HAND}"
         if await self.parts.states.in_thread(lambda: _names_a_server(view)):
             self.outcome.warning = "; ".join(filter(None, (self.outcome.warning, _ELSEWHERE)))
@@ -206,6 +208,8 @@ class LfsImport:
         on_progress(answer.received, 0)
         for reason, is_lasting in answer.reasons:
             self._note(reason, is_lasting)
+        failures = [one for one in answer.reasons if one.words]
+        self._may_pass = bool(failures) and not any(one.is_lasting for one in failures)
 
         came = [file for file, (why, _) in zip(uploads, answer.reasons, strict=True) if not why]
         for start in range(0, len(came), _STORED_AT_ONCE):
@@ -217,7 +221,7 @@ class LfsImport:
 
         if answer.pause:
             words, wait_s = answer.pause
-            error = SourceFailed(words, next_step=TRY_LATER)
+            error = SourceFailed.transient(words)
             error.wait_s = wait_s
             raise error
 

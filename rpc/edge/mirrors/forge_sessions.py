@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Literal, TypeVar
 from cachetools import TTLCache
 
 from quorepo.rpc.config.sections import ImportsSection, NodeSection
-from quorepo.rpc.edge.imports.fetching import TRY_LATER, SourceFailed, error_of, terms_of
+from quorepo.rpc.edge.imports.fetching import SourceFailed, error_of, terms_of
 from quorepo.rpc.edge.lfs.content import LfsFile
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.mirrors.permits import Permits
@@ -397,7 +397,7 @@ class Session:
             limit = "the folder's --wait" if lane == "question" else "imports.timeout_s"
             words = f"{mirror.source.host} took longer than {limit}"
             sessions.log_failure(mirror, words)
-            raise SourceFailed(words, next_step=TRY_LATER) from None
+            raise SourceFailed.transient(words) from None
         except SourceFailed as error:
             if not error.is_refusal:
                 sessions.log_failure(mirror, error.message)

@@ -14,7 +14,7 @@ from binascii import hexlify, unhexlify
 from collections.abc import AsyncGenerator, Generator
 from typing import TYPE_CHECKING
 
-from quorepo.rpc.edge.imports.fetching import TRY_LATER, SourceFailed
+from quorepo.rpc.edge.imports.fetching import SourceFailed
 from quorepo.rpc.edge.mirrors.forge_sessions import ForgeSessions
 from quorepo.rpc.edge.mirrors.records import Mirror
 from quorepo.storage.git.protocol.fetch_answer import (
@@ -61,7 +61,7 @@ async def stream_fetch(
             buffer_slots.release()
         await task
     except TimeoutError:
-        raise SourceFailed("it took longer than imports.timeout_s", next_step=TRY_LATER) from None
+        raise SourceFailed.transient("it took longer than imports.timeout_s") from None
     finally:
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
@@ -104,7 +104,7 @@ def _answer(
         if not sends_pack(request, negotiation()):
             yield negotiation()
             return
-    raise SourceFailed("the forge has sent no pack", next_step=TRY_LATER)
+    raise SourceFailed.transient("the forge has sent no pack")
 
 
 def _reframed(request: FetchRequest, packet: bytes) -> bytes:

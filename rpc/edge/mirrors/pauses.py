@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from urllib.parse import urlsplit
 
 from quorepo.rpc.edge.access.owners import owner_name
-from quorepo.rpc.edge.imports.fetching import TRY_LATER, SourceFailed
+from quorepo.rpc.edge.imports.fetching import SourceFailed
 from quorepo.rpc.edge.mirrors.records import Mirror
 
 
@@ -33,7 +33,7 @@ class Pauses:
         """Raises SourceFailed during a pause, and learns of a new one from the block's error."""
         if left_s := self.left_s(mirror):
             words = f"{mirror.source.host} needs a pause of {math.ceil(left_s)} s more"
-            paused = SourceFailed(words, next_step=TRY_LATER)
+            paused = SourceFailed.transient(words)
             paused.status, paused.wait_s = self._ends[_key(mirror)][1], left_s
             raise paused
         try:

@@ -9,7 +9,7 @@ from support.cli import runner
 from support.edge import TOKEN
 from support.git import WorkTree
 from support.http_backend import backend, bare_clone
-from support.importing import answer, configure, exists
+from support.importing import answer, change_line, configure, exists
 from support.levels import raise_level
 from support.lfs_http import Lfs, named
 from support.lfs_pointers import oid, pointer
@@ -176,6 +176,17 @@ def test_the_command_warns_or_fails_as_it_is_told(client, endpoint, served, path
     skipped = run("repo", "import", f"{path}-2", served.url, "--lfs", "skip")
     assert "warning" not in skipped.stderr
     assert client.repositories.size(f"{path}-2").lfs_file_count == 0
+
+
+@pytest.mark.parametrize(("status", "outcome"), [(500, "not_applied"), (404, "refused")])
+def test_a_failed_download_is_logged_as_final_only_if_it_is(
+    client, served, path, caplog, status, outcome
+):
+    caplog.set_level("INFO", "quorepo.rpc.record")
+    served.before_download = lambda handler: not answer(handler, status)
+    name = client.imports.start(path, served.url, lfs="require").name
+    assert change_line(caplog, path)["outcome"] == outcome
+    assert client.imports.get(name).state == "failed"
 
 
 def test_a_forgotten_import_does_not_pass_for_complete(api, client, served, path):
