@@ -22,14 +22,13 @@ _NAMESPACE = re.compile(rb"refs/[A-Za-z0-9._-]{0,40}/?")
 def other_refs_warning(client: SourceClient, remote: Remote, imported: tuple[bytes, ...]) -> str:
     """Returns a warning about the refs outside the prefixes `imported`; empty if there are none."""
     try:
-        names = client.names(remote, _LISTED_MAX)
+        names = client.other_names(remote, imported, _LISTED_MAX)
     except (Failed, NotFound, MemoryError):
         return (
             "only branches and tags are imported, and the source's other refs could not be listed"
         )
 
-    others = (n for n in names if not n.startswith(imported) and not n.endswith(b"^{}"))
-    parts = _counts(others)
+    parts = _counts(name for name in names if not name.endswith(b"^{}"))
     if len(names) >= _LISTED_MAX:
         parts.append(f"any beyond the first {_LISTED_MAX} refs")
     if not parts:

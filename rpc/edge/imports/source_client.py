@@ -120,14 +120,19 @@ class SourceClient:
             with self._post(remote, _command(remote, b"ls-refs", arguments)) as response:
                 return _parse_refs(self._packets(response, _LISTING_BYTES_MAX), remote)
 
-    def names(self, remote: Remote, count_max: int) -> list[bytes]:
-        """Returns the unchecked names of the first `count_max` refs, and reads no further."""
+    def other_names(self, remote: Remote, known: tuple[bytes, ...], count_max: int) -> list[bytes]:
+        """Returns the unchecked names of the first `count_max` refs outside the prefixes `known`,
+        and reads no further."""
+
+        def names_in(lines: Iterable[bytes]) -> list[bytes]:
+            others = (line for line in lines if not line.partition(b" ")[2].startswith(known))
+            return list(_parse_refs(islice(others, count_max), remote)[1])
+
         with self.translated():
             if remote.advertised is not None:
-                return list(_parse_refs(remote.advertised[:count_max], remote)[1])
+                return names_in(remote.advertised)
             with self._post(remote, _command(remote, b"ls-refs", [])) as response:
-                lines = islice(self._packets(response, _LISTING_BYTES_MAX), count_max)
-                return list(_parse_refs(lines, remote)[1])
+                return names_in(self._packets(response, _LISTING_BYTES_MAX))
 
     def refs(self, remote: Remote, prefixes: Collection[bytes]) -> RefsView:
         """Returns a listing that is safe to pass on. HEAD's branch is among its refs."""

@@ -77,6 +77,20 @@ def test_a_long_listing_is_truncated_and_says_so(api, path, source):
     assert "2 more namespaces, any beyond the first 200000 refs;" in warning
 
 
+def test_many_branches_neither_count_as_skipped_nor_hide_other_refs(api, path, source):
+    def many(handler):
+        if lists_all_refs(handler):
+            names = [*(b"heads/%d" % number for number in range(200_001)), b"notes/commits"]
+            lines = (b"%040d refs/%s\n" % (1, name) for name in names)
+            body = b"".join(b"%04x%s" % (len(line) + 4, line) for line in lines) + b"0000"
+            answer(handler, 200, body, Content_Type="application/x-git-upload-pack-result")
+        return lists_all_refs(handler)
+
+    source.instead = many
+    warning = imported(api, path, source.url("app.git")).warnings[0]
+    assert "nor tags: refs/notes/ (1); to keep them" in warning
+
+
 def test_the_commands_print_the_warning(api, path, source, tmp_path):
     run = runner(tmp_path, api.under_test.edge.config.listen.grpc)
     assert "refs/pull/ (1)" in run("repo", "import", path, source.url("app.git")).stderr
