@@ -98,7 +98,8 @@ class StorageLimits:
     negotiation_lines_max: int = _limit(
         200_000,
         ge=100,
-        description="Maximum want, have and shallow lines in one fetch request. Each round of a "
+        description="Maximum want, have and shallow lines in one fetch request. A clone sends a "
+        "want for each ref, so raise this for a repository with more refs. Each round of a "
         "negotiation repeats what earlier rounds found, so this bounds the rounds too.",
     )
     session_commands_max: int = _limit(
