@@ -42,6 +42,7 @@ _URL_CHARACTERS_MAX = 2048
 _AUTHORIZATION_CHARACTERS_MAX = 4096
 _LINES_KEPT = 20
 _CHARACTERS_SHOWN = 500
+_TRY_LATER = "try again later; a mirror does so by itself"
 _REUSED_S = 60.0  # a process reads the CAs only once
 # What the process may see of this one's environment: nothing secret, and no proxy.
 _ENVIRONMENT = (
@@ -78,9 +79,9 @@ class SourceFailed(Rejected):
     serves_no_lfs = False  # and a retry would not change that
 
     @classmethod
-    def transient(cls, message: str) -> SourceFailed:
+    def transient(cls, message: str, next_step: str = _TRY_LATER) -> SourceFailed:
         """Returns the error for a cause that may pass, such as an outage."""
-        error = cls(message, next_step="try again later; a mirror does so by itself")
+        error = cls(message, next_step=next_step)
         error.is_transient = True
         return error
 
@@ -345,6 +346,8 @@ def error_of(failure: FailureReport, outcome: str = "") -> QuorepoError:
 
     if failure.kind == "SourceDown":
         error = SourceFailed.transient(message)
+    elif failure.kind == "Unreachable":
+        error = SourceFailed.transient(message, "check the url, or try again later")
     elif failure.kind == "ProxyFailed":
         advice = "check the url, or ask the operator about the proxy"
         error = SourceFailed(message, next_step=advice)

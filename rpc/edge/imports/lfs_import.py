@@ -52,7 +52,7 @@ _PATHS_SHOWN = 3
 # Causes that a retry would meet again.
 _LASTING = (SourceFailed, SourceNotAllowed, LimitExceeded, StorageFull, MembersTooOld)
 _BY_HAND = "run `git lfs push --all NEW_URL` in a mirror clone that has the files"
-_WITHOUT = "remove that cause, or import without the missing files (--lfs try)"
+_WITHOUT = "import without the missing files (--lfs try)"
 _ELSEWHERE = "clones will use the LFS server in the file .lfsconfig until a commit removes its url"
 
 
@@ -245,7 +245,9 @@ class LfsImport:
     def _conclude(self, error: QuorepoError) -> QuorepoError:
         if not self.may_be_lost:  # a mirror's repository exists, and the mirror tries again
             error.message += "; nothing was made"
-            error.next_step = error.next_step or _WITHOUT
+            is_transient = isinstance(error, SourceFailed) and error.is_transient
+            remedy = "try again later" if is_transient else "remove that cause"
+            error.next_step = error.next_step or f"{remedy}, or {_WITHOUT}"
         return error
 
 

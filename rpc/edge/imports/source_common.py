@@ -6,6 +6,7 @@ import base64
 import contextlib
 import json
 import re
+import socket
 import ssl
 import time
 from collections.abc import Callable, Collection, Iterator
@@ -157,15 +158,23 @@ def failure_of(error: BaseException, host: str, idle_timeout_s: float) -> Failed
             )
         if isinstance(seen, TimeoutError):
             words = f"{host} sent nothing for {idle_timeout_s:g} s (imports.idle_timeout_s)"
-            return Failed("SourceFailed", words)
+            return Failed("Unreachable", words)
         if isinstance(seen, ssl.SSLCertVerificationError):
             words = f"the certificate of {host} is not trusted: {seen.verify_message}"
             return Failed("SourceFailed", f"{words}; imports.ca_file may name other CAs")
         if isinstance(seen, IncompleteRead | RemoteDisconnected):
             return Failed("SourceDown", f"{host} closed the connection before its answer ended")
         if isinstance(seen, OSError) and seen.strerror:
-            return Failed("SourceFailed", f"{host} can't be reached: {seen.strerror}")
-    return Failed("SourceFailed", f"{host}: {short(seen)}")
+            return Failed(_kind_of(seen), f"{host} can't be reached: {seen.strerror}")
+    return Failed(_kind_of(seen), f"{host}: {short(seen)}")
+
+
+def _kind_of(error: BaseException) -> FailureKind:
+    """Returns "Unreachable" for a failure of the network, which may pass by itself."""
+    if isinstance(error, socket.gaierror):
+        return "Unreachable" if error.errno == socket.EAI_AGAIN else "SourceFailed"
+    is_network = isinstance(error, OSError) and not isinstance(error, ssl.SSLError)
+    return "Unreachable" if is_network else "SourceFailed"
 
 
 def refusal(

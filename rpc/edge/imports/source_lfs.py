@@ -131,7 +131,9 @@ class _Batch:
             is_page = status == 200 and "text/html" in response.headers.get("Content-Type", "")
             if status != 200 or is_page:
                 verb = "refuses" if status in (401, 403) else "serves no"
-                failed = refusal(self._terms, response, self.host, f"{self.host} {verb} LFS there")
+                is_outage = status >= 500 and status not in _NOT_SERVED
+                words = "" if is_outage else f"{self.host} {verb} LFS there"
+                failed = refusal(self._terms, response, self.host, words)
                 if not retry_after_s(response.headers):
                     failed.serves_no_lfs = is_page or status in _NOT_SERVED
                 raise failed

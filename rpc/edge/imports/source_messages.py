@@ -139,7 +139,7 @@ class TransferLfs(SourceRequest[LfsTransferred]):
 AnyRequest = FetchAll | FetchChosen | ListForPush | SendPush | TransferLfs
 
 FailureKind = Literal[
-    "LimitExceeded", "ProxyFailed", "SourceDown", "SourceFailed", "SourceNotAllowed"
+    "LimitExceeded", "ProxyFailed", "SourceDown", "SourceFailed", "SourceNotAllowed", "Unreachable"
 ]
 
 

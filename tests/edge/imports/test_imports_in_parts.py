@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+import errno
+import socket
+import ssl
 from collections.abc import Iterator
 
 import pytest
+import urllib3
 from support.git import WorkTree, refs_of
 from support.grpc_api import Api, serving_api
 from support.http_backend import Backend, bare_clone
 from support.importing import PB, answer, change_line, failed, imported
 
+from quorepo.rpc.edge.imports.fetching import error_of
+from quorepo.rpc.edge.imports.source_common import failure_of
+from quorepo.rpc.edge.imports.source_messages import FailureReport
 from quorepo.rpc.request_ids import new_request_uuid
 
 
@@ -66,3 +73,29 @@ def test_the_log_line_says_whether_a_retry_may_succeed(api, path, source, caplog
     failed(api, path, source.url("app.git"))
 
     assert change_line(caplog, path)["outcome"] == outcome
+
+
+def test_a_source_that_refuses_connections_may_come_back(api, path, caplog):
+    caplog.set_level("INFO", "quorepo.rpc.record")
+    with socket.socket() as deaf:
+        deaf.bind(("127.0.0.1", 0))
+        operation = failed(api, path, f"http://127.0.0.1:{deaf.getsockname()[1]}/app.git")
+
+    assert "check the url, or try again later" in operation.error_message
+    assert change_line(caplog, path)["outcome"] == "not_applied"
+
+
+@pytest.mark.parametrize(
+    ("cause", "is_transient"),
+    [
+        (urllib3.exceptions.ReadTimeoutError(None, "", "timed out"), True),
+        (TimeoutError("timed out"), True),
+        (ConnectionResetError(errno.ECONNRESET, "Connection reset by peer"), True),
+        (socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution"), True),
+        (socket.gaierror(socket.EAI_NONAME, "Name or service not known"), False),
+        (ssl.SSLError(1, "wrong version number"), False),
+    ],
+)
+def test_only_a_network_failure_that_may_pass_is_transient(cause, is_transient):
+    failure = failure_of(cause, "forge", 1)
+    assert error_of(FailureReport(kind=failure.kind, message="")).is_transient == is_transient

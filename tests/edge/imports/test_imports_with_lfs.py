@@ -186,7 +186,12 @@ def test_a_failed_download_is_logged_as_final_only_if_it_is(
     served.before_download = lambda handler: not answer(handler, status)
     name = client.imports.start(path, served.url, lfs="require").name
     assert change_line(caplog, path)["outcome"] == outcome
-    assert client.imports.get(name).state == "failed"
+    assert ("try again later" in str(client.imports.get(name))) == (outcome == "not_applied")
+
+
+def test_an_outage_of_the_lfs_server_is_not_called_a_lack_of_lfs(client, served, path):
+    served.source.instead = lambda one: one.path.endswith("/batch") and not answer(one, 500)
+    assert "is down or has a fault (500)" in run_import(client, path, served.url).lfs.warning
 
 
 def test_a_forgotten_import_does_not_pass_for_complete(api, client, served, path):
