@@ -57,6 +57,7 @@ class Cluster:
         self._needs: dict[bytes, list[PackNeed]] = {}
         self.packs: dict[bytes, tuple[bytes, bytes]] = {}  # the bytes of each, and of its index
         self.healed = False
+        self.restarts_nodes = True  # False while a scene starts them itself
         self.tier = Tier(self) if setting.tier else None
         founders = [voter(f"n{number}@1") for number in range(setting.voters)]
         self.founding = log_pb2.Configuration(replicas=founders)
@@ -117,7 +118,8 @@ class Cluster:
         self.events.after(delay_s, functools.partial(self.restart, node))
 
     def restart(self, node: Node) -> None:
-        if not node.life and not node.wiped and not node.repairs.prevents_start:
+        can_start = not node.life and not node.wiped and not node.repairs.prevents_start
+        if can_start and self.restarts_nodes:
             node.start()
 
     def pack_needs(self, data: bytes) -> list[PackNeed]:

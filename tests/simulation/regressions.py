@@ -41,6 +41,8 @@ REGRESSIONS: dict[int, str] = {
     1799158160786: "a reverted leader's uncommitted entries hid that it had forgotten later ones, "
     "so it neither stopped nor caught up "
     "(test_a_longer_log_of_an_older_term_does_not_hide_a_forgotten_entry)",
+    953321182892: "a restart that an earlier repair had planned brought back the sound replica "
+    "that the last resort's scene keeps down: the simulator's own fault",
     239: "compaction and a leader that begins to probe again",
     1620: "a learner with 500 entries to catch up missed its deadline, because fetches of packs "
     "stayed slow and unreliable after the faults had ended: a bug of the simulator",

@@ -184,6 +184,7 @@ def check_last_resort(cluster: Cluster) -> None:
     assert damaged is not None
     behind, absent = (node for node in cluster.nodes.values() if node is not damaged)
 
+    cluster.restarts_nodes = False  # a restart from the time of the faults may still be planned
     behind.end(power=False)
     cluster.last_write(group)
     absent.end(power=False)
@@ -204,6 +205,7 @@ def check_last_resort(cluster: Cluster) -> None:
         return cluster.leader(group) is behind and cluster.leads(group)
 
     events.run_until(has_handed_over, 20.0, "a replica whose apply is halted votes and appends")
+    cluster.restarts_nodes = True
     damaged.repairs.repair_later(group)
     events.run_until(lambda: not damaged.repairs.damaged, 20.0, "one sound peer repairs a state")
-    absent.start()
+    cluster.restart(absent)
