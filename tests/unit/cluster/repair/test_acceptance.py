@@ -280,12 +280,14 @@ def test_a_negative_prune_epoch_becomes_one_that_no_earlier_check_has_seen(sound
     layout, path = copy_of(STORAGE)
     change_rows(path, "UPDATE repositories SET prune_epoch = -128")
 
-    accept_all(layout)
+    [draft] = accept_all(layout)
 
     with contextlib.closing(sqlite3.connect(current(layout))) as state:
         [(lowest,)] = state.execute("SELECT min(prune_epoch) FROM repositories")
         [(applied,)] = state.execute("SELECT applied_index FROM position")
+        every_id = sorted(key for (key,) in state.execute("SELECT repository_id FROM repositories"))
     assert lowest > applied
+    assert [fix.repository_ids for fix in draft.fixes] == [every_id]
 
 
 @pytest.mark.parametrize("group", [DIRECTORY, STORAGE])
