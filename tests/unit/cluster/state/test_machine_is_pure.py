@@ -27,8 +27,9 @@ IMPORTS = {
     "sqlite3",
     "typing",
 }
-# What may come from outside the folder, unchecked: types, errors and conversions of names.
+# What may come from outside, unchecked: types, constants, errors and conversions of names.
 OUTSIDE = (
+    "quorepo.cluster.groups.",
     "quorepo.cluster.raft.interface.",
     "quorepo.internal.v1.",
     "quorepo.storage.disk.lfs_files.lfs_name.",
