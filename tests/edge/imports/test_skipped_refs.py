@@ -4,6 +4,7 @@ import pytest
 from support.cli import runner
 from support.git import git
 from support.importing import answer, imported
+from support.raw_http import packet
 
 HIDDEN = (
     "skipped 1 of the refs, because this cluster hides or reserves their names; "
@@ -64,29 +65,26 @@ def test_a_refused_listing_is_only_a_warning(api, path, source):
     assert "could not be listed" in imported(api, path, source.url("app.git")).warnings[0]
 
 
-def test_a_long_listing_is_truncated_and_says_so(api, path, source):
-    def many(handler):
+def list_instead(source, names):
+    """Lets the source answer a request for all its refs with these names."""
+    body = b"".join(packet(b"%040d refs/%s\n" % (1, name)) for name in names) + b"0000"
+
+    def send_listing(handler):
         if lists_all_refs(handler):
-            lines = (b"%040d refs/n%d/%d\n" % (1, n % 12, n) for n in range(200_001))
-            body = b"".join(b"%04x%s" % (len(line) + 4, line) for line in lines) + b"0000"
             answer(handler, 200, body, Content_Type="application/x-git-upload-pack-result")
         return lists_all_refs(handler)
 
-    source.instead = many
+    source.instead = send_listing
+
+
+def test_a_long_listing_is_truncated_and_says_so(api, path, source):
+    list_instead(source, (b"n%d/%d" % (number % 12, number) for number in range(200_001)))
     warning = imported(api, path, source.url("app.git")).warnings[0]
     assert "2 more namespaces, any beyond the first 200000 refs;" in warning
 
 
 def test_many_branches_neither_count_as_skipped_nor_hide_other_refs(api, path, source):
-    def many(handler):
-        if lists_all_refs(handler):
-            names = [*(b"heads/%d" % number for number in range(200_001)), b"notes/commits"]
-            lines = (b"%040d refs/%s\n" % (1, name) for name in names)
-            body = b"".join(b"%04x%s" % (len(line) + 4, line) for line in lines) + b"0000"
-            answer(handler, 200, body, Content_Type="application/x-git-upload-pack-result")
-        return lists_all_refs(handler)
-
-    source.instead = many
+    list_instead(source, [*(b"heads/%d" % number for number in range(200_001)), b"notes/commits"])
     warning = imported(api, path, source.url("app.git")).warnings[0]
     assert "nor tags: refs/notes/ (1); to keep them" in warning
 
