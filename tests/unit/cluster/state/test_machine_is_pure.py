@@ -41,7 +41,10 @@ OUTSIDE = (
 # `hash` and `id` differ between processes; `repr` of a str depends on Python's Unicode tables.
 CALLS = {"set", "frozenset", "hash", "id", "repr", "open", "input", "globals", "vars", "print"}
 SQL_WORDS = ("current_time", "current_date", "datetime(", "strftime(", "random(", "randomblob(")
-PURE_MODULES_ELSEWHERE = [FOLDER.parent.parent / "storage/git/protocol/refnames.py"]
+PURE_MODULES_ELSEWHERE = [
+    FOLDER.parent / "groups.py",
+    FOLDER.parent.parent / "storage/git/protocol/refnames.py",
+]
 
 
 def imported(node: ast.AST) -> list[str]:
@@ -157,8 +160,8 @@ def test_purity_check_detects_each_forbidden_construct() -> None:
         assert problems(ast.parse(line)), line
 
 
-def test_ref_name_validation_imports_only_re() -> None:
-    """refnames.py decides verdicts too: it may import `re` and nothing else."""
+def test_pure_modules_elsewhere_import_only_re() -> None:
+    """They decide verdicts too, so they may import `re` and nothing else."""
     for path in PURE_MODULES_ELSEWHERE:
         for node in ast.walk(ast.parse(path.read_text("utf-8"))):
             assert not isinstance(node, ast.Import) or [n.name for n in node.names] == ["re"]
