@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Gets the clients that the tests drive beside the machine's own git: go-git, connect-go, grpcurl and the checker
-# Porcupine through the Go module proxy, the TypeScript package's dependencies and oidc-provider from npm, JGit from Maven
-# Central, an old and a new git from conda-forge, git-lfs from there and from Debian, and nginx, HAProxy and libfaketime from Debian.
+# Porcupine through the Go module proxy, the TypeScript package's dependencies, isomorphic-git and oidc-provider from npm, JGit from
+# Maven Central, an old and a new git from conda-forge, git-lfs from there and from Debian, and nginx, HAProxy and libfaketime from Debian.
 # `make clients` calls it. A registry has bad moments and is asked three times. What can't be had is named, and its tests
 # are skipped for that reason; what is here and can't be built is an error. With --sample, it gets only what a plain `.ci/run` needs.
 set -euo pipefail
@@ -121,6 +121,7 @@ from_conda_forge git-2.12.2
 from_conda_forge git-2.56.0
 program_in_go gogit .
 program_in_go porcupine .
+from_npm isomorphic-git "$here/isomorphic-git"
 from_npm oidc-provider "$here/../support/sso"
 if [ "${1:-}" = --sample ]; then exit; fi
 

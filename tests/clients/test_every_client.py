@@ -8,8 +8,7 @@ import pytest
 from support.demo import Demo
 from support.git import git, refs_of, use_ref_files
 from support.nodes.shared_clusters import ssh_key
-from support.other_clients import CLIENTS, Client, Program, ten_commits
-from support.ssh import needs_openssh
+from support.other_clients import CLIENTS, Client, Program, each_way, ten_commits
 
 pytestmark = pytest.mark.any_cluster
 
@@ -51,8 +50,7 @@ def fsck(repository: Path) -> None:
     git("fsck", "--full", "--strict", "--no-progress", cwd=repository)
 
 
-@pytest.mark.parametrize("way", ["http", pytest.param("ssh", marks=needs_openssh)])
-@pytest.mark.parametrize("client", CLIENTS, ids=lambda client: client.name)
+@each_way()
 def test_it_creates_clones_pushes_fetches_and_is_told_what_is_refused(
     cluster: Cluster, client: Client, way: str, tmp_path: Path
 ) -> None:

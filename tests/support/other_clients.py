@@ -8,17 +8,18 @@ from __future__ import annotations
 import dataclasses
 import subprocess
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
 import pytest
 
 from support.git import ENVIRONMENT, WorkTree
-from support.ssh import with_key
+from support.ssh import needs_openssh, with_key
 from support.waiting import PATIENCE_S
 
 ROOT = Path(__file__).parents[2]
 INSTALLED = ROOT / "build/clients"
+_DRIVERS = ROOT / "tests/clients"
 
 
 def installed(name: str) -> Path:
@@ -40,6 +41,7 @@ class Client:
     diverged: str  # its words for a push that is no fast-forward
     missing: str  # … a repository that is not there
     unauthorized: str  # … a wrong token
+    ways: tuple[str, ...] = ("http", "ssh")
 
 
 def _go_git(_home: Path) -> list[str]:
@@ -64,6 +66,11 @@ def _jgit(home: Path) -> list[str]:
     return ["java", *options, "-cp", f"{jars}/*", "org.eclipse.jgit.pgm.Main"]
 
 
+def _isomorphic_git(_home: Path) -> list[str]:
+    modules = installed("isomorphic-git/.complete").with_name("node_modules")
+    return ["env", f"NODE_PATH={modules}", "node", str(_DRIVERS / "isomorphic-git/main.mjs")]
+
+
 def _python(*arguments: str) -> Callable[[Path], list[str]]:
     return lambda _home: [sys.executable, *arguments]
 
@@ -85,7 +92,7 @@ CLIENTS = (
         "HeadlessException",  # it asks the user for another one, in a window
     ),
     Client(
-        "libgit2", _python(str(ROOT / "tests/clients/libgit2.py")),
+        "libgit2", _python(str(_DRIVERS / "libgit2.py")),
         "contains commits that are not present locally", "unexpected http status code: 404",
         "the server does not take the credential",
     ),
@@ -93,7 +100,22 @@ CLIENTS = (
         "dulwich", _python("-m", "dulwich"),
         "Diverged branches", "NotGitRepository", "No valid credentials provided",
     ),
+    Client(
+        "isomorphic-git", _isomorphic_git,
+        "PushRejectedError", _NO_SUCH, _UNKNOWN, ways=("http",),
+    ),
 )  # fmt: skip
+
+
+def each_way(clients: Iterable[Client] = CLIENTS) -> pytest.MarkDecorator:
+    """Runs a test with each `client`, over each `way` that it has."""
+    marks = {"http": (), "ssh": needs_openssh}
+    cases = [
+        pytest.param(client, way, id=f"{client.name}-{way}", marks=marks[way])
+        for client in clients
+        for way in client.ways
+    ]
+    return pytest.mark.parametrize(("client", "way"), cases)
 
 
 def ten_commits(path: Path) -> WorkTree:
