@@ -18,13 +18,6 @@ _ACTION_KINDS = get_args(FileActionKind)
 _FILE_MODES = (0o100644, 0o100755, 0o120000, 0o160000)
 
 
-class _WrongKind(InvalidArgument, ValueError):
-    """Raised for an unknown kind of file action.
-
-    It is also a ValueError, because released versions raised ValueError in this case.
-    """
-
-
 def choice(what: str, values: Mapping[str, _Value], asked: str) -> _Value:
     """The value that a word stands for. Raises InvalidArgument."""
     if asked not in values:
@@ -45,22 +38,17 @@ def check_pushers(pushers: object) -> None:
         _warn("pushers is empty, so all writers may push: leave it out if you mean that")
 
 
-def check_consistency(asked: str | None) -> None:
-    """Warns of an unknown word. It is no error because released versions took it."""
-    if asked and asked not in _CONSISTENCIES:
-        _warn(f"{_none_of('consistency', asked, _CONSISTENCIES)}; taken as 'linearizable'")
+def check_consistency(asked: str) -> None:
+    """Raises InvalidArgument for an unknown consistency."""
+    if asked not in _CONSISTENCIES:
+        raise InvalidArgument.unsent(_none_of("consistency", asked, _CONSISTENCIES))
 
 
 def check_action(action: FileAction) -> None:
-    """Raises InvalidArgument for an unknown kind or mode.
-
-    A kind in capitals only warns, because released versions took it.
-    """
+    """Raises InvalidArgument for an unknown kind or mode."""
     if action.kind not in _ACTION_KINDS:
         text = _none_of("kind", action.kind, _ACTION_KINDS)
-        if action.kind.lower() not in _ACTION_KINDS:
-            raise _WrongKind.unsent(f"{action.path!r}: {text}")
-        _warn(f"{text}; taken as {action.kind.lower()!r}")
+        raise InvalidArgument.unsent(f"{action.path!r}: {text}")
     if action.mode and action.mode not in _FILE_MODES:
         known = ", ".join(oct(mode) for mode in _FILE_MODES)
         raise InvalidArgument.unsent(f"{action.path!r}: mode {oct(action.mode)} is none of {known}")

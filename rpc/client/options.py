@@ -9,6 +9,7 @@ from pathlib import Path
 
 import grpc
 
+from quorepo.rpc.client.choices import check_consistency
 from quorepo.rpc.client.errors import InvalidArgument
 from quorepo.rpc.common.client_tls import read_ca_file
 from quorepo.rpc.common.endpoints import DEFAULT_ENDPOINT, needs_tls, parse_endpoint
@@ -51,7 +52,7 @@ class ClientOptions:
     ca_pem: bytes | None
     timeout_s: float
     attempt_timeout_s: float
-    consistency: str
+    consistency: str = "linearizable"
     token: str | None = dataclasses.field(default=None, repr=False)
     token_file: Path | None = None
     # Only quorepo's own commands set the rest, through `Client.with_options`.
@@ -90,7 +91,7 @@ def make_options(
     ca_file: str | os.PathLike[str] | None,
     timeout_s: float,
     attempt_timeout_s: float,
-    consistency: str,
+    consistency: str = "linearizable",
 ) -> ClientOptions:
     """Checks what `Client` was given and fills in the environment.
 
@@ -103,10 +104,7 @@ def make_options(
 
     if timeout_s <= 0 or attempt_timeout_s <= 0:
         raise InvalidArgument.unsent("timeout_s and attempt_timeout_s have to be above 0")
-    if consistency not in ("session", "linearizable", "local"):
-        raise InvalidArgument.unsent(
-            f"consistency {consistency!r} is none of session, linearizable, local"
-        )
+    check_consistency(consistency)
 
     ca_pem = _read_ca(ca_file)
     if ca_pem is None:

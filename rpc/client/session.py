@@ -45,13 +45,13 @@ class Session:
     def wanted(self, path: str, asked: str | None) -> Consistency:
         """Returns the consistency for a read. `path` is empty unless it reads one repository."""
         level = asked or self._default
+        check_consistency(level)
         if level == "session" and path:
             with self._lock:
                 seen = self._seen.get(path)
             if seen is None:
                 return _linearizable()
             return Consistency(at_least=common_pb2.Revision(incarnation=seen[0], counter=seen[1]))
-        check_consistency(level)
         return Consistency(local=Consistency.Local()) if level == "local" else _linearizable()
 
     def learn(self, method: Method, request: Any, answer: Any) -> None:

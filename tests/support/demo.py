@@ -296,9 +296,7 @@ class Demo:
     def status(self, node: str | None = None, timeout_s: float = 15.0) -> dict[str, Any]:
         """What `quorepo status -o json` prints. Tests poll it, so it starts no process."""
         endpoint = next(iter(self.nodes.values())) if node is None else self.nodes[node]
-        options = make_options(
-            [endpoint.grpc], self.token, None, None, timeout_s, timeout_s, "session"
-        )
+        options = make_options([endpoint.grpc], self.token, None, None, timeout_s, timeout_s)
         try:
             with quorepo.Client.with_options(dataclasses.replace(options, one_node=True)) as client:
                 return status_document(client.call(cluster_pb2.GetStatusRequest()))

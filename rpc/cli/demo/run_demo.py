@@ -268,7 +268,6 @@ class _Demo:
             ca_pem=None,
             timeout_s=_STATUS_WAIT_S,
             attempt_timeout_s=_STATUS_WAIT_S,
-            consistency="session",
             token=self._layout.admin_token,
         )
         return aio.Client.with_options(options)

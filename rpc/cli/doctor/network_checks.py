@@ -350,7 +350,6 @@ def _client(machine: Machine, address: str, timeout_s: float, server_name: str =
         ca_pem=None if tls is None else trusted_by(tls, machine.config.cluster.tls),
         timeout_s=timeout_s,
         attempt_timeout_s=timeout_s,
-        consistency="session",
         token=machine.token,
         always_tls=tls is not None,
         server_name=server_name,

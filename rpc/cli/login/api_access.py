@@ -42,7 +42,7 @@ def api_options(cluster: Cluster, endpoints: tuple[str, ...]) -> ClientOptions:
     if described.api_tls or not all(map(stays_here, endpoints)):
         # The API may have the cluster's own CA while git has a public one, which vouches for it.
         ca_pem = (cluster.ca_pem or _public_cas()) + (described.ca_pem or "").encode()
-    return ClientOptions(endpoints, ca_pem, TIMEOUT_S, TIMEOUT_S, "session", one_node=True)
+    return ClientOptions(endpoints, ca_pem, TIMEOUT_S, TIMEOUT_S, one_node=True)
 
 
 def _api_address(node: Cluster, *, at_git_host: bool = False) -> tuple[str, ...]:

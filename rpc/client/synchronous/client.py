@@ -56,7 +56,7 @@ class Client:
         ca_file: str | os.PathLike[str] | None = None,
         timeout_s: float = 30.0,
         attempt_timeout_s: float = 10.0,
-        consistency: Consistency = "session",
+        consistency: Consistency = "linearizable",
     ) -> None:
         """Creates a client. It does not connect yet.
 
@@ -69,7 +69,8 @@ class Client:
             timeout_s: of a call with all its attempts; some calls take one of their own.
             attempt_timeout_s: how long the client waits for a silent node before it tries another,
                 unless the call may take long and the node is alive.
-            consistency: of reads that do not say: "session", "linearizable" or "local".
+            consistency: of reads that name none. "linearizable" shows every acknowledged write,
+                "session" what this client has written or seen, and "local" what the node has.
 
         Raises:
             InvalidArgument: nothing was tried.

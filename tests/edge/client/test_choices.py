@@ -1,4 +1,4 @@
-"""A wrong mode or kind is named before a call is made; what a release took only warns."""
+"""A wrong mode or kind is named before a call is made."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import re
 from typing import Any, get_args
 
 import pytest
-from support.edge import TOKEN
 
 import quorepo
 from quorepo import errors, types
@@ -31,6 +30,10 @@ def _no_calls(monkeypatch: pytest.MonkeyPatch) -> None:
     [
         (types.ArchiveKind, lambda client: next(client.repositories.archive("p", kind="x"))),
         (types.CommitOrder, lambda client: next(client.commits.list("p", order="x"))),
+        (types.Consistency, lambda client: client.refs.get("p", "HEAD", consistency="x")),
+        (types.Consistency, lambda client: next(client.repositories.list(consistency="x"))),
+        (types.Consistency, lambda _: quorepo.Client(consistency="x")),
+        (types.Consistency, lambda _: quorepo.aio.Client(consistency="x")),
         (types.FileActionKind, lambda client: commit(client, "p", FileAction("x", "a"))),
         (types.MergeMode, lambda client: client.operations.merge("p", "a", "b", mode="x")),
         (types.ObjectFormat, lambda client: client.repositories.create("p", object_format="x")),
@@ -48,23 +51,8 @@ def test_the_error_lists_the_words_of_the_type(
 
 @pytest.mark.usefixtures("_no_calls")
 def test_a_wrong_action_is_named_before_an_upload(client: quorepo.Client) -> None:
-    with pytest.raises(ValueError, match="'a': kind 'add' is none of"):  # as releases raise it
-        commit(client, "p", FileAction("add", "a", bytes(1_000_000)))
+    for kind in ("add", "CREATE"):
+        with pytest.raises(errors.InvalidArgument, match=f"'a': kind '{kind}' is none of"):
+            commit(client, "p", FileAction(kind, "a", bytes(1_000_000)))
     with pytest.raises(errors.InvalidArgument, match="'a': mode 0o755 is none of 0o100644"):
         commit(client, "p", FileAction("chmod", "a", mode=0o755))
-
-
-async def test_what_a_release_took_works_with_a_warning(
-    client: quorepo.Client, endpoint: str, path: str
-) -> None:
-    client.repositories.create(path, default_branch="main")
-    with pytest.warns(UserWarning, match="kind 'CREATE' .* taken as 'create'") as kind:
-        made = commit(client, path, FileAction("CREATE", "a", b"a"))
-    text = "consistency 'strong' .* taken as 'linearizable'"
-    with pytest.warns(UserWarning, match=text) as of_all:
-        assert client.repositories.exists(path, consistency="strong")
-    async with quorepo.aio.Client(endpoint, token=TOKEN) as other:
-        with pytest.warns(UserWarning, match=text) as listed:
-            refs = [ref.oid async for ref in other.refs.list(path, consistency="strong")]
-    assert refs == [made.commit_oid]
-    assert [warning.filename for warning in (*kind, *of_all, *listed)] == [__file__] * 3

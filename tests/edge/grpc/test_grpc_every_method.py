@@ -237,6 +237,12 @@ def test_values_that_no_enumeration_has(api: Api, name: str, request_: Any) -> N
             request_.ClearField(field.name)
 
 
+@pytest.mark.parametrize("name", sorted(READS))
+def test_an_unknown_consistency_is_refused(api: Api, name: str, request_: Any) -> None:
+    request_.consistency.MergeFromString(b"\x4a\x00")  # an empty message in field 9
+    assert refused(api, name, request_).code == "INVALID_ARGUMENT"
+
+
 @pytest.mark.parametrize("name", sorted(set(METHODS) - {"Watch", "ListRepositories"}))
 def test_an_empty_request_is_answered_or_refused_with_a_reason(api: Api, name: str) -> None:
     method = METHODS[name]

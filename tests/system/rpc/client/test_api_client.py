@@ -20,6 +20,8 @@ from support.waiting import eventually
 
 import quorepo
 from quorepo import errors
+from quorepo.rpc.cli.common.client import api_client
+from quorepo.rpc.cli.common.options import resolve_settings
 from quorepo.types import FileAction, Signature
 from quorepo.v1 import blob_pb2, blob_pb2_grpc
 
@@ -71,6 +73,22 @@ def test_forty_agents_on_one_branch_are_all_done(
     history = [entry.oid for entry in client.commits.list(path, "main")]
     assert len(history) == 41
     assert set(history) > set(made)
+
+
+def test_other_clients_and_the_command_see_an_acknowledged_commit_at_once(
+    cluster: Demo, client: quorepo.Client, path: str
+) -> None:
+    """`quorepo mcp` keeps the command's client for all its calls."""
+    client.repositories.create(path, default_branch="main")
+    addresses = [node.grpc for node in cluster.nodes.values()]
+    token_file = cluster.directory / "secrets" / "admin-token"
+    settings = resolve_settings({"endpoints": addresses, "token_file": str(token_file)})
+
+    with quorepo.Client(addresses, token=cluster.token) as other, api_client(settings) as command:
+        for number, reader in enumerate([other, command] * 10):
+            actions = [FileAction("write", "version", b"%d" % number)]
+            made = client.operations.commit_files(path, "main", actions, message="m", author=ADA)
+            assert reader.refs.get(path, "refs/heads/main").oid == made.commit_oid
 
 
 def test_the_cluster_through_the_client(cluster: Demo, client: quorepo.Client) -> None:

@@ -1,4 +1,4 @@
-"""Reads show at least what the client has seen, whichever node is asked: pages and events count."""
+"""A session's reads show at least what it has seen, whichever node is asked, also in pages."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ LISTINGS: dict[str, Callable[..., Iterator[Any]]] = {
 
 @pytest.mark.parametrize("listing", LISTINGS)
 def test_a_page_is_not_older_than_the_page_before_it(answers: Answers, listing: str) -> None:
-    with quorepo.Client("127.0.0.1:1", token="t") as client:
+    with quorepo.Client("127.0.0.1:1", token="t", consistency="session") as client:
         assert list(LISTINGS[listing](client)) == []
         first, second = answers.asked
         assert first.WhichOneof("level") == "linearizable"
@@ -82,7 +82,7 @@ def test_a_read_after_an_event_is_not_older_than_the_event(answers: Answers) -> 
         heard("KIND_REFS_CHANGED", "team/other", 9),
         heard("KIND_REPOSITORY_CREATED", PATH, 1),
     ]
-    with quorepo.Client("127.0.0.1:1", token="t") as client:
+    with quorepo.Client("127.0.0.1:1", token="t", consistency="session") as client:
         client.refs.exists(PATH, "HEAD")
         watched = client.events.watch()
         next(watched)

@@ -63,7 +63,7 @@ async def test_clients_connect_over_a_slow_link(node):
             return client.cluster.status()
 
     async def call_as_a_command(address):
-        options = make_options(address, TOKEN, None, None, 10, 10, "session")
+        options = make_options(address, TOKEN, None, None, 10, 10)
         async with aio.Client.with_options(dataclasses.replace(options, one_node=True)) as client:
             return await client.cluster.status()
 

@@ -62,7 +62,7 @@ class Views:
         if isinstance(reader, PreviewReader):
             return self._visible_refs.shown_to(caller(), await reader.view(path))
 
-        level = consistency.WhichOneof("level")
+        level = _level(consistency)
         if AT in path:  # a moment is the same at every level
             past = await self._open(context, path, is_local=level == "local")
             return self._visible_refs.shown_to(caller(), past)
@@ -113,7 +113,7 @@ class Views:
         if max(seen) >= 2**64:
             raise InvalidArgument("page_token is not a token of this service")
         view = None
-        if consistency.WhichOneof("level") in (None, "linearizable"):
+        if _level(consistency) == "linearizable":
             view = await self._reads.find(normalize_address(path), consistency="local")
         if view is not None and [view.row.incarnation, view.row.counter] >= seen:
             view = self._visible_refs.read_by(caller(), view)
@@ -129,7 +129,7 @@ class Views:
             InvalidArgument: `at_least`, which names one repository's revision.
             Unavailable: no leader within the deadline.
         """
-        level = consistency.WhichOneof("level")
+        level = _level(consistency)
         if level == "at_least":
             raise InvalidArgument("consistency.at_least needs one repository; use linearizable")
         if level != "local":
@@ -144,7 +144,7 @@ class Views:
         after which it begins. `key` is the page token's key, made by `spanning_key`."""
         after, _, seen = key.partition(_SEEN)
         if (
-            consistency.WhichOneof("level") not in (None, "linearizable")
+            _level(consistency) != "linearizable"
             or not seen
             or not await self._reads.states.has_applied(_positions(seen))
         ):
@@ -171,6 +171,14 @@ class Views:
         """Puts the age of a learner's state into the trailers of a read that no leader confirms."""
         if (behind_ms := self._stale_reads.behind_ms) is not None:
             context.set_trailing_metadata((("quorepo-state-age-ms", str(behind_ms)),))
+
+
+def _level(consistency: common_pb2.Consistency) -> str:
+    """Returns the name of the requested level. Raises InvalidArgument for an unknown one."""
+    level = consistency.WhichOneof("level")
+    if level is None and consistency.ByteSize():
+        raise InvalidArgument("consistency is none of linearizable, at_least, local")
+    return level or "linearizable"
 
 
 def _positions(seen: bytes) -> dict[int, int]:
