@@ -116,6 +116,8 @@ class _File:
             yield "| field | type | |"
             yield "|---|---|---|"
             for number, field in enumerate(message.field):
+                if field.options.deprecated:
+                    continue
                 said = self._comments.get((*path, _FIELDS, number), "")
                 yield f"| `{field.name}` | {_field_type(field, message)} | {_cell(said)} |"
             yield ""

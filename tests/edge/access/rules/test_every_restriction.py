@@ -9,7 +9,7 @@ from quorepo import errors
 from quorepo.cluster.state.levels import LEVEL
 from quorepo.rpc.common import option_levels
 from quorepo.rpc.edge.access.rule_fields import RESTRICTIONS
-from quorepo.v1.rule_pb2 import Rule
+from quorepo.v1.rule_pb2 import ListRulesRequest, Rule, SetRuleRequest
 
 # Every release that has rules knows these.
 ORIGINAL = {"no_force", "no_delete", "pushers"}
@@ -63,6 +63,33 @@ def test_a_restriction_is_listed_as_it_was_set_and_a_newer_one_needs_a_level(
     assert getattr(rule, name) == example(name)
     [command] = [one for one in commands[since:] if one.change_access.HasField("set_policy")]
     assert command.level or name in ORIGINAL
+
+
+def listed(admin, team):
+    [rule] = [rule for rule in admin.call(ListRulesRequest(path=team)).rules if rule.path == team]
+    return rule
+
+
+@pytest.mark.parametrize("name", RESTRICTIONS)
+def test_a_listed_rule_can_be_set_again(admin, team, name):
+    admin.rules.set(team, "*", **{name: example(name)}, **NEEDS.get(name, {}))
+    rule = listed(admin, team)
+
+    change = admin.call(SetRuleRequest(rule=rule))
+
+    assert listed(admin, team) == rule
+    assert not [warning for warning in change.warnings if "drops" in warning]
+
+
+@pytest.mark.parametrize("kind", ["quota", "ban", "signatures", "files"])
+def test_a_deprecated_field_takes_a_rule_like_the_field_rule(admin, team, kind):
+    rule = Rule(path=team, ref_pattern="*", max_repositories=5, protected_files=["a"])
+
+    for _ in range(2):  # the second request replaces a rule that protects files
+        admin.call(SetRuleRequest(**{f"rule_with_{kind}": rule}))
+
+    found = listed(admin, team)
+    assert (found.max_repositories, found.protected_files) == (5, ["a"])
 
 
 # The released restrictions decide which field of the request holds the rule.
