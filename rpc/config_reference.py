@@ -51,7 +51,7 @@ the file and starts nothing, `quorepo config schema` prints a JSON schema for ed
 A key marked **Must agree** needs the same value
 [on all nodes](operations.md#settings-that-must-agree).
 
-The sections below list the keys that people usually set. All other keys are in the table
+The sections below list the keys that people usually set. The others are in the table
 [for experts](#for-experts).
 """
 
@@ -84,6 +84,17 @@ _USUAL = {
     "log": "level format",
 }
 
+# These keys load, but the manual omits them, so the next release may delete them. No operator needs
+# to set them, and `ssh.host_key_files` replaces the last one.
+UNDOCUMENTED = (
+    *("raft.proposal_queue_max", "raft.proposal_queue_bytes_max", "raft.replayed_entries_max"),
+    *("raft.append_batch_bytes_max", "raft.append_inflight_max", "raft.snapshot_fetches_max"),
+    *("raft.apply_backlog_max", "raft.apply_backlog_bytes_max", "proposals.call_commands_max"),
+    *("proposals.call_bytes_max", "proposals.shared_command_bytes_max"),
+    *("storage.repeated_fraction_max", "backup.base_entries_min", "backup.parts_max"),
+    *("imports.kept_s", "imports.kept_max", "ssh.login_s", "ssh.host_key_file"),
+)
+
 
 def reference() -> str:
     """The whole document as Markdown."""
@@ -91,7 +102,11 @@ def reference() -> str:
     others: list[str] = []
     for name, model in _sections(NodeConfig):
         summary = " ".join((model.__doc__ or "").strip().split("\n\n")[0].split())
-        keys = {k: f for k, f in model.model_fields.items() if section_model(f.annotation) is None}
+        keys = {
+            key: field
+            for key, field in model.model_fields.items()
+            if section_model(field.annotation) is None and f"{name}.{key}" not in UNDOCUMENTED
+        }
         usual = [_row(key, keys.pop(key), f"{name}.") for key in _USUAL.get(name, "").split()]
         if usual:
             parts += [f"## [{name}]\n\n{summary}\n", _table(usual)]

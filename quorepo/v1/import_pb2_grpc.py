@@ -91,7 +91,7 @@ class ImportServiceServicer:
 
     def GetOperation(self, request, context):
         """Reports the progress of a background operation. Any node answers, by asking the node in the operation's
-        name. That node remembers the operation until it restarts, or for `imports.kept_s` after it finishes. If
+        name. That node remembers the operation until it restarts, or for at most an hour after it finishes. If
         that node does not answer or has forgotten, a successful operation is still reported while its request id
         is remembered (two hours). Otherwise the call returns NOT_FOUND: retry ImportRepository with the same
         request id, which is harmless.

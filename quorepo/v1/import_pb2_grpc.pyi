@@ -45,7 +45,7 @@ class ImportServiceStub:
     """
     GetOperation: _grpc.UnaryUnaryMultiCallable[_import_pb2.GetOperationRequest, _import_pb2.GetOperationResponse]
     """Reports the progress of a background operation. Any node answers, by asking the node in the operation's
-    name. That node remembers the operation until it restarts, or for `imports.kept_s` after it finishes. If
+    name. That node remembers the operation until it restarts, or for at most an hour after it finishes. If
     that node does not answer or has forgotten, a successful operation is still reported while its request id
     is remembered (two hours). Otherwise the call returns NOT_FOUND: retry ImportRepository with the same
     request id, which is harmless.
@@ -79,7 +79,7 @@ class ImportServiceAsyncStub(ImportServiceStub):
     """
     GetOperation: _aio.UnaryUnaryMultiCallable[_import_pb2.GetOperationRequest, _import_pb2.GetOperationResponse]  # type: ignore[assignment]
     """Reports the progress of a background operation. Any node answers, by asking the node in the operation's
-    name. That node remembers the operation until it restarts, or for `imports.kept_s` after it finishes. If
+    name. That node remembers the operation until it restarts, or for at most an hour after it finishes. If
     that node does not answer or has forgotten, a successful operation is still reported while its request id
     is remembered (two hours). Otherwise the call returns NOT_FOUND: retry ImportRepository with the same
     request id, which is harmless.
@@ -128,7 +128,7 @@ class ImportServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_import_pb2.GetOperationResponse, _abc.Awaitable[_import_pb2.GetOperationResponse]]:
         """Reports the progress of a background operation. Any node answers, by asking the node in the operation's
-        name. That node remembers the operation until it restarts, or for `imports.kept_s` after it finishes. If
+        name. That node remembers the operation until it restarts, or for at most an hour after it finishes. If
         that node does not answer or has forgotten, a successful operation is still reported while its request id
         is remembered (two hours). Otherwise the call returns NOT_FOUND: retry ImportRepository with the same
         request id, which is harmless.

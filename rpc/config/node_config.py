@@ -146,8 +146,8 @@ class NodeConfig(Section):
             if self.ssh.derived_host_keys:
                 raise ValueError("ssh.derived_host_keys needs cluster.tls.ca_key_file")
             raise ValueError(
-                "listen.ssh needs ssh.host_key_file where cluster.tls.ca_key_file is not set; make "
-                "one with: ssh-keygen -t ed25519 -N '' -f FILE"
+                "listen.ssh needs ssh.host_key_files where cluster.tls.ca_key_file is not set; "
+                "make a key with: ssh-keygen -t ed25519 -N '' -f FILE"
             )
 
     def _check_outside_data_dir(self) -> None:

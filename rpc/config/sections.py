@@ -216,15 +216,13 @@ class SshSection(Section):
     their SSH keys."""
 
     host_key_file: AbsolutePath | None = Field(
-        None,
-        description="Private key (OpenSSH or PEM, not encrypted), mode 0600, by which clients "
-        "recognize this node; use the same on all nodes. Default: derived from "
-        "`cluster.tls.ca_key_file`, which gives all nodes the same keys.",
+        None, description="One more key like those of `host_key_files`; use that instead."
     )
     host_key_files: tuple[AbsolutePath, ...] = Field(
         (),
-        description="Several keys like `host_key_file`, at most one of each type, such as those of "
-        "the server that you migrate from.",
+        description="Private keys (OpenSSH or PEM, not encrypted, mode 0600) by which clients "
+        "recognize the nodes, at most one of each type. Default: derived from "
+        "`cluster.tls.ca_key_file`, which gives all nodes the same keys.",
     )
     derived_host_keys: tuple[Literal["ed25519", "ecdsa"], ...] = Field(
         (),

@@ -74,7 +74,7 @@ def derive_host_keys(tls: TlsSection, types: Sequence[str] = ()) -> dict[str, by
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise ConfigError(
             f"cluster.tls.ca_key_file {ca_key_file} is not an EC key, so it gives no SSH host key",
-            next_step="set ssh.host_key_file, the same file on all nodes",
+            next_step="set ssh.host_key_files, with the same keys on all nodes",
         )
     number = key.private_numbers().private_value
     secret = number.to_bytes((key.key_size + 7) // 8, "big")
