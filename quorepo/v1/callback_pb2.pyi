@@ -47,7 +47,7 @@ class Callback(_message.Message):
     remember_s: _builtins.float
     """how long a node caches the decision about a token or a key; 0: 5 s; at most 60 s"""
     renames: _builtins.bool
-    """also asked about every rename from, to or within its path; needs all nodes at level 7"""
+    """also asked about every rename from, to or within its path"""
     owner: _builtins.str
     """in listings: the user who set it; empty: a release before 0.7.0 set it"""
     problem: _builtins.str

@@ -281,7 +281,7 @@ class ClusterServiceServicer:
 
     def RewindTime(self, request, context):
         """Sets log time back to the clocks, after they were ahead for a while. Changes that are dated in
-        the future get the present time. Needs level 14. Only for admins. A retry finishes the work.
+        the future get the present time. Only for admins. A retry finishes the work.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

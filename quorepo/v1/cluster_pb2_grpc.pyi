@@ -79,7 +79,7 @@ class ClusterServiceStub:
     """
     RewindTime: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.RewindTimeRequest, _cluster_pb2.RewindTimeResponse]
     """Sets log time back to the clocks, after they were ahead for a while. Changes that are dated in
-    the future get the present time. Needs level 14. Only for admins. A retry finishes the work.
+    the future get the present time. Only for admins. A retry finishes the work.
     """
     FinishUpgrade: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.FinishUpgradeRequest, _cluster_pb2.FinishUpgradeResponse]
     """Raises a held level to the one that all members know. Older releases then no longer start on the
@@ -137,7 +137,7 @@ class ClusterServiceAsyncStub(ClusterServiceStub):
     """
     RewindTime: _aio.UnaryUnaryMultiCallable[_cluster_pb2.RewindTimeRequest, _cluster_pb2.RewindTimeResponse]  # type: ignore[assignment]
     """Sets log time back to the clocks, after they were ahead for a while. Changes that are dated in
-    the future get the present time. Needs level 14. Only for admins. A retry finishes the work.
+    the future get the present time. Only for admins. A retry finishes the work.
     """
     FinishUpgrade: _aio.UnaryUnaryMultiCallable[_cluster_pb2.FinishUpgradeRequest, _cluster_pb2.FinishUpgradeResponse]  # type: ignore[assignment]
     """Raises a held level to the one that all members know. Older releases then no longer start on the
@@ -312,7 +312,7 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.RewindTimeResponse, _abc.Awaitable[_cluster_pb2.RewindTimeResponse]]:
         """Sets log time back to the clocks, after they were ahead for a while. Changes that are dated in
-        the future get the present time. Needs level 14. Only for admins. A retry finishes the work.
+        the future get the present time. Only for admins. A retry finishes the work.
         """
 
     @_abc_1.abstractmethod

@@ -28,14 +28,14 @@ class _ObjectFormat:
 class _ObjectFormatEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ObjectFormat.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     OBJECT_FORMAT_UNSPECIFIED: _ObjectFormat.ValueType  # 0
-    """when creating: that of the first push (SHA-1 below level 16)"""
+    """when creating: that of the first push"""
     OBJECT_FORMAT_SHA1: _ObjectFormat.ValueType  # 1
     OBJECT_FORMAT_SHA256: _ObjectFormat.ValueType  # 2
 
 class ObjectFormat(_ObjectFormat, metaclass=_ObjectFormatEnumTypeWrapper): ...
 
 OBJECT_FORMAT_UNSPECIFIED: ObjectFormat.ValueType  # 0
-"""when creating: that of the first push (SHA-1 below level 16)"""
+"""when creating: that of the first push"""
 OBJECT_FORMAT_SHA1: ObjectFormat.ValueType  # 1
 OBJECT_FORMAT_SHA256: ObjectFormat.ValueType  # 2
 Global___ObjectFormat: _TypeAlias = ObjectFormat  # noqa: Y015
@@ -163,8 +163,7 @@ Global___Consistency: _TypeAlias = Consistency  # noqa: Y015
 @_typing.final
 class ForeignRevision(_message.Message):
     """A revision of another repository, the source. The caller needs read access to the source, and gets only
-    what the refs that it sees there reach. The request omits the revision that this message replaces, so an
-    older node refuses the request.
+    what the refs that it sees there reach. The request omits the revision that this message replaces.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

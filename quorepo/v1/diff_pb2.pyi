@@ -286,7 +286,7 @@ class DiffResponse(_message.Message):
         base_tree_oid: _builtins.str
         head_tree_oid: _builtins.str
         attributes_applied: _builtins.bool
-        """Answers apply_attributes. False: a callback's preview. Not set: the node is too old for it."""
+        """Answers apply_attributes. False: a callback's preview."""
         @_builtins.property
         def revision(self) -> _common_pb2.Revision: ...
         @_builtins.property

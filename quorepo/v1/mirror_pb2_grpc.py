@@ -27,7 +27,7 @@ if _version_not_supported:
 
 
 class MirrorServiceStub:
-    """All calls need an admin of the path, and all nodes at level 10. A mirror acts as the admin who added or last
+    """All calls need an admin of the path. A mirror acts as the admin who added or last
     resumed it. Where a request has a `url`, an empty one means all mirrors of the repository.
     """
 
@@ -65,14 +65,14 @@ class MirrorServiceStub:
 
 
 class MirrorServiceServicer:
-    """All calls need an admin of the path, and all nodes at level 10. A mirror acts as the admin who added or last
+    """All calls need an admin of the path. A mirror acts as the admin who added or last
     resumed it. Where a request has a `url`, an empty one means all mirrors of the repository.
     """
 
     def AddMirror(self, request, context):
         """Adds a mirror, which starts at once. A repository has at most one pull mirror, and one mirror for each URL. A
         pull mirror creates a missing repository, with the object format and the default branch of the source. A pull
-        mirror on a folder (`github/`, level 12) follows the repositories below its URL: the first fetch of a free path
+        mirror on a folder (`github/`) follows the repositories below its URL: the first fetch of a free path
         creates the repository and its mirror. Anyone who can read the folder can read everything that the credential
         can.
         """
@@ -148,7 +148,7 @@ def add_MirrorServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class MirrorService:
-    """All calls need an admin of the path, and all nodes at level 10. A mirror acts as the admin who added or last
+    """All calls need an admin of the path. A mirror acts as the admin who added or last
     resumed it. Where a request has a `url`, an empty one means all mirrors of the repository.
     """
 

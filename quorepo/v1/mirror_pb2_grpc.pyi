@@ -28,7 +28,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class MirrorServiceStub:
-    """All calls need an admin of the path, and all nodes at level 10. A mirror acts as the admin who added or last
+    """All calls need an admin of the path. A mirror acts as the admin who added or last
     resumed it. Where a request has a `url`, an empty one means all mirrors of the repository.
     """
 
@@ -39,7 +39,7 @@ class MirrorServiceStub:
     AddMirror: _grpc.UnaryUnaryMultiCallable[_mirror_pb2.AddMirrorRequest, _access_pb2.AccessChange]
     """Adds a mirror, which starts at once. A repository has at most one pull mirror, and one mirror for each URL. A
     pull mirror creates a missing repository, with the object format and the default branch of the source. A pull
-    mirror on a folder (`github/`, level 12) follows the repositories below its URL: the first fetch of a free path
+    mirror on a folder (`github/`) follows the repositories below its URL: the first fetch of a free path
     creates the repository and its mirror. Anyone who can read the folder can read everything that the credential
     can.
     """
@@ -60,7 +60,7 @@ class MirrorServiceStub:
 
 @_typing.type_check_only
 class MirrorServiceAsyncStub(MirrorServiceStub):
-    """All calls need an admin of the path, and all nodes at level 10. A mirror acts as the admin who added or last
+    """All calls need an admin of the path. A mirror acts as the admin who added or last
     resumed it. Where a request has a `url`, an empty one means all mirrors of the repository.
     """
 
@@ -68,7 +68,7 @@ class MirrorServiceAsyncStub(MirrorServiceStub):
     AddMirror: _aio.UnaryUnaryMultiCallable[_mirror_pb2.AddMirrorRequest, _access_pb2.AccessChange]  # type: ignore[assignment]
     """Adds a mirror, which starts at once. A repository has at most one pull mirror, and one mirror for each URL. A
     pull mirror creates a missing repository, with the object format and the default branch of the source. A pull
-    mirror on a folder (`github/`, level 12) follows the repositories below its URL: the first fetch of a free path
+    mirror on a folder (`github/`) follows the repositories below its URL: the first fetch of a free path
     creates the repository and its mirror. Anyone who can read the folder can read everything that the credential
     can.
     """
@@ -88,7 +88,7 @@ class MirrorServiceAsyncStub(MirrorServiceStub):
     """The mirrors of a repository, or of all below a path (`team/`, `/`), without their credentials."""
 
 class MirrorServiceServicer(metaclass=_abc_1.ABCMeta):
-    """All calls need an admin of the path, and all nodes at level 10. A mirror acts as the admin who added or last
+    """All calls need an admin of the path. A mirror acts as the admin who added or last
     resumed it. Where a request has a `url`, an empty one means all mirrors of the repository.
     """
 
@@ -100,7 +100,7 @@ class MirrorServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_access_pb2.AccessChange, _abc.Awaitable[_access_pb2.AccessChange]]:
         """Adds a mirror, which starts at once. A repository has at most one pull mirror, and one mirror for each URL. A
         pull mirror creates a missing repository, with the object format and the default branch of the source. A pull
-        mirror on a folder (`github/`, level 12) follows the repositories below its URL: the first fetch of a free path
+        mirror on a folder (`github/`) follows the repositories below its URL: the first fetch of a free path
         creates the repository and its mirror. Anyone who can read the folder can read everything that the credential
         can.
         """

@@ -71,8 +71,7 @@ class ObservationServiceServicer:
 
     def Profile(self, request, context):
         """Samples all threads of all processes of one node, and returns after the given duration. Cancelling the
-        call ends the sampling. FAILED_PRECONDITION: the node is already being profiled, does not answer, or runs
-        an older release.
+        call ends the sampling. FAILED_PRECONDITION: the node is already being profiled, or does not answer.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

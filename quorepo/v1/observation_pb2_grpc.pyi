@@ -39,8 +39,7 @@ class ObservationServiceStub:
     """
     Profile: _grpc.UnaryUnaryMultiCallable[_observation_pb2.ProfileRequest, _observation_pb2.ProfileResponse]
     """Samples all threads of all processes of one node, and returns after the given duration. Cancelling the
-    call ends the sampling. FAILED_PRECONDITION: the node is already being profiled, does not answer, or runs
-    an older release.
+    call ends the sampling. FAILED_PRECONDITION: the node is already being profiled, or does not answer.
     """
 
 @_typing.type_check_only
@@ -54,8 +53,7 @@ class ObservationServiceAsyncStub(ObservationServiceStub):
     """
     Profile: _aio.UnaryUnaryMultiCallable[_observation_pb2.ProfileRequest, _observation_pb2.ProfileResponse]  # type: ignore[assignment]
     """Samples all threads of all processes of one node, and returns after the given duration. Cancelling the
-    call ends the sampling. FAILED_PRECONDITION: the node is already being profiled, does not answer, or runs
-    an older release.
+    call ends the sampling. FAILED_PRECONDITION: the node is already being profiled, or does not answer.
     """
 
 class ObservationServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -84,8 +82,7 @@ class ObservationServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_observation_pb2.ProfileResponse, _abc.Awaitable[_observation_pb2.ProfileResponse]]:
         """Samples all threads of all processes of one node, and returns after the given duration. Cancelling the
-        call ends the sampling. FAILED_PRECONDITION: the node is already being profiled, does not answer, or runs
-        an older release.
+        call ends the sampling. FAILED_PRECONDITION: the node is already being profiled, or does not answer.
         """
 
 def add_ObservationServiceServicer_to_server(servicer: ObservationServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -926,7 +926,7 @@ class RefLogEntry(_message.Message):
     actor: _builtins.str
     forced: _builtins.bool
     """A tag moved, or another ref moved by anything but a fast-forward. Not set: not asked for, or
-    not known, because the commits were pruned, the node is busy or it has an older version.
+    not known, because the commits were pruned or the node is busy.
     """
     actor_label: _builtins.str
     """a readable name from the issuer's `name_claim`, or empty; not unique"""

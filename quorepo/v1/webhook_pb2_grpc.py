@@ -27,7 +27,7 @@ if _version_not_supported:
 
 
 class WebhookServiceStub:
-    """All calls need an admin of the path or above. Webhooks need all nodes at level 10.
+    """All calls need an admin of the path or above.
     """
 
     def __init__(self, channel):
@@ -69,7 +69,7 @@ class WebhookServiceStub:
 
 
 class WebhookServiceServicer:
-    """All calls need an admin of the path or above. Webhooks need all nodes at level 10.
+    """All calls need an admin of the path or above.
     """
 
     def AddWebhook(self, request, context):
@@ -156,7 +156,7 @@ def add_WebhookServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class WebhookService:
-    """All calls need an admin of the path or above. Webhooks need all nodes at level 10.
+    """All calls need an admin of the path or above.
     """
 
     @staticmethod

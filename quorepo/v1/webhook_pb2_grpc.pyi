@@ -31,7 +31,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class WebhookServiceStub:
-    """All calls need an admin of the path or above. Webhooks need all nodes at level 10."""
+    """All calls need an admin of the path or above."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -52,7 +52,7 @@ class WebhookServiceStub:
 
 @_typing.type_check_only
 class WebhookServiceAsyncStub(WebhookServiceStub):
-    """All calls need an admin of the path or above. Webhooks need all nodes at level 10."""
+    """All calls need an admin of the path or above."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     AddWebhook: _aio.UnaryUnaryMultiCallable[_webhook_pb2.AddWebhookRequest, _webhook_pb2.Webhook]  # type: ignore[assignment]
@@ -69,7 +69,7 @@ class WebhookServiceAsyncStub(WebhookServiceStub):
     """Skips a failing delivery, so that later events follow; or acknowledges a loss."""
 
 class WebhookServiceServicer(metaclass=_abc_1.ABCMeta):
-    """All calls need an admin of the path or above. Webhooks need all nodes at level 10."""
+    """All calls need an admin of the path or above."""
 
     @_abc_1.abstractmethod
     def AddWebhook(

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 
 LOGIN_PATH = "/quorepo.v1:login.json"  # on the HTTP port; says where people get a token
 TOKEN_PREFIX = "quorepo_"  # noqa: S105 - lets scanners for leaked secrets find a token
-# An `Authorization` header up to this length passes the usual limit of proxies, and nodes of 0.9.0.
+# An `Authorization` header up to this length passes the usual limit of proxies.
 SHORT_HEADER_CHARACTERS = 7168
 
 

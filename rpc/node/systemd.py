@@ -31,10 +31,7 @@ def notify(*assignments: str) -> None:
 
 
 async def feed_watchdog() -> None:
-    """Turns systemd's watchdog on, and feeds it until cancelled. A unit's WatchdogSec= wins.
-
-    Our unit has no WatchdogSec=, which would keep killing an older release after a rollback.
-    """
+    """Turns systemd's watchdog on, and feeds it until cancelled. A unit's WatchdogSec= wins."""
     configured = os.environ.get("WATCHDOG_USEC", "")
     timeout_us = (int(configured) if configured.isdecimal() else 0) or _WATCHDOG_US
     while True:

@@ -1,7 +1,6 @@
 """Small JSON files with a checksum, in the member `crc32`.
 
-Releases before 0.12.0 ignore that member, and drop it when they write the file. So a file without
-it is accepted, and a rollback never leaves an outdated checksum behind.
+Releases before 0.12.0 wrote these files without it, so such a file is accepted.
 """
 
 from __future__ import annotations
