@@ -20,7 +20,7 @@ Bytes = bytes | bytearray | memoryview
 
 log = logging.getLogger(__name__)
 
-KEEPALIVE_INTERVAL_S = 5.0
+KEEPALIVE_INTERVAL_S = 2.0  # Node.js hangs up after 5 s of silence, and a busy node is late
 WRITTEN_AT_ONCE_BYTES_MAX = 1024 * 1024
 _PART_BYTES = 256 * 1024
 _PROGRESS_DELAY_S = 0.8  # nobody wants to read about work that was over at once
@@ -124,7 +124,7 @@ class FileReply(abc.ABC):
 
 
 class Liveness:
-    """Sends a git client progress, or a keepalive every 5 s, while its `async with` block runs."""
+    """Sends a git client progress, or else keepalives, while its `async with` block runs."""
 
     def __init__(
         self,
