@@ -6,7 +6,6 @@ Owns the bridge from asyncssh's streams to `Incoming` and `Reply`. Must not know
 from __future__ import annotations
 
 import asyncio
-import hashlib
 from collections.abc import AsyncIterator, Callable
 from typing import Protocol
 
@@ -14,8 +13,11 @@ from quorepo.rpc.common.git_over_ssh import Commands, Sections, read_commands
 from quorepo.rpc.edge.request.reply import Bytes
 from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.storage.errors import InvalidArgument, Unavailable
+from quorepo.storage.git.protocol.pack_end import PackEnd
+from quorepo.storage.objectformat import ObjectFormat
 
 _PAUSE_S_MAX = 3600.0
+_EXTRA_BYTES_MAX = 8  # after a pack, such as a flush; few, because every piece is searched
 _READ_BYTES = 256 * 1024
 # Encrypted at a time, while nothing else happens in this process. 256 KiB and their framing fit.
 _WRITE_BYTES = 288 * 1024
@@ -149,34 +151,17 @@ class Client:
         yield commands
         if not announced.creates:
             return
-        sha256 = b"object-format=sha256" in announced.capabilities
-        end = _PackEnd("sha256" if sha256 else "sha1")
+
+        # git closes its side after the pack, but other clients leave it open and await the report.
+        is_sha256 = b"object-format=sha256" in announced.capabilities
+        end = PackEnd(ObjectFormat.SHA256 if is_sha256 else ObjectFormat.SHA1, _EXTRA_BYTES_MAX)
         piece = self._sections.take_rest() or await self._incoming.read()
         while piece:
             yield piece
-            if end.is_behind(piece):
+            end.feed(piece)
+            if end.extra_bytes() is not None:
                 return
             piece = await self._incoming.read()
-
-
-class _PackEnd:
-    """Detects the end of a streamed pack by its trailer, the hash of all preceding bytes.
-
-    Waiting for EOF is not enough. git closes its side of the stream after the pack, but other
-    clients leave it open and wait for the push's status report.
-    """
-
-    def __init__(self, algorithm: str) -> None:
-        self._hash = hashlib.new(algorithm, usedforsecurity=False)
-        self._tail = b""  # may be the trailer
-
-    def is_behind(self, piece: bytes) -> bool:
-        """Hashes the next piece, and returns whether the pack ends with it."""
-        held = self._tail + piece
-        size = self._hash.digest_size
-        self._hash.update(held[:-size])
-        self._tail = held[-size:]
-        return self._hash.digest() == self._tail
 
 
 async def pieces(streams: Streams) -> AsyncIterator[bytes]:

@@ -122,9 +122,9 @@ def test_a_refused_push_is_reported_as_over_http(
     assert "deletion of the current branch prohibited" in refused.stderr
 
 
-@pytest.mark.parametrize("size", [1, 300_000])
+@pytest.mark.parametrize(("size", "extra"), [(1, b""), (300_000, b""), (1, FLUSH)])
 def test_a_client_that_leaves_its_end_open_gets_its_report(
-    ssh: SshUnderTest, work: WorkTree, path: str, size: int
+    ssh: SshUnderTest, work: WorkTree, path: str, size: int, extra: bytes
 ) -> None:
     """As libgit2, JGit and dulwich do after a pack; git itself closes its end."""
     oid = work.commit("first", {"file": "".join(chr(33 + n * n % 89) for n in range(size))})
@@ -138,7 +138,7 @@ def test_a_client_that_leaves_its_end_open_gets_its_report(
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as client:
         assert client.stdin is not None
         assert client.stdout is not None
-        client.stdin.write(encode(line) + FLUSH + pack)
+        client.stdin.write(encode(line) + FLUSH + pack + extra)
         client.stdin.flush()
         told = client.stdout.read()  # up to the end of the session
         assert client.wait() == 0

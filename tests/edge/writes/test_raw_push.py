@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 from support.edge import EdgeUnderTest, edge_config, running_edge
-from support.git import WorkTree, refs_of
+from support.git import WorkTree, clone, git, refs_of
 from support.raw_http import (
     AUTHORIZATION,
     CAPABILITIES,
@@ -86,7 +86,7 @@ def damaged_packs() -> dict[str, bytes]:
         "another object": pack(blob_entry(b"something else\n")),
         "no objects": pack(),
         "duplicate objects": pack(blob_entry(BLOB), blob_entry(BLOB)),
-        "garbage behind": good + b"garbage",
+        "more garbage behind than is ignored": good + bytes(1025),
         "declared too small": pack(b"\x32" + blob_entry(BLOB)[1:]),
     }
 
@@ -199,6 +199,31 @@ def test_deleting_in_a_repository_that_is_not_there_creates_none(
     answer = push(server, path, commands(f"{ZERO} {ZERO} {TAG_REF}"))
     assert answer.report() == ["unpack ok", f"ok {TAG_REF}"]
     assert not exists(server, path)
+
+
+@pytest.mark.parametrize("extra", [b"0000", b"\n", b"0000\r\n", bytes(1024)], ids=len)
+@pytest.mark.parametrize("size", [10, 300_000])  # in memory, and in a file
+def test_bytes_after_the_pack_are_ignored_as_by_git(server, path, tmp_path, extra, size):
+    content = random.Random(size).randbytes(size)
+    body = commands(f"{ZERO} {blob_id(content)} {TAG_REF}") + pack(blob_entry(content)) + extra
+    assert push(server, path, body).report() == ["unpack ok", f"ok {TAG_REF}"]
+    copy = clone(server.url(path), tmp_path / "copy", "--mirror")
+    assert git("cat-file", "-s", TAG_REF, cwd=copy).stdout == f"{size}\n"
+
+
+def test_an_empty_pack_and_a_flush_create_a_ref(server, path):
+    """As nanogit, the library of Grafana's Git Sync, sends them."""
+    push(server, path, GOOD)
+    body = commands(f"{ZERO} {blob_id(BLOB)} refs/tags/again") + pack() + b"0000"
+    assert push(server, path, body).report() == ["unpack ok", "ok refs/tags/again"]
+
+
+def test_a_client_that_asks_for_no_report_still_gets_its_failures(server, path):
+    body = commands(CREATE, capabilities="") + pack(blob_entry(BLOB))
+    assert b"ERR pack is corrupted" in push(server, path, body[:-1] + b"?").body
+    server.core.answers_lost = 1
+    assert b"ERR the outcome is not known" in push(server, path, body).body
+    assert f"ERR {TAG_REF} was refused".encode() in push(server, path, body).body
 
 
 def test_a_client_without_side_band_gets_a_bare_report(server: EdgeUnderTest, path: str) -> None:
