@@ -58,8 +58,9 @@ class TransferServiceServicer:
 
     def ReceivePack(self, request_iterator, context):
         """A push: what git-receive-pack --stateless-rpc outputs. A ref without a line in the report has an unknown
-        outcome, as does every ref when the stream is interrupted before the report. A push that is retried with
-        its request_id is applied once, and gets the original report.
+        outcome; the report's `unpack` line then says so, and the call ends with OUTCOME_UNKNOWN. The outcome of every ref is
+        unknown when the stream is interrupted before the report. A push that is retried with its request_id is applied once,
+        and gets the original report.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

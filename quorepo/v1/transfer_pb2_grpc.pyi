@@ -45,8 +45,9 @@ class TransferServiceStub:
     """A fetch: what git-upload-pack --stateless-rpc outputs."""
     ReceivePack: _grpc.StreamStreamMultiCallable[_transfer_pb2.ReceivePackRequest, _transfer_pb2.ReceivePackResponse]
     """A push: what git-receive-pack --stateless-rpc outputs. A ref without a line in the report has an unknown
-    outcome, as does every ref when the stream is interrupted before the report. A push that is retried with
-    its request_id is applied once, and gets the original report.
+    outcome; the report's `unpack` line then says so, and the call ends with OUTCOME_UNKNOWN. The outcome of every ref is
+    unknown when the stream is interrupted before the report. A push that is retried with its request_id is applied once,
+    and gets the original report.
     """
 
 @_typing.type_check_only
@@ -56,8 +57,9 @@ class TransferServiceAsyncStub(TransferServiceStub):
     """A fetch: what git-upload-pack --stateless-rpc outputs."""
     ReceivePack: _aio.StreamStreamMultiCallable[_transfer_pb2.ReceivePackRequest, _transfer_pb2.ReceivePackResponse]  # type: ignore[assignment]
     """A push: what git-receive-pack --stateless-rpc outputs. A ref without a line in the report has an unknown
-    outcome, as does every ref when the stream is interrupted before the report. A push that is retried with
-    its request_id is applied once, and gets the original report.
+    outcome; the report's `unpack` line then says so, and the call ends with OUTCOME_UNKNOWN. The outcome of every ref is
+    unknown when the stream is interrupted before the report. A push that is retried with its request_id is applied once,
+    and gets the original report.
     """
 
 class TransferServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -76,8 +78,9 @@ class TransferServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_transfer_pb2.ReceivePackResponse], _abc.AsyncIterator[_transfer_pb2.ReceivePackResponse]]:
         """A push: what git-receive-pack --stateless-rpc outputs. A ref without a line in the report has an unknown
-        outcome, as does every ref when the stream is interrupted before the report. A push that is retried with
-        its request_id is applied once, and gets the original report.
+        outcome; the report's `unpack` line then says so, and the call ends with OUTCOME_UNKNOWN. The outcome of every ref is
+        unknown when the stream is interrupted before the report. A push that is retried with its request_id is applied once,
+        and gets the original report.
         """
 
 def add_TransferServiceServicer_to_server(servicer: TransferServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

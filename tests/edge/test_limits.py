@@ -110,7 +110,7 @@ def test_a_pack_beyond_a_limit_is_refused_by_its_name(
     answer = push(server, path, commands(f"{ZERO} {oid.hex()} refs/tags/x") + pack)
     first, second = answer.report()
     assert f"limits.{key} is {NARROW[key]}" in first
-    assert second == "ng refs/tags/x unpacker error"
+    assert second == f"ng refs/tags/x unpacker error: {first.removeprefix('unpack ')}"
     assert b"refs/tags" not in advertised(server, path)
 
 

@@ -19,6 +19,7 @@ from quorepo.storage.git.builder.selector import select_objects
 from quorepo.storage.git.objects.pack_entries import encode_header
 from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.git.protocol.pktline import FLUSH, encode, read_all
+from quorepo.storage.git.protocol.receive_pack import Ng, Ok, Unknown, parse_report
 from quorepo.storage.git.tables.commit_reader import CommitReader
 from quorepo.storage.git.tables.walk import commits_between
 from quorepo.storage.limits import StorageLimits
@@ -28,6 +29,7 @@ from quorepo.storage.verify.fsck_policy import FsckPolicy
 from quorepo.storage.verify.ingest import ingest_bytes
 from quorepo.types import RefChange
 
+_LEFT_TO_THE_API = (ATOMIC_FAILURE, DELETE_CURRENT, HIDDEN_REF)
 _TIMEOUT_S = 6 * 3600.0
 
 
@@ -120,24 +122,23 @@ class ObjectPush:
             write_pack(file, selection, PackForm(is_thin=bool(self._common)))
         transfers = self._client.transfers
         report = transfers.receive_pack(self._plan.path, self._body, timeout_s=_TIMEOUT_S)
-        return _accepted(b"".join(report), len(changes))
+        return _accepted(b"".join(report), [change.name for change in changes])
 
 
-def _accepted(report: bytes, count: int) -> set[bytes]:
+def _accepted(answer: bytes, names: Sequence[bytes]) -> set[bytes]:
     """Returns the refs that a push changed. Raises for a refusal that the API would give too."""
-    done, refused = set(), 0
-    for line in read_all(report):
-        word, _, rest = (line if isinstance(line, bytes) else b"").rstrip(b"\n").partition(b" ")
-        detail = rest.decode("utf-8", "backslashreplace")
-        if word == b"ok":
-            done.add(rest)
-        elif word == b"ng":
-            name, _, reason = detail.partition(" ")
-            if reason not in (ATOMIC_FAILURE, DELETE_CURRENT, HIDDEN_REF):
-                raise Rejected(f"the cluster refused {name}: {reason}")
-            refused += 1
-        elif word and detail != "ok":
-            raise Rejected(f"the cluster refused the push: {detail}")
-    if len(done) + refused < count:
+    lines = [line for line in read_all(answer) if isinstance(line, bytes)]
+    if lines and lines[0].startswith(b"ERR "):  # the node refused the list of commands
+        raise Rejected(f"the cluster refused the push: {lines[0][4:].decode(errors='replace')}")
+    report = parse_report(lines, names)
+
+    # Before any refusal, because the refusal of one ref says nothing about the others.
+    if any(isinstance(status, Unknown) for _name, status in report.statuses):
         raise OutcomeUnknown("the outcome of the push is not known")
-    return done
+    if report.unpack != "ok":
+        raise Rejected(f"the cluster refused the push: {report.unpack}")
+    for name, status in report.statuses:
+        if isinstance(status, Ng) and status.reason not in _LEFT_TO_THE_API:
+            shown = name.decode("utf-8", "backslashreplace")
+            raise Rejected(f"the cluster refused {shown}: {status.reason}")
+    return {name for name, status in report.statuses if isinstance(status, Ok)}

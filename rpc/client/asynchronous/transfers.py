@@ -80,8 +80,8 @@ class Transfers:
     ) -> AsyncIterator[bytes]:
         """The answer to a push, in chunks: git's report, when the capabilities ask for one.
 
-        A refused ref and a bad pack are part of the report. A ref without a line in it has an
-        outcome that is not known: push again with the same `request_id`, and it is done once.
+        A refused ref and a bad pack are part of the report. If a ref's outcome is unknown, it has
+        no line there, and OutcomeUnknown is raised after the report.
         Nothing is pushed before the first chunk is asked for. Reads of this client are linearizable
         for the repository from then on.
 

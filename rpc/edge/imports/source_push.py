@@ -12,6 +12,7 @@ from quorepo.rpc.edge.imports.source_client import SourceClient
 from quorepo.rpc.edge.imports.source_common import Failed, connections, in_one_line
 from quorepo.rpc.edge.imports.source_messages import PushListing, PushVerdicts, SendPush, Terms
 from quorepo.storage.git.protocol.pktline import FLUSH, encode, read_all
+from quorepo.storage.git.protocol.receive_pack import Ng, Unknown, parse_report
 
 _REPORT_BYTES_MAX = 8 * 1024 * 1024
 _PIECE_BYTES = 256 * 1024
@@ -36,18 +37,27 @@ def send_push(terms: Terms, push: SendPush) -> PushVerdicts:
     """Sends a push, and returns the remote's verdict on each ref. Raises Failed."""
     client = _client(terms)
     with client.translated():
-        report = _post(client, push)
+        answer = _post(client, push)
         messages = b""
         if "side-band-64k" in push.capabilities:
-            report, messages = _split_bands(report)
-        verdicts, unpack_errors = _parse_report(terms, report)
+            answer, messages = _split_bands(answer)
+        report = parse_report(_packets(answer), (name for name, _old, _new in push.commands))
 
-    said = in_one_line(terms, b" ".join([messages, *unpack_errors]))
-    names = [name for name, _old, _new in push.commands]
-    if not verdicts.keys() >= set(names):
-        why = said or "no reason given"
-        raise Failed("SourceFailed", f"the remote did not report which refs it changed: {why}")
-    return PushVerdicts([verdicts[name] for name in names], said)
+    unpack_error = b"" if report.unpack == "ok" else report.unpack.encode()
+    if unpack_error not in messages:
+        messages += b" " + unpack_error
+    said = in_one_line(terms, messages)
+
+    refused = []
+    for _name, status in report.statuses:
+        if isinstance(status, Unknown):
+            why = said or "no reason given"
+            raise Failed("SourceFailed", f"the remote did not report which refs it changed: {why}")
+        if isinstance(status, Ng):
+            refused.append(in_one_line(terms, status.reason.encode()) or "no reason given")
+        else:
+            refused.append("")
+    return PushVerdicts(refused, said)
 
 
 def _client(terms: Terms) -> SourceClient:
@@ -80,22 +90,6 @@ def _split_bands(answer: bytes) -> tuple[bytes, bytes]:
     report = b"".join(packet[1:] for packet in packets if packet[0] == 1)
     messages = b"".join(packet[1:] for packet in packets if packet[0] != 1)
     return report, messages
-
-
-def _parse_report(terms: Terms, report: bytes) -> tuple[dict[bytes, str], list[bytes]]:
-    """Returns why each ref was refused (empty: accepted), and any errors about the pack."""
-    verdicts = {}
-    unpack_errors = []
-    for line in _packets(report):
-        verdict, _, rest = line.rstrip(b"\n").partition(b" ")
-        name, _, reason = rest.partition(b" ")
-        if verdict == b"ok":
-            verdicts[name] = ""
-        elif verdict == b"ng":
-            verdicts[name] = in_one_line(terms, reason) or "no reason given"
-        elif verdict == b"unpack" and rest != b"ok":
-            unpack_errors.append(rest)
-    return verdicts, unpack_errors
 
 
 def _packets(body: bytes) -> list[bytes]:

@@ -1,7 +1,4 @@
-"""Collects the status of each ref of a push, and encodes git's report.
-
-Must not know how it came about.
-"""
+"""Collects the status of each ref of a push, and encodes git's report."""
 
 from __future__ import annotations
 
@@ -11,8 +8,10 @@ from collections.abc import Sequence
 from quorepo.rpc.edge.callbacks.callback_sender import CallbackFailed
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.request.slots import NotAcceptingWork
+from quorepo.storage.certainty import without_conclusion
 from quorepo.storage.errors import DamagedPack, QuorepoError, StorageFull, Unavailable
 from quorepo.storage.git.protocol.receive_pack import (
+    Ng,
     Ok,
     PushCapabilities,
     PushReport,
@@ -21,6 +20,8 @@ from quorepo.storage.git.protocol.receive_pack import (
     push_progress,
     report_status,
 )
+
+_UNPACKER_ERROR = "unpacker error"  # git's words for refs whose pack was refused
 
 
 def is_fault(error: QuorepoError) -> bool:
@@ -48,6 +49,19 @@ class PushOutcome:
         """Gives this outcome to all refs that are still open."""
         for position in self.open():
             self.statuses[position] = status
+
+    def refuse_pack(self, cause: str) -> None:
+        """Refuses all open refs, because their pack was refused."""
+        self.unpack = cause
+        if positions := self.open():
+            # isomorphic-git shows only the refs' reasons. One suffices, and keeps the report small.
+            self.statuses[positions[0]] = Ng(f"{_UNPACKER_ERROR}: {cause}")
+        self.settle(Ng(_UNPACKER_ERROR))
+
+    def mark_unknown(self, cause: str) -> None:
+        """Marks the outcome of all open refs as unknown."""
+        self.unpack = without_conclusion(cause)
+        self.settle(Unknown())
 
     def result_label(self, error: QuorepoError | None) -> str:
         """Returns the result's label for metrics and the log.

@@ -1,4 +1,4 @@
-"""receive-pack: parses the commands of a push, and encodes its status report.
+"""receive-pack: parses the commands of a push, and encodes and parses its status report.
 
 Owns the grammar of the command list (git's Documentation/gitprotocol-pack.txt, "Reference Update
 Request") and of the report. Decides nothing about refs: compare-and-swap, conflicts and
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import binascii
 from binascii import unhexlify
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from urllib.parse import unquote
 
@@ -27,6 +27,8 @@ from quorepo.storage.objectformat import ObjectFormat
 
 # An empty frame that keeps the connection alive while a pack is verified; git sends the same.
 KEEPALIVE = b"0005\x01"
+
+_NAMED_MAX = 10  # refs in a sentence
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,8 +84,9 @@ RefStatus = Ok | Ng | Unknown
 
 @dataclass(frozen=True)
 class PushReport:
-    """The outcome of a push: `unpack` is "ok" or why the pack was refused, then one status per
-    command.
+    """The outcome of a push, with one status per command.
+
+    `unpack` is "ok", or why the pack was refused, or why some refs are `Unknown`.
     """
 
     unpack: str
@@ -233,23 +236,77 @@ class ReceivePackParser:
 
 
 def report_status(report: PushReport, capabilities: PushCapabilities) -> bytes:
-    """The end of a push's answer: the report if the client wants one, framed if it has side-band.
+    """Encodes the end of a push's answer: the report, framed if the client has a side-band.
 
     Versions 1 and 2 of the report differ in option lines only, for refs that the server stored
     under other names than commanded, which does not happen here.
     """
-    body = b""
-    if capabilities.report_status or capabilities.report_status_v2:
-        packets = [encode(b"unpack " + _one_line(report.unpack) + b"\n")]
-        for name, status in report.statuses:
-            if isinstance(status, Ok):
-                packets.append(encode(b"ok " + name + b"\n"))
-            elif isinstance(status, Ng):
-                packets.append(encode(b"ng " + name + b" " + _one_line(status.reason) + b"\n"))
-        body = b"".join(packets) + FLUSH
-    if capabilities.side_band_64k:
-        return sideband(body, BAND_PACK, PACKET_BYTES_MAX) + FLUSH
-    return body
+    error = _error_of(report)
+    if not (capabilities.report_status or capabilities.report_status_v2):
+        # Such a client takes silence for success.
+        if error := error or _first_refusal(report):
+            return _encode_error(error, capabilities)
+        return FLUSH if capabilities.side_band_64k else b""
+
+    packets = [encode(b"unpack " + (error or b"ok") + b"\n")]
+    for name, status in report.statuses:
+        if isinstance(status, Ok):
+            packets.append(encode(b"ok " + name + b"\n"))
+        elif isinstance(status, Ng):
+            packets.append(encode(b"ng " + name + b" " + _one_line(status.reason) + b"\n"))
+    body = b"".join(packets) + FLUSH
+    if not capabilities.side_band_64k:
+        return body
+
+    # libgit2 drops the text of the `unpack` line, but raises that of the error band.
+    end = _encode_error(error, capabilities) if error else FLUSH
+    return sideband(body, BAND_PACK, PACKET_BYTES_MAX) + end
+
+
+def _error_of(report: PushReport) -> bytes:
+    """Returns the error of the whole push, or b"" if the refs' own lines say everything.
+
+    An `Unknown` ref is such an error, because go-git, libgit2 and dulwich take a missing line for
+    a success, and every client takes `ng` for a refusal.
+    """
+    unknown = [name for name, status in report.statuses if isinstance(status, Unknown)]
+    if not unknown:
+        return b"" if report.unpack == "ok" else _one_line(report.unpack)
+
+    names = ", ".join(map(_shown, unknown[:_NAMED_MAX]))
+    if len(unknown) > _NAMED_MAX:
+        names += f" and {len(unknown) - _NAMED_MAX} more"
+    cause = "the outcome is not known" if report.unpack == "ok" else report.unpack
+    advice = f"{names} may have been applied, and it is safe to repeat the push"
+    # isomorphic-git leaves the first line out of its message, and shows this one as a ref's.
+    return _one_line(cause) + b"\n - " + _one_line(advice)
+
+
+def _first_refusal(report: PushReport) -> bytes:
+    """Returns a sentence about the first refused ref, or b"" if there is none."""
+    for name, status in report.statuses:
+        if isinstance(status, Ng):
+            return _one_line(f"{_shown(name)} was refused: {status.reason}")
+    return b""
+
+
+def parse_report(lines: Iterable[bytes], names: Iterable[bytes]) -> PushReport:
+    """Parses the pkt-lines of a status report, for a push of the refs `names`.
+
+    Only a ref's own line decides: without one it is `Unknown`, whatever `unpack` says.
+    """
+    unpack = ""
+    found: dict[bytes, RefStatus] = {}
+    for line in lines:
+        word, _, rest = line.rstrip(b"\n").partition(b" ")
+        name, _, reason = rest.partition(b" ")
+        if word == b"unpack":
+            unpack = rest.decode("utf-8", "replace")
+        elif word == b"ok":
+            found[name] = Ok()
+        elif word == b"ng":
+            found[name] = Ng(reason.decode("utf-8", "replace"))
+    return PushReport(unpack, [(name, found.get(name, Unknown())) for name in names])
 
 
 def push_progress(text: str, capabilities: PushCapabilities) -> bytes:
@@ -263,10 +320,13 @@ def push_progress(text: str, capabilities: PushCapabilities) -> bytes:
 
 def push_error(message: str, capabilities: PushCapabilities) -> bytes:
     """Encodes an error that fails the whole push, in place of a report. git prints it."""
+    return _encode_error(_one_line(message), capabilities)
+
+
+def _encode_error(error: bytes, capabilities: PushCapabilities) -> bytes:
     if not capabilities.side_band_64k:
-        return encode(b"ERR " + _one_line(message)) + FLUSH
-    text = _one_line(message) + b"\n"
-    return sideband(text, BAND_ERROR, PACKET_BYTES_MAX) + FLUSH
+        return encode(b"ERR " + error) + FLUSH
+    return sideband(error + b"\n", BAND_ERROR, PACKET_BYTES_MAX) + FLUSH
 
 
 def _format_of(oid: bytes) -> ObjectFormat:

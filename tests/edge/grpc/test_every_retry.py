@@ -432,6 +432,4 @@ def test_a_retry_expires_after_log_time_was_set_back(api, client, prepare):
             reasons[call.method] = str(invoke(api.channel, TOKEN, call))
         except grpc.RpcError as error:
             reasons[call.method] = Refused(error).info.reason
-    # A push reports an unknown outcome by giving its ref no status.
-    assert r"unpack ok\n0000" in reasons.pop("TransferService/ReceivePack")
     assert not {name: text for name, text in reasons.items() if "OUTCOME_UNKNOWN" not in text}

@@ -305,7 +305,8 @@ def test_a_push_that_is_repeated_is_done_once_and_answered_as_the_first_time(
     both = (CREATE, f"{'1' * 40} {blob_id(BLOB)} {stale}")
     body = commands(*both) + pack(blob_entry(BLOB))
     api.under_test.core.answers_lost = 1
-    assert push_as(api, request_id, path, body)[1] is None
+    with pytest.raises(Refused, match="the outcome is not known"):
+        push_as(api, request_id, path, body)
     first = push_as(api, request_id, path, body)
     assert first[0][:2] == ["unpack ok", f"ok {TAG_REF}"]
     assert first[0][2].startswith(f"ng {stale} ")
@@ -449,11 +450,21 @@ def test_a_push_that_is_being_served_is_answered_before_the_server_ends(tmp_path
             stopping.result(60)
 
 
-def test_an_outcome_that_is_not_known_is_a_ref_without_a_line(api: Api, path: str) -> None:
+def test_an_unknown_outcome_fails_the_call(api: Api, path: str) -> None:
     api.under_test.core.answers_lost = 1
-    lines = report(push(api, path, commands(CREATE) + pack(blob_entry(BLOB))))
-    assert lines == ["unpack ok"]
+    with pytest.raises(Refused) as failure:
+        push(api, path, commands(CREATE) + pack(blob_entry(BLOB)))
+    assert failure.value.info.reason == "OUTCOME_UNKNOWN"
     assert refs_of(api.under_test.url(path)) == {TAG_REF: blob_id(BLOB)}
+
+
+def test_git_learns_of_an_unknown_outcome_through_the_api(api: Api, work: WorkTree, path: str):
+    work.commit("first")
+    api.under_test.core.transactions_lost = 1
+    unknown = Through(api).git("push", address(path), "main", cwd=work.path, check=False)
+    assert unknown.returncode != 0
+    assert "[remote failure]" in unknown.stderr
+    assert "refs/heads/main may have been applied" in unknown.stderr
 
 
 def test_a_client_that_never_reads_holds_bounded_memory(

@@ -203,6 +203,14 @@ def test_a_slow_lfs_upload_succeeds_only_if_it_is_stored(pair, client, path, mon
     assert there.follow(there.link("upload", b"other"), b"other", **old_mirror).status == 200
 
 
+def test_an_unknown_outcome_at_another_quorepo_is_neither_success_nor_refusal(pair, client):
+    client.repositories.create(f"{pair.path}-copy", object_format="sha1")
+    pair.node.core.transactions_lost = 1
+    with pytest.raises(SourceFailed, match="did not report which refs it changed") as failure:
+        pair.send(f"http://{pair.node.address}/{pair.path}-copy", f"Bearer {TOKEN}")
+    assert failure.value.message.count("refs/heads/main may have been applied") == 1
+
+
 def test_a_mirror_to_itself_undoes_nothing(pair):
     node = pair.node
     old = node.do(node.edge.reads.open(pair.path))

@@ -222,7 +222,7 @@ def test_a_lost_answer_is_unknown_and_pushing_again_is_harmless(
     unknown = work.git("push", server.url(path), "main", check=False)
     assert unknown.returncode != 0
     assert "remote failed to report status" in unknown.stderr
-    assert "the outcome of this push is not known for refs/heads/main" in unknown.stderr
+    assert "refs/heads/main may have been applied, and it is safe to repeat" in unknown.stderr
     assert "[remote rejected]" not in unknown.stderr
     again = work.git("push", server.url(path), "main")
     assert "up-to-date" in again.stderr

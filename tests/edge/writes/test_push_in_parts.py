@@ -7,10 +7,11 @@ import hashlib
 from collections.abc import Callable, Iterator
 from typing import Any
 
+import grpc
 import pytest
 from support.edge import TOKEN
 from support.git import WorkTree, git, refs_of
-from support.grpc_api import Api, serving_api
+from support.grpc_api import Api, Refused, serving_api
 from support.maintenance import run_maintenance
 from support.raw_http import CAPABILITIES, ZERO, blob_entry, blob_id, commands, pack, packets
 
@@ -76,7 +77,14 @@ def report(api: Api, path: str, body: bytes, request_id: str = "") -> list[str]:
     answers = stub.ReceivePack(
         requests, metadata=(("authorization", f"Bearer {TOKEN}"),), timeout=60
     )
-    frames = packets(b"".join(answer.chunk for answer in answers))
+    received = b""
+    try:
+        for answer in answers:
+            received += answer.chunk
+    except grpc.RpcError as error:
+        if Refused(error).info.reason != "OUTCOME_UNKNOWN":
+            raise
+    frames = packets(received)
     banded = b"".join(frame[1:] for frame in frames if frame is not None and frame[:1] == b"\1")
     if not banded:  # an error that no report can express
         return [frame[1:].decode() for frame in frames if frame is not None and frame[:1] == b"\3"]

@@ -99,8 +99,10 @@ def test_a_bad_pack_is_refused_and_leaves_no_trace(
     assert answer.status == 200
     first, second = answer.report()
     assert first.startswith("unpack ")
-    assert first != "unpack ok"
-    assert second == f"ng {TAG_REF} unpacker error"
+    cause = first.removeprefix("unpack ")
+    assert cause != "ok"
+    assert second == f"ng {TAG_REF} unpacker error: {cause}"
+    assert answer.bands()[3].decode() == f"{cause}\n"
     assert not exists(server, path)
     assert list(server.edge.states.layout(1).repositories.iterdir()) == [
         p for p in server.edge.states.layout(1).repositories.iterdir() if p.name.endswith(".git")
@@ -308,7 +310,7 @@ def test_an_unexpected_failure_is_reported_and_the_connection_kept(
     monkeypatch.setattr(server.edge.workers, "run", broken)
     answer = push(server, path, GOOD)
     assert answer.report()[0].startswith("unpack internal error")
-    assert answer.report()[1] == f"ng {TAG_REF} unpacker error"
+    assert answer.report()[1].startswith(f"ng {TAG_REF} unpacker error: internal error")
     assert "a bug" not in str(answer.body)
 
 
@@ -317,8 +319,8 @@ def test_an_unexpected_failure_after_the_proposal_is_unknown(
 ) -> None:
     monkeypatch.setattr("quorepo.rpc.edge.writes.push_parts.Ok", lambda: 1 / 0)
     answer = push(server, path, GOOD)
-    assert answer.report() == ["unpack ok"]
-    assert b"not known" in answer.bands()[2]
+    (error,) = answer.report()
+    assert f"{TAG_REF} may have been applied" in error
 
 
 def test_a_client_that_goes_away_before_the_proposal_stops_the_push(

@@ -3,6 +3,7 @@
 import asyncio
 import hashlib
 import random
+import re
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 
@@ -45,9 +46,9 @@ def together(monkeypatch):
 
 
 def sending(server, path, name, oid, packed):
-    """A push of one new tag, which returns the last line of its report."""
+    """A push of one new tag, which returns the last line of its report, without a pack's fault."""
     body = commands(f"{ZERO} {oid} refs/tags/{name}") + packed
-    return lambda: push(server, path, body).report()[-1]
+    return lambda: re.sub("(?<=unpacker error): .*", "", push(server, path, body).report()[-1])
 
 
 def blob(server, path, name, content=None):
@@ -271,7 +272,10 @@ def test_a_later_refusal_is_certain_only_if_the_shared_entry_was_refused(
     monkeypatch.setattr(server.core, "propose", failing)
     told = together(server, blob(server, app, "a"), blob(server, app, "b"))
     refused = ["ng refs/tags/a no leader", "ng refs/tags/b no leader"]
-    assert told == (["unpack ok"] * 2 if is_applied else refused)
+    if is_applied:
+        assert ["may have been applied" in line for line in told] == [True, True]
+    else:
+        assert told == refused
 
 
 def test_after_a_prune_each_push_is_verified_again(server, app, together):

@@ -1,7 +1,7 @@
 """Builds and parses the messages of git's protocol (version 0) that the check uses. Does no I/O.
 
 dulwich's parsers of refs and reports accept an empty answer. The check would take that for a stale
-read, so it parses these two itself.
+read, so it uses neither.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from dulwich.pack import PackData, PackInflater, write_pack_header, write_pack_o
 
 from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.git.protocol import pktline
+from quorepo.storage.git.protocol.receive_pack import Ng, Unknown, parse_report
 
 _FILE_BYTES_MAX = 500_000  # below the usual rules for a file's size
 # dulwich reports some kinds of damage with AssertionError.
@@ -62,14 +63,12 @@ def make_push(ref: bytes, parent: bytes, size_bytes: int) -> tuple[bytes, bytes]
 
 def check_report(answer: bytes, ref: bytes) -> None:
     """Raises RequestFailed unless the answer acknowledges the push to `ref`."""
-    report, messages = _split_bands(answer)
-    for line in _lines(report):
-        status, _, rest = line.rstrip().partition(b" ")
-        if (status, rest) == (b"ok", ref):
-            return
-        if status == b"ng":
-            raise Refused(excerpt(rest.removeprefix(ref) + b" " + messages))
-    raise RequestFailed(f"the answer has no status for the push {excerpt(messages)}".rstrip())
+    report, messages, error = _split_bands(answer)
+    ((_ref, status),) = parse_report(_lines(report), [ref]).statuses
+    if isinstance(status, Ng):
+        raise Refused(excerpt(status.reason.encode() + b" " + messages))
+    if isinstance(status, Unknown):
+        raise RequestFailed(excerpt(error or b"the answer has no status for the push " + messages))
 
 
 def parse_refs(advertisement: bytes) -> dict[bytes, bytes]:
@@ -91,7 +90,9 @@ def make_fetch(wants: list[bytes], haves: Iterable[bytes]) -> bytes:
 
 def check_pack(answer: bytes, commits: set[bytes]) -> None:
     """Raises RequestFailed unless the answer to a fetch has these commits with all their files."""
-    pack, messages = _split_bands(answer)
+    pack, messages, failure = _split_bands(answer)
+    if failure:
+        raise RequestFailed(excerpt(messages + failure))
     if not pack or not answer.endswith(pktline.FLUSH):
         raise RequestFailed(f"the fetch ended early {excerpt(messages)}".rstrip())
     links: dict[bytes, list[bytes]] = {}
@@ -128,10 +129,11 @@ def _lines(answer: bytes) -> list[bytes]:
     return lines
 
 
-def _split_bands(answer: bytes) -> tuple[bytes, bytes]:
-    """Returns the data of an answer, and its messages for people."""
+def _split_bands(answer: bytes) -> tuple[bytes, bytes, bytes]:
+    """Returns the data of an answer, its messages for people, and its error."""
     lines = _lines(answer)
-    messages = b"".join(line[1:] for line in lines if line[:1] in (b"\2", b"\3"))
-    if any(line.startswith(b"\3") for line in lines):
-        raise RequestFailed(excerpt(messages))
-    return b"".join(memoryview(line)[1:] for line in lines if line[:1] == b"\1"), messages
+    data, messages, error = (
+        b"".join(memoryview(line)[1:] for line in lines if line[:1] == band)
+        for band in (b"\1", b"\2", b"\3")
+    )
+    return data, messages, error

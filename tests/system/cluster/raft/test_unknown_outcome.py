@@ -47,10 +47,10 @@ def test_push_that_reached_only_the_leaders_log_is_reported_as_unknown(
         if "no leader" not in answer:
             break
         eventually(lambda: git("ls-remote", demo.url("n1", path), check=False).returncode == 0)
-    assert "unpack ok" in answer
-    assert f"ok {topic}" not in answer.replace("unpack ok", "")
+    assert "unpack ok" not in answer
+    assert f"ok {topic}" not in answer
     assert f"ng {topic}" not in answer
-    assert "not known" in answer, "side-band 2 explains it"
+    assert f"{topic} may have been applied" in answer
 
     # The same request again: whatever became of the first one, the ref is gone afterwards.
     def repeated() -> bool:

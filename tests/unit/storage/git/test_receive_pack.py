@@ -22,6 +22,7 @@ from quorepo.storage.git.protocol.receive_pack import (
     ReceivePackParser,
     RefCommand,
     Unknown,
+    parse_report,
     push_error,
     push_progress,
     report_status,
@@ -194,24 +195,43 @@ def test_fuzzed_commands_raise_only_our_errors(stream: bytes, mutate: int) -> No
             pass
 
 
-def test_report_leaves_out_what_is_unknown() -> None:
-    report = PushReport(
-        "ok",
-        [
-            (b"refs/heads/a", Ok()),
-            (b"refs/heads/b", Ng("stale info: expected\n1, is 2")),
-            (b"refs/heads/c", Unknown()),
-        ],
-    )
+DECIDED = [(b"refs/heads/a", Ok()), (b"refs/heads/b", Ng("stale info: expected\n1, is 2"))]
+DECIDED_LINES = [b"ok refs/heads/a\n", b"ng refs/heads/b stale info: expected 1, is 2\n"]
+FRAMED = PushCapabilities(report_status_v2=True, side_band_64k=True)
+
+
+def test_a_refused_ref_is_no_error_of_the_whole_push() -> None:
+    report = PushReport("ok", DECIDED)
     bare = report_status(report, PushCapabilities(report_status=True))
-    lines = [
-        b"unpack ok\n",
-        b"ok refs/heads/a\n",
-        b"ng refs/heads/b stale info: expected 1, is 2\n",
-    ]
-    assert list(read_all(bare)) == [*lines, Marker.FLUSH]
-    framed = report_status(report, PushCapabilities(report_status_v2=True, side_band_64k=True))
-    assert list(read_all(framed)) == [b"\x01" + bare, Marker.FLUSH]
+    assert list(read_all(bare)) == [b"unpack ok\n", *DECIDED_LINES, Marker.FLUSH]
+    assert list(read_all(report_status(report, FRAMED))) == [b"\x01" + bare, Marker.FLUSH]
+
+
+def test_an_unknown_ref_has_no_line_and_is_an_error_of_the_whole_push() -> None:
+    report = PushReport("no\nleader", [*DECIDED, (b"refs/heads/c", Unknown())])
+    error = b"no leader\n - refs/heads/c may have been applied, and it is safe to repeat the push\n"
+    bare = report_status(report, PushCapabilities(report_status=True))
+    assert list(read_all(bare)) == [b"unpack " + error, *DECIDED_LINES, Marker.FLUSH]
+    framed = report_status(report, FRAMED)
+    assert list(read_all(framed)) == [b"\x01" + bare, b"\x03" + error, Marker.FLUSH]
+
+
+def test_many_unknown_refs_with_long_names_keep_the_advice() -> None:
+    unknown = [(b"refs/heads/%01000d" % number, Unknown()) for number in range(5000)]
+    error, _flush = read_all(report_status(PushReport("ok", unknown), PushCapabilities(True)))
+    assert error.endswith(b"4990 more may have been applied, and it is safe to repeat the push\n")
+
+
+@pytest.mark.parametrize("unpack", [b"ok", b"no leader"])
+def test_a_parsed_ref_without_a_line_is_unknown(unpack: bytes) -> None:
+    names = [b"refs/heads/a", b"refs/heads/b", b"refs/heads/c"]
+    report = parse_report([b"unpack %s\n" % unpack, *DECIDED_LINES], names)
+    statuses = [Ok(), Ng("stale info: expected 1, is 2"), Unknown()]
+    assert report == PushReport(unpack.decode(), list(zip(names, statuses, strict=True)))
+
+
+def test_success_is_silent_for_a_client_that_wants_no_report() -> None:
+    report = PushReport("ok", DECIDED[:1])
     assert report_status(report, PushCapabilities()) == b""
     assert report_status(report, PushCapabilities(side_band_64k=True)) == FLUSH
 
