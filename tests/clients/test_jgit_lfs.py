@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 from support.edge import TOKEN
 from support.git import ENVIRONMENT, WorkTree, refs_of
-from support.levels import raise_level
 from support.lfs_http import Lfs
 from support.lfs_pointers import pointer
 from support.other_clients import installed
@@ -25,7 +24,6 @@ FILTER = """[filter "lfs"]
 @pytest.fixture(scope="module")
 def ssh(tmp_path_factory):
     with running_ssh(tmp_path_factory.mktemp("node")) as server:
-        raise_level(server.server)
         yield server
 
 

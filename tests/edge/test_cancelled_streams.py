@@ -21,7 +21,6 @@ from support.api.api_writes import all_methods
 from support.edge import TOKEN
 from support.git import WorkTree
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.raw_http import packet
 from support.ssh import make_key, needs_openssh, ssh_command
 from support.waiting import PATIENCE_S, eventually
@@ -73,7 +72,6 @@ def api(request, tmp_path_factory, work):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(fronts.VARIABLE, request.param)
         with serving_api(folder / "data", **sections) as api:
-            raise_level(api.under_test)
             work.git("push", "-q", api.under_test.url(PATH), "main")
             header = {"repository": PATH, "oid_sha256": DIGEST.hex(), "size": len(CONTENT)}
             chunks = [{"chunk": CONTENT[at : at + 2**18]} for at in range(0, len(CONTENT), 2**18)]

@@ -8,7 +8,6 @@ import contextlib
 import dataclasses
 from unittest import mock
 
-from quorepo.cluster.state.levels import LEVEL
 from quorepo.cluster.state.machine.schema.policy_kinds import MIRROR, RULE
 from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.common.tokens import TOKEN_PREFIX, token_digest
@@ -95,9 +94,6 @@ class BareEdge:
         """Within the block, the directory's last read index is too old to rely on."""
         return mock.patch.object(Directory, "is_due", True)
 
-    def raise_level(self):
-        self.apply(DIRECTORY, raise_level={"level": LEVEL})
-
     # ---- repositories
 
     def reserve(self, path):
@@ -163,7 +159,7 @@ def _scope(place):
 
 @contextlib.asynccontextmanager
 async def bare_edge(folder):
-    """Yields a `BareEdge` at the first level. Its directory is never due by the clock."""
+    """Yields a `BareEdge`. Its directory is never due by the clock."""
     config = edge_config(folder / "data")
     core = LaggingCore(config.node.data_dir)
     edge = Edge(config, core, FileUsers({"admin": TOKEN}), mock.Mock(), None)

@@ -14,10 +14,12 @@ from quorepo.cluster.core_calls import BEHIND
 from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.replacements import ReplacementChecks, replacement_of
 from quorepo.cluster.raft.interface import Entry
+from quorepo.cluster.state.levels import LEVEL
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.edge.core_client.client import LfsRequest, Position
 from quorepo.rpc.edge.core_client.rejections import NeededAgain, check_result
+from quorepo.rpc.edge.request.origin import Origin
 from quorepo.storage.disk.inventory import packs_anywhere
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.lfs_files import store_lfs_files
@@ -71,6 +73,8 @@ class FakeCore:
     `ahead_ms`: how far the leader's clock, and so log time, is ahead of this machine's.
     """
 
+    first_level = LEVEL  # of a new state; `support.levels.starting_at` changes it
+
     def __init__(self, data_dir: Path) -> None:
         self.has_leader = True
         self.condition: core_pb2.CoreCondition | None = None
@@ -102,6 +106,21 @@ class FakeCore:
         self._checks = ReplacementChecks(
             self._layouts, _OnDisk(self._layouts), StorageLimits(), self.checked
         )
+
+        if not self._stores[0].applied_index:
+            self._raise_first_level()
+
+    def _raise_first_level(self) -> None:
+        """Raises the level as a first leader does, but in 1970: tests may begin in the past."""
+        command = Origin.new("node:n1", clock_ms=lambda: 1).command()
+        command.raise_level.level = self.first_level
+        data = command.SerializeToString()
+        entry = Entry(group=0, index=1, term=1, time_ms=1, kind="command", data=data)
+
+        (result,) = self._stores[0].apply_batch([entry], _UnsyncedActions(self._layouts[0]))
+        assert result is not None
+        check_result(result)
+        self.entries.append(entry)
 
     async def close(self) -> None:
         await self._checks.close()

@@ -9,7 +9,6 @@ from types import SimpleNamespace
 from urllib.parse import urlsplit
 
 from support.edge import TOKEN
-from support.levels import raise_level
 from support.raw_http import Answer, request
 from support.waiting import PATIENCE_S
 
@@ -79,7 +78,6 @@ class Lfs:
 
 def add_files_and_locks(server, path: str, count: int) -> None:
     """Gives a repository of an edge under test something to list."""
-    raise_level(server)
     lfs = Lfs(server.address, path)
     for number in range(count):
         lfs.upload(b"file %d" % number)

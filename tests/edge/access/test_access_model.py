@@ -4,14 +4,12 @@ import random
 
 import pytest
 from support.access_model import World
-from support.levels import raise_level
 
 
 @pytest.mark.parametrize(
     "seed", [pytest.param(n, marks=[pytest.mark.slow] * (n >= 3)) for n in range(20)]
 )
 def test_the_edge_agrees_with_the_model(api, seed):
-    raise_level(api.under_test)
     world = World(api, random.Random(seed))
     for _ in range(50):
         changed = world.step()

@@ -11,7 +11,6 @@ from support import edge as edge_support
 from support.access import add_user
 from support.edge import TOKEN
 from support.grpc_api import serving_api
-from support.levels import raise_level
 
 import quorepo
 from quorepo.cluster.state.generations import out_of_service_file, state_path
@@ -46,7 +45,6 @@ def flip(data_dir, group, table, text):
 def test_a_flipped_bit_lifts_no_rule_and_enables_no_user(tmp_path, work):
     data = tmp_path / "data"
     with serving(data) as (api, client):
-        raise_level(api.under_test)
         client.repositories.create("app")
         client.rules.set("app", "refs/heads/main", no_force=True)
         user = add_user(api, "write")

@@ -6,7 +6,6 @@ from support.cli import runner
 from support.edge import TOKEN
 from support.git import WorkTree
 from support.grpc_api import serving_api
-from support.levels import raise_level
 
 import quorepo
 from quorepo import errors
@@ -19,7 +18,6 @@ IGNORED = "the trailing slash is ignored"
 @pytest.fixture(scope="module")
 def api(tmp_path_factory):
     with serving_api(tmp_path_factory.mktemp("node") / "data") as api:
-        raise_level(api.under_test)
         yield api
 
 

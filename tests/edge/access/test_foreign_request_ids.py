@@ -11,7 +11,6 @@ from support.access import add_user, unique
 from support.api import once
 from support.api.api_calls import Call, invoke
 from support.edge import TOKEN
-from support.levels import raise_level
 from support.load.operators import ADA
 from support.waiting import meet
 
@@ -30,8 +29,7 @@ CALLS = [name for name in once.CASES if not any(word in name for word in LEFT_OU
 
 @pytest.fixture(scope="module")
 def other(api):
-    """The token of a second admin, on a cluster that has reached this program's level."""
-    raise_level(api.under_test)
+    """The token of a second admin."""
     return add_user(api, "admin").token
 
 

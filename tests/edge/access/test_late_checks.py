@@ -5,7 +5,6 @@ from unittest import mock
 import pytest
 from support.access import add_user, create, grant, outcome, reading, revoke_token
 from support.issuers import Platform
-from support.levels import raise_level
 
 import quorepo
 from quorepo import errors
@@ -16,9 +15,8 @@ from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.storage.errors import PermissionDenied, Unauthenticated, Unavailable
 
 
-@pytest.fixture(scope="module", autouse=True)
+@pytest.fixture(scope="module")
 def node(api):
-    raise_level(api.under_test)
     return api.under_test
 
 

@@ -3,7 +3,6 @@
 import pytest
 from support.access import add_user, grant, mint, rename, unique
 from support.git import git
-from support.levels import raise_level
 
 import quorepo
 from quorepo import errors
@@ -11,11 +10,6 @@ from quorepo.rpc.edge.reads import forks
 from quorepo.v1 import lfs_pb2
 
 MINUTE_MS = 60_000
-
-
-@pytest.fixture(scope="module", autouse=True)
-def _level(api):
-    raise_level(api.under_test)
 
 
 class Repository:

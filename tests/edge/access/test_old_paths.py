@@ -5,7 +5,6 @@ from support.access import add_user, create, delete, grant, listed, rename
 from support.edge import TOKEN
 from support.git import git
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.ssh import needs_openssh, running_ssh, with_key
 
 from quorepo.v1 import ref_pb2, repository_pb2
@@ -14,7 +13,6 @@ from quorepo.v1 import ref_pb2, repository_pb2
 @pytest.fixture(scope="module")
 def api(tmp_path_factory):
     with serving_api(tmp_path_factory.mktemp("node") / "data") as api:
-        raise_level(api.under_test)
         yield api
 
 
@@ -86,7 +84,6 @@ def test_the_old_path_can_be_used_again(api, work, team, moved):
 def test_ssh_tells_the_new_path(tmp_path, work):
     (tmp_path / "node").mkdir()
     with running_ssh(tmp_path / "node") as ssh:
-        raise_level(ssh.server)
         edge, key = ssh.server.edge, with_key(ssh.keys["write"])
         work.commit("first")
         work.git("push", ssh.url("old"), "main", environment=key)

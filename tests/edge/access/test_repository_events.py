@@ -9,7 +9,6 @@ from support.access import add_user, grant, unique
 from support.edge import TOKEN
 from support.git import WorkTree
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.waiting import PATIENCE_S
 
 import quorepo
@@ -25,7 +24,6 @@ RESTORING = f".restoring-{'0' * 12}-{'1' * 12}"
 def api(tmp_path_factory):
     folder = tmp_path_factory.mktemp("node") / "data"
     with serving_api(folder, limits={"refs_per_transaction_max": 3}) as api:
-        raise_level(api.under_test)
         yield api
 
 

@@ -20,7 +20,6 @@ from support.access import (
 )
 from support.edge import TOKEN
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.lfs_http import Lfs
 from support.oidc import AUDIENCE, serving_provider
 from support.webhook_receiver import SECRET, receiving
@@ -37,7 +36,6 @@ from quorepo.storage.errors import PermissionDenied, RepositoryNotFound
 def api(tmp_path_factory):
     callbacks = {"allow_http": True, "allow_private": True}
     with serving_api(tmp_path_factory.mktemp("node") / "data", callbacks=callbacks) as api:
-        raise_level(api.under_test)
         yield api
 
 

@@ -10,10 +10,8 @@ import pytest
 import urllib3
 from support import cli
 from support.access import add_user, mint
-from support.edge import TOKEN
 from support.git import refs_of
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.lfs_http import Lfs
 from support.nodes.manual_pages import chapter
 from support.oidc import serving_provider
@@ -29,12 +27,6 @@ from quorepo.rpc.common.tokens import LOGIN_PATH
 def api(tmp_path_factory):
     callbacks = {"allow_http": True, "allow_private": True}
     with serving_api(tmp_path_factory.mktemp("node") / "data", callbacks=callbacks) as api:
-        with (
-            quorepo.Client(api.under_test.edge.config.listen.grpc, token=TOKEN) as client,
-            pytest.raises(errors.ApiError, match="needs level 14"),
-        ):
-            client.access.add_oidc_issuer("early", "http://127.0.0.1:1", jwks="{}", name_claim="x")
-        raise_level(api.under_test)
         yield api
 
 

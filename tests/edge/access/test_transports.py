@@ -12,7 +12,6 @@ import pytest
 from support.access import add_user, create, mint, reading, revoke_token
 from support.edge import TOKEN
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.lfs_http import Lfs
 from support.raw_http import FETCH_TYPE, PUSH_TYPE, ZERO, commands, pack, packet, request
 from support.ssh import make_key, needs_openssh, ssh_command, with_key
@@ -166,7 +165,6 @@ def test_a_shared_build_outlives_the_token_of_its_first_caller(api, team, work, 
 @pytest.mark.parametrize("end", ["finishes", "revoked", "too late"])
 def test_transfers_outlast_their_token_for_a_while(api, team, work, monkeypatch, end):
     node, oid = api.under_test, work.commit("first")
-    raise_level(node)
     work.git("push", node.url(team), "main")
     user = add_user(api, "write", team)
     token = mint(api, team, user.token, write=True, ttl_s=300)

@@ -8,7 +8,6 @@ from support.access import add_user, create, grant, mint
 from support.callbacks import SECRET
 from support.grpc_api import serving_api
 from support.issuers import Platform
-from support.levels import raise_level
 from support.lfs_http import Lfs
 from support.oidc import AUDIENCE, serving_provider
 from support.waiting import PATIENCE_S
@@ -22,7 +21,6 @@ from quorepo.rpc.edge.grpc.services.access import removal_warnings
 def api(tmp_path_factory):
     callbacks = {"allow_http": True, "allow_private": True}
     with serving_api(tmp_path_factory.mktemp("node") / "data", callbacks=callbacks) as api:
-        raise_level(api.under_test)
         yield api
 
 

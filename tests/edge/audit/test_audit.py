@@ -13,7 +13,6 @@ from support.cli import runner
 from support.edge import TOKEN
 from support.git import refs_of
 from support.grpc_api import push_history, serving_api
-from support.levels import raise_level
 from support.ssh import running_ssh, with_key
 from support.waiting import eventually
 
@@ -31,7 +30,6 @@ def api(tmp_path_factory):
         git={"hidden_refs": ["refs/secret"]},
         callbacks={"allow_http": True, "allow_private": True},
     ) as api:
-        raise_level(api.under_test)
         add_user(api)
         yield api
 

@@ -6,7 +6,6 @@ from support.callbacks import SECRET, serving_hook
 from support.edge import TOKEN
 from support.git import WorkTree
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.ssh import make_key
 
 import quorepo
@@ -26,7 +25,6 @@ def api(tmp_path_factory):
         callbacks={"allow_http": True, "allow_private": True},
         imports={"allow_http": True, "allow_private": True},
     ) as api:
-        raise_level(api.under_test)
         yield api
 
 

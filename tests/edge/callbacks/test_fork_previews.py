@@ -5,7 +5,6 @@ from unittest.mock import Mock
 
 import pytest
 from support.callbacks import YES
-from support.levels import raise_level
 
 from quorepo.rpc.edge.callbacks.previews import PreviewReader
 from quorepo.storage.errors import Unauthenticated
@@ -38,7 +37,6 @@ def test_a_preview_of_a_fork_shows_only_what_the_forks_refs_reached(
 def test_a_callback_is_asked_about_the_chosen_refs_only(
     api, hook, admin, client_of, push, team, app, separate
 ):
-    raise_level(api.under_test)
     push("main", "main:topic")
     seen = []
 

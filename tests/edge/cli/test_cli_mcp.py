@@ -7,7 +7,7 @@ import uuid
 import pytest
 from support.edge import TOKEN
 from support.grpc_api import serving_api
-from support.levels import raise_level
+from support.levels import raise_level, starting_at
 
 from quorepo.types import FileAction, Signature
 
@@ -294,7 +294,7 @@ class TestDuringAnUpgrade:
     @pytest.fixture
     def api(self, tmp_path):
         """A node of its own, because the level concerns all tests."""
-        with serving_api(tmp_path / "data") as api:
+        with starting_at(12), serving_api(tmp_path / "data") as api:
             yield api
 
     async def test_log_follows_a_rename_from_level_13(self, api, client, app):

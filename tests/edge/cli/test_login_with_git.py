@@ -13,7 +13,6 @@ from support import cli
 from support.git import WorkTree, use_ref_files
 from support.git_lfs import NEW, OLD, LfsTree, with_git_lfs
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.nginx import running_nginx, shipped_server
 from support.oidc import DISCOVERY, GITLAB, serving_provider
 from support.other_clients import installed
@@ -28,7 +27,6 @@ from quorepo.rpc.edge.lfs.tokens import TransferTokens
 def api(tmp_path_factory):
     callbacks = {"allow_http": True, "allow_private": True}
     with serving_api(tmp_path_factory.mktemp("node") / "data", callbacks=callbacks) as api:
-        raise_level(api.under_test)
         yield api
 
 

@@ -14,7 +14,6 @@ from support.access import add_user, unique
 from support.edge import TOKEN
 from support.grpc_api import serving_api
 from support.issuers import KEYS
-from support.levels import raise_level
 from support.nodes.manual_pages import chapter
 from support.ssh import make_key
 
@@ -28,7 +27,6 @@ def api(tmp_path_factory):
     allowed = {"allow_http": True, "allow_private": True}
     folder = tmp_path_factory.mktemp("node") / "data"
     with serving_api(folder, imports=allowed, callbacks=allowed) as api:
-        raise_level(api.under_test)
         yield api
 
 

@@ -13,7 +13,6 @@ from support.cli import runner
 from support.edge import TOKEN
 from support.git import WorkTree, clone, git
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.lfs_http import Lfs
 from support.lfs_pointers import pointer
 
@@ -41,7 +40,6 @@ def api(tmp_path_factory):
         git={"hidden_refs": ["refs/secret"]},
         callbacks={"allow_http": True, "allow_private": True},
     ) as api:
-        raise_level(api.under_test)
         yield api
 
 

@@ -12,7 +12,6 @@ from support.access import add_user
 from support.edge import TOKEN
 from support.git import WorkTree
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.pages import Browser
 from support.waiting import eventually
 
@@ -96,7 +95,6 @@ def events(client, count, cursor=b""):
 
 @pytest.mark.usefixtures("tag")
 def test_dry_runs_name_the_forks_of_all_pages(api, client, run, monkeypatch):
-    raise_level(api.under_test)
     monkeypatch.setattr(repository_purge, "_FORKS_MAX", 2)
     paths = [f"team/fork{number}" for number in range(5)]
     for source, path in itertools.pairwise([APP, *paths]):
@@ -186,7 +184,6 @@ def test_cached_answers_go_after_a_purge(api, client, work, tmp_path):
 @pytest.fixture
 def leaked(api, client, work):
     """A force push has taken this commit from APP, but not from its fork."""
-    raise_level(api.under_test)
     work.git("push", api.under_test.url(APP), "main", "main~:refs/heads/merged")
     client.repositories.fork(APP, "forks/app")
     work.git("push", api.under_test.url(APP), "+main~:main", ":merged")
@@ -241,13 +238,6 @@ def test_an_erasure_needs_the_right_to_purge_and_takes_no_grace(api, client, end
     assert "used with --grace" in run(f"repo prune {APP} --erase --yes --grace 1d", False)
     assert "needs --erase" in run(f"repo prune {APP} --dry-run --grace 0", False)
     assert client.commits.get(APP, leaked)
-
-
-@pytest.mark.usefixtures("tag")
-def test_an_erasure_waits_for_level_13(client):
-    with pytest.raises(errors.ApiError, match="option erase needs level 13") as refused:
-        client.repositories.erase(APP)
-    assert refused.value.conclusion == "rejected"
 
 
 def test_a_repeated_erasure_finishes_the_work_and_then_takes_nothing_more(
@@ -327,7 +317,6 @@ def test_only_cursors_before_the_branch_point_go_on(api, client, tag):
 
 
 def test_a_cursor_before_a_rename_that_was_cut_is_refused(api, client, tag):
-    raise_level(api.under_test)
     client.repositories.rename(APP, "team/moved")
     _created, pushed, renamed = events(client, 3)
     node = api.under_test

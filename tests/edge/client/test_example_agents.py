@@ -10,7 +10,6 @@ import pytest
 from support.access import add_user, grant
 from support.edge import TOKEN
 from support.git import ENVIRONMENT, refs_of
-from support.levels import raise_level
 
 import quorepo
 
@@ -20,7 +19,6 @@ STEPS = "".join(f"step {number}\n" for number in range(20))
 
 
 def test_the_example_platform(api, work, path):
-    raise_level(api.under_test)
     endpoint, url = api.under_test.edge.config.listen.grpc, api.under_test.url(path)
     first = work.commit("first", {"README": "first\n"})
     work.git("push", "--quiet", url, "main", "main:private")
@@ -66,7 +64,6 @@ def test_the_example_platform(api, work, path):
 @pytest.fixture
 def example(api, client, work, path, monkeypatch):
     """The example's functions. `main` has notes, and then a workflow with their text instead."""
-    raise_level(api.under_test)
     work.commit("notes", {"notes": STEPS, "README": "first\n"})
     (work.path / "notes").unlink()
     work.commit("workflow", {".github/ci.yml": STEPS})

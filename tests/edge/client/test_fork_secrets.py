@@ -13,7 +13,6 @@ import pytest
 from support.edge import TOKEN
 from support.git import WorkTree
 from support.grpc_api import serving_api
-from support.levels import raise_level
 
 import quorepo
 from quorepo import errors
@@ -68,7 +67,6 @@ def fork(request, api, client, source, monkeypatch):
     secret's refs in its source."""
     path = f"customer/app{next(NUMBERS)}"
     if request.param == "only":
-        raise_level(api.under_test)
         return client.repositories.fork(f"{SOURCE}-whole", path, only=["main", "v1"]).path
     if request.param == "worker":
         monkeypatch.setattr(forks, "_STEPS_MAX", 0)

@@ -12,7 +12,6 @@ from support.access import add_user, grant
 from support.edge import TOKEN
 from support.git import WorkTree, clone, git, refs_of
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.lfs_pointers import oid, pointer
 from support.pages import Browser
 
@@ -42,7 +41,6 @@ def api(tmp_path_factory):
 @pytest.fixture(scope="module")
 def client(api):
     with connect(api) as client:
-        raise_level(api.under_test)
         yield client
 
 

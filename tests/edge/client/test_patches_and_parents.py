@@ -10,7 +10,6 @@ from support.callbacks import NO, SECRET, YES, serving_hook
 from support.edge import TOKEN
 from support.git import WorkTree, clone
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.lfs_http import Lfs
 from support.lfs_pointers import pointer
 
@@ -32,7 +31,6 @@ BY_ANN = {"message": "change", "author": ANN}
 def api(tmp_path_factory):
     near = {"allow_http": True, "allow_private": True}
     with serving_api(tmp_path_factory.mktemp("node") / "data", callbacks=near) as api:
-        raise_level(api.under_test)
         yield api
 
 

@@ -6,7 +6,6 @@ import pytest
 from support.edge import TOKEN
 from support.git import WorkTree
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.state.state_log import transaction
 
 import quorepo
@@ -29,7 +28,6 @@ def node(tmp_path_factory):
     oid = bytes.fromhex(work.commit("first"))
     with serving_api(folder / "data") as api:
         node = api.under_test
-        raise_level(node)
         work.git("push", node.url(APP), "main")
         key = node.core.commands[-1].transaction.repository_id
 

@@ -17,7 +17,6 @@ from support.api import once
 from support.api.api_calls import METHODS, Call, invoke, takes_request_id
 from support.edge import TOKEN
 from support.grpc_api import Refused, serving_api
-from support.levels import raise_level
 from support.load.operators import ADA
 
 import quorepo
@@ -63,7 +62,6 @@ PAUSES = (
 def api(tmp_path_factory):
     imports = {"allow_http": True, "allow_private": True}
     with serving_api(tmp_path_factory.mktemp("retries"), imports=imports) as api:
-        raise_level(api.under_test)
         yield api
 
 

@@ -32,7 +32,6 @@ from support.api.api_writes import call_any, good_writes
 from support.edge import TOKEN, edge_config, running_edge
 from support.git import WorkTree
 from support.grpc_api import Api, Refused, push_history, serving_api
-from support.levels import raise_level
 from support.nodes.manual_pages import chapter
 from support.raw_http import AUTHORIZATION, Answer, request
 from support.waiting import PATIENCE_S, eventually
@@ -69,7 +68,6 @@ def api(tmp_path_factory: pytest.TempPathFactory, work: WorkTree) -> Iterator[Ap
     imports = {"allow_http": True, "allow_private": True}
     folder = tmp_path_factory.mktemp("node") / "data"
     with serving_api(folder, api={"over_http": True}, imports=imports) as api:
-        raise_level(api.under_test)
         push_history(api, work, "a/b")
         work.commit("aside", {"aside": "aside\n"})
         work.git("push", "--quiet", api.under_test.url("a/b"), "main:refs/heads/other")

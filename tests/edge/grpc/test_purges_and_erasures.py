@@ -1,20 +1,13 @@
 """What a purge or an erasure refuses, and what its dry run announces."""
 
-import pytest
 from support.access import add_user
 from support.edge import TOKEN
-from support.levels import raise_level
 from support.load.operators import ADA
 
 from quorepo.internal.v1.core_pb2 import GroupLag
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.types import FileAction
 from quorepo.v1.repository_pb2 import PruneRepositoryRequest, PurgeRepositoryRequest
-
-
-@pytest.fixture(scope="module", autouse=True)
-def _level(api):
-    raise_level(api.under_test)
 
 
 def refusal(api, token=TOKEN, **fields):

@@ -6,7 +6,6 @@ from support.callbacks import SECRET, serving_hook
 from support.edge import TOKEN
 from support.git import WorkTree
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.repositories.large_shapes import SHAPES, build
 
 import quorepo
@@ -40,10 +39,11 @@ def api(tmp_path_factory):
     local = {"allow_http": True, "allow_private": True}
     push = {"create_on_push": True, "land_prefix": "refs/land"}
     folder = tmp_path_factory.mktemp("node") / "data"
-    with serving_api(folder, push=push, imports=local, callbacks=local) as api:
-        raise_level(api.under_test)
-        with api.under_test.running(api.under_test.edge.mirror_runner.job()):
-            yield api
+    with (
+        serving_api(folder, push=push, imports=local, callbacks=local) as api,
+        api.under_test.running(api.under_test.edge.mirror_runner.job()),
+    ):
+        yield api
 
 
 @pytest.fixture

@@ -25,7 +25,6 @@ from support.git import git, refs_of
 from support.grpc_api import Api
 from support.http_backend import backend, bare_clone
 from support.importing import begin, configure, end_of, exists, hanging
-from support.levels import raise_level
 from support.lfs_http import Lfs
 from support.raw_http import blob_entry, blob_id, commands, pack, request
 from support.ssh import needs_openssh, running_ssh, with_key
@@ -63,7 +62,6 @@ def api(ssh):
         return server
 
     server = ssh.server.do(start())
-    raise_level(ssh.server)
     with grpc.insecure_channel(edge.config.listen.grpc) as channel:
         yield Api(ssh.server, channel)
     ssh.server.do(server.stop(0))

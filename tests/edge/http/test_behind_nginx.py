@@ -13,7 +13,6 @@ from support.edge import TOKEN
 from support.git import WorkTree, git
 from support.git_lfs import LfsTree
 from support.issuers import Platform
-from support.levels import raise_level
 from support.nginx import running_nginx, shipped_server
 from support.raw_http import FETCH_TYPE, PUSH_TYPE, ZERO, commands, packet
 from support.waiting import PATIENCE_S, eventually
@@ -26,7 +25,6 @@ LARGE_BYTES = 64 << 20  # more than the sockets on the way hold
 
 @pytest.fixture(scope="module")
 def nginx(api, tmp_path_factory):
-    raise_level(api.under_test)
     server = shipped_server(api.under_test.address)
     with running_nginx(tmp_path_factory.mktemp("nginx"), server) as nginx:
         yield nginx

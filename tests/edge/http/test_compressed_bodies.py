@@ -10,7 +10,6 @@ import pytest
 from support.edge import TOKEN
 from support.git import WorkTree, refs_of
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.lfs_http import named
 from support.raw_http import FETCH_TYPE, PUSH_TYPE, ZERO, Answer, commands, pack, request
 from support.waiting import PATIENCE_S
@@ -24,7 +23,6 @@ HANDLERS = ["fetch", "push", "lfs batch", "lfs upload", "api", "sign-in"]
 def server(tmp_path_factory):
     folder = tmp_path_factory.mktemp("bodies")
     with serving_api(folder / "data", api={"over_http": True}) as api:
-        raise_level(api.under_test)
         work = WorkTree(folder / "work")
         work.commit("first")
         work.git("push", api.under_test.url("app"), "main", "main:doomed")

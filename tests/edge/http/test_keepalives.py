@@ -9,7 +9,6 @@ import pytest
 from support.edge import TOKEN
 from support.git import WorkTree, git
 from support.git_lfs import VERSIONS, LfsTree
-from support.levels import raise_level
 from support.lfs_http import Lfs
 from support.nginx import running_nginx, shipped_server
 from support.other_clients import CLIENTS, Program
@@ -31,7 +30,6 @@ def lag(server, monkeypatch):
     monkeypatch.setattr(confirmations, "_KEEPALIVE_S", -1)
     monkeypatch.setattr(lfs_endpoint, "_KEEPALIVE_S", 0.02)
     monkeypatch.setattr(lfs_transfers, "RETRY_AFTER_S", 0)
-    raise_level(server)
     catch_up = confirmations.Confirmations.catch_up
 
     def lag(seconds, error=None):

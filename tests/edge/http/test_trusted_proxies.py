@@ -9,7 +9,6 @@ import pytest
 from support.access import add_user
 from support.edge import edge_config
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.waiting import eventually
 
 from quorepo.rpc.edge.request.client_address import PROXY_ADDRESS, TrustedProxies
@@ -22,7 +21,6 @@ PROXY, OUTSIDER, CLIENT, FORGED = "127.0.0.1", "127.0.0.9", "192.0.2.1", "192.0.
 def api(tmp_path_factory):
     folder = tmp_path_factory.mktemp("node") / "data"
     with serving_api(folder, listen={"trusted_proxies": [PROXY]}, api={"over_http": True}) as api:
-        raise_level(api.under_test)
         yield api
 
 

@@ -10,7 +10,6 @@ import pytest
 from support.access import add_user
 from support.cli import runner
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.lfs_http import Lfs
 from support.lfs_pointers import oid, pointer
 from support.load.operators import ADA
@@ -29,7 +28,6 @@ def api(tmp_path_factory):
     folder = tmp_path_factory.mktemp("node") / "data"
     settings = {"api": {"archive_bytes_max": 1_000_000}, "git": {"hidden_refs": ["refs/hidden"]}}
     with serving_api(folder, **settings) as api:
-        raise_level(api.under_test)
         yield api
 
 

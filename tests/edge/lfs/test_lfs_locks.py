@@ -6,7 +6,6 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from support import access
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.lfs_http import Lfs, message
 from support.load.operators import ADA
 
@@ -20,7 +19,6 @@ from quorepo.types import FileAction
 @pytest.fixture(scope="module")
 def api(tmp_path_factory):
     with serving_api(tmp_path_factory.mktemp("node") / "data") as api:
-        raise_level(api.under_test)
         yield api
 
 

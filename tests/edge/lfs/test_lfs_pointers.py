@@ -9,7 +9,6 @@ from types import SimpleNamespace
 import pytest
 from support.git import refs_of
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.lfs_http import Lfs
 from support.lfs_pointers import oid, pointer
 from support.maintenance import looked_after, run_maintenance
@@ -24,7 +23,6 @@ _HOUR_S = 3600
 @pytest.fixture(scope="module")
 def api(tmp_path_factory):
     with serving_api(tmp_path_factory.mktemp("node") / "data") as api:
-        raise_level(api.under_test)
         yield api
         assert api.under_test.edge.pack_switch.running == []
 
@@ -232,7 +230,6 @@ def test_more_dead_files_than_one_command_takes_all_go(api, path, repository, mo
 
 def test_a_large_dead_file_is_worth_an_automatic_prune(tmp_path, work):
     with looked_after(tmp_path, prune_interval_s=0.1, prune_grace_s=60.0) as server:
-        raise_level(server)
         repository = Repository(server, work, "app")
         work.commit("the objects that live are far more", {"noise": os.urandom(100_000)})
         assert repository.push("main") == ""

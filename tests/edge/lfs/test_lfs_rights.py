@@ -20,7 +20,6 @@ from support.callbacks import NO, SECRET, serving_hook
 from support.edge import TOKEN
 from support.grpc_api import serving_api
 from support.issuers import Platform
-from support.levels import raise_level
 from support.lfs_http import Lfs, message, named
 from support.waiting import eventually
 
@@ -33,7 +32,6 @@ FILE, NEW = b"the content", b"new content"
 def api(tmp_path_factory):
     callbacks = {"allow_http": True, "allow_private": True}
     with serving_api(tmp_path_factory.mktemp("node") / "data", callbacks=callbacks) as api:
-        raise_level(api.under_test)
         yield api
 
 

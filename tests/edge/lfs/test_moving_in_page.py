@@ -9,7 +9,6 @@ from support.edge import TOKEN
 from support.git import ENVIRONMENT, GIT3
 from support.git_lfs import VERSIONS, LfsTree, with_git_lfs
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.lfs_http import Lfs
 from support.lfs_pointers import oid
 from support.pasting import block_with, paste
@@ -18,7 +17,6 @@ from support.pasting import block_with, paste
 @pytest.fixture(scope="module")
 def api(tmp_path_factory):
     with serving_api(tmp_path_factory.mktemp("node") / "data") as api:
-        raise_level(api.under_test)
         yield api
 
 

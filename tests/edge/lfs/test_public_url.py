@@ -11,7 +11,6 @@ from aiohttp import web
 from support.edge import TOKEN
 from support.git_lfs import LfsTree
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.peer_certificates import authority, now
 from support.raw_http import request
 
@@ -60,7 +59,6 @@ def test_git_lfs_and_minted_urls_go_through_the_proxy(tmp_path):
         serving_api(tmp_path / "data", advertise={"public_url": f"http://{base}/"}) as api,
     ):
         server = api.under_test
-        raise_level(server)
         runners = server.do(start_proxy(listener, server.edge, tls, passed))
         try:
             work = LfsTree(tmp_path / "work")

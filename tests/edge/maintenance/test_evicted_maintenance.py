@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.maintenance import packs_of, push_many
 from support.waiting import eventually
 
@@ -50,7 +49,6 @@ def test_only_a_repository_with_too_many_packs_is_loaded_and_a_warm_one_is_not_l
 
 def test_a_merge_waits_for_space_in_the_backlog(api, work):
     server, edge = api.under_test, api.under_test.edge
-    raise_level(server)
     command = edge.origins.new("admin").command()
     command.level = 10
     command.enable_tier.CopyFrom(log_pb2.EnableTier(tier_id=b"t" * 16))

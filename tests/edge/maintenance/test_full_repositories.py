@@ -4,7 +4,6 @@ import random
 from unittest import mock
 
 import pytest
-from support.levels import raise_level
 from support.maintenance import packs_of, shrink_full_repositories, shrink_job
 
 from quorepo.rpc.edge.maintenance import pack_switch
@@ -19,7 +18,6 @@ LIMIT = 400_000
 @pytest.fixture
 def push(api, client, team, work, option):
     """Changes the end of a file that nearly fills the limit; returns whether that was accepted."""
-    raise_level(api.under_test)
     client.rules.set(f"{team}/", "*", **{option: LIMIT})
 
     def push(end):

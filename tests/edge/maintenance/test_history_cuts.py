@@ -5,7 +5,6 @@ import uuid
 
 import pytest
 from support.edge import edge_config, running_edge
-from support.levels import raise_level
 
 from quorepo.cluster.state.machine.schema.policy_kinds import WEBHOOK_STATE
 from quorepo.internal.v1 import log_pb2
@@ -27,7 +26,6 @@ def server(tmp_path_factory):
     config = edge_config(tmp_path_factory.mktemp("node") / "data", storage=storage)
     with running_edge(config) as server:
         server.edge.clock.now_ms = lambda: time.time_ns() // 1_000_000 + server.core.ahead_ms
-        raise_level(server)
         yield server
 
 

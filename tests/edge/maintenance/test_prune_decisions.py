@@ -8,7 +8,6 @@ from unittest import mock
 
 import pytest
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.load.operators import ADA
 from support.maintenance import optimize_elsewhere, run_maintenance
 from support.state.lfs_files import adding
@@ -29,7 +28,6 @@ HOUR_S, DAY_S = 3600, 86_400
 def api(tmp_path_factory):
     storage = {"prune_grace_s": HOUR_S, "prune_attempts_max": 3}
     with serving_api(tmp_path_factory.mktemp("node") / "data", storage=storage) as api:
-        raise_level(api.under_test)
         yield api
 
 

@@ -15,7 +15,6 @@ from support.access import delete, undelete
 from support.edge import EdgeUnderTest
 from support.git import WorkTree, clone, git
 from support.grpc_api import Api, serving_api
-from support.levels import raise_level
 from support.maintenance import (
     looked_after,
     optimize_elsewhere,
@@ -175,7 +174,6 @@ def test_a_grace_time_beyond_the_cut_history_is_refused(work, tmp_path, monkeypa
     monkeypatch.setattr(time, "time_ns", lambda: real_ns() + days * DAY_S * 10**9)
     with serving_api(tmp_path / "data", storage={"prune_grace_s": 0}) as api:
         node = api.under_test
-        raise_level(node)
         work.commit("first")
         work.git("push", "--quiet", node.url("r"), "HEAD:refs/tags/gone")
         work.commit("dead", {"dead": ""})

@@ -6,7 +6,6 @@ from unittest import mock
 
 import pytest
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.maintenance import push_many
 from support.state.state_log import transaction, update
 
@@ -53,14 +52,9 @@ def test_an_idle_cluster_empties_tombstones_and_then_writes_nothing(api, work, m
     core.condition.deletion_pause_s = 60
     assert entries_on(15) == []
     core.condition.deletion_pause_s = 0
-    assert entries_on(15) == ["update_repository"], "the level is too low for more"
-    raise_level(server)
     off = server.edge.config.storage.model_copy(update={"sweep": False})
     assert entries_on(15, dataclasses.replace(server.edge.retentions, settings=off)) == []
-    core.condition.deletion_pause_s = 60
-    assert entries_on(15) == []
-    core.condition.deletion_pause_s = 0
-    assert entries_on(15) == ["empty_tombstones"] * 2
+    assert entries_on(15) == ["update_repository", "empty_tombstones", "empty_tombstones"]
     propose(server, fork_repository={"repository_id": "d", "source_id": source})
     propose(server, delete_repository={"repository_id": "d", "retention_ms": 20 * 86_400_000})
     assert entries_on(30) == ["update_repository"]
@@ -74,7 +68,6 @@ def test_an_idle_cluster_empties_tombstones_and_then_writes_nothing(api, work, m
 def test_all_tombstones_are_searched_again_only_after_a_resumed_run(api, monkeypatch):
     monkeypatch.setattr(tombstone_watch, "_FEW", 0)
     server, job = api.under_test, api.under_test.edge.retentions.job()
-    raise_level(server)
     for key in "ab":
         propose(server, transaction=transaction(update("refs/heads/main", 1), repository_id=key))
         propose(server, delete_repository={"repository_id": key})

@@ -12,7 +12,6 @@ from support.access import add_user, mint, reading
 from support.cli import runner
 from support.edge import TOKEN
 from support.issuers import Platform
-from support.levels import raise_level
 from support.pages import Browser
 from support.waiting import eventually
 
@@ -28,7 +27,6 @@ JUMP_S = 400 * 86_400
 
 @pytest.fixture(autouse=True)
 def paused(api):
-    raise_level(api.under_test)
     api.under_test.core.condition = core_pb2.CoreCondition(deletion_pause_s=3600)
 
 

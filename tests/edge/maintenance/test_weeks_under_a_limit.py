@@ -12,7 +12,6 @@ import pytest
 from support import fake_core
 from support.git import clone, git
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.maintenance import shrink_full_repositories
 
 DAY_S = 30  # all days must fit into the time for which the client's request ids are valid
@@ -32,7 +31,6 @@ def api(tmp_path):
         "consolidation_interval_s": 0.001,  # no repack waits for the pushes to pause
     }
     with serving_api(tmp_path / "node/data", storage=storage) as api:
-        raise_level(api.under_test)
         yield api
 
 

@@ -9,7 +9,6 @@ from support.edge import TOKEN
 from support.git import WorkTree, git
 from support.grpc_api import serving_api
 from support.http_backend import backend, bare_clone
-from support.levels import raise_level
 from support.ssh import make_key
 
 from quorepo.rpc.edge.mirrors import runner
@@ -29,7 +28,6 @@ def api(tmp_path_factory):
         "git": {"hidden_refs": ["refs/heads/internal"]},
     }
     with serving_api(folder / "data", **sections) as api:
-        raise_level(api.under_test)
         yield api
 
 

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from support.access import add_user
 from support.grpc_api import serving_api
 from support.http_backend import backend
-from support.levels import raise_level
 from support.state.lfs_files import adding
 from support.state.state_log import transaction, update
 
@@ -32,7 +31,6 @@ MINUTE_MS, DAY_S = 60_000, 86_400
 def api(tmp_path_factory):
     imports = {"allow_http": True, "allow_private": True}
     with serving_api(tmp_path_factory.mktemp("node") / "data", imports=imports) as api:
-        raise_level(api.under_test)
         yield api
 
 

@@ -17,7 +17,6 @@ from support.grpc_api import serving_api
 from support.http_backend import bare_clone
 from support.importing import answer
 from support.interruptions import at_every_step
-from support.levels import raise_level
 from support.lfs_http import named
 from support.raw_http import packet, request
 from support.waiting import PATIENCE_S, eventually
@@ -42,7 +41,6 @@ def api(tmp_path_factory):
     with serving_api(
         tmp_path_factory.mktemp("node") / "data", imports=imports, callbacks=imports
     ) as api:
-        raise_level(api.under_test)
         yield api
 
 

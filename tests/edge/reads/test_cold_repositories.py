@@ -12,7 +12,6 @@ from unittest import mock
 import pytest
 from support.edge import edge_config, running_edge
 from support.git import ENVIRONMENT, clone, git, refs_of
-from support.levels import raise_level
 from support.lfs_http import Lfs
 from support.lfs_pointers import pointer
 from support.raw_http import request
@@ -28,7 +27,6 @@ from quorepo.v1 import commit_pb2, ref_pb2, repository_pb2
 
 @pytest.fixture(scope="module")
 def server(api):
-    raise_level(api.under_test)
     return api.under_test
 
 

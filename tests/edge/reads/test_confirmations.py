@@ -10,7 +10,6 @@ from support.access import add_user, create, delete, grant, outcome, reading, re
 from support.edge import TOKEN
 from support.git import git
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.lfs_http import add_files_and_locks
 from support.raw_http import AUTHORIZATION, request
 from support.ssh import make_key, needs_openssh, with_key
@@ -36,7 +35,6 @@ def api(tmp_path_factory):
         patch.setattr(conversation, "_PUSH_FOLLOWS_S", 3600)
         patch.setattr(directory, "_NOTE_INTERVAL_S", float("inf"))
         with serving_api(folder / "data", ssh={"host_key_file": folder / "host"}) as api:
-            raise_level(api.under_test)
             yield api
 
 

@@ -22,7 +22,6 @@ from support.api.repository_calls import PageRefused, all_pages, reads, steps
 from support.edge import TOKEN
 from support.git import WorkTree, git, refs_of
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.pages import Browser
 from support.repositories.huge_shapes import MB, Shape, build_huge, push_huge
 from support.repositories.large_shapes import (
@@ -82,10 +81,11 @@ def api(tmp_path_factory):
     imports = {"allow_http": True, "allow_private": True}
     sections = {"push": push, "imports": imports, "callbacks": imports}
     sections["api"] = {"unary_bytes_max": LOWERED_BYTES}
-    with serving_api(tmp_path_factory.mktemp("node") / "data", **sections) as api:
-        raise_level(api.under_test)
-        with api.under_test.running(*api.under_test.edge.jobs()):
-            yield api
+    with (
+        serving_api(tmp_path_factory.mktemp("node") / "data", **sections) as api,
+        api.under_test.running(*api.under_test.edge.jobs()),
+    ):
+        yield api
 
 
 @pytest.fixture

@@ -15,7 +15,6 @@ from support.edge import TOKEN
 from support.git import WorkTree, git, refs_of
 from support.git_lfs import LfsTree
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.pages import Browser
 from support.ssh import needs_openssh, running_ssh, with_key
 from support.waiting import eventually
@@ -34,7 +33,6 @@ DAY_MS = 86_400_000
 def api(tmp_path_factory):
     settings = {"hidden_refs": ["refs/internal"], "bundle_uri": True}
     with serving_api(tmp_path_factory.mktemp("node") / "data", git=settings) as api:
-        raise_level(api.under_test)
         yield api
 
 
@@ -109,7 +107,7 @@ def repo(api, client, work):
 
 @pytest.fixture
 def own(tmp_path, work):
-    """A repository on a node of its own at level 1, for what concerns a whole cluster."""
+    """A repository on a node of its own, for what concerns a whole cluster."""
     with serving_api(tmp_path / "data") as api:
         node = api.under_test
         node.edge.clock.now_ms = lambda: time.time_ns() // 1_000_000 + node.core.ahead_ms
@@ -302,9 +300,12 @@ def test_a_time_in_the_trash_is_refused(repo, client):
 
 def test_a_cut_history_and_an_unrecorded_head_refuse_the_moment(own):
     own.refs("1.1")
-    own.client.refs.set_default_branch(own.path, "other")
+    old_entry = own.node.edge.origins.new("admin").command()  # without `keeps_former`
+    old_entry.set_head.repository_id = own.client.repositories.get(own.path).repository_id
+    old_entry.set_head.branch = b"refs/heads/other"
+    old_entry.set_head.any_old = True
+    own.node.do(own.node.core.propose(1, old_entry, 10))
     assert own.oldest("1.2", "default branch was set since") == "1.3"
-    raise_level(own.node)
     own.client.refs.set_default_branch(own.path, "third")
     assert own.client.repositories.get(own.at("1.3")).head == b"refs/heads/other"
     cut_history(own.node)
@@ -313,7 +314,6 @@ def test_a_cut_history_and_an_unrecorded_head_refuse_the_moment(own):
 
 
 def test_a_cut_does_not_make_a_quiet_repository_answer_for_a_lost_time(own):
-    raise_level(own.node)
     lost = own.time_of(2, 1)
     begin_timeline(own.node)
     own.client.repositories.create("later")
@@ -393,7 +393,6 @@ def test_a_browser_learns_what_the_address_is_for(api, repo):
 @needs_openssh
 def test_lfs_files_and_archives_of_a_moment_come_over_http_and_ssh(tmp_path):
     with running_ssh(tmp_path) as ssh:
-        raise_level(ssh.server)
         writer, tree = with_key(ssh.keys["write"]), LfsTree(tmp_path / "work")
         tree.commit("old", {"a.bin": "old"})
         tree.git("push", ssh.server.url("app"), "main")

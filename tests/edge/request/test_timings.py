@@ -12,7 +12,6 @@ from support.callbacks import NO, SECRET, YES, serving_hook
 from support.edge import TOKEN
 from support.git import WorkTree, clone
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.lfs_http import Lfs
 from support.ssh import make_key, with_key
 from support.waiting import eventually
@@ -43,7 +42,6 @@ def api(tmp_path_factory):
         callbacks={"allow_http": True, "allow_private": True},
         workers={"count": 1},
     ) as api:
-        raise_level(api.under_test)
         api.ssh_environment = with_key(folder / "key")
         yield api
 

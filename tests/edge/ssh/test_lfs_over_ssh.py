@@ -4,7 +4,6 @@ import json
 import subprocess
 
 import pytest
-from support.levels import raise_level
 from support.lfs_http import Lfs
 from support.lfs_pointers import oid
 from support.ssh import needs_openssh, running_ssh, ssh_command
@@ -20,7 +19,6 @@ FILE, SIZE = oid(CONTENT).hex(), f"size={len(CONTENT)}"
 @pytest.fixture(scope="module")
 def ssh(tmp_path_factory):
     with running_ssh(tmp_path_factory.mktemp("node"), lfs_file_bytes_max=1_000_000) as ssh:
-        raise_level(ssh.server)
         yield ssh
 
 

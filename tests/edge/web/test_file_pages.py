@@ -17,7 +17,6 @@ import pytest
 from support.access import add_user, grant
 from support.edge import TOKEN
 from support.git import WorkTree, git
-from support.levels import raise_level
 from support.lfs_http import Lfs
 from support.lfs_pointers import oid, pointer
 from support.pages import Browser
@@ -60,7 +59,6 @@ FILES = {
 def commits(api, tmp_path_factory):
     """Fills the repository `team/shop`. Its third commit is no longer on any branch."""
     server, work = api.under_test, WorkTree(tmp_path_factory.mktemp("shop"))
-    raise_level(server)
     Lfs(server.address, "team/shop").upload(PICTURE)
     os.symlink("docs/README", work.path / "link")
     (work.path / "lib").mkdir()

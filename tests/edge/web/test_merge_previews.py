@@ -11,7 +11,6 @@ from support.access import fork
 from support.edge import TOKEN
 from support.git import WorkTree
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.pages import Browser
 from support.waiting import PATIENCE_S
 
@@ -58,7 +57,6 @@ def site(tmp_path_factory):
     folder = tmp_path_factory.mktemp("previews")
     with serving_api(folder / "data") as api:
         edge, work = api.under_test, WorkTree(folder / "work")
-        raise_level(edge)
         _build(work)
         work.git("push", edge.url("whole"), "refs/heads/*:refs/heads/*")
         work.git("push", edge.url("app"), "fix:refs/heads/main")

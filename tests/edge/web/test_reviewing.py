@@ -13,7 +13,6 @@ from support.access import add_user, delete, fork, grant, rename, revoke
 from support.edge import TOKEN
 from support.git import WorkTree, environment_for
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.pages import Browser, Shown
 from support.repositories.packing import git_bytes
 
@@ -30,7 +29,6 @@ def site(tmp_path_factory):
     folder = tmp_path_factory.mktemp("reviewing")
     with serving_api(folder / "data", git={"hidden_refs": ["refs/heads/private"]}) as api:
         edge, work = api.under_test, WorkTree(folder / "work")
-        raise_level(edge)
         admin = Browser(edge.address).sign_in(TOKEN)
         root = work.commit("root", {"a.txt": f"{LINES}if not safe:\n  run()\n", "b.txt": "a b\n"})
         work.git("push", edge.url("team/app"), "main")

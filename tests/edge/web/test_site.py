@@ -12,7 +12,6 @@ from support.access import add_user, create, delete, grant, rename
 from support.edge import TOKEN, edge_config, running_edge
 from support.git import git
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.pages import Browser
 from support.waiting import PATIENCE_S, eventually
 
@@ -59,7 +58,6 @@ def api(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(pages, "_repository_routes", lambda *given: [*real(*given), *more])
         with serving_api(tmp_path_factory.mktemp("node") / "data") as api:
-            raise_level(api.under_test)
             yield api
 
 

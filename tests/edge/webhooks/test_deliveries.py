@@ -22,7 +22,6 @@ from support.git import ENVIRONMENT, git, use_ref_files
 from support.grpc_api import serving_api
 from support.http_backend import backend, bare_clone
 from support.importing import answer, imported
-from support.levels import raise_level
 from support.waiting import PATIENCE_S
 from support.webhook_receiver import ANSWER, LISTENING, SECRET, receiving
 
@@ -56,7 +55,6 @@ def api(tmp_path_factory):
         git={"hidden_refs": ["refs/heads/hidden"]},
         storage={"history_retention_s": 200 * 86_400, "sweep_interval_s": 0.05},
     ) as api:
-        raise_level(api.under_test)
         yield api
 
 
@@ -514,15 +512,16 @@ def test_a_new_url_and_secret_keep_the_backlog_and_no_query_is_shown(
 
 
 def test_by_default_only_public_https_is_called(tmp_path, receiver):
-    with serving_api(tmp_path / "data") as api:
-        raise_level(api.under_test)
-        with quorepo.Client(api.under_test.edge.config.listen.grpc, token=TOKEN) as client:
-            with pytest.raises(errors.InvalidArgument, match="https only"):
-                client.webhooks.add("/", receiver.url, secret=SECRET)
-            for host in ("127.0.0.1", "localhost"):
-                url = f"https://{host}:{receiver.server_port}/hook?x=1"
-                added = client.webhooks.add("/", url, secret=SECRET)
-                assert "is not public" in client.webhooks.test("/", added.id).error
+    with (
+        serving_api(tmp_path / "data") as api,
+        quorepo.Client(api.under_test.edge.config.listen.grpc, token=TOKEN) as client,
+    ):
+        with pytest.raises(errors.InvalidArgument, match="https only"):
+            client.webhooks.add("/", receiver.url, secret=SECRET)
+        for host in ("127.0.0.1", "localhost"):
+            url = f"https://{host}:{receiver.server_port}/hook?x=1"
+            added = client.webhooks.add("/", url, secret=SECRET)
+            assert "is not public" in client.webhooks.test("/", added.id).error
     assert not receiver.requests
 
 

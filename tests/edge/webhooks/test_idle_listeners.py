@@ -9,7 +9,6 @@ import pytest
 from support.access import add_user, create, delete, grant, mint, rename, revoke, revoke_token
 from support.edge import TOKEN
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.waiting import PATIENCE_S, eventually
 from support.webhook_receiver import SECRET, receiving
 
@@ -40,7 +39,6 @@ def api(tmp_path_factory):
             callbacks={"allow_http": True, "allow_private": True},
             api={"watch_heartbeat_s": 0.1},
         ) as api:
-            raise_level(api.under_test)
             states, confirm = api.under_test.edge.states, api.under_test.edge.states.confirm
             patch.setattr(states, "confirm", lambda *_: confirm(PATIENCE_S))
             yield api

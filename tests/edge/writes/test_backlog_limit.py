@@ -5,7 +5,6 @@ import os
 import pytest
 from support.git import refs_of
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.lfs_http import Lfs, message
 
 from quorepo import errors
@@ -21,7 +20,6 @@ def api(tmp_path_factory):
     folder = tmp_path_factory.mktemp("node")
     tier = {"url": (folder / "tier").as_uri(), "backlog_bytes_max": 10_000}
     with serving_api(folder / "data", tier=tier) as api:
-        raise_level(api.under_test)
         yield api
 
 

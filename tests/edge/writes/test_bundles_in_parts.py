@@ -13,7 +13,6 @@ import pytest
 from support.access import add_user
 from support.git import WorkTree, git, refs_of
 from support.grpc_api import Api, Refused, serving_api
-from support.levels import raise_level
 from support.raw_http import blob_entry, blob_id, pack
 
 from quorepo import Client, errors
@@ -167,7 +166,6 @@ def test_what_a_dead_node_left_is_cleared_by_the_repeat(
         core.has_leader = True
     (left,) = unfinished(api)
     assert left.startswith(STAGING_PREFIX + request_id)
-    raise_level(api.under_test)
     endpoint = api.under_test.edge.config.listen.grpc
     with (
         Client(endpoint, token=add_user(api, "write", "other/").token) as other,

@@ -6,7 +6,6 @@ import re
 
 import pytest
 from support.git import WorkTree, clone, git, refs_of
-from support.levels import raise_level
 from support.raw_http import commands, push
 from support.ssh import needs_openssh, running_ssh, with_key
 
@@ -114,7 +113,6 @@ def test_a_sha256_push_into_an_empty_sha1_repository_is_told_the_cure(ssh, path,
 
 @needs_openssh
 def test_an_undecided_repository_takes_sha256_over_ssh(ssh, path, tmp_path):
-    raise_level(ssh.server)
     create(ssh.server, path, None)
     work, environment = tree_in(tmp_path, "sha256"), with_key(ssh.keys["write"])
     pushed = work.git("push", ssh.url(path), "main", environment=environment, check=False)

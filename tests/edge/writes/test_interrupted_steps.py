@@ -12,7 +12,6 @@ from support.access import unique
 from support.edge import TOKEN
 from support.grpc_api import serving_api
 from support.interruptions import at_every_step
-from support.levels import raise_level
 from support.pages import Browser
 from support.raw_http import blob_entry, blob_id, commands, pack, push
 from support.waiting import PATIENCE_S
@@ -31,7 +30,6 @@ PACK = pack(blob_entry(BLOB))
 def api(tmp_path_factory):
     narrow = {"refs_per_transaction_max": 1}
     with serving_api(tmp_path_factory.mktemp("node") / "data", limits=narrow) as api:
-        raise_level(api.under_test)
         yield api
 
 

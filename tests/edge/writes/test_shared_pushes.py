@@ -9,9 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from support.access import add_user, revoke
-from support.edge import edge_config, running_edge
 from support.git import WorkTree, clone, git, refs_of
-from support.levels import raise_level
 from support.raw_http import PUSH_TYPE, ZERO, blob_entry, blob_id, commands, pack, push, request
 from support.repositories.packing import PackWriter, copy, delta, insert, object_id, tag
 from support.waiting import meet
@@ -27,7 +25,6 @@ TEXT = random.Random(1).randbytes(2000).hex()
 
 @pytest.fixture(scope="module")
 def server(api):
-    raise_level(api.under_test)
     return api.under_test
 
 
@@ -319,11 +316,3 @@ def test_ref_updates_of_the_api_share_an_entry(api, server, app, monkeypatch):
 def test_a_lone_push_is_a_plain_transaction(server, app):
     assert blob(server, app, "lone")() == "ok refs/tags/lone"
     assert len(server.core.commands[-1].transaction.packs_added) == 1
-
-
-def test_no_entry_is_shared_before_all_members_know_such_entries(together, tmp_path):
-    with running_edge(edge_config(tmp_path / "data")) as old:
-        blob(old, "app", "first")()
-        pushes = blob(old, "app", "a"), blob(old, "app", "b")
-        assert together(old, *pushes) == ["ok refs/tags/a", "ok refs/tags/b"]
-        assert members(old) == [0, 0]

@@ -7,7 +7,6 @@ from pathlib import Path
 from dulwich.objects import Blob, Commit, Tree
 
 from quorepo.cluster.state.changes import Changes
-from quorepo.cluster.state.levels import LEVEL
 from quorepo.rpc.edge.access.users_file import FileUsers
 from quorepo.rpc.edge.http.http_server import start_server
 from quorepo.rpc.edge.wiring.edge import open_edge
@@ -138,10 +137,6 @@ async def count_workloads():
     users = FileUsers({"admin": TOKEN}, {})
 
     async with asyncio.timeout(_HANG_S), open_edge(config, core, users, changes=changes) as edge:
-        command = edge.origins.new("node").command()
-        command.raise_level.level = LEVEL
-        await core.propose(0, command, _HANG_S)
-
         http = await start_server(edge.git_application(), None)
         counts = await _count(_Site(edge, core, http.server), config.storage.packs_max)
         await http.cleanup()

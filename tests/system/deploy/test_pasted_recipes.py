@@ -10,7 +10,6 @@ from support.edge import TOKEN
 from support.git import ENVIRONMENT, GIT3, git, refs_of
 from support.git_lfs import with_git_lfs
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.pasting import ROOT, block_with, paste
 
 import quorepo
@@ -23,7 +22,6 @@ REWRITE = block_with(LEAK, "filter-repo")
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
     with serving_api(tmp_path_factory.mktemp("node") / "data") as api:
-        raise_level(api.under_test)
         yield api.under_test
 
 

@@ -5,7 +5,6 @@ import asyncio
 import pytest
 from support.access import mint
 from support.git import refs_of
-from support.levels import raise_level
 from support.lfs_http import Lfs
 from support.load.operators import ADA
 
@@ -19,11 +18,6 @@ TEXT = "".join(f"step {number}\n" for number in range(20))
 EDITED = TEXT + "by the agent\n"
 NEWER = "by an editor\n" + TEXT
 REFUSAL = f"an edit of '{NOTES}' into '{CI}'.* prohibited by rule '\\*'"
-
-
-@pytest.fixture(autouse=True, scope="module")
-def _newest_level(api):
-    raise_level(api.under_test)
 
 
 def build(work):

@@ -2,7 +2,6 @@
 
 import pytest
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.ssh import make_key
 
 from quorepo import errors
@@ -22,7 +21,6 @@ def api(tmp_path_factory):
     folder = tmp_path_factory.mktemp("node")
     make_key(folder / "key")
     with serving_api(folder / "data", git={"signing_key_file": folder / "key"}) as api:
-        raise_level(api.under_test)
         yield api
 
 

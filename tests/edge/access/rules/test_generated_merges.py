@@ -12,7 +12,6 @@ from typing import NamedTuple
 
 import pytest
 from support.edge import TOKEN
-from support.levels import raise_level
 from support.load.operators import ADA
 from support.pages import Browser
 from support.repositories.moved_files import dated_commit
@@ -121,7 +120,6 @@ def cases(request):
 
 @pytest.fixture
 def app(api, admin, team, work, cases):
-    raise_level(api.under_test)
     histories = Histories(seed=0)
     for number in cases:
         histories.add(number)

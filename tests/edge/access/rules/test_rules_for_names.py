@@ -5,7 +5,6 @@ import functools
 import pytest
 from support.git import refs_of
 from support.issuers import Platform
-from support.levels import raise_level
 
 from quorepo.errors import PermissionDenied
 from quorepo.types import RefUpdate
@@ -55,7 +54,6 @@ def test_a_rule_for_all_refs_leaves_ordinary_names_free(admin, app, create):
 
 @pytest.fixture
 def protect_files(api, admin):
-    raise_level(api.under_test)
     return functools.partial(admin.rules.set, protected_files="/ci/", file_editors="admin")
 
 

@@ -7,7 +7,6 @@ import pytest
 from support.access import mint
 from support.git import refs_of
 from support.issuers import Platform
-from support.levels import raise_level
 from support.lfs_http import Lfs
 from support.ssh import make_key, needs_openssh, with_key
 
@@ -149,7 +148,6 @@ def develop(app, work, push, monkeypatch):
 
 
 def test_no_check_rereads_a_long_lived_branch(api, admin, app, push, user, develop, monkeypatch):
-    raise_level(api.under_test)
     admin.rules.set(app, "*", max_file_bytes=1000, require_signatures=True)
     lfs = Lfs(api.under_test.address, app, user.token)
     lfs.upload(b"logo")

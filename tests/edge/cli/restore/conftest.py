@@ -8,7 +8,6 @@ import pytest
 from support import cli
 from support.edge import TOKEN
 from support.grpc_api import serving_api
-from support.levels import raise_level
 from support.waiting import eventually
 
 import quorepo
@@ -112,5 +111,4 @@ def site(tmp_path_factory):
         ) as api,
         quorepo.Client(api.under_test.edge.config.listen.grpc, token=TOKEN) as client,
     ):
-        raise_level(api.under_test)
         yield ArchivedEdge(api, client, folder)

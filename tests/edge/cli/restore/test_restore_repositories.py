@@ -11,7 +11,6 @@ from types import SimpleNamespace
 import pytest
 from support.access import add_user
 from support.git import WorkTree, clone
-from support.levels import raise_level
 from support.lfs_http import Lfs, named
 from support.ref_names import accepting_all_names
 from support.repositories.packing import git_bytes
@@ -462,7 +461,6 @@ def test_a_grant_of_none_for_the_caller_or_a_removed_user_stops_no_restore(
 
 
 def test_a_restored_repository_has_no_end_that_has_passed(site, path, app, oids):
-    raise_level(site.api.under_test)
     repositories, at = site.client.repositories, site.moment()
     site.set(app, MAIN, oids[0])
     repositories.expire(app, 0.001)  # this edge deletes nothing by itself

@@ -13,6 +13,5 @@ async def new_node(tmp_path):
 
 @pytest.fixture
 def node(new_node):
-    new_node.raise_level()
     new_node.user()
     return new_node

@@ -23,7 +23,6 @@ NOW_MS = 4_000_000_000_000
 async def test_only_an_expired_token_is_removed(tmp_path, kind, expires_ms, pause_s, is_removed):
     async with bare_edge(tmp_path) as node:
         edge = node.edge
-        node.raise_level()
         user = node.user().user  # its first token never expires
         credential = {"user": user, "kind": kind, "digest": os.urandom(32)}
         node.change_access(add_credential=credential | {"expires_ms": expires_ms})

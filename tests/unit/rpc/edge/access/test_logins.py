@@ -123,7 +123,6 @@ async def test_a_token_that_was_revoked_on_another_node_is_refused_at_once(node,
 async def test_the_first_user_of_a_cluster_logs_in_on_a_node_that_lags(new_node, logins):
     token = TOKEN_PREFIX + "first"
     credential = {"user": "ada", "kind": "token", "digest": token_digest(token)}
-    new_node.raise_level()
     with new_node.elsewhere():
         new_node.change_access(add_user={"token": credential})
 

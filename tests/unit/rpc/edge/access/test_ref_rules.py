@@ -32,7 +32,6 @@ WRITING = Limit(frozenset({"read", "write"}), frozenset({"team/"}))
 @pytest.fixture
 async def node(tmp_path):
     async with bare_edge(tmp_path) as node:
-        node.raise_level()
         yield node
 
 

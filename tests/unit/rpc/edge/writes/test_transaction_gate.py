@@ -55,7 +55,6 @@ def creation(name, at=FIRST):
 @pytest.fixture
 async def node(tmp_path):
     async with bare_edge(tmp_path) as node:
-        node.raise_level()
         yield node
 
 
