@@ -19,7 +19,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class StoredCallback(_message.Message):
-    """Releases before 0.7.0 write and read these bytes as a quorepo.v1.SetCallbackRequest."""
+    """Releases before 0.7.0 stored these bytes as a quorepo.v1.SetCallbackRequest."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

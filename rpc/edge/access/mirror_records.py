@@ -64,7 +64,7 @@ class MirrorRecord(msgspec.Struct, frozen=True):
     def remote_url(self) -> str:
         """The URL to call and to show. Azure DevOps refuses the `.git` that a folder appends.
 
-        The stored URL keeps it, because 0.7.0 recognizes a folder's mirrors by that URL.
+        The stored URL keeps it, as in the records of all releases.
         """
         return _AZURE_SUFFIX.sub(r"\1", self.url) if self.inherits else self.url
 

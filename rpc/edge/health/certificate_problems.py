@@ -26,7 +26,7 @@ _STEPS = {
 }
 _HANDSHAKE_STEPS = {
     "peer": "on both nodes, check the clock and run quorepo certificate show: they need valid "
-    "certificates from the same CA. Before 0.9.0, a node renews its certificate only at startup",
+    "certificates from the same CA",
     "gRPC": "the certificate of [grpc.tls] must be valid and name the advertised host, and its CA "
     "must be in grpc.tls.ca_file of the calling node; run quorepo doctor on both nodes",
 }

@@ -35,7 +35,7 @@ class OwnRefs(enum.Enum):
 
     @classmethod
     def of(cls, kept: tuple[bytes, ...] | None) -> OwnRefs:
-        """Reads `State.kept`, which keeps the form that 0.7.0 reads."""
+        """Reads the stored form, `State.kept`."""
         return cls.UNKNOWN if kept is None else cls.LISTED if kept else cls.NONE
 
 
@@ -61,7 +61,7 @@ class State(msgspec.Struct, frozen=True):
     loss: bytes = b""
     diverged: tuple[bytes, ...] = ()
     read_ms: int = 0  # in a mirrored folder: when a reader last asked for a run
-    behind: Behind | None = None  # as in `MirrorOutcome`; 0.7.0 leaves it out
+    behind: Behind | None = None  # as in `MirrorOutcome`; 0.7.0 did not store it
     is_partial: bool = False  # a cache has stored only what its readers asked for
     head: bytes = b""  # of a cache that serves in outages: the forge's default branch
     leased_ms: int = 0  # of a cache: when a node last said that it makes the first download

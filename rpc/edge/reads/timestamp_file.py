@@ -15,7 +15,7 @@ log = logging.getLogger(__name__)
 MAJORITY_SEEN = "majority-seen"  # in the data directory: the node has all writes from before
 _DIGITS = 16  # the file is overwritten in place
 # A time that begins with a plus sign is rounded down to a multiple of this, which reveals any one
-# wrong digit. Releases before 0.12.0 read that as a plain number, and write no sign.
+# wrong digit. Releases before 0.12.0 wrote no sign.
 _STEP_MS = 11
 
 
