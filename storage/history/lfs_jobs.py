@@ -151,8 +151,30 @@ class UsesOwnServer(Job[bool]):
 
     def run(self, context: JobContext) -> bool:
         history = History(context.repository.open())
-        roots = (history.commit(oid).tree for oid in history.reader.roots(self.tips).commits)
-        return not all(names_other_server(history, root, self.own_urls) for root in roots)
+        return any(_uses_server(history, tip, self.own_urls) for tip in self.tips)
+
+
+class FindServedPointers(Job[list[FoundPointer]]):
+    """The job that lists, once each, the LFS pointers in the history of `tips`.
+
+    It ignores a tip whose `.lfsconfig` names a server outside `own_urls`.
+    """
+
+    name = "lfs"
+    has_long_result = True
+    tips: Sequence[bytes]
+    own_urls: Sequence[str]
+
+    def run(self, context: JobContext) -> list[FoundPointer]:
+        history = History(context.repository.open())
+        tips = [tip for tip in self.tips if _uses_server(history, tip, self.own_urls)]
+        return _new_pointers(history.reader, tips, ())
+
+
+def _uses_server(history: History, tip: bytes, own_urls: Sequence[str]) -> bool:
+    """Whether a checkout of `tip` gets its LFS files from `own_urls`."""
+    roots = (history.commit(oid).tree for oid in history.reader.roots([tip]).commits)
+    return any(not names_other_server(history, root, own_urls) for root in roots)
 
 
 def names_other_server(history: History, tree: bytes, own_urls: Sequence[str]) -> bool:

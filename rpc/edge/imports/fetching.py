@@ -334,6 +334,10 @@ async def _converse(
     return result
 
 
+def no_progress(_received: int, _objects: int) -> None:
+    """Discards progress, which nobody watches for a mirror."""
+
+
 def error_of(failure: FailureReport, outcome: str = "") -> QuorepoError:
     """Converts a reported failure into an error whose message ends with `outcome`."""
     message = failure.message + outcome

@@ -23,7 +23,7 @@ from urllib.parse import urlsplit
 from quorepo.rpc.edge.imports.other_refs import other_refs_warning
 from quorepo.rpc.edge.imports.source_client import SourceClient
 from quorepo.rpc.edge.imports.source_common import Failed, Tally, connections, patient, report
-from quorepo.rpc.edge.imports.source_lfs import transfer_files
+from quorepo.rpc.edge.imports.source_lfs import find_lacked, transfer_files
 from quorepo.rpc.edge.imports.source_messages import (
     AnyReport,
     AnyRequest,
@@ -31,6 +31,7 @@ from quorepo.rpc.edge.imports.source_messages import (
     FetchAll,
     FetchChosen,
     Fetched,
+    FindLackedLfs,
     ListForPush,
     ProgressReport,
     ResultReport,
@@ -123,6 +124,8 @@ def _run(terms: Terms, request: AnyRequest, send: Callable[[ProgressReport], Non
             return list_for_push(terms)
         case SendPush():
             return send_push(terms, request)
+        case FindLackedLfs():
+            return find_lacked(terms, request)
         case TransferLfs():
             return transfer_files(terms, request, send)
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -32,6 +32,7 @@ from quorepo.rpc.edge.imports.source_common import (
     refusal,
 )
 from quorepo.rpc.edge.imports.source_messages import (
+    FindLackedLfs,
     LfsReason,
     LfsTransferred,
     ProgressReport,
@@ -93,21 +94,35 @@ def transfer_files(
     threads = ThreadPoolExecutor(_THREADS)
 
     try:
-        found = batch.ask([{"oid": file.oid.hex(), "size": file.size} for file in request.files])
-        move = batch.put if request.is_upload else batch.get
-        moved = threads.map(
-            lambda file: move(found.get(file.oid.hex()), file.size, file.path), request.files
-        )
-        reasons = list(moved)  # waits for the threads
+        with batch.translating_errors():
+            found = batch.ask(
+                [{"oid": file.oid.hex(), "size": file.size} for file in request.files]
+            )
+            move = batch.put if request.is_upload else batch.get
+            moved = threads.map(
+                lambda file: move(found.get(file.oid.hex()), file.size, file.path), request.files
+            )
+            reasons = list(moved)  # waits for the threads
         return LfsTransferred(reasons, tally.received, batch.pause)
-    except URLSchemeUnknown:
-        raise Failed("SourceNotAllowed", "an LFS link has a scheme that is not allowed") from None
-    except (msgspec.MsgspecError, ValueError, RecursionError):  # whose words may quote a link
-        raise Failed("SourceFailed", f"the LFS answer of {batch.host} is malformed") from None
-    except (HTTPError, OSError) as error:
-        raise failure_of(error, "the source's LFS server", terms.idle_timeout_s) from None
     finally:
         threads.shutdown(wait=False, cancel_futures=True)
+
+
+def find_lacked(terms: Terms, request: FindLackedLfs) -> list[bytes]:
+    """Returns the ids of the files that the server lacks. Raises Failed.
+
+    It offers uploads, because some servers give a link for any download.
+    """
+    offer = TransferLfs([], is_mirror=True, is_upload=True)
+    batch = _Batch(terms, offer, Tally(0, lambda _: None))
+    with batch.translating_errors():
+        found = batch.ask([{"oid": oid.hex(), "size": size} for oid, size in request.files])
+    return [oid for oid, _ in request.files if not _is_stored(found.get(oid.hex()))]
+
+
+def _is_stored(found: _Object | None) -> bool:
+    """Returns whether the answer to an offered upload says that the server has the file."""
+    return not (found is None or found.error or (found.actions and found.actions.upload))
 
 
 class _Batch:
@@ -121,6 +136,20 @@ class _Batch:
         self._url = batch_url(terms.url)
         self.host = str(parse_url(terms.url).host)
         self.pause: tuple[str, float] | None = None  # the words and the seconds
+
+    @contextlib.contextmanager
+    def translating_errors(self) -> Iterator[None]:
+        """Raises Failed for an error of the network, of a link or of the server's answer."""
+        try:
+            yield
+        except URLSchemeUnknown:
+            raise Failed(
+                "SourceNotAllowed", "an LFS link has a scheme that is not allowed"
+            ) from None
+        except (msgspec.MsgspecError, ValueError, RecursionError):  # whose words may quote a link
+            raise Failed("SourceFailed", f"the LFS answer of {self.host} is malformed") from None
+        except (HTTPError, OSError) as error:
+            raise failure_of(error, "the source's LFS server", self._terms.idle_timeout_s) from None
 
     def ask(self, objects: list[dict[str, Any]]) -> dict[str, _Object]:
         operation = "upload" if self._request.is_upload else "download"
@@ -173,10 +202,11 @@ class _Batch:
         if actions.upload:
             asked = {"oid": found.oid, "size": size}
             with open(path, "rb") as file:
-                if not self._deliver("PUT", actions.upload, "application/octet-stream", file, size):
-                    now = self.ask([asked]).get(found.oid)
-                    if now is None or now.error or (now.actions and now.actions.upload):
-                        raise Failed("SourceFailed", f"{self.host} did not store an LFS file (409)")
+                is_sure = self._deliver(
+                    "PUT", actions.upload, "application/octet-stream", file, size
+                )
+            if not (is_sure or _is_stored(self.ask([asked]).get(found.oid))):
+                raise Failed("SourceFailed", f"{self.host} did not store an LFS file (409)")
             if actions.verify:
                 body = msgspec.json.encode(asked)
                 self._deliver("POST", actions.verify, TYPE, body, len(body))
@@ -235,9 +265,14 @@ def link_headers(terms: Terms, url: str, headers: dict[str, str]) -> dict[str, s
     return headers
 
 
+def api_url(url: str) -> str:
+    """Returns the URL of a repository's LFS API, as git-lfs derives it."""
+    return url.rstrip("/").removesuffix(".git") + ".git/info/lfs"
+
+
 def batch_url(url: str) -> str:
-    """Returns the URL of a repository's batch API, as git-lfs derives it."""
-    return url.rstrip("/").removesuffix(".git") + ".git/info/lfs/objects/batch"
+    """Returns the URL of a repository's batch API."""
+    return f"{api_url(url)}/objects/batch"
 
 
 def objects_of(response: urllib3.BaseHTTPResponse) -> dict[str, _Object]:

@@ -136,7 +136,13 @@ class TransferLfs(SourceRequest[LfsTransferred]):
     is_upload: bool = False
 
 
-AnyRequest = FetchAll | FetchChosen | ListForPush | SendPush | TransferLfs
+class FindLackedLfs(SourceRequest[list[bytes]]):
+    """The request for the ids of those LFS files of one batch that the server lacks."""
+
+    files: list[tuple[bytes, int]]  # ids and sizes
+
+
+AnyRequest = FetchAll | FetchChosen | FindLackedLfs | ListForPush | SendPush | TransferLfs
 
 FailureKind = Literal[
     "LimitExceeded", "ProxyFailed", "SourceDown", "SourceFailed", "SourceNotAllowed", "Unreachable"

@@ -70,6 +70,9 @@ class State(msgspec.Struct, frozen=True):
     full_ms: int = 0  # of a cache or its folder: when something did not fit into the quota
     unfit_bytes: int = 0  # of a cache: the size of that download
     limits: str = ""  # of a folder: identifies its quotas at that time
+    # Of a push mirror: the remote has all LFS files, except an accepted loss. Releases that do not
+    # check this leave it out, so the run after theirs searches the history.
+    are_files_checked: bool = False
 
     @property
     def is_troubled(self) -> bool:
@@ -103,6 +106,7 @@ class MirrorOutcome:
     diverged: tuple[bytes, ...] = ()  # the first refs that stay for that reason
     behind: Behind | None = None  # without it, any ref may be one of `left_alone`
     is_partial: bool = False
+    are_files_checked: bool = False  # as in `State`
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -50,7 +50,9 @@ from quorepo.rpc.edge.mirrors.records import (
     named_refs,
 )
 from quorepo.rpc.edge.mirrors.sending import MirrorSender
+from quorepo.rpc.edge.mirrors.sent_files import KnownFiles
 from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.origin import Clock, Origin
 from quorepo.rpc.edge.request.request_context import counted_as, share_of_owner
@@ -471,10 +473,17 @@ class MirrorRunner:
                 if OwnRefs.of(outcome.kept) is OwnRefs.NONE and not outcome.left_alone:
                     await self._expire_if_unread(mirror)
                 return outcome
-            how = mirror.source, mirror.matches, mirror.overwrite
-            outcome = await self.sender.send(view, *how, self._spares)
-            warning = await self.reads.states.in_thread(lambda: mirror.unmatched(view.refs))
-            return dataclasses.replace(outcome, warning=warning)
+            return await self._push(mirror, view)
+
+    async def _push(self, mirror: Mirror, view: RepositoryView) -> MirrorOutcome:
+        note = functools.partial(self._note_early, mirror, are_files_checked=False)
+        known = KnownFiles(mirror.state.are_files_checked, mirror.record.accepted_loss, note)
+        how = mirror.source, mirror.matches, mirror.overwrite
+        outcome = await self.sender.send(view, *how, known, self._spares)
+
+        unmatched = await self.reads.states.in_thread(lambda: mirror.unmatched(view.refs))
+        warning = "; ".join(filter(None, (outcome.warning, unmatched)))
+        return dataclasses.replace(outcome, warning=warning)
 
     async def _expire_if_unread(self, mirror: Mirror) -> None:
         if not mirror.is_unread(self.clock.now_ms(), 1 + READ_PRECISION):
@@ -529,4 +538,5 @@ def _after(state: State, result: MirrorOutcome | str) -> State:
         diverged=result.diverged,
         behind=result.behind,
         is_partial=result.is_partial,
+        are_files_checked=result.are_files_checked,
     )

@@ -6,9 +6,7 @@ Must not know who runs a mirror, or when. The process of an import talks to the 
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
-import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import TypeVar
 
@@ -20,17 +18,13 @@ from quorepo.rpc.edge.imports.fetching import (
     Source,
     SourceFailed,
     SpareProcesses,
+    no_progress,
     source_process,
 )
-from quorepo.rpc.edge.imports.source_messages import (
-    ListForPush,
-    LocalLfsFile,
-    PushListing,
-    SendPush,
-    TransferLfs,
-)
+from quorepo.rpc.edge.imports.source_messages import ListForPush, PushListing, SendPush
 from quorepo.rpc.edge.lfs.files import LfsFiles
 from quorepo.rpc.edge.mirrors.records import MirrorOutcome
+from quorepo.rpc.edge.mirrors.sent_files import KnownFiles, SentFiles
 from quorepo.rpc.edge.mirrors.steps import PushSizes
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
@@ -42,14 +36,10 @@ from quorepo.storage.history.lfs_jobs import FindPointers
 from quorepo.storage.history.mirror_jobs import StepsTo, TipsBeyond
 from quorepo.storage.history.queries import Forced
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.processes.logs import fields
 from quorepo.storage.workers.jobs import Job
 from quorepo.storage.workers.worker_pool import WorkerPool
 
-log = logging.getLogger(__name__)
-
 _REFS_PER_PUSH = 1000
-_FILES_PER_BATCH = 100  # as git-lfs asks
 # A hook may refuse a whole push because of one ref. Halving finds three such refs among 1,000.
 _SPLITS_MAX = 32
 _RETRIES_MAX = 8  # for merges that wait for each other; the next run continues from there
@@ -80,32 +70,48 @@ class MirrorSender:
         to: Source,
         matches: Callable[[bytes], bool],
         overwrite: bool,
+        known: KnownFiles,
         spares: SpareProcesses | None = None,
     ) -> MirrorOutcome:
-        """Pushes the chosen refs. Returns how many changed, and why each other was left alone.
+        """Pushes the chosen refs. Returns how many changed, why each other was left alone, and a
+        warning if the remote lacks LFS files.
 
         Raises SourceFailed, SourceNotAllowed, LimitExceeded, StorageFull, Unavailable. Some refs
         may have changed then.
         """
         to.check(self.config)
         async with source_process(to, self.config, self.node.proxy_url, spares=spares) as ask:
-            listing = await ask(ListForPush(), _ignore)
+            listing = await ask(ListForPush(), no_progress)
             # Our refs are read after the remote's. An older view would undo newer pushes if the
             # remote is this very repository, and each undoing would cause another run.
             fresh = await self.reads.open(view.path)
             if fresh.repository_id != view.repository_id:
                 raise Unavailable(f"{view.path} was renamed while its mirror ran")
-            transfer = _Transfer(self, fresh, ask, listing)
-            await transfer.run(lambda n: matches(n) and not is_hidden(n, self.hidden), overwrite)
+
+            def is_mirrored(name: bytes) -> bool:
+                return matches(name) and not is_hidden(name, self.hidden)
+
+            transfer = _Transfer(self, fresh, ask, listing, to, known)
+            await transfer.run(is_mirrored, overwrite)
+            outcome = await transfer.files.finish(is_mirrored)
+
         diverged = tuple(sorted(transfer.diverged)[:1])  # the status needs only one
-        return MirrorOutcome(transfer.changed, transfer.left_alone, diverged=diverged)
+        return dataclasses.replace(
+            outcome, changed=transfer.changed, left_alone=transfer.left_alone, diverged=diverged
+        )
 
 
 class _Transfer:
     """One run of a push mirror: it compares refs with the remote, and pushes the differences."""
 
     def __init__(
-        self, parts: MirrorSender, view: RepositoryView, ask: Ask, listing: PushListing
+        self,
+        parts: MirrorSender,
+        view: RepositoryView,
+        ask: Ask,
+        listing: PushListing,
+        to: Source,
+        known: KnownFiles,
     ) -> None:
         self._parts, self._view, self._ask, self._listing = parts, view, ask, listing
         self._offers = set(listing.capabilities)
@@ -115,7 +121,16 @@ class _Transfer:
         self._sizes = PushSizes()
         self._unfit: set[bytes] = set()  # the refs that are left alone for their size
         self._may_fit_now = False  # the remote got objects after one of them was refused
-        self._files_sent: set[bytes] = set()
+        self.files = SentFiles(
+            parts.files,
+            parts.workers,
+            parts.config.timeout_s,
+            view,
+            ask,
+            to.url,
+            known,
+            is_remote_empty=not listing.refs,
+        )
         self.changed = 0
         self.left_alone: dict[bytes, str] = {}
         self.diverged: set[bytes] = set()
@@ -307,7 +322,7 @@ class _Transfer:
 
             # LFS files go first, so that they are there when the refs reach their pointers.
             pointers = await run(FindPointers([], tips, found.common), packs, timeout_s)
-            await self._send_files({one.oid for one in pointers if one.size} - self._files_sent)
+            await self.files.send(pointers, tips)
 
             request.pack = pack
             reasons = await self._sizes.watch(size, self._reasons(request))
@@ -331,34 +346,6 @@ class _Transfer:
 
     async def _reasons(self, request: SendPush) -> list[str]:
         """Sends a push, and returns why each ref was refused; empty means success."""
-        answer = await self._ask(request, _ignore)
+        answer = await self._ask(request, no_progress)
         said = f" ({answer.said})" if answer.said else ""
         return [reason and reason + said for reason in answer.refused]
-
-    async def _send_files(self, oids: set[bytes]) -> None:
-        view, files = self._view, self._parts.files
-        sizes = await files.sizes(view, oids) if oids else {}
-        if lacking := len(oids) - len(sizes):  # as after an import without its files
-            log_fields = fields(repository=view.path, files=lacking)
-            log.warning("a mirror sends pointers whose LFS files are not here", extra=log_fields)
-        wanted = list(sizes)
-        for start in range(0, len(wanted), _FILES_PER_BATCH):
-            batch = wanted[start : start + _FILES_PER_BATCH]
-            # The process opens them by name.
-            self._parts.reads.loads.hold_lfs(view.group, view.repository_id, batch)
-            async with contextlib.AsyncExitStack() as opened:
-                for oid in batch:  # loads an evicted file
-                    await opened.enter_async_context(files.open_in(view, oid))
-                named = [LocalLfsFile(oid, sizes[oid], view.layout.lfs_path(oid)) for oid in batch]
-                try:
-                    await self._ask(TransferLfs(named, is_mirror=True, is_upload=True), _ignore)
-                except SourceFailed as error:
-                    # A server that creates repositories at a push lists a missing one as empty.
-                    if error.status == 404 and not self._theirs:
-                        error.next_step = "check that the repository exists there, with LFS on"
-                    raise
-        self._files_sent |= oids
-
-
-def _ignore(_received: int, _objects: int) -> None:
-    """Discards progress, which nobody watches for a mirror."""

@@ -9,6 +9,7 @@ import threading
 import time
 from datetime import timedelta
 from http.server import BaseHTTPRequestHandler
+from unittest.mock import AsyncMock
 from urllib.parse import urlsplit
 
 import pydantic
@@ -26,6 +27,7 @@ from quorepo.cluster.peer.authority import issue_listener_certificate
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge import allowed_connections
 from quorepo.rpc.edge.imports.fetching import Source
+from quorepo.rpc.edge.mirrors.sent_files import KnownFiles
 from quorepo.storage.errors import Unavailable
 
 ACCOUNT = "Basic " + base64.b64encode(b"ann:hush@1").decode()
@@ -117,8 +119,11 @@ def test_each_kind_of_call_passes_the_proxy(api, edge, client, far, proxy, work,
     assert "serves no LFS" in imported(api, path, url).lfs.warning
     assert connections() >= 2
     work.git("push", api.under_test.url(path), "main:copy")
-    do(edge.mirror_sender.send(do(edge.reads.open(path)), Source(url), lambda _: True, False))
-    assert ("refs/heads/copy" in refs_in(bare), connections()) == (True, 2)
+    known = KnownFiles(are_checked=False, accepted_loss=b"", note_unchecked=AsyncMock())
+    view = do(edge.reads.open(path))
+    sent = do(edge.mirror_sender.send(view, Source(url), lambda _: True, False, known))
+    assert "serves no LFS" in sent.warning
+    assert ("refs/heads/copy" in refs_in(bare), connections()) == (True, 3)  # list, push, LFS
     client.mirrors.add(f"{path}-2", url, "pull")
     assert connections()
     post(api, far)

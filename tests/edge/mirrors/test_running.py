@@ -12,6 +12,7 @@ from support.edge import TOKEN
 from support.fake_tier import EVICTS
 from support.git import git, refs_in, refs_of
 from support.importing import answer, configure
+from support.lfs_http import Lfs
 from support.lfs_pointers import pointer
 from support.waiting import eventually
 
@@ -22,8 +23,9 @@ from quorepo.internal.v1 import core_pb2
 from quorepo.internal.v1.core_pb2 import CoreCondition
 from quorepo.rpc.edge.health.assessment import assess
 from quorepo.rpc.edge.imports import fetching
-from quorepo.rpc.edge.mirrors import runner
+from quorepo.rpc.edge.mirrors import runner, sent_files
 from quorepo.rpc.edge.request.origin import Origin
+from quorepo.storage.errors import Unavailable
 from quorepo.v1.cluster_pb2 import GetStatusRequest
 from quorepo.v1.cluster_pb2_grpc import ClusterServiceStub
 from quorepo.v1.mirror_pb2 import AddMirrorRequest, SyncMirrorsRequest
@@ -113,6 +115,128 @@ def test_no_cutover_while_lfs_files_are_missing_unless_the_admin_accepts(api, ol
     old.work.commit("larger", {"b.bin": pointer(b"lost later")})
     old.push("main")
     assert cli("sync", old.path).exit_code == 7
+
+
+class Pushing:
+    """A repository with a push mirror to another repository of the same node."""
+
+    def __init__(self, api, old, cli):
+        self.old, self._cli = old, cli
+        address, copy = api.under_test.address, f"{old.path}-copy"
+        self.here, self.there = Lfs(address, old.path), Lfs(address, copy)
+        self.url = f"http://{address}/{copy}.git"
+        for path in (old.path, copy):
+            old.client.repositories.create(path)
+
+    def add(self):
+        self.old.client.mirrors.add(
+            self.old.path, self.url, "push", authorization=f"Bearer {TOKEN}"
+        )
+
+    def push(self, files):
+        self.old.work.commit("more", files)
+        self.old.work.git("push", self.old.here, "main")
+
+    def sync(self):
+        return self._cli("sync", self.old.path)
+
+
+@pytest.fixture
+def pushing(api, old, cli):
+    return Pushing(api, old, cli)
+
+
+def test_a_push_mirror_is_incomplete_until_the_remote_has_its_lfs_files(api, old, pushing, cli):
+    pushing.push({"plain": "a"})
+    pushing.add()
+    assert pushing.sync().exit_code == 0
+
+    pushing.push({"a.bin": pointer(b"one"), "b.bin": pointer(b"two")})
+    told = [pushing.sync(), pushing.sync(), cli("status")]  # the second run has nothing to push
+    assert [one.exit_code for one in told] == [7, 7, 6]
+    assert all("incomplete" in one.stdout and "--accept-missing-lfs" in one.stderr for one in told)
+    assert "lacks 2 LFS files ('a.bin', 'b.bin')" in told[1].stderr
+    assert refs_of(api.under_test.url(f"{old.path}-copy"))[MAIN] == old.work.head()
+    eventually(lambda: old.path in finding(api), what="the finding")
+
+    pushing.here.upload(b"one")
+    assert "lacks 1 LFS file ('b.bin')" in pushing.sync().stderr
+    assert pushing.there.download(b"one") == b"one"
+
+    pushing.there.upload(b"two")
+    assert pushing.sync().exit_code == 0
+    eventually(lambda: old.path not in finding(api), what="health")
+
+
+def test_an_admin_accepts_exactly_the_files_that_a_remote_lacks(old, cli):
+    old.client.repositories.create(old.path)
+    old.work.commit("large", {"a.bin": pointer(b"lost")})
+    old.work.git("push", old.here, "main")
+    copy, url = empty_remote(old)  # it serves no LFS
+    old.client.mirrors.add(old.path, url, "push")
+    assert cli("sync", old.path).exit_code == 7
+    assert refs_in(copy)[MAIN] == old.work.head()
+
+    assert cli("resume", old.path, "--accept-missing-lfs").exit_code == 0
+    assert cli("sync", old.path).exit_code == 0
+
+    old.work.commit("larger", {"b.bin": pointer(b"lost later")})
+    old.work.git("push", old.here, "main")
+    assert cli("sync", old.path).exit_code == 7
+
+
+def test_a_new_push_mirror_sends_the_files_of_commits_that_the_remote_has(api, old, pushing):
+    pushing.push({"a.bin": pointer(b"old")})
+    old.work.git("push", api.under_test.url(f"{old.path}-copy"), "main")
+    pushing.here.upload(b"old")
+
+    pushing.add()
+
+    assert pushing.sync().exit_code == 0
+    assert pushing.there.download(b"old") == b"old"
+
+
+def test_missing_files_outlast_a_push_mirrors_broken_run(old, pushing, monkeypatch):
+    pushing.push({"plain": "a"})
+    pushing.add()
+    assert pushing.sync().exit_code == 0
+
+    async def broken(*_arguments):
+        raise Unavailable("the run ends after its refs were pushed")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(sent_files.SentFiles, "finish", broken)
+        pushing.push({"a.bin": pointer(b"lost")})
+        assert old.status().is_failing
+
+    assert old.status().lacks_lfs_files
+
+
+def test_a_complete_push_mirror_searches_no_history(old, pushing, monkeypatch):
+    pushing.push({"plain": "a"})
+    pushing.add()
+    assert pushing.sync().exit_code == 0
+    monkeypatch.delattr(sent_files, "FindServedPointers")  # a search would fail the run
+
+    pushing.here.upload(b"one")
+    pushing.push({"a.bin": pointer(b"one")})
+    assert pushing.sync().exit_code == 0
+
+    elsewhere = "[lfs]\nurl = https://lfs.example/app\n"
+    pushing.push({".lfsconfig": elsewhere, "b.bin": pointer(b"elsewhere")})
+    assert pushing.sync().exit_code == 0
+
+
+def test_files_of_another_lfs_server_are_not_missing(api, old, pushing):
+    elsewhere = "[lfs]\nurl = https://lfs.example/app\n"
+    pushing.push({".lfsconfig": elsewhere, "a.bin": pointer(b"elsewhere")})
+    old.work.git("push", old.here, "v1")  # older than that file
+    old.work.git("push", api.under_test.url(f"{old.path}-copy"), "v1")
+    pushing.add()
+    assert pushing.sync().exit_code == 0
+
+    pushing.push({".lfsconfig": f"[lfs]\nurl = {pushing.url}/info/lfs\n", "b.bin": pointer(b"b")})
+    assert pushing.sync().exit_code == 7
 
 
 def test_a_pattern_that_matches_nothing_is_not_ok(old, cli):

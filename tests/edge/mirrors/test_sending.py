@@ -4,6 +4,7 @@ import asyncio
 import base64
 import json
 import random
+from unittest.mock import AsyncMock
 from urllib.parse import urlsplit
 
 import pytest
@@ -20,9 +21,11 @@ from quorepo.rpc.edge.http import lfs_endpoint
 from quorepo.rpc.edge.imports.fetching import Source, SourceFailed
 from quorepo.rpc.edge.mirrors import steps
 from quorepo.rpc.edge.mirrors.records import MirrorOutcome
+from quorepo.rpc.edge.mirrors.sent_files import KnownFiles
 from quorepo.storage.errors import Unavailable
 
 SECRET = "Basic c2VjcmV0"
+CHECKED = KnownFiles(are_checked=True, accepted_loss=b"", note_unchecked=AsyncMock())
 
 
 class Pair:
@@ -47,7 +50,9 @@ class Pair:
     def send(self, url="", authorization="", overwrite=False):
         edge, to = self.node.edge, Source(url or self.url, authorization)
         view = self.node.do(edge.reads.open(self.path))
-        sent = edge.mirror_sender.send(view, to, lambda name: b"/local/" not in name, overwrite)
+        sent = edge.mirror_sender.send(
+            view, to, lambda name: b"/local/" not in name, overwrite, CHECKED
+        )
         try:
             outcome = self.node.do(sent)
         finally:
@@ -217,9 +222,9 @@ def test_a_mirror_to_itself_undoes_nothing(pair):
     pair.work.commit("second")
     pair.push("main")
     itself = Source(f"http://{node.address}/{pair.path}", f"Bearer {TOKEN}")
-    assert (
-        node.do(node.edge.mirror_sender.send(old, itself, lambda _: True, True)) == MirrorOutcome()
-    )
+    assert node.do(
+        node.edge.mirror_sender.send(old, itself, lambda _: True, True, CHECKED)
+    ) == MirrorOutcome(are_files_checked=True)
 
 
 @pytest.mark.slow
