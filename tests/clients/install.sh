@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Gets the clients that the tests drive beside the machine's own git: go-git, connect-go, grpcurl and the checker
 # Porcupine through the Go module proxy, the TypeScript package's dependencies, isomorphic-git and oidc-provider from npm, JGit from
-# Maven Central, an old and a new git from conda-forge, git-lfs from there and from Debian, and nginx, HAProxy and libfaketime from Debian.
+# Maven Central, an old and a new git from conda-forge, git-lfs from there and from Debian, and nginx, wget, HAProxy and libfaketime from Debian.
 # `make clients` calls it. A registry has bad moments and is asked three times. What can't be had is named, and its tests
 # are skipped for that reason; what is here and can't be built is an error. With --sample, it gets only what a plain `.ci/run` needs.
 set -euo pipefail
@@ -115,6 +115,7 @@ from_debian() { # PACKAGE VERSION LIBRARY…
 
 from_debian git-lfs 3.3.0
 from_debian nginx 1.22.1
+from_debian wget 1.21.3
 from_debian libfaketime 0.9.10
 from_conda_forge git-lfs-3.7.1
 from_conda_forge git-2.12.2

@@ -27,6 +27,10 @@ EVICTS = os.environ.get("QUOREPO_TEST_EVICTS") == "1"
 # automatic maintenance, which loads nothing, or for a negotiation, which a cold clone skips.
 NEED_A_WARM_DISK = {
     "test_a_broken_download_never_looks_complete",
+    "test_a_damaged_file_fails_before_its_first_byte",
+    "test_damage_after_the_check_is_never_sent",
+    "test_wget_never_saves_a_damaged_file",
+    "test_an_entry_that_is_another_object_is_not_sent",
     "test_a_fetch_whose_packs_were_replaced_looks_again",
     "test_a_large_dead_file_is_worth_an_automatic_prune",
     "test_a_lost_file_is_reported_and_never_passes_for_a_whole_one",

@@ -7,7 +7,7 @@ import errno
 import os
 import re
 import threading
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
 from typing import NamedTuple
 
 from quorepo.rpc.edge.reads.used_files import CheckQueue
@@ -82,7 +82,7 @@ class OpenFile:
         name = lfs_name(oid)
         queue.note(name, layout, size, lambda: [StoredFile(layout.lfs_path(oid), size, oid, name)])
 
-    async def pieces(self, start: int = 0, end: int | None = None) -> AsyncIterator[bytes]:
+    async def pieces(self, start: int = 0, end: int | None = None) -> AsyncGenerator[bytes, None]:
         """The bytes from `start` to before `end`. Raises DamagedPack."""
         async for buffer in self.buffers(start, end):
             yield bytes(buffer)

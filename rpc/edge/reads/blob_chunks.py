@@ -39,14 +39,26 @@ class BlobChunks:
         The chunks are known to be undamaged only once the last has come. Raises Unavailable if too
         many large objects wait.
         """
+        async with self.slot(size), contextlib.aclosing(self.read(view, oid, size)) as chunks:
+            async for chunk in chunks:
+                yield chunk
+
+    def slot(self, size: int) -> contextlib.AbstractAsyncContextManager[None]:
+        """Holds the slot that reading an object of `size` bytes needs. Raises Unavailable."""
+        is_small = size <= read_budget.OBJECT_BYTES_MAX
+        return contextlib.nullcontext() if is_small else self._slots.take("large files")
+
+    async def read(
+        self, view: RepositoryView, oid: bytes, size: int
+    ) -> AsyncGenerator[bytes, None]:
+        """Like `of`, for a caller that holds the `slot`."""
         if size <= read_budget.OBJECT_BYTES_MAX:
             content = await self._states.in_thread(lambda: objects.read_blob(view, oid))
             for start in range(0, size, _CHUNK_BYTES):
                 yield content[start : start + _CHUNK_BYTES]
             return
 
-        pieces = self._large(view, oid)
-        async with self._slots.take("large files"), contextlib.aclosing(pieces):
+        async with contextlib.aclosing(self._large(view, oid)) as pieces:
             async for piece in pieces:
                 for start in range(0, len(piece), _CHUNK_BYTES):
                     yield piece[start : start + _CHUNK_BYTES]

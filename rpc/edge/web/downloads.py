@@ -15,7 +15,7 @@ import re
 import socket
 import struct
 import unicodedata
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from urllib.parse import quote_from_bytes
 
 from aiohttp import web
@@ -34,6 +34,13 @@ from quorepo.rpc.edge.reads.visible_commits import VisibleCommits, is_ref
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.read_slots import ReadSlots
 from quorepo.rpc.edge.request.request_context import count_sent
+from quorepo.rpc.edge.web.checked_files import (
+    CheckedFiles,
+    RawFile,
+    RawLfsFile,
+    RawObject,
+    unchecked_charset,
+)
 from quorepo.rpc.edge.web.compared_heads import ComparedHeads, compared
 from quorepo.rpc.edge.web.kept_answers import KeptAnswers
 from quorepo.rpc.edge.web.merge_previews import MergePreviews, Preview
@@ -42,8 +49,8 @@ from quorepo.rpc.edge.web.spots import Spot, Spots, picture_type_of
 from quorepo.storage.errors import NotFound
 from quorepo.storage.history import streams
 from quorepo.storage.history.archive_files import may_substitute
-from quorepo.storage.history.archive_lfs import damaged_lfs_file
 from quorepo.storage.history.charsets import charset_of
+from quorepo.storage.lfs_pointer import Pointer
 from quorepo.storage.packs.packfile import BLOB
 
 _ARCHIVE = re.compile(rb"(.+)\.(tar\.gz|zip|tar)", re.DOTALL)
@@ -77,6 +84,7 @@ class Downloads:
 
     def __post_init__(self) -> None:
         self._substituting: KeptAnswers[bool] = KeptAnswers(self.memory, _KEPT_BYTES)
+        self._checked = CheckedFiles(self.memory)
 
     def routes(self) -> list[Route]:
         endings = b".patch", b".diff"
@@ -104,57 +112,72 @@ class Downloads:
 
     async def _send_file(self, page: RepositoryPage, spot: Spot) -> web.StreamResponse:
         """Sends a blob or its LFS file, and honours conditional and range requests."""
-        view = page.view
         pointer = spot.pointer if _wants_lfs(page) else None
         tag = (pointer.oid if pointer else spot.entry.oid).hex()
         if _is_known(page, tag):
             return web.Response(status=304, headers={"ETag": f'"{tag}"'})
 
-        async with contextlib.AsyncExitStack() as stack:
-            file = None
-            if pointer and pointer.size:
-                await stack.enter_async_context(self.slots.take("LFS files"))
-                await bring_lfs_files(self.reads, view, {pointer.oid: pointer.size})
-                await stack.enter_async_context(self.lfs_files.transfer_slots.take("download"))
-                file = await stack.enter_async_context(self.lfs_files.open_in(view, pointer.oid))
-                size = file.size
-                chunks = self._checked(page, file.pieces(), pointer.oid)
-            else:
-                size = spot.size
-                if spot.pointer and not pointer:  # `spot.size` is that of the LFS file
-                    size = await self.history.read(view, lambda h: h.size(spot.entry.oid))
-                blob = self.blob_chunks.of(view, spot.entry.oid, size)
-                chunks = await stack.enter_async_context(contextlib.aclosing(blob))
+        headers = {"ETag": f'"{tag}"', "Accept-Ranges": "bytes"}
+        if pointer and not pointer.size:  # git-lfs uploads no empty file
+            charset = charset_of(b"", is_whole=True)
+            return web.Response(body=b"", headers=headers | _described(spot, charset))
 
-            # The content type depends on the file's start, even if a range leaves that out.
-            first = await anext(chunks, b"")
-            headers = {"ETag": f'"{tag}"', "Accept-Ranges": "bytes"}
-            response = web.StreamResponse(headers=headers | _described(spot, first, size))
-            response.content_length = size
-
-            part = _asked_part(page, tag, size)
+        opened = self._lfs_file(page, pointer) if pointer else self._object(page, spot.entry.oid)
+        async with opened as file:
+            part = _asked_part(page, tag, file.size)
             if part is None:
-                return await _sent(page, response, first, chunks)
-            if not part:  # the range has no byte of the file
-                return web.Response(status=416, headers=headers | content_range(part, size))
-
-            response.set_status(206)
-            response.headers.update(content_range(part, size))
-            response.content_length = len(part)
-            if len(part) < size:
-                chunks = file.pieces(part.start, part.stop) if file else _cut(first, chunks, part)
-                first = await anext(chunks)
-            return await _sent(page, response, first, chunks)
+                part, response = range(file.size), web.StreamResponse(headers=headers)
+            elif part:
+                headers |= content_range(part, file.size)
+                response = web.StreamResponse(status=206, headers=headers)
+            else:  # the range has no byte of the file
+                return web.Response(status=416, headers=headers | content_range(part, file.size))
+            described = functools.partial(_described, spot)
+            return await self._send_part(page, response, file, part, described)
 
     async def raw_commit(self, page: RepositoryPage, oid: bytes) -> web.StreamResponse:
         """Sends a commit as it is stored."""
+        async with self._object(page, oid, b"commit") as file:
+            response = web.StreamResponse()
+            return await self._send_part(page, response, file, range(file.size), _as_text)
+
+    @contextlib.asynccontextmanager
+    async def _lfs_file(self, page: RepositoryPage, pointer: Pointer) -> AsyncIterator[RawFile]:
+        view, files = page.view, self.lfs_files
+        async with self.slots.take("LFS files"):
+            await bring_lfs_files(self.reads, view, {pointer.oid: pointer.size})
+            async with (
+                files.transfer_slots.take("download"),
+                files.open_in(view, pointer.oid) as file,
+            ):
+                yield RawLfsFile(view, pointer.oid, file.size, file)
+
+    @contextlib.asynccontextmanager
+    async def _object(
+        self, page: RepositoryPage, oid: bytes, type_name: bytes = b"blob"
+    ) -> AsyncIterator[RawFile]:
         size = await self.history.read(page.view, lambda history: history.size(oid), small=True)
-        async with contextlib.aclosing(self.blob_chunks.of(page.view, oid, size)) as chunks:
-            first = await anext(chunks)
-            media = _text_type(charset_of(first, is_whole=len(first) == size))
-            response = web.StreamResponse(headers={"Content-Type": media})
-            response.content_length = size
-            return await _sent(page, response, first, chunks)
+        async with self.blob_chunks.slot(size):
+            yield RawObject(page.view, oid, size, type_name, self.blob_chunks, self.reads.states)
+
+    async def _send_part(
+        self,
+        page: RepositoryPage,
+        response: web.StreamResponse,
+        file: RawFile,
+        part: range,
+        described: Callable[[str | None], dict[str, str]],
+    ) -> web.StreamResponse:
+        """Sends checked bytes. `described` gives the content headers for the file's charset."""
+        response.content_length = len(part)
+        if page.request.method == "HEAD":
+            response.headers.update(described(await unchecked_charset(file)))
+            return response
+
+        checked = await self._checked.read(file, part)
+        response.headers.update(described(checked.charset))
+        async with contextlib.aclosing(checked.pieces) as pieces:
+            return await _sent(page, response, await anext(pieces), pieces)
 
     async def patch(self, page: RepositoryPage) -> web.StreamResponse:
         view, api = page.view, self.api
@@ -189,22 +212,8 @@ class Downloads:
             async with contextlib.aclosing(parts):
                 chunks = (part async for part in parts if isinstance(part, bytes))
                 first = await anext(chunks, b"")
-                media = _text_type(charset_of(first, is_whole=False))
-                response = web.StreamResponse(headers={"Content-Type": media})
+                response = web.StreamResponse(headers=_as_text(charset_of(first, is_whole=False)))
                 return await _sent(page, response, first, chunks)
-
-    async def _checked(
-        self, page: RepositoryPage, pieces: AsyncIterator[bytes], oid: bytes
-    ) -> AsyncIterator[bytes]:
-        """Yields an LFS file's pieces, the last only if the digest matches: curl checks none."""
-        digest, held = hashlib.sha256(), b""
-        async for piece in pieces:
-            if held:
-                yield held
-            digest.update(held := piece)
-        if digest.digest() != oid:
-            raise damaged_lfs_file(self.reads.states.layout(page.view.group), oid)
-        yield held
 
     async def archive(self, page: RepositoryPage) -> web.StreamResponse:
         view = page.view
@@ -290,27 +299,17 @@ def _asked_part(page: RepositoryPage, tag: str, size: int) -> range | None:
     return asked_range(request, size) if is_same and size and request.method == "GET" else None
 
 
-async def _cut(first: bytes, rest: AsyncIterator[bytes], part: range) -> AsyncIterator[bytes]:
-    """Yields a range of a blob. Its last piece waits for the blob's end, where damage shows."""
-    chunk, offset, held = first, 0, b""
-    while chunk:
-        if piece := chunk[max(0, part.start - offset) : max(0, part.stop - offset)]:
-            if held:
-                yield held
-            held = piece
-        offset += len(chunk)
-        chunk = await anext(rest, b"")
-    yield held
-
-
 def _text_type(charset: str | None) -> str:
     return f"text/plain; charset={charset}" if charset else "text/plain"
 
 
-def _described(spot: Spot, start: bytes, size: int) -> dict[str, str]:
+def _as_text(charset: str | None) -> dict[str, str]:
+    return {"Content-Type": _text_type(charset)}
+
+
+def _described(spot: Spot, charset: str | None) -> dict[str, str]:
     """Returns a raw file's content headers. HTML and scripts are served as plain text."""
     picture_type = "" if spot.pointer and not _wants_lfs(spot.page) else spot.picture_type
-    charset = charset_of(start, is_whole=len(start) == size)
     kind, use = picture_type or _text_type(charset), "inline"
     if not picture_type and charset in (None, "utf-32"):  # browsers do not read UTF-32
         kind, use = "application/octet-stream", "attachment"

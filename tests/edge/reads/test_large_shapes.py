@@ -353,22 +353,6 @@ def test_a_page_of_long_messages_reads_little_more_than_it_returns(client, tmp_p
     assert len({commit.oid for commit in commits}) == 80
 
 
-def test_a_range_of_a_damaged_large_file_is_not_completed(api, client, tmp_path, monkeypatch):
-    """Only the end of a compressed stream has its checksum."""
-    lower_bounds(monkeypatch)
-    pushed(client, tmp_path, "damaged", Shape(file_bytes=3 * MB))
-    browser = Browser(api.under_test.address).sign_in(TOKEN)
-    url, headers = "/damaged.git/raw/main~1/new/file", {"Range": "bytes=0-8"}
-    assert browser.get(url, headers).body == b"version 0"
-
-    def damaged(*arguments, real=packfile.inflate_in_pieces):
-        yield next(real(*arguments))
-        raise packfile.zlib.error("incorrect data check")
-
-    monkeypatch.setattr(packfile, "inflate_in_pieces", damaged)
-    assert browser.get(url, headers).status >= 500
-
-
 def test_a_webhook_is_delivered_without_the_list_that_a_worker_cannot_finish(api, client, tmp_path):
     pushed(client, tmp_path, "endless", Shape(repeats=10))
     old, new = (client.commits.get("endless", name).oid for name in ("main~1", "main"))
