@@ -26,10 +26,11 @@ EVICTS = os.environ.get("QUOREPO_TEST_EVICTS") == "1"
 # They read or damage stored files themselves, count reads (a load repeats one), wait for
 # automatic maintenance, which loads nothing, or for a negotiation, which a cold clone skips.
 NEED_A_WARM_DISK = {
-    "test_a_broken_download_never_looks_complete",
     "test_a_damaged_file_fails_before_its_first_byte",
     "test_damage_after_the_check_is_never_sent",
     "test_wget_never_saves_a_damaged_file",
+    "test_wget_does_not_join_a_damaged_archive_with_a_repaired_one",
+    "test_a_cut_archive_fails_behind_nginx",
     "test_an_entry_that_is_another_object_is_not_sent",
     "test_a_fetch_whose_packs_were_replaced_looks_again",
     "test_a_large_dead_file_is_worth_an_automatic_prune",

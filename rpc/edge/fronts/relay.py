@@ -8,6 +8,7 @@ a request twice. aiohttp's client is not used: it would cost a small push more t
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import socket
 import struct
@@ -22,6 +23,7 @@ from aiohttp.http_exceptions import HttpProcessingError
 
 from quorepo.rpc.edge.http.smart_http import StreamedResponse, error_response
 from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.request.http_streams import reset_unless_completed
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.processes.logs import fields
 
@@ -184,8 +186,10 @@ class _Upstream:
         size = response.content_length or 0
         await response.prepare(request)
         if request.method != "HEAD" and response.status not in (204, 304):
-            async for piece in self._chunks() if is_chunked else self._pieces(size):
-                await response.write(piece)
+            is_download = is_chunked and request.method == "GET"
+            async with reset_unless_completed(request) if is_download else contextlib.nullcontext():
+                async for piece in self._chunks() if is_chunked else self._pieces(size):
+                    await response.write(piece)
         return response
 
     async def _chunks(self) -> AsyncIterator[bytes]:

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from aiohttp import web
 
 from quorepo.rpc.edge.lfs.content import OpenFile
+from quorepo.rpc.edge.request.http_streams import flush
 from quorepo.rpc.edge.request.reply import FilePart
 
 
@@ -87,7 +88,7 @@ async def send_cached(
             await writer.write(rest)
             on_bytes(len(rest))
             if not request.secure:
-                await _flush(request, transport)
+                await flush(request)
         start += payload_bytes
 
 
@@ -105,18 +106,6 @@ def _fill(transport: asyncio.Transport, part: FilePart, header: bytes, payload_b
             if count < size:
                 break
     return sent
-
-
-async def _flush(request: web.Request, transport: asyncio.Transport) -> None:
-    """Waits until the transport holds no byte."""
-    if transport.is_closing():
-        return
-    transport.set_write_buffer_limits(0)
-    try:
-        await request.writer.drain()
-    finally:
-        if not transport.is_closing():
-            transport.set_write_buffer_limits()
 
 
 async def _until_writable(connection: int) -> None:

@@ -12,8 +12,6 @@ import dataclasses
 import functools
 import hashlib
 import re
-import socket
-import struct
 import unicodedata
 from collections.abc import AsyncIterator, Callable
 from urllib.parse import quote_from_bytes
@@ -31,6 +29,7 @@ from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.states import ReadTooLarge
 from quorepo.rpc.edge.reads.visible_commits import VisibleCommits, is_ref
+from quorepo.rpc.edge.request.http_streams import reset_unless_completed, stream_refusal
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.read_slots import ReadSlots
 from quorepo.rpc.edge.request.request_context import count_sent
@@ -46,7 +45,7 @@ from quorepo.rpc.edge.web.kept_answers import KeptAnswers
 from quorepo.rpc.edge.web.merge_previews import MergePreviews, Preview
 from quorepo.rpc.edge.web.page import RepositoryPage, Route
 from quorepo.rpc.edge.web.spots import Spot, Spots, picture_type_of
-from quorepo.storage.errors import NotFound
+from quorepo.storage.errors import InvalidArgument, NotFound
 from quorepo.storage.history import streams
 from quorepo.storage.history.archive_files import may_substitute
 from quorepo.storage.history.charsets import charset_of
@@ -185,6 +184,8 @@ class Downloads:
         # The branch `fix.patch` has pages too.
         if await self.heads.is_ref(page, last) if is_comparison else is_ref(view, last):
             return page.redirect(f"{page.url(page.name, page.rest)}/{page.query_text}")
+        _require_safe_stream(page)
+
         asked, _, kind = page.rest.rpartition(b".")
         dots, names = compared(asked, b"HEAD") if is_comparison else (b"", (b"", asked))
         named = functools.partial(self.commits.named, view, may_write=page.may_write)
@@ -235,6 +236,8 @@ class Downloads:
         headers = {"ETag": f'W/"{tag}"'}  # weak: another zlib packs the same files differently
         if _is_known(page, tag):
             return web.Response(status=304, headers=headers)
+        _require_safe_stream(page)
+
         headers["Content-Type"] = _ARCHIVE_TYPES[kind]
         headers["Content-Disposition"] = _disposition("attachment", name + b"." + asked[2])
         response = web.StreamResponse(headers=headers)
@@ -299,6 +302,12 @@ def _asked_part(page: RepositoryPage, tag: str, size: int) -> range | None:
     return asked_range(request, size) if is_same and size and request.method == "GET" else None
 
 
+def _require_safe_stream(page: RepositoryPage) -> None:
+    """Raises InvalidArgument if the client could take a broken answer for a whole one."""
+    if refusal := stream_refusal(page.request):
+        raise InvalidArgument(refusal)
+
+
 def _text_type(charset: str | None) -> str:
     return f"text/plain; charset={charset}" if charset else "text/plain"
 
@@ -331,7 +340,7 @@ async def _sent(
     await response.prepare(page.request)
     if page.request.method == "HEAD":
         return response
-    try:
+    async with reset_unless_completed(page.request):
         chunk: bytes | None = first
         while chunk is not None:
             with Phase("send"):
@@ -339,13 +348,4 @@ async def _sent(
                 await asyncio.sleep(0)  # `write` waits only for a client that is behind
             count_sent(len(chunk))
             chunk = await anext(rest, None)
-    except BaseException:
-        # In HTTP/1.0, which some proxies speak, an orderly close would mean "complete".
-        if (transport := page.request.transport) is not None and not transport.is_closing():
-            at_once = struct.pack("ii", 1, 0)
-            transport.get_extra_info("socket").setsockopt(
-                socket.SOL_SOCKET, socket.SO_LINGER, at_once
-            )
-            transport.abort()
-        raise
     return response

@@ -12,6 +12,7 @@ from support.edge import TOKEN
 from support.grpc_api import serving_api
 from support.lfs_http import Lfs
 from support.lfs_pointers import oid, pointer
+from support.nginx import running_nginx, shipped_server
 from support.other_clients import installed
 from support.pages import Browser
 from support.waiting import PATIENCE_S, eventually
@@ -23,6 +24,7 @@ from quorepo.storage.packs.pack_set import PackSet
 LOGIN = {"Authorization": f"Bearer {TOKEN}"}
 HEADER = f"--header=Authorization: Bearer {TOKEN}"
 LARGE_BYTES = 5_000_000  # a blob of this size is inflated while it is sent
+STREAMS = ["archive/main.tar.gz", "commit/main.patch", "compare/main...main.diff"]
 
 
 class Stored:
@@ -120,6 +122,13 @@ def wget_across_a_repair(stored, url, out):
         return process.wait(PATIENCE_S)
 
 
+def curl(url, *options):
+    """Returns the exit code and the body."""
+    command = ["curl", "-q", "-sk", "--noproxy", "*", "--fail-with-body", *HEADER.split("=")]
+    done = subprocess.run([*command, *options, url], capture_output=True, check=False)
+    return done.returncode, done.stdout
+
+
 @pytest.mark.parametrize("was_checked", [False, True])
 def test_wget_never_saves_a_damaged_file(stored, was_checked, tmp_path):
     if was_checked:
@@ -215,3 +224,74 @@ def test_the_next_request_continues_the_check_of_an_impatient_client(stored, has
     finally:
         has_left.set()
     assert sum(hashed) == LARGE_BYTES
+
+
+def test_wget_does_not_join_a_damaged_archive_with_a_repaired_one(api, work, path, tmp_path):
+    """wget keeps what it has, even if the answer to its `Range` is the whole archive."""
+    stored = Stored(api.under_test, work, path, "lfs")
+    stored.flip()
+
+    code = wget_across_a_repair(stored, f"/{path}.git/archive/main.tar", tmp_path / "got")
+
+    assert code != 0 or stored.content in (tmp_path / "got").read_bytes()
+
+
+@pytest.mark.parametrize("page", STREAMS)
+def test_a_stream_cannot_be_resumed(api, work, path, page):
+    Stored(api.under_test, work, path, "lfs", size=9)
+    url = f"http://{api.under_test.address}/{path}.git/{page}"
+
+    code, body = curl(url, "-HRange: bytes=5-")
+    assert (code, b"cannot be resumed" in body) == (22, True)
+
+    # These clients expect that they may get the whole.
+    whole = curl(url)
+    assert whole[0] == 0
+    assert curl(url, "-HRange: bytes=5-", '-HIf-Range: "x"') == whole
+    assert curl(url, "-HRange: bytes=0-") == curl(url, "-HRange: bytes=-5") == whole
+
+
+@contextlib.contextmanager
+def nginx_before(api, folder, without=()):
+    """Yields the URL of the shipped nginx, less the lines that have one of these words."""
+    lines = shipped_server(api.under_test.address).splitlines(keepends=True)
+    server = "".join(line for line in lines if not any(word in line for word in without))
+    with running_nginx(folder, server) as nginx:
+        yield f"https://{nginx.address}"
+
+
+@pytest.mark.parametrize("way", ["direct", "shipped nginx", "default nginx"])
+def test_only_answers_with_a_length_go_over_http_1_0(api, work, path, tmp_path, way):
+    stored = Stored(api.under_test, work, path, "lfs", size=300_000)
+    # curl would offer only HTTP/1.0 in the handshake.
+    options = [] if way == "default nginx" else ["--http1.0", "--no-alpn"]
+    reached = {
+        "direct": contextlib.nullcontext(f"http://{api.under_test.address}"),
+        "shipped nginx": nginx_before(api, tmp_path),
+        "default nginx": nginx_before(api, tmp_path, without=["proxy_http_version", "Via"]),
+    }
+    call = ["-HContent-Type: application/json", f'-d{{"path": "{path}", "commit": "main"}}']
+
+    with reached[way] as base:
+        refused = [curl(f"{base}/{path}.git/{page}", *options) for page in STREAMS]
+        refused.append(curl(f"{base}/quorepo.v1.RepositoryService/GetArchive", *options, *call))
+        assert [(code, b"proxy_http_version 1.1" in body) for code, body in refused] == [
+            (22, True)
+        ] * len(refused)
+
+        assert curl(base + stored.raw, *options) == (0, stored.content)
+        assert curl(f"{base}/{path}.git/", *options)[0] == 0
+        if way == "default nginx":
+            remote = f"{base.replace('//', f'//admin:{TOKEN}@')}/{path}"
+            work.git("-c", "http.sslVerify=false", "clone", "--bare", remote, str(tmp_path / "c"))
+        else:
+            assert curl(f"{base}/{path}.git/{STREAMS[0]}", "--http1.1")[0] == 0
+
+
+def test_a_cut_archive_fails_behind_nginx(api, work, path, tmp_path):
+    Stored(api.under_test, work, path, "lfs").flip()
+    with nginx_before(api, tmp_path) as base:
+        url = f"{base}/{path}.git/archive/main.tar"
+        assert curl(url)[0] != 0
+        with wget(url, tmp_path / "got", "--no-check-certificate", "--tries=1") as process:
+            assert process.wait(PATIENCE_S) != 0

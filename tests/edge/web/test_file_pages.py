@@ -6,7 +6,6 @@ import http.client
 import io
 import os
 import re
-import socket
 import tarfile
 import threading
 import zipfile
@@ -462,26 +461,3 @@ def test_a_new_tag_changes_the_etag_of_an_archive_that_names_tags(api, get, work
     known = {"If-None-Match": get(f"/{path}.git/archive/main.tar").headers["ETag"]}
     work.git("push", api.under_test.url(path), "main:refs/tags/v1")
     assert b"tag: v1" in get(f"/{path}.git/archive/main.tar", headers=known).body
-
-
-@pytest.mark.parametrize("url", ["raw/main/a.png", "archive/main.tar"])
-def test_a_broken_download_never_looks_complete(api, get, work, path, url):
-    server, content = api.under_test, os.urandom(3_000_000)
-    Lfs(server.address, path).upload(content)
-    work.commit("one", {".gitattributes": "*.png filter=lfs\n", "a.png": pointer(content)})
-    work.git("push", server.url(path), "main")
-    stored = server.edge.states.layout(1).lfs_path(oid(content))
-    stored.unlink()
-    stored.write_bytes(content[:-1] + bytes([content[-1] ^ 1]))
-    # HTTP/1.0 has no chunks: only a reset tells the client that something is missing.
-    asked = f"GET /{path}.git/{url} HTTP/1.0\r\nAuthorization: Bearer {TOKEN}\r\n\r\n"
-    host, _, port = server.address.rpartition(":")
-    with socket.create_connection((host, int(port)), PATIENCE_S) as connection:
-        connection.sendall(asked.encode())
-        with http.client.HTTPResponse(connection) as answer:
-            try:
-                answer.begin()
-                answer.read()
-            except ConnectionResetError:
-                return
-            assert answer.status >= 500  # the worker failed before the first byte left

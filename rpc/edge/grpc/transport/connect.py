@@ -16,7 +16,7 @@ from typing import Any, NoReturn
 
 import grpc
 import grpc.aio
-from aiohttp import HttpVersion11, web
+from aiohttp import web
 from google.rpc import status_pb2
 
 from quorepo.cluster.state.levels import LEVEL
@@ -26,6 +26,7 @@ from quorepo.rpc.edge.grpc.calls.interceptor import Methods
 from quorepo.rpc.edge.grpc.transport import openapi
 from quorepo.rpc.edge.grpc.transport.connect_messages import CONTENT_TYPES, Codec, envelope
 from quorepo.rpc.edge.request.http_keys import ANSWERED_READ
+from quorepo.rpc.edge.request.http_streams import stream_refusal
 
 # By the number of gRPC's code.
 _HTTP_STATUS = (200, 499, 500, 400, 504, 404, 409, 403, 429, 400, 409, 400, 501, 500, 503, 500, 401)
@@ -136,11 +137,7 @@ class _Call:
         if headers.get("Quorepo-Bytes", "text") != "text":
             return "the header Quorepo-Bytes can only be `text`"
         is_plain_stream = self._method.descriptor.server_streaming and not self._codec.is_framed
-        # A front relays with HTTP/1.1, and tells its client's version.
-        is_old = request.version < HttpVersion11 or request.get_extra_info("is_http_1_0")
-        if is_plain_stream and is_old:
-            return "over HTTP/1.0 a truncated response looks complete: use HTTP/1.1, in a proxy too"
-        return ""
+        return stream_refusal(request) if is_plain_stream else ""
 
     async def _run(self, handler: Any) -> None:
         if handler.response_streaming:

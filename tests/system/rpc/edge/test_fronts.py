@@ -398,6 +398,18 @@ def test_a_dead_fronts_calls_are_answered_again_or_fail_and_it_leaves_nothing(no
     assert not list(node.disk.glob("tmp/read-*"))
 
 
+def test_a_dead_fronts_archive_ends_with_a_reset(node):
+    """wget takes an orderly close in the middle of a chunk for the end of the archive."""
+    begun = node.send(node.connect(), "/large.git/archive/main.tar").getresponse()
+    assert begun.read(1)
+
+    for pid in node.pids():
+        os.kill(pid, signal.SIGKILL)
+
+    with pytest.raises(ConnectionResetError):
+        begun.read()
+
+
 def test_a_plain_api_stream_is_refused_over_http_1_0_also_after_http_1_1(node):
     client = node.connect().sock
     call = json.dumps({"repository": "large", "oid": "1" * 40})
