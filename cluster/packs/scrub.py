@@ -185,10 +185,12 @@ class Scrubber:
         self._forget_checks()
 
         totals = await self._count_packs(report, first_group)
+        unchecked = set(self._layouts)
         for group, (packs_left, bytes_left) in totals.items():
             with _skipping("the scrub could not verify a group's packs", group):
                 start = after if group == first_group else None
                 await self._check_group(report, group, start, packs_left, bytes_left)
+                unchecked.remove(group)
         if report is not self._report:
             return  # a request for a full pass has replaced this resumed one
 
@@ -200,7 +202,8 @@ class Scrubber:
 
         await self._in_thread(self._schedule.finish)
         self._metrics.scrub_finished.set(time.time())
-        report.passes += 1
+        if not position and not unchecked:  # `cluster verify` takes the count as its proof
+            report.passes += 1
         report.finished_ms = time.time_ns() // 1_000_000
         report.running = False
         self._is_awaited = False

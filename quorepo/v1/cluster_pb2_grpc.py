@@ -265,7 +265,8 @@ class ClusterServiceServicer:
 
     def Verify(self, request, context):
         """Starts (or joins) a pass over the stored packs on every node that answers, or reports its
-        progress. Only for admins. Ask again, without start, until no node is running.
+        progress. Only for admins. Ask again, without start, until no node is running. A node is
+        verified only if it was not running before the start, and its `passes` has risen since then.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -71,7 +71,8 @@ class ClusterServiceStub:
     """Hands over the leadership of one group or of all. It answers once another replica leads."""
     Verify: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.VerifyRequest, _cluster_pb2.VerifyResponse]
     """Starts (or joins) a pass over the stored packs on every node that answers, or reports its
-    progress. Only for admins. Ask again, without start, until no node is running.
+    progress. Only for admins. Ask again, without start, until no node is running. A node is
+    verified only if it was not running before the start, and its `passes` has risen since then.
     """
     CutHistory: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.CutHistoryRequest, _cluster_pb2.CutHistoryResponse]
     """Removes the ref logs, events and audited changes before a time, permanently. It keeps the last
@@ -129,7 +130,8 @@ class ClusterServiceAsyncStub(ClusterServiceStub):
     """Hands over the leadership of one group or of all. It answers once another replica leads."""
     Verify: _aio.UnaryUnaryMultiCallable[_cluster_pb2.VerifyRequest, _cluster_pb2.VerifyResponse]  # type: ignore[assignment]
     """Starts (or joins) a pass over the stored packs on every node that answers, or reports its
-    progress. Only for admins. Ask again, without start, until no node is running.
+    progress. Only for admins. Ask again, without start, until no node is running. A node is
+    verified only if it was not running before the start, and its `passes` has risen since then.
     """
     CutHistory: _aio.UnaryUnaryMultiCallable[_cluster_pb2.CutHistoryRequest, _cluster_pb2.CutHistoryResponse]  # type: ignore[assignment]
     """Removes the ref logs, events and audited changes before a time, permanently. It keeps the last
@@ -292,7 +294,8 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.VerifyResponse, _abc.Awaitable[_cluster_pb2.VerifyResponse]]:
         """Starts (or joins) a pass over the stored packs on every node that answers, or reports its
-        progress. Only for admins. Ask again, without start, until no node is running.
+        progress. Only for admins. Ask again, without start, until no node is running. A node is
+        verified only if it was not running before the start, and its `passes` has risen since then.
         """
 
     @_abc_1.abstractmethod

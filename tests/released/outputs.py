@@ -50,7 +50,7 @@ node token revoke {token}
 cluster health
 cluster history
 cluster transfer-leader --to n1 --dry-run
-cluster verify --show
+cluster verify
 cluster debug-bundle --file {folder}/debug.tar.gz
 repo create {prefix}/a --default-branch main
 file put {prefix}/a README {folder}/README --branch main --message First --author {ada}

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+from click.testing import CliRunner
 from support.demo import Demo
 from support.git import WorkTree, git
 from support.waiting import eventually
 
+import quorepo
+from quorepo.rpc.cli.cluster import verify
 from quorepo.storage.failpoints import ENVIRONMENT_VARIABLE
 
 pytestmark = pytest.mark.system
@@ -60,6 +65,41 @@ def test_a_damaged_pack_is_found_and_healed(
     nodes = {node["node"]: node for node in json.loads(process.stdout)["nodes"]}
     (fault,) = nodes["n3"]["faults"]
     assert (fault["kind"], fault["healed"]) == ("missing", True), fault
+    assert pack.read_bytes() == good
+
+
+def test_verify_finds_damage_on_a_node_that_restarts_during_its_pass(
+    reused_cluster: Demo, work: WorkTree, path: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    demo = reused_cluster
+    work.commit("first", {"file.bin": os.urandom(2_000_000)})
+    work.git("push", "--quiet", demo.url("n3", path), "main")
+    demo.kill("n3")
+    demo.restart("n3", QUOREPO_STORAGE__SCRUB_BYTES_PER_S="1000")
+    demo.wait_until_whole()
+    packs = demo.nodes["n3"].data_dir.glob("groups/1/repositories/*.git/objects/pack/*.pack")
+    pack = max(packs, key=lambda one: one.stat().st_size)
+    good, _ = _damage(pack)
+    slow_pid = demo.nodes["n3"].pid
+
+    def between_polls(_seconds: float) -> None:
+        if demo.nodes["n3"].pid == slow_pid:
+            eventually(lambda: running() == ["n3"])
+            demo.kill("n3")
+            demo.restart("n3")
+            demo.wait_until_whole()
+        eventually(lambda: not running())
+
+    def running() -> list[str]:
+        with quorepo.Client(demo.nodes["n1"].grpc, token=demo.token) as client:
+            return [node.node for node in client.cluster.verify().nodes if node.running]
+
+    monkeypatch.setattr(verify, "time", SimpleNamespace(sleep=between_polls))
+    variables = {"QUOREPO_ENDPOINT": demo.nodes["n1"].grpc, "QUOREPO_TOKEN": demo.token}
+    result = CliRunner().invoke(verify.verify, env=variables)
+
+    assert result.exit_code == 0, result.output
+    assert demo.nodes["n3"].pid != slow_pid
     assert pack.read_bytes() == good
 
 

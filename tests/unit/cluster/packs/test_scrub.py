@@ -8,6 +8,7 @@ import asyncio
 import concurrent.futures
 import errno
 import hashlib
+import itertools
 import os
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from pathlib import Path
@@ -523,7 +524,26 @@ async def test_a_pass_resumes_after_a_restart_but_a_requested_one_checks_all(
     task.cancel()
     await asyncio.wait([task])
     node.repair.close()
-    assert (report.passes, report.packs_checked, report.packs_total) == (1, checked, checked)
+    assert (report.packs_checked, report.packs_total) == (checked, checked)
+    assert report.passes == (1 if asked else 0), "only a pass that has read all packs counts"
+
+
+@pytest.mark.parametrize("failing_read", [1, 2], ids=["counting", "checking"])
+async def test_a_pass_that_could_not_list_the_packs_does_not_count(node, monkeypatch, failing_read):
+    scrubber, reads = node.scrubber, itertools.count(1)
+    locations = scrubber._locations
+
+    def listed(*arguments, **options):
+        if next(reads) == failing_read:
+            raise Unavailable("the state was replaced")
+        return locations(*arguments, **options)
+
+    monkeypatch.setattr(scrubber, "_locations", listed)
+    await scrubber.verify(core_pb2.CoreVerifyRequest(start=True))
+    await scrubber._pass("")
+
+    report = await scrubber.verify(core_pb2.CoreVerifyRequest())
+    assert (report.running, report.packs_checked, report.passes) == (False, 0, 0)
 
 
 @pytest.mark.parametrize("twin", ["good", "damaged too"])

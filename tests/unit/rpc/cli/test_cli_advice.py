@@ -38,16 +38,20 @@ def test_verify_names_each_fault_and_fails_unless_it_is_healed(
     running = cluster_pb2.VerifyResponse()
     running.nodes.add(node="n1", running=True)
     finished = cluster_pb2.VerifyResponse()
-    finished.nodes.add(node="n1").faults.add(group=1, **pack | fault)
+    finished.nodes.add(node="n1", passes=1).faults.add(group=1, **pack | fault)
     client = client_of(monkeypatch, "cluster.verify")
-    client.call.side_effect = [running, finished]
+    client.call.side_effect = [
+        cluster_pb2.VerifyResponse(nodes=[{"node": "n1"}]),
+        running,
+        finished,
+    ]
     monkeypatch.setattr("quorepo.rpc.cli.cluster.verify._POLL_S", 0)
 
     result = run("cluster", "verify")
 
     assert result.exit_code == code
     assert words in result.stdout
-    assert [call.args[0].start for call in client.call.call_args_list] == [True, False]
+    assert [call.args[0].start for call in client.call.call_args_list] == [False, True, False]
 
 
 @pytest.mark.parametrize(
