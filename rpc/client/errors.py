@@ -342,6 +342,17 @@ def from_status(status: status_pb2.Status, request_id: str = "") -> ApiError:
     return made
 
 
+def from_reason(reason: str, message: str, request_id: str) -> ApiError:
+    """The client's error for a background operation, which reports no status."""
+    return _BY_REASON.get(reason, ApiError)(
+        message,
+        reason=reason,
+        code="UNKNOWN",
+        conclusion="unknown" if reason == "OUTCOME_UNKNOWN" else "rejected",
+        request_id=request_id,
+    )
+
+
 def _status(call: Any) -> status_pb2.Status | None:
     for key, value in call.trailing_metadata() or ():
         if key == _STATUS_KEY:

@@ -15,6 +15,7 @@ import quorepo
 import quorepo.aio
 from quorepo import errors
 from quorepo.rpc.request_ids import new_request_uuid
+from quorepo.v1 import import_pb2
 
 
 @pytest.fixture(scope="module")
@@ -92,12 +93,38 @@ def test_an_import_is_begun_and_waited_for(
 
 
 def test_what_can_not_be_imported(client: quorepo.Client, source: Backend, path: str) -> None:
-    failed = client.imports.wait(client.imports.start(path, source.url("none.git")).name)
-    assert (failed.state, failed.error_reason) == ("failed", "SOURCE_FAILED")
+    begun = client.imports.start(path, source.url("none.git"))
+    with pytest.raises(errors.SourceFailed) as raised:
+        client.imports.wait(begun.name)
+    assert (raised.value.conclusion, raised.value.request_id) == ("rejected", begun.request_id)
+    failed = client.imports.get(begun.name)
+    assert (failed.state, failed.error_message) == ("failed", str(raised.value))
     with pytest.raises(errors.InvalidArgument):
         client.imports.start(path, "ssh://somewhere/app.git")
     with pytest.raises(errors.NotFound):
         client.imports.get(f"n2/00000000/{new_request_uuid()}")
+
+
+@pytest.mark.parametrize(
+    ("state", "reason", "kind", "conclusion"),
+    [
+        ("STATE_CANCELLED", "", errors.ApiError, "rejected"),
+        ("STATE_FAILED", "OUTCOME_UNKNOWN", errors.OutcomeUnknown, "unknown"),
+        ("STATE_UNSPECIFIED", "", errors.OutcomeUnknown, "unknown"),
+    ],
+)
+def test_wait_raises_for_every_end_but_done(client, monkeypatch, state, reason, kind, conclusion):
+    answer = import_pb2.WaitOperationResponse(operation={"state": state, "error_reason": reason})
+    monkeypatch.setattr(client.imports, "_ask", lambda _: answer)
+    with pytest.raises(errors.ApiError) as raised:
+        client.imports.wait("n1/00000000/1")
+    assert (type(raised.value), raised.value.conclusion) == (kind, conclusion)
+
+
+def test_an_import_that_wait_cannot_follow_may_still_be_done(client: quorepo.Client) -> None:
+    with pytest.raises(errors.NotFound) as raised:
+        client.imports.wait(f"n2/00000000/{new_request_uuid()}")
+    assert raised.value.conclusion == "unknown"
 
 
 async def test_the_asynchronous_client_does_the_same(

@@ -210,16 +210,20 @@ class Owner:
                 begun = imports.start(
                     new_path, url, authorization=f"Basic {password}", request_id=request_id
                 )
-                ended = imports.wait(begun.name)
             except (errors.NotFound, errors.Unavailable, errors.OutcomeUnknown):
                 return False
             except errors.StorageFull as error:  # the tier's backlog refuses new data for a while
                 self.done[error.reason] += 1
                 return False
-            if ended.state == "failed" and ended.error_reason != "OUTCOME_UNKNOWN":
-                self.done[ended.error_reason] += 1
-                request_id = str(uuid.uuid4())
-            return ended.state == "done"
+
+            try:
+                imports.wait(begun.name)
+            except errors.ApiError as error:
+                if error.conclusion == "rejected":
+                    self.done[error.reason] += 1
+                    request_id = str(uuid.uuid4())
+                return False
+            return True
 
         eventually(imported, timeout_s=_PATIENCE_S, what=self.last)
         self._note_import(path, new_path)
