@@ -121,6 +121,12 @@ def carry_out(
     with api_client(settings, one_node=True) as client:
         begun = _begun_before(client, request_id)
         if begun is not None:
+            if (begun.kind, begun.node) != (verb, request.node):
+                raise Failure(
+                    f"this request id belongs to another change: {begun.kind} {begun.node}",
+                    unchanged=True,
+                    next_step="leave out --request-id",
+                )
             done = _wait(settings, client, begun)
             return {"plan": None, "change": change_document(done)}
         request.dry_run = True
@@ -166,16 +172,15 @@ def _safe_step(plan: Any, status: Any) -> str:
     return f"bring back {', '.join(sorted(silent)) or 'the silent nodes'} first"
 
 
-def is_learner(client: Client, node: str) -> bool | None:
-    """Returns whether a node is a learner in any group; None if the cluster does not answer."""
+def votes_of(client: Client, node: str) -> set[bool]:
+    """Returns whether a node votes, for each group; empty if the cluster does not answer."""
     from quorepo import errors
 
     newest: dict[int, Any] = {}
     with contextlib.suppress(errors.ApiError):
         for found in client.cluster.history(_CONFIGURATIONS_ASKED).configurations:
             newest.setdefault(found.group, found)
-        return any(node in found.learners for found in newest.values())
-    return None
+    return {node in found.voters for found in newest.values()}
 
 
 def _begun_before(client: Client, request_id: str | None) -> Any:
@@ -213,14 +218,23 @@ def wait_for_end(settings: Settings, client: Client, change: Any) -> Any:
 
 
 def _wait(settings: Settings, client: Client, change: Any) -> Any:
-    """Like `wait_for_end`, but raises Failure if the change was cancelled."""
+    """Like `wait_for_end`, but raises Failure unless the change is known to be done."""
     from quorepo.v1 import cluster_pb2
 
     change = wait_for_end(settings, client, change)
     taken_back = change.state == cluster_pb2.MEMBERSHIP_CHANGE_STATE_CANCELLED
+
     # A promotion or demotion that was cancelled has ended like any other: the node's role tells.
-    was_learner = {"promote": True, "demote": False}.get(change.kind)
-    if taken_back or (was_learner is not None and is_learner(client, change.node) is was_learner):
+    if not taken_back and change.kind in ("promote", "demote"):
+        if not (votes := votes_of(client, change.node)):
+            raise Failure(
+                f"{change.kind} {change.node} has ended, but no node says whether it was cancelled",
+                next_step=f"the same command with --request-id {uuid.UUID(hex=change.change_id)}",
+                exit_code=EXIT_UNKNOWN,
+            )
+        taken_back = votes != {change.kind == "promote"}
+
+    if taken_back:
         raise Failure(
             f"{change.kind} {change.node} was cancelled meanwhile", next_step="quorepo node list"
         )

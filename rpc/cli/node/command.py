@@ -22,10 +22,10 @@ from quorepo.rpc.cli.common.unit_options import Duration
 from quorepo.rpc.cli.node.change_dialog import (
     carry_out,
     change_document,
-    is_learner,
     plan_document,
     refuse_impossible,
     show_plan,
+    votes_of,
 )
 from quorepo.rpc.cli.node.clear_disk_error import clear_disk_error
 from quorepo.rpc.cli.node.export import export
@@ -325,7 +325,7 @@ def cancel(settings: Settings, request_id: str | None) -> None:
     request = cluster_pb2.CancelMembershipChangeRequest(request_id=request_id_bytes(request_id))
     with api_client(settings, one_node=True) as client:
         change = client.call(request)
-        promoted = change.kind == "promote" and is_learner(client, change.node) is False
+        promoted = change.kind == "promote" and votes_of(client, change.node) == {True}
     sentence = f"{change.node} is being removed again: quorepo node list"
     if promoted:
         sentence = f"{change.node} was promoted before that: quorepo node list"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from support.cli import Run, runner
@@ -13,8 +14,10 @@ from support.grpc_api import Api, serving_api
 from quorepo.cluster.members.formation import voter
 from quorepo.cluster.state.levels import LEVEL
 from quorepo.internal.v1 import core_pb2, log_pb2
+from quorepo.rpc.client.synchronous.cluster import Cluster
 from quorepo.rpc.edge.members.membership_plan import removal_way_out
 from quorepo.rpc.request_ids import new_request_uuid
+from quorepo.storage.errors import Unavailable
 from quorepo.v1 import cluster_pb2
 
 PROMOTE, REMOVE = log_pb2.MEMBERSHIP_KIND_PROMOTE, log_pb2.MEMBERSHIP_KIND_REMOVE
@@ -127,6 +130,45 @@ def test_who_waits_for_a_promotion_hears_that_it_was_cancelled(
     assert said.exit_code == (0 if votes else 1), said.output
     assert ("done: promote n4" in said.stdout) is votes
     assert ("promote n4 was cancelled meanwhile" in said.stderr) is not votes
+
+
+def test_a_promotion_is_not_called_done_when_no_node_can_tell(api, run, monkeypatch):
+    async def no_leader(_limit):
+        raise Unavailable("no leader")
+
+    n4(api, votes=False)
+    done(api, change_id := begun(api, PROMOTE))
+    members = api.under_test.edge.members
+    answers = iter([members.history])  # the first finds the change
+    monkeypatch.setattr(members, "history", lambda limit: next(answers, no_leader)(limit))
+
+    request_id = str(uuid.UUID(bytes=change_id))
+    said = run("node", "promote", "n4", "--request-id", request_id, "--timeout", "1")
+    assert (said.exit_code, said.stdout) == (4, "")
+
+
+@pytest.mark.parametrize(("groups", "code"), [((0,), 1), ((0, 1), 0)])
+def test_a_demotion_is_done_only_if_no_group_has_kept_the_vote(api, run, monkeypatch, groups, code):
+    n4(api, votes=True)
+    done(api, change_id := begun(api, log_pb2.MEMBERSHIP_KIND_DEMOTE))
+    newest = [
+        SimpleNamespace(group=group, learners=["n4"], voters=[])
+        if group in groups
+        else SimpleNamespace(group=group, learners=[], voters=["n4"])
+        for group in (0, 1)
+    ]
+    monkeypatch.setattr(Cluster, "history", lambda *_: SimpleNamespace(configurations=newest))
+
+    said = run("node", "demote", "n4", "--request-id", str(uuid.UUID(bytes=change_id)))
+    assert said.exit_code == code, said.output
+
+
+@pytest.mark.parametrize("words", [("promote", "n3"), ("remove", "n4")])
+def test_the_id_of_another_change_does_not_make_this_one_done(api, run, words):
+    n4(api, votes=True)
+    done(api, change_id := begun(api, PROMOTE))
+    said = run("node", *words, "--yes", "--request-id", str(uuid.UUID(bytes=change_id)))
+    assert (said.exit_code, said.stdout) == (1, "")
 
 
 def test_a_removal_is_not_taken_back_and_the_way_out_is_told(api: Api, run: Run) -> None:
