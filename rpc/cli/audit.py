@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from quorepo.rpc.cli.common.client import api_client
-from quorepo.rpc.cli.common.failures import ReadCommand
+from quorepo.rpc.cli.common.failures import EXIT_PARTLY, ReadCommand
 from quorepo.rpc.cli.common.moments import PointInTime
 from quorepo.rpc.cli.common.options import Settings, common_options
 from quorepo.rpc.cli.common.output import emit, note, say
@@ -52,6 +52,7 @@ def command(
     """Lists changes, refusals and reads, oldest first. Requires the admin role on the path.
 
     Standard error names the nodes that did not answer, and how far back each node's records go.
+    The exit code is 7 if a node did not answer.
 
     \b
     Examples:
@@ -76,6 +77,8 @@ def command(
         note(f"warning: the history was cut; changes up to {cut_time} are missing")
     for node in covered:
         note(_coverage(node))
+    if not all(node.answered for node in covered):
+        click.get_current_context().exit(EXIT_PARTLY)
 
 
 def _plain(value: Any) -> Any:

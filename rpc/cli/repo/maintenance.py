@@ -57,7 +57,7 @@ def usage(path: str, settings: Settings) -> None:
 def optimize(path: str, incremental: bool, request_id: str | None, settings: Settings) -> None:
     """Merges the packs of a repository into one, and computes missing deltas.
 
-    Pushes and clones are not blocked. Waits until all replicas have switched. Without
+    Pushes and clones are not blocked. Waits until a majority has the new pack. Without
     --incremental, the repository stops sharing packs with its source and its forks, so a quota
     on their folder counts more.
 

@@ -12,7 +12,7 @@ from quorepo.rpc.cli.common.client import api_client, failure_of
 from quorepo.rpc.cli.common.command_groups import CommandGroup
 from quorepo.rpc.cli.common.completers import complete_repository
 from quorepo.rpc.cli.common.confirm import confirm
-from quorepo.rpc.cli.common.failures import ReadCommand
+from quorepo.rpc.cli.common.failures import EXIT_PARTLY, Failure, ReadCommand
 from quorepo.rpc.cli.common.options import Settings, common_options
 from quorepo.rpc.cli.common.output import emit, emit_done, note, print_table, say
 from quorepo.rpc.cli.tier.expire import expire, forget, refill
@@ -104,11 +104,12 @@ def enable(yes: bool, settings: Settings) -> None:
 @_yes_option
 @common_options
 def evict(repository: str, yes: bool, settings: Settings) -> None:
-    """Uploads a repository to the tier, and waits until all reachable nodes free its files.
+    """Uploads a repository to the tier, and waits until all nodes free its files.
 
     The nodes compact their Raft logs for this, so a node that is down may need a snapshot. The next
     request loads the repository again. Without --timeout the command waits ten minutes. If the
-    store or a node fails, it exits with 3, even if some files were uploaded or freed.
+    store or a node fails, it exits with 3, even if some files were uploaded or freed. It exits with
+    7 if only a node that is down has kept its files.
 
     \b
     Example:
@@ -133,3 +134,9 @@ def evict(repository: str, yes: bool, settings: Settings) -> None:
     nodes = [dataclasses.asdict(one) for one in evictions]
     rows = [(node["node"], size_text(node["evicted_bytes"]), node["problem"]) for node in nodes]
     emit(nodes, settings.output, lambda: print_table("", ("node", "freed", "problem"), rows))
+    if absent := [one.node for one in evictions if one.problem]:
+        raise Failure(
+            f"the files were not freed on {', '.join(absent)}",
+            next_step="repeat the command when all nodes run",
+            exit_code=EXIT_PARTLY,
+        )

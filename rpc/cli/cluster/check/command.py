@@ -8,7 +8,7 @@ import os
 import secrets
 import shlex
 import signal
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 import click
@@ -24,6 +24,7 @@ from quorepo.rpc.common.units import DAY_S
 if TYPE_CHECKING:
     from quorepo.errors import ApiError
     from quorepo.rpc.cli.cluster.check.listeners import Listener
+    from quorepo.rpc.client.cluster_types import NodeStatus
 
 _LARGE_BYTES = 110 * 1024**2  # proxies commonly stop at 1, 10 or 100 MiB
 _LARGE_BYTES_MAX = 1024**3  # it is held in memory
@@ -206,6 +207,9 @@ def _plan(
 
     with api_client(settings, one_node=True) as client:
         nodes = client.cluster.status().nodes
+    if set(skip) != {"http", "grpc"}:
+        _require_addresses(nodes)
+
     left_out = dict.fromkeys(skip, "excluded by --skip")
     if not any(node.ssh_address for node in nodes):
         left_out["ssh"] = "no node serves it; set listen.ssh and pass --ssh"
@@ -219,6 +223,18 @@ def _plan(
             "\nskipped: ".join(["nothing to check", *skipped]), exit_code=failures.EXIT_USAGE
         )
     return list(dict.fromkeys([*listeners, *balancers])), skipped
+
+
+def _require_addresses(nodes: Sequence[NodeStatus]) -> None:
+    """Raises Failure for a member that has never run, which the check would pass over."""
+    members = (node for node in nodes if node.member in ("voter", "learner"))
+    if absent := [node.name for node in members if not (node.http_url or node.grpc_address)]:
+        raise Failure(
+            f"cannot check {', '.join(absent)}: no address is known, because it has not served yet",
+            unchanged=True,
+            next_step="start it, and wait for it with quorepo node wait NAME",
+            exit_code=failures.EXIT_UNAVAILABLE,
+        )
 
 
 def _setup_failure(error: ApiError, settings: Settings, path: str) -> Failure:

@@ -247,7 +247,7 @@ def test_nodes_outlive_damage_to_all_but_their_vital_files(site, chance, fault, 
         site.read_all(name)
         eventually(functools.partial(site.pushes, name), what="a push")
     if fault in ("zeroed", "unreadable"):
-        nodes = json.loads(demo.cli("audit", "-o", "json").stdout)["nodes"]
+        nodes = json.loads(demo.cli("audit", "-o", "json", check=False).stdout)["nodes"]
         assert {one["name"] for one in nodes if "unreadable" in one["problem"]} == set(VICTIMS)
 
     # No request reads the damage of a file that a process has in memory, or keeps open.

@@ -62,7 +62,7 @@ def test_cluster_recovers_from_a_wrong_time_without_data_loss(tmp_path):
         assert tip in work.git("ls-remote", demo.url("n1", "copy")).stdout
         demo.cli("backup", "verify", "--all")
         demo.cli("cluster", "verify")
-        assert "rewind time" in demo.cli("audit").stdout
+        assert "rewind time" in demo.cli("audit", check=False).stdout
         eventually(lambda: health(demo)["verdict"] == "healthy")
 
 

@@ -34,5 +34,5 @@ def test_any_node_answers_for_all_and_names_a_dead_node(own_cluster):
         return "n2 has reads since" in result.stderr and result
 
     result = eventually(without_n3)
-    assert "n3 did not answer" in result.stderr
+    assert (result.returncode, "n3 did not answer" in result.stderr) == (7, True)
     assert {record["node"] for record in json.loads(result.stdout)["records"]} == {"", "n1", "n2"}

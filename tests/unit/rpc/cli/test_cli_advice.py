@@ -7,8 +7,12 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from quorepo.rpc.cli.cluster.check.scratch_repository import ScratchRepository
+from quorepo.rpc.client import codecs
+from quorepo.rpc.client.by_name import taken
 from quorepo.rpc.client.mirror_types import Mirror, MirrorFolder, MirrorRef, MirrorStatus
-from quorepo.v1 import cluster_pb2
+from quorepo.rpc.client.tier_types import NodeEviction
+from quorepo.v1 import cluster_pb2, import_pb2, tier_pb2
 
 URL = "https://git.example/app"
 
@@ -52,6 +56,54 @@ def test_verify_names_each_fault_and_fails_unless_it_is_healed(
     assert result.exit_code == code
     assert words in result.stdout
     assert [call.args[0].start for call in client.call.call_args_list] == [False, True, False]
+
+
+def test_finish_upgrade_fails_if_the_level_did_not_rise_as_planned(run, monkeypatch):
+    """The nodes were rolled back while the command waited for its confirmation."""
+    client_of(monkeypatch, "cluster.command").call.side_effect = [
+        cluster_pb2.FinishUpgradeResponse(former_level=15, level=16),
+        cluster_pb2.FinishUpgradeResponse(former_level=15, level=15),
+    ]
+    result = run("cluster", "finish-upgrade", "--yes")
+    assert (result.exit_code, result.stdout) == (1, "")
+
+
+@pytest.mark.parametrize(("problem", "code"), [("", 0), ("is not reachable", 7)])
+def test_evict_is_partly_done_without_a_member(run, monkeypatch, problem, code):
+    client_of(monkeypatch, "tier.command").tier.evict.return_value = [
+        taken(NodeEviction, tier_pb2.NodeEviction(node="n1", reachable=True)),
+        taken(NodeEviction, tier_pb2.NodeEviction(node="n2", problem=problem)),
+    ]
+    result = run("tier", "evict", "app", "--yes")
+    assert (result.exit_code, "n2" in result.stdout) == (code, True)
+
+
+@pytest.mark.parametrize(
+    ("state", "reason", "code"),
+    [
+        ("CANCELLED", "", 0),
+        ("FAILED", "NOT_FOUND", 0),
+        ("FAILED", "OUTCOME_UNKNOWN", 4),
+        ("DONE", "", 1),
+    ],
+)
+def test_cancel_import_fails_if_the_repository_may_exist(run, monkeypatch, state, reason, code):
+    message = import_pb2.LongRunningOperation(path="app", state=f"STATE_{state}")
+    operation = dataclasses.replace(codecs.long_running_operation(message), error_reason=reason)
+    client_of(monkeypatch, "repo.import_export").imports.cancel.return_value = operation
+    assert run("repo", "cancel-import", "n1/1").exit_code == code
+
+
+def test_check_fails_for_a_member_that_has_never_run(run, monkeypatch):
+    """It has no address, so it was only listed as skipped."""
+    client_of(monkeypatch, "cluster.check.command").cluster.status.return_value.nodes = [
+        cluster_pb2.NodeStatus(name="n1", member="voter", http_url="http://127.0.0.1:1"),
+        cluster_pb2.NodeStatus(name="n2", member="voter"),
+    ]
+    monkeypatch.setattr(ScratchRepository, "create", lambda *_: pytest.fail("the check has begun"))
+    monkeypatch.setattr(ScratchRepository, "remove", lambda _: True)
+    result = run("cluster", "check")
+    assert (result.exit_code, "n2" in result.stderr) == (3, True)
 
 
 @pytest.mark.parametrize(
