@@ -58,3 +58,14 @@ def _add(known: dict[str, Any], more: dict[str, Any]) -> None:
             _add(known[key], value)
         elif known.get(key) is None:
             known[key] = value
+
+
+def changed(old: Any, new: Any, where: str = "") -> list[str]:
+    """Returns the values of a JSON document that differ now. New keys are no change."""
+    if isinstance(old, dict) and isinstance(new, dict):
+        pairs = [(key, value, new.get(key)) for key, value in old.items()]
+    elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
+        pairs = list(zip(range(len(old)), old, new, strict=True))
+    else:
+        return [] if old == new else [f"{where}: {new!r} in place of {old!r}"]
+    return [one for key, was, now in pairs for one in changed(was, now, f"{where}.{key}")]

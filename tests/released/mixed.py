@@ -81,4 +81,4 @@ class MixedDemo(Demo):
         """The tree whose quorepo the node's core imports."""
         environment = Path(f"/proc/{self.child_pid(name, 'core')}/environ").read_bytes()
         variables = dict(pair.split(b"=", 1) for pair in environment.split(b"\0") if pair)
-        return Path(os.fsdecode(variables[b"PYTHONPATH"]))
+        return Path(os.fsdecode(variables[b"PYTHONPATH"]).partition(":")[0])

@@ -203,12 +203,17 @@ access rule set {prefix}/ release --protect-file .github/ --file-editor {prefix}
 access rule list {prefix}/a
 access rule remove {prefix}/ release
 """
+SINCE_LEVEL_16 = """
+repo create {prefix}/h
+repo info {prefix}/h
+repo create {prefix}/h --exist-ok --object-format sha256
+"""
 
 
 def commands_of(level: int) -> str:
     later = {6: SINCE_LEVEL_6, 7: SINCE_LEVEL_7, 8: SINCE_LEVEL_8, 9: SINCE_LEVEL_9}
     later |= {10: SINCE_LEVEL_10, 12: SINCE_LEVEL_12, 13: SINCE_LEVEL_13, 14: SINCE_LEVEL_14}
-    later |= {15: SINCE_LEVEL_15}
+    later |= {15: SINCE_LEVEL_15, 16: SINCE_LEVEL_16}
     return COMMANDS + "".join(lines.lstrip() for since, lines in later.items() if level >= since)
 
 

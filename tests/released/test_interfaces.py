@@ -26,7 +26,7 @@ def test_everything_that_was_offered_still_is(released: Program) -> None:
 
 
 def test_the_documents_of_all_commands_are_compared(released: Program, release: Release) -> None:
-    """By test_stored_data.py, on a cluster."""
+    """By test_last_release.py, on a cluster."""
     elsewhere = {
         "cluster recover",  # needs a lost majority: system/cluster/members/test_recover.py
         "cluster promote",  # needs a second site: system/cluster/backup/test_second_site.py

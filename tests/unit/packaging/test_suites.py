@@ -23,9 +23,9 @@ def test_a_new_test_of_unit_or_edge_needs_no_listing():
 
 
 def test_a_star_in_a_pattern_stands_for_any_text():
-    file = "released/test_stored_data.py"
-    assert "sample" in suites.suites_of(file, "test_it[newest-our client]")
-    assert "sample" not in suites.suites_of(file, "test_it[oldest-our client]")
+    file = "released/test_stored_same_day.py"
+    assert "sample" in suites.suites_of(file, "test_it[newest]")
+    assert "sample" not in suites.suites_of(file, "test_it[0.1.0]")
 
 
 def test_the_sample_has_tests_of_every_suite_that_has_quick_ones():
