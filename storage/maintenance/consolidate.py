@@ -12,6 +12,7 @@ import errno
 import hashlib
 import os
 from collections.abc import Callable, Container
+from dataclasses import replace
 from pathlib import Path
 from typing import IO, Final
 
@@ -117,6 +118,7 @@ def _stage_derived(layout: GroupLayout, digest: bytes, parts: PackSet, *, is_pru
         roots = PackRoots(False)  # as after most merges, which then read no tree
     else:
         roots = find_roots(parts, pack) if is_pruned else merged_roots(parts)
+    roots = replace(roots, has_ref_deltas=False)  # `Merger` writes none
     stage_derived(layout, digest, ROOTS_KIND, encode_roots(digest, roots))
     if roots.is_usable and pack.object_count >= GRAPH_OBJECTS_MIN:
         width = parts.object_format.hash_bytes

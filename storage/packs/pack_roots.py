@@ -20,6 +20,10 @@ ROOTS_OBJECTS_MIN = 500
 _MAGIC = b"QUOROO\0\2"
 # A pack with more roots was not made by one push or one consolidation.
 _ROOTS_MAX = 100_000
+# The state byte of a usable pack, by `has_ref_deltas`; else it is 0. Releases before 0.15.0 write
+# only 0 and 1, and read any byte but 0 as usable.
+_STATES = {None: 1, False: 2, True: 3}
+_HAS_REF_DELTAS = {state: value for value, state in _STATES.items()}
 
 
 @dataclass(frozen=True)
@@ -27,11 +31,13 @@ class PackRoots:
     """The roots of a pack: the objects that no other object in the pack refers to.
 
     `is_usable` is set if the pack refers to no outside object, and all roots are commits or tags.
+    `has_ref_deltas` tells a clone whether it must rewrite such a pack; None if that is unknown.
     """
 
     is_usable: bool
     commits: tuple[bytes, ...] = ()
     tags: tuple[bytes, ...] = ()
+    has_ref_deltas: bool | None = None
 
 
 def roots_of(roots: Mapping[bytes, int]) -> PackRoots:
@@ -46,9 +52,10 @@ def roots_of(roots: Mapping[bytes, int]) -> PackRoots:
 
 
 def encode_roots(digest: bytes, roots: PackRoots) -> bytes:
-    """Encodes a roots file: magic, pack digest, usable (one byte), number of commits (4), ids, and
+    """Encodes a roots file: magic, pack digest, state (one byte), number of commits (4), ids, and
     the SHA-256 of all that."""
-    counts = bytes([roots.is_usable]) + len(roots.commits).to_bytes(4, "big")
+    state = _STATES[roots.has_ref_deltas] if roots.is_usable else 0
+    counts = bytes([state]) + len(roots.commits).to_bytes(4, "big")
     body = b"".join([_MAGIC, digest, counts, *roots.commits, *roots.tags])
     return body + hashlib.sha256(body).digest()
 
@@ -64,4 +71,6 @@ def decode_roots(content: bytes, digest: bytes, hash_bytes: int) -> PackRoots | 
         body[at : at + hash_bytes] for at in range(first, len(body), hash_bytes)
     ]
     count = int.from_bytes(body[start + 1 : first], "big")
-    return PackRoots(bool(body[start]), tuple(oids[:count]), tuple(oids[count:]))
+    state = body[start]
+    commits, tags = tuple(oids[:count]), tuple(oids[count:])
+    return PackRoots(bool(state), commits, tags, _HAS_REF_DELTAS.get(state))

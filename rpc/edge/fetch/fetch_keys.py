@@ -25,8 +25,8 @@ _NAME_LINES = 100  # a name to look up costs as much as so many ids
 _DIGEST, _TAGS = "digest", "tags"
 
 # What changes only how an answer is framed or spoken of.
-_FORM = ("agent", "no_progress", "side_band", "thin_pack", "ofs_delta", "include_tag")
-_UNREAD_BY_WORKERS = ("session_id", "sideband_all", "want_refs", "wanted_refs")
+_FORM = ("no_progress", "side_band", "thin_pack", "ofs_delta", "include_tag")
+_UNREAD_BY_WORKERS = ("agent", "session_id", "sideband_all", "want_refs", "wanted_refs")
 
 
 def view_digest(view: RepositoryView) -> bytes:

@@ -19,9 +19,9 @@ from quorepo.storage.git.tables.pack_changes import PackChanges, pack_changes
 from quorepo.storage.git.tables.roots import pack_roots
 from quorepo.storage.objectformat import ObjectFormat
 
-# Change this when the builder makes other bytes of a pack with gaps: a download may resume at a
-# node of another version.
-_ENCODING = b"2"
+# Change this when the builder makes other bytes of a pack with gaps or REF_DELTAs: a download may
+# resume at a node of another version.
+_ENCODING = b"3"
 
 
 class Bundle(Struct):
@@ -48,6 +48,8 @@ def base_bundle(reader: CommitReader, tips: Sequence[bytes]) -> Bundle | None:
     if history.has_all:
         roots = pack_roots(reader.objects, pack)
         commits, wants, digest = roots.commits, roots.commits + roots.tags, pack.digest
+        if roots.has_ref_deltas:  # then it is not sent as it is stored
+            digest = hashlib.sha256(_ENCODING + digest).digest()
     else:  # then without tags, so that the deletion of one changes nothing more
         commits = wants = _newest(pack_changes(reader.objects, pack), history.inside)
         digest = hashlib.sha256(b"".join((_ENCODING, pack.digest, *commits))).digest()

@@ -58,6 +58,7 @@ class SplitHistory:
             seen |= parents
             pending += parents
         roots = pack_roots(reader.objects, pack)
+        self._has_ref_deltas = roots.has_ref_deltas
         self.has_all = seen.issuperset(roots.commits) and set(wants.tags).issuperset(roots.tags)
 
     def part(self) -> PackPart | None:
@@ -65,6 +66,7 @@ class SplitHistory:
         reach. Returns None if that takes the table of changes, and it is not built yet."""
         part = PackPart(self._pack)
         part.is_base = True
+        part.has_ref_deltas = self._has_ref_deltas
         if self.has_all:
             part.marks = bytearray([1]) * len(part.marks)
         else:

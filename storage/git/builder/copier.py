@@ -1,7 +1,7 @@
 """Step 2 of the pack builder: copies runs of entries from a stored pack into an answer.
 
-Invariant: a copied entry keeps its compressed bytes, and its base is written before it. A base
-may follow only where a whole pack, or all of it up to the files, is sent as one run.
+Invariant: a copied entry keeps its compressed bytes, and a copied delta is an OFS_DELTA, so its
+base is written before it. A stored REF_DELTA never stays: its base may come later in the file.
 
 An entry has an *offset* in the stored pack and a *position* in the answer. Its *shift* is the
 position minus the offset. An OFS_DELTA names its base by the distance between the two entries, so
@@ -14,8 +14,9 @@ Must not know why an entry is selected, nor what becomes of one that it leaves.
 from __future__ import annotations
 
 import functools
+from array import array
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterator, MutableSequence
 
 from quorepo.storage.git.builder.pack_output import HEADER_BYTES, PackOutput
 from quorepo.storage.git.builder.selection import PackPart
@@ -42,8 +43,12 @@ class Copier:
         self._out = out
         self._next = 0  # all selected entries before this number are written
         # The copied entries from the number `_starts[i]` up to the next start have `_shifts[i]`.
-        self._starts: list[int] = []
-        self._shifts: list[int] = []
+        self._starts: MutableSequence[int] = []
+        self._shifts: MutableSequence[int] = []
+        if part.has_ref_deltas is not False:
+            # Each REF_DELTA adds a shift. Arrays are slower to search, but take far less memory.
+            self._starts = array("q")
+            self._shifts = array("q")
 
     def position_of(self, number: int) -> int | None:
         """Returns where a selected entry lies in the answer; None if it is not written yet."""
@@ -55,12 +60,20 @@ class Copier:
     def copy(self) -> Iterator[int]:
         """Copies the entries. Stops at each one that is skipped or whose base is not written, and
         yields its number. The caller then writes it, and adds it to `skipped`."""
-        copies_deltas = self._out.form.copies_deltas
-        if self._part.is_whole and copies_deltas and not self.skipped:
+        if self._is_one_run():
             self._copy_whole_pack()
         else:
-            yield from self._copy_runs(copies_deltas)
+            yield from self._copy_runs()
         self._next = len(self._part.marks)
+
+    def _is_one_run(self) -> bool:
+        """Returns whether the whole pack can be sent as it is stored."""
+        part = self._part
+        if not (part.is_whole and self._out.form.ofs_delta) or self.skipped:
+            return False
+        if part.has_ref_deltas is None:
+            part.has_ref_deltas = part.pack.has_ref_deltas()
+        return not part.has_ref_deltas
 
     def _copy_whole_pack(self) -> None:
         """Copies all entries without parsing any, because they all have the same shift."""
@@ -70,11 +83,11 @@ class Copier:
         self._out.copy(pack, HEADER_BYTES, pack.entries_end, may_refer=True)
         self._out.passed += self._part.count
 
-    def _copy_runs(self, copies_deltas: bool) -> Iterator[int]:
+    def _copy_runs(self) -> Iterator[int]:
         """Copies each run of selected entries, and yields the entries that the caller must write.
 
         Three things change the shift: the gap before a run, an entry that the caller writes, and a
-        new distance whose encoding has another length.
+        new reference to a base that has another length.
         """
         # The inner loop runs once for each object of a clone, so it uses local names.
         part = self._part
@@ -82,9 +95,12 @@ class Copier:
         starts, shifts = self._starts, self._shifts
         contents, bases, marks = part.pack.contents, part.bases, part.marks
         offsets, ends, _, _ = part.pack.entry_table()
+        part.pack.check_length(offsets[marks.rfind(1)])
 
         splicer = _Splicer(part, self._out)
-        unchanged = part.unchanged if copies_deltas else 0
+        ofs_delta = self._out.form.ofs_delta
+        has_only_offsets = part.has_ref_deltas is False
+        unchanged = part.unchanged if ofs_delta and has_only_offsets else 0
         shift = self._out.position
         run_end = 0  # an offset; the pack's header belongs to the first gap
         for first, stop in part.runs():
@@ -97,33 +113,39 @@ class Copier:
             starts.append(same_shift_from)
             shifts.append(shift)
 
-            # The pack's first `unchanged` entries include all their bases, so they need no check.
+            # The pack's first `unchanged` entries have only earlier bases, so they need no check.
             first_checked = unchanged if first == 0 else first
             for number in range(first_checked, stop):
                 base = bases[number]
-                may_stay = base == NOTHING or (same_shift_from <= base < number and copies_deltas)
+                may_stay = base == NOTHING or (
+                    same_shift_from <= base < number
+                    and ofs_delta
+                    and (has_only_offsets or contents[offsets[number]] & _TYPE_MASK == _OFS_BITS)
+                )
                 if may_stay and number not in skipped:
                     continue
 
                 offset = offsets[number]
-                if number in skipped or not (base < number and marks[base] and copies_deltas):
+                if number in skipped or not (base < number and marks[base] and ofs_delta):
                     # The caller appends to the answer, so all earlier entries must be in it.
                     splicer.write_up_to(offset)
                     self._next = number
                     yield number
                     splicer.cursor = ends[number]
                     shift = self._out.position - ends[number]
-                elif contents[offset] & _TYPE_MASK == _OFS_BITS:
-                    # The base precedes this delta, but may have another shift.
+                else:
+                    # The base precedes this delta, but has another shift or is named by its id.
                     base_position = skipped.get(base)
                     if base_position is None:
                         base_position = offsets[base] + shifts[bisect_right(starts, base) - 1]
-                    growth = splicer.replace_distance(offset, offset + shift - base_position)
+                    distance = offset + shift - base_position
+                    if has_only_offsets or contents[offset] & _TYPE_MASK == _OFS_BITS:
+                        growth = splicer.replace_distance(offset, distance)
+                    else:
+                        growth = splicer.replace_id(offset, distance)
                     if not growth:
                         continue
                     shift += growth
-                else:
-                    continue  # a REF_DELTA names its base by id, which is right at any position
 
                 same_shift_from = number + 1
                 starts.append(same_shift_from)
@@ -146,9 +168,8 @@ class _Splicer:
         self._pack = part.pack
         self._contents = part.pack.contents
         self._out = out
-        # A cached answer becomes useless when a pack that it refers to is replaced. So it refers
-        # only to a clone's closed pack or to a whole pack; the others are merged soon.
-        self._may_refer = part.is_base or part.is_whole
+        self._hash_bytes = part.pack.object_format.hash_bytes
+        self._may_refer = part.may_refer
         self._buffer: list[bytes] = []
         # Nothing beyond this offset is buffered. That bounds the memory, and gives long ranges to
         # `PackOutput.copy`, which may refer to them without reading them.
@@ -181,6 +202,22 @@ class _Splicer:
         self._buffer.append(encoded)
         self.cursor = end
         return len(encoded) - (end - start)
+
+    def replace_id(self, offset: int, distance: int) -> int:
+        """Turns the REF_DELTA at `offset` into an OFS_DELTA. Returns by how many bytes it grows."""
+        contents = self._contents
+        last = offset
+        while contents[last] & 0x80:
+            last += 1
+
+        if offset > self._buffer_limit:
+            self.write_up_to(offset)
+        encoded = _short_distance(distance) if distance < _SHORT_MAX else encode_distance(distance)
+        first = contents[offset] & ~_TYPE_MASK | _OFS_BITS
+        before, size = contents[self.cursor : offset], contents[offset + 1 : last + 1]
+        self._buffer.append(b"%b%c%b%b" % (before, first, size, encoded))
+        self.cursor = last + 1 + self._hash_bytes
+        return len(encoded) - self._hash_bytes
 
     def write_up_to(self, end: int) -> None:
         """Writes the buffer, and then the stored bytes up to the offset `end`."""

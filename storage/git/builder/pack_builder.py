@@ -54,7 +54,7 @@ def build_pack(
     )
     form = form_for(request, negotiation)
     # Between rewritten deltas, references would save little and could make thousands of parts.
-    form = form._replace(by_reference=by_reference and form.copies_deltas)
+    form = form._replace(by_reference=by_reference and form.ofs_delta)
     meter.enumerated(len(selection))
     try:
         with out.open("xb", buffering=0) as file:
@@ -74,9 +74,7 @@ def form_for(request: FetchRequest, negotiation: Negotiation) -> PackForm:
     """Returns which kinds of delta the client can read."""
     # A partial clone lacks some bases, and a selection knows which only for blob:none.
     is_thin = request.thin_pack and request.filter in (None, _NO_BLOBS) and bool(negotiation.common)
-    # Until July 2026, gitoxide looked for the base of a REF_DELTA only among the client's objects.
-    copies_deltas = request.ofs_delta and not request.agent.startswith("git/oxide-")
-    return PackForm(is_thin, request.ofs_delta, copies_deltas)
+    return PackForm(is_thin, request.ofs_delta)
 
 
 class _Meter:

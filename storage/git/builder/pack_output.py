@@ -27,7 +27,6 @@ class PackForm(NamedTuple):
 
     is_thin: bool = False  # a delta's base may be at the client
     ofs_delta: bool = True
-    copies_deltas: bool = True  # either kind of delta may stay as stored; needs `ofs_delta`
     by_reference: bool = False  # the result may name byte ranges of stored packs
 
 

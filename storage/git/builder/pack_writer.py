@@ -2,6 +2,10 @@
 
 `copier.py` copies the parts in turn. This module writes the entries that it leaves: a delta gets
 another reference to its base if that is sent or at the client, and `encoder.py` makes the rest.
+
+Invariant: a base that is sent precedes its deltas, and they name it by offset if the client reads
+`ofs-delta`. isomorphic-git silently drops a delta that precedes its base, and gitoxide before July
+2026 looks for the base of a REF_DELTA only among the client's objects.
 """
 
 from __future__ import annotations
@@ -21,6 +25,7 @@ from quorepo.storage.git.tables.pack_changes import NOTHING
 
 _CHECKED_ENTRIES_MAX = 256  # of one stored pack; each takes about a microsecond
 _CHECKED_BYTES_MAX = 1 << 18  # `PackOutput` refers to longer ranges, and they are read later
+_HEAD_BYTES = 4096  # of a stored entry, far more than its header; `PackOutput.copy` takes the rest
 
 
 def write_pack(
@@ -90,19 +95,19 @@ class _PackWriter:
         """
         waiting: dict[Place, None] = {}
         while True:
-            found = self._entry(place, waiting)
-            if not isinstance(found, bytes):
+            position = self._out.position
+            base = self._try_write(place, waiting)
+            if base is not None:
                 waiting[place] = None
-                place = found
+                place = base
                 continue
-            self._copiers[place[0]].skipped[place[1]] = self._out.position
-            self._out.emit(found)
+            self._copiers[place[0]].skipped[place[1]] = position
             if not waiting:
                 return
             place, _ = waiting.popitem()
 
-    def _entry(self, place: Place, waiting: dict[Place, None]) -> bytes | Place:
-        """Returns the bytes to write for an entry now, or the base that must be written first."""
+    def _try_write(self, place: Place, waiting: dict[Place, None]) -> Place | None:
+        """Writes an entry, or else returns the base that must be written first."""
         part, number = place
         pack, selection = part.pack, self._selection
         offsets, ends, _, _ = pack.entry_table()
@@ -111,22 +116,31 @@ class _PackWriter:
         if place in self._planned:
             self._planned.remove(place)
             if entry := self._encoder.shrink(place, end - start):
-                return entry
+                self._out.emit(entry)
+                return None
 
         base = part.bases[number]
         if base == NOTHING:
-            return pack.slice(start, end)
+            self._out.copy(pack, start, end, may_refer=part.may_refer)
+            return None
 
         oid = pack.oid_numbered(base)
         sent = (part, base) if part.marks[base] else selection.place_of(oid, part)
-        if sent:
-            if sent in waiting:  # two packs have two objects as deltas of each other
-                return self._encoder.encode(place)
+        position = None
+        if not sent:
+            if self._form.is_thin and (part.client_has(base) or selection.client_has(oid)):
+                position = AT_CLIENT
+        elif sent not in waiting:  # else two packs have two objects as deltas of each other
             position = self._position_of(sent)
             if position is None:
                 return sent
-        elif self._form.is_thin and (part.client_has(base) or selection.client_has(oid)):
-            position = AT_CLIENT
-        else:
-            return self._encoder.encode(place)
-        return with_base(pack.slice(start, end), *self._out.reference(oid, position), len(oid))
+
+        if position is None:
+            self._out.emit(self._encoder.encode(place))
+            return None
+
+        head = pack.slice(start, min(end, start + _HEAD_BYTES))
+        self._out.emit(with_base(head, *self._out.reference(oid, position), len(oid)))
+        if end - start > _HEAD_BYTES:
+            self._out.copy(pack, start + _HEAD_BYTES, end, may_refer=part.may_refer)
+        return None

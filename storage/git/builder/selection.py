@@ -51,7 +51,8 @@ class PackPart:
         marks: a byte for each entry, 1 if it is selected. `count` counts those.
         age: parts are written in this order, because a push has deltas against earlier pushes.
         is_base: a closed pack from which a clone takes the history. Its deltas stay as stored.
-        unchanged: so many entries at the start are selected with all their bases, if that is known.
+        has_ref_deltas: whether the pack has any; None if that is not known without a scan.
+        unchanged: so many entries at the start are selected, if that is known.
         changes: the table that has selected entries, if any did.
         before: maps what the new commits changed to its previous version, or to NOTHING.
         common: a byte for each of the table's commits, 1 if the client has it.
@@ -63,6 +64,7 @@ class PackPart:
         self.count = 0
         self.age = 0
         self.is_base = False
+        self.has_ref_deltas: bool | None = None
         self.unchanged = 0
         self.changes = changes
         self.before: dict[int, int] = {}
@@ -72,6 +74,13 @@ class PackPart:
     def is_whole(self) -> bool:
         """Whether all entries of the pack are selected."""
         return self.count == len(self.marks)
+
+    @property
+    def may_refer(self) -> bool:
+        """Whether an answer may name ranges of the pack instead of copying them."""
+        # A cached answer becomes useless when a pack that it refers to is replaced. So it refers
+        # only to a clone's closed pack or to a whole pack; the others are merged soon.
+        return self.is_base or self.is_whole
 
     @cached_property
     def bases(self) -> Sequence[int] | _HeaderBases:

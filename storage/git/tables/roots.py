@@ -6,6 +6,7 @@ The push that brings the pack writes it, and it is made again if it is missing o
 
 from __future__ import annotations
 
+from dataclasses import replace
 from weakref import WeakKeyDictionary
 
 from quorepo.storage.disk.layout import ROOTS_KIND
@@ -34,15 +35,19 @@ def has_roots(pack: PackFile) -> bool:
 def pack_roots(objects: PackSet, pack: PackFile) -> PackRoots:
     """The roots of a pack of `objects`, read from its file or computed from all its trees."""
     roots = _roots.get(pack)
-    if roots is None:
-        content = read_derived(pack, ROOTS_KIND)
-        if content is not None:
-            roots = decode_roots(content[:], pack.digest, pack.object_format.hash_bytes)
-        if roots is None:
-            roots = find_roots(objects, pack)
-            if pack.is_sound():
-                write_derived(pack, ROOTS_KIND, encode_roots(pack.digest, roots))
-        _roots[pack] = roots
+    if roots is not None:
+        return roots
+
+    stored = None
+    if (content := read_derived(pack, ROOTS_KIND)) is not None:
+        stored = decode_roots(content[:], pack.digest, pack.object_format.hash_bytes)
+    roots = stored or find_roots(objects, pack)
+    if roots.is_usable and roots.has_ref_deltas is None:  # also in a file of an older release
+        roots = replace(roots, has_ref_deltas=pack.has_ref_deltas())
+
+    if roots is not stored and pack.is_sound():
+        write_derived(pack, ROOTS_KIND, encode_roots(pack.digest, roots))
+    _roots[pack] = roots
     return roots
 
 

@@ -332,7 +332,7 @@ def test_a_stored_pack_that_is_gone_is_told(tmp_path: Path) -> None:
 def test_keys_tell_apart_all_that_matters_and_nothing_else() -> None:
     a, b, seen = b"a" * 20, b"b" * 20, b"seen"
     plain = FetchRequest(2, (a, b), ofs_delta=True)
-    same = FetchRequest(0, (b, a), (b"c" * 20,), ofs_delta=True, agent="git/9", side_band=1000)
+    same = FetchRequest(0, (b, a), (b"c" * 20,), ofs_delta=True, agent="git/oxide-1", side_band=999)
     nothing = Negotiation()
     assert answer_key(seen, plain, nothing) == answer_key(seen, same, nothing)
     others = [
@@ -342,7 +342,6 @@ def test_keys_tell_apart_all_that_matters_and_nothing_else() -> None:
         answer_key(
             seen, FetchRequest(2, (a, b), ofs_delta=True, thin_pack=True), Negotiation((b,))
         ),
-        answer_key(seen, FetchRequest(2, (a, b), ofs_delta=True, agent="git/oxide-0.54"), nothing),
         answer_key(seen, FetchRequest(2, (a, b), ofs_delta=True, include_tag=True), nothing),
         answer_key(seen, FetchRequest(2, (a, b), ofs_delta=True, client_shallow=(a,)), nothing),
         answer_key(seen, FetchRequest(2, (a,), ofs_delta=True), Negotiation((b,))),

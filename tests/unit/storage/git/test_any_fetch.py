@@ -2,7 +2,8 @@
 
 A seed draws a history, its stored packs, some clients and their requests. `git rev-list` says what
 an answer must and may have. `git index-pack` reads it in a repository that has only the client's
-objects. A failure shows the last request, and leaves its answer in the test's folder.
+objects, and `check_bases` adds what other clients need. A failure shows the last request, and
+leaves its answer in the test's folder.
 """
 
 import contextlib
@@ -11,6 +12,7 @@ import random
 from dataclasses import dataclass, replace
 
 import pytest
+from support.repositories.delta_order import check_bases, scrambled_pack
 from support.repositories.forge_history import MAIN, ForgeHistory
 from support.repositories.merging import consolidate
 from support.repositories.packing import PackStore, git_bytes, seal
@@ -23,11 +25,14 @@ from quorepo.storage.git.protocol.fetch_request import INFINITE_DEPTH, FetchRequ
 from quorepo.storage.git.protocol.filters import parse_filter
 from quorepo.storage.git.tables.pack_changes_build import write_pack_changes
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.packs.packfile import BLOB, OFS_DELTA, TREE, PackFile
+from quorepo.storage.packs.packfile import BLOB, TREE, PackFile
 from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, at_once
 from quorepo.storage.workers.jobs import JobContext
 
-STORAGES = ("first_push", "first_push_ref_deltas", "grown", "merged", "optimized", "fork")
+STORAGES = (
+    *("first_push", "first_push_ref_deltas", "first_push_scrambled"),
+    *("grown", "grown_scrambled", "merged", "optimized", "fork"),
+)
 TABLE_SHARES = {"all_tables": 1, "some_tables": 0.6, "no_tables": 0}
 QUICK = {
     *((0, storage, "all_tables") for storage in STORAGES),
@@ -38,7 +43,6 @@ STATES = [
     pytest.param(*state, marks=() if state in QUICK else pytest.mark.slow)
     for state in itertools.product(range(10), STORAGES, TABLE_SHARES)
 ]
-GITOXIDE = "git/oxide-0.54.0"
 FILTERS = (
     *["blob:none"] * 5,
     *(f"blob:limit={size}" for size in (1, 1200, 1200, "2k", "1m")),
@@ -79,11 +83,21 @@ def fill(store, history, storage, chance):
     """Pushes the history to `store`, and returns the refs."""
     refs = {}
 
+    def scrambled(revisions):
+        options = ["--objects", "--no-object-names", "--stdin"]
+        listed = git_bytes("rev-list", *options, cwd=history.path, stdin=revisions)
+        known = [oid for oid in history.objects if oid in store.packs]
+        new = sorted(set(map(bytes.fromhex, listed.decode().split())).difference(known))
+        return scrambled_pack(history.objects, new, known, chance, history.object_format)
+
     def push(updates, ofs_delta):
         options = ["--revs", "--stdout", "--thin", "--threads=1", "--no-reuse-delta"]
         options += ["--delta-base-offset"] * ofs_delta
         revisions = lines(oid for _, oid in updates) + lines(refs.values(), "^")
-        pack = git_bytes("pack-objects", *options, cwd=history.path, stdin=revisions)
+        if storage.endswith("scrambled"):
+            pack = scrambled(revisions)
+        else:
+            pack = git_bytes("pack-objects", *options, cwd=history.path, stdin=revisions)
         if pack[8:12] != bytes(4):
             store.add(pack)
         refs.update(updates)
@@ -184,13 +198,9 @@ class Git:
         end = len(answer) - object_format.hash_bytes  # git appends the thin bases here
         assert answer == seal(answer[:end], object_format), "bytes follow the pack"
         pack = PackFile(file, file.with_suffix(".idx"), b"", object_format)
-        sent = {oid: pack.header(offset) for oid, offset in pack.iter_places() if offset < end}
+        sent = {oid: offset for oid, offset in pack.iter_places() if offset < end}
         assert len(sent) == int.from_bytes(answer[8:12], "big"), "an object is sent twice"
-        if not request.ofs_delta:
-            assert OFS_DELTA not in {header.type_num for header in sent.values()}
-        elif request.agent == GITOXIDE:
-            bases = {header.base_oid for header in sent.values()}
-            assert not names(bases & sent.keys()), "gitoxide finds no base by id in the same pack"
+        check_bases(answer, object_format, sent, ofs_delta=request.ofs_delta)
         return set(sent)
 
     def _keep_only(self, objects):
@@ -242,7 +252,7 @@ class Trial:
         remote = self.draw_client()
         request = self.draw_capabilities(self.some(self.tips, 6), remote)
         with shown(request):
-            self.check_push(remote, replace(request, include_tag=False, agent=""))
+            self.check_push(remote, replace(request, include_tag=False))
 
     def some(self, oids, count_max):
         return self.chance.sample(oids, min(len(oids), self.chance.randint(1, count_max)))
@@ -299,7 +309,6 @@ class Trial:
             ofs_delta=self.chance.random() < 0.85,
             thin_pack=self.chance.random() < 0.8,
             include_tag=self.chance.random() < 0.5,
-            agent=GITOXIDE if self.chance.random() < 0.2 else "git/2.50.0",
         )
 
     def check_visibility(self):

@@ -74,7 +74,7 @@ def test_deltas_of_each_other_in_two_packs_are_no_trap(tmp_path: Path, ofs_delta
         selection, out = Selection(PackSet(pair, SHA1), parts), tmp_path / "out.pack"
         selection.add(oids)
         with out.open("wb") as file:
-            result = write_pack(file, selection, PackForm(False, ofs_delta, ofs_delta))
+            result = write_pack(file, selection, PackForm(ofs_delta=ofs_delta))
         assert (result.pack_bytes, result.reused) == (out.stat().st_size, 2)
         git("index-pack", "-o", str(out.with_suffix(".idx")), str(out), cwd=tmp_path)
         assert set(PackFile(out, out.with_suffix(".idx"), b"", SHA1).iter_oids()) == set(oids)

@@ -199,12 +199,12 @@ def test_roots_are_kept_and_a_damaged_file_is_made_again(source: Path, tmp_path:
         return pack_roots(objects, objects.packs[0])
 
     tag = git("rev-parse", "v1", cwd=source).stdout.strip()
-    assert fresh() == PackRoots(True, (), (bytes.fromhex(tag),))
+    assert fresh() == PackRoots(True, (), (bytes.fromhex(tag),), has_ref_deltas=False)
     [path] = (tmp_path / "data").glob("groups/1/repositories/*/objects/info/*.roots")
     content = path.read_bytes()
     for damage in (b"", content[:-1], content[:30] + b"\0" + content[31:], content[:44]):
         path.write_bytes(damage)
-        assert fresh() == PackRoots(True, (), (bytes.fromhex(tag),))
+        assert fresh() == PackRoots(True, (), (bytes.fromhex(tag),), has_ref_deltas=False)
         assert path.read_bytes() == content
 
 
