@@ -8,8 +8,9 @@ import random
 import time
 from unittest import mock
 
+import pygit2
 import pytest
-from support.git import WorkTree, clone, git
+from support.git import WorkTree, clone, git, use_ref_files
 from support.grpc_api import serving_api
 from support.load.operators import ADA
 from support.repositories.merging import missing_bases, tangled_pack
@@ -303,6 +304,25 @@ def test_a_tangled_pack_is_rewritten_once_and_not_in_forks(repos, path, tmp_path
     repos.maintain_days_later()
     assert repos.packs(path) == untangled
     assert pushed.keys() < repos.packs(fork).keys()
+
+
+def test_a_first_push_of_libgit2_is_rewritten_once_so_that_clones_copy_it(repos, path, tmp_path):
+    """libgit2 names every base by its id, and a clone would rewrite each of those deltas."""
+    pack, (*_, head) = tangled_pack(520, 0)
+    git("init", "--bare", "--object-format=sha1", cwd=tmp_path)
+    use_ref_files(tmp_path)
+    git_bytes("index-pack", "--stdin", cwd=tmp_path, stdin=pack)
+    git("update-ref", "refs/heads/main", head.hex(), cwd=tmp_path)
+    repos.client.repositories.create(path, default_branch="main")
+    source = pygit2.Repository(tmp_path)
+    source.remotes.create("origin", repos.server.url(path)).push(["refs/heads/main"])
+    assert [pack.has_ref_deltas() for pack in repos.view(path).packs.packs] == [True]
+
+    repos.maintain()
+    assert [pack.has_ref_deltas() for pack in repos.view(path).packs.packs] == [False]
+    rewritten = repos.packs(path)
+    repos.maintain_days_later()
+    assert repos.packs(path) == rewritten
 
 
 def test_a_pack_with_few_missing_bases_is_checked_once_and_stays(repos, path, tmp_path):
