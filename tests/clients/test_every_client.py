@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from support.demo import Demo
-from support.git import git, refs_of, use_ref_files
+from support.git import WorkTree, git, refs_of, use_ref_files
 from support.nodes.shared_clusters import ssh_key
 from support.other_clients import CLIENTS, Client, Program, each_way, ten_commits
 
@@ -97,6 +97,26 @@ def test_it_creates_clones_pushes_fetches_and_is_told_what_is_refused(
     fsck(shallow)
     assert oid(shallow) == oid(theirs)
     assert git("rev-list", "--count", "HEAD", cwd=shallow).stdout == "1\n"
+
+
+@pytest.mark.parametrize("client", CLIENTS, ids=lambda client: client.name)
+def test_its_shallow_clone_of_thin_pushes_has_every_file(
+    cluster: Cluster, client: Client, tmp_path: Path
+) -> None:
+    """The clone needs all of the last push, whose stored pack has a delta before its base."""
+    url = cluster.url("http", "n1", f"{client.name}/thin")
+    files = {name: "".join(f"{name} line {number}\n" for number in range(300)) for name in "ab"}
+    work = WorkTree(tmp_path / "work")
+    for changed in ("", "a", "b"):
+        if changed:
+            files[changed] += "more\n"
+        work.commit(f"change {changed}", files)
+        work.git("push", url, "main")
+
+    shallow = tmp_path / "shallow"
+    Program(client, tmp_path / "home")("clone", "--depth", "2", url, shallow)
+    fsck(shallow)
+    assert {name: (shallow / name).read_text() for name in files} == files
 
 
 @pytest.mark.parametrize("client", CLIENTS, ids=lambda client: client.name)
