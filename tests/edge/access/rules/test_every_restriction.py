@@ -1,5 +1,7 @@
 """Each restriction of a rule survives the client and the node, and no older node can drop it."""
 
+import dataclasses
+
 import pytest
 from support.grpc_api import serving_api
 from support.ssh import make_key
@@ -61,6 +63,17 @@ def test_a_restriction_is_listed_as_it_was_set_and_a_newer_one_needs_a_level(
     assert getattr(rule, name) == example(name)
     [command] = [one for one in commands[since:] if one.change_access.HasField("set_policy")]
     assert command.level or name in ORIGINAL
+
+
+@pytest.mark.parametrize("name", RESTRICTIONS)
+def test_rules_that_differ_in_one_restriction_are_not_equal(admin, team, name):
+    admin.rules.set(team, "*", **{name: example(name)}, **NEEDS.get(name, {}))
+    [rule] = [rule for rule in admin.rules.list(team) if rule.path == team]
+
+    without = dataclasses.replace(rule, **{name: type(example(name))()})
+
+    assert rule != without
+    assert len({rule, without}) == 2
 
 
 def listed(admin, team):

@@ -175,3 +175,13 @@ def test_every_field_is_taken_from_the_message(name: str) -> None:
 def test_an_optional_number_tells_zero_from_nothing(age: int | None) -> None:
     message = cluster_pb2.ServingStatus(state_age_ms=age)
     assert taken(types.ServingStatus, message).state_age_ms == age
+
+
+def test_equality_ignores_only_what_depends_on_the_call_or_its_node():
+    ignored = {
+        f"{name}.{field.name}"
+        for name, kind in CLASSES.items()
+        for field in dataclasses.fields(kind)
+        if not field.compare
+    }
+    assert ignored == {"Repository.warnings", "Repository.http_url", "Repository.ssh_url"}
