@@ -45,7 +45,6 @@ __all__ = [
 ]
 
 _STATUS_KEY = "grpc-status-details-bin"
-_UNKNOWN_PART = "message 'without a part' is out of place"  # how a node refuses a newer message
 _CODES = {code.value[0]: code.name for code in grpc.StatusCode}
 _Detail = TypeVar("_Detail", bound=Message)
 
@@ -325,8 +324,6 @@ def node_too_old(what: str, conclusion: str, request_id: str = "") -> ApiError:
 def from_status(status: status_pb2.Status, request_id: str = "") -> ApiError:
     """The client's error for the status of a call, or of one item of a batch."""
     info = _detail(status, error_details_pb2.ErrorInfo) or error_details_pb2.ErrorInfo()
-    if status.message.startswith(_UNKNOWN_PART):
-        return node_too_old("the node does not know an option of this call", "rejected", request_id)
     retry = _detail(status, error_details_pb2.RetryInfo)
     kind = _BY_REASON.get(info.reason, ApiError)
     made = kind(

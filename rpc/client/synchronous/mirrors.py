@@ -94,7 +94,7 @@ class Mirrors:
     ) -> AccessChange:
         """Resumes a mirror, which then acts as the caller.
 
-        The arguments from `repositories` to `evict` replace a folder's options (level 14); see
+        The arguments from `repositories` to `evict` replace a folder's options; see
         `add` and `MirrorFolder`. None keeps an option, and `refs=()` restores the default.
 
         Args:

@@ -105,11 +105,11 @@ def test_dry_runs_name_the_forks_of_all_pages(api, client, run, monkeypatch):
     for plan in (erasure, run(f"repo purge {APP} --dry-run -o json")):
         assert sorted(fork["path"] for fork in plan["forks"]) == paths
 
-    def as_an_old_node(purges, group, row, _after):
+    def repeats_the_first_page(purges, group, row, _after):
         return describe(purges, group, row, "")
 
     describe = repository_purge.RepositoryPurges.describe
-    monkeypatch.setattr(repository_purge.RepositoryPurges, "describe", as_an_old_node)
+    monkeypatch.setattr(repository_purge.RepositoryPurges, "describe", repeats_the_first_page)
     assert "3 more repositories" in run(f"repo purge {APP}", False)
 
 

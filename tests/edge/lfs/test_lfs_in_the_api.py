@@ -121,21 +121,6 @@ def test_a_damaged_file_is_not_passed_off_as_whole(api, client, store, path):
     assert [name.name[2:] for name in layout.suspects.iterdir()] == [oid(b"right").hex()]
 
 
-def test_the_client_notices_a_node_that_ignores_the_option(client, store, path, monkeypatch):
-    store({"a.bin": pointer(b"content")}, b"content")
-    stream = client._calls.stream
-
-    def as_a_released_node_reads_it(request, **options):
-        request.ClearField("lfs")
-        return stream(request, **options)
-
-    monkeypatch.setattr(client._calls, "stream", as_a_released_node_reads_it)
-    with pytest.raises(errors.ApiError, match="needs an upgrade"):
-        client.blobs.file(path, "a.bin", lfs=True)
-    with pytest.raises(errors.ApiError, match="needs an upgrade"):
-        next(client.repositories.archive(path, lfs=True))
-
-
 def commit(client, path, files, **options):
     actions = [FileAction("write", name, content) for name, content in files.items()]
     return client.operations.commit_files(path, "main", actions, message="m", author=ADA, **options)

@@ -12,14 +12,12 @@ from support.grpc_api import serving_api
 from support.waiting import PATIENCE_S, eventually
 from support.webhook_receiver import SECRET, receiving
 
-from quorepo import errors
 from quorepo.cluster.state.lookups import history
 from quorepo.rpc.edge.access import guard
 from quorepo.rpc.edge.access.users_file import FileUsers
 from quorepo.rpc.edge.events.event_cursors import parsed
 from quorepo.rpc.edge.events.event_stream import EventStream
 from quorepo.rpc.edge.events.watch_admission import WatchAdmission
-from quorepo.rpc.edge.grpc.services.integrations import event_service
 from quorepo.rpc.edge.webhooks import checkpoints, dispatch, outbox, records, routing
 from quorepo.storage.errors import Unavailable
 from quorepo.v1.audit_pb2 import ListAuditRecordsRequest
@@ -157,19 +155,11 @@ async def test_a_crowd_of_watches_opens_slowly_while_it_arrives_and_lets_other_u
     await admission.wait("ada")
 
 
-@pytest.mark.parametrize("is_old_node", [False, True])
-def test_a_reconnect_never_follows_another_repository(api, client, team, monkeypatch, is_old_node):
+def test_a_reconnect_never_follows_another_repository(api, client, team):
     async def disconnect():
         for ctx in list(api.under_test.edge.guard.contexts):
             ctx.end(Unavailable("this node is stopping", next_step="resume"))
 
-    def without_id(service, request):
-        request.ClearField("repository_id")
-        return real(service, request)
-
-    real = event_service.EventService._open
-    if is_old_node:
-        monkeypatch.setattr(event_service.EventService, "_open", without_id)
     create(api, path := f"{team}/app")
     stream = client.events.watch(path, from_beginning=True, timeout_s=PATIENCE_S)
     with contextlib.closing(stream):
@@ -177,11 +167,7 @@ def test_a_reconnect_never_follows_another_repository(api, client, team, monkeyp
         api.under_test.do(disconnect())
         rename(api, path, f"{team}/new")
         create(api, path)
-        if is_old_node:
-            with pytest.raises(errors.NotFound, match="no longer at"):
-                next(stream)
-        else:
-            assert next(stream).new_path == f"{team}/new"
+        assert next(stream).new_path == f"{team}/new"
 
 
 def test_a_resumed_watch_does_not_learn_a_path_that_it_may_not_read(api, client, team, watch):

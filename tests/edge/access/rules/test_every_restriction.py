@@ -1,6 +1,7 @@
 """Each restriction of a rule survives the client and the node, and no older node can drop it."""
 
 import dataclasses
+from unittest.mock import Mock
 
 import pytest
 from support.grpc_api import serving_api
@@ -101,6 +102,20 @@ def test_a_deprecated_field_takes_a_rule_like_the_field_rule(admin, team, kind):
 
     found = listed(admin, team)
     assert (found.max_repositories, found.protected_files) == (5, ["a"])
+
+
+@pytest.mark.parametrize("name", RESTRICTIONS)
+def test_the_client_sends_a_rule_in_a_field_where_0_14_0_takes_it(admin, team, name, monkeypatch):
+    unary = Mock(wraps=admin._calls.unary)
+    monkeypatch.setattr(admin._calls, "unary", unary)
+
+    admin.rules.set(team, "*", **{name: example(name)}, **NEEDS.get(name, {}))
+
+    [request] = unary.call_args.args
+    if name in ("protected_files", "file_editors"):
+        assert request.HasField("rule_with_files")
+    else:
+        assert request.HasField("rule" if name in ORIGINAL else "rule_with_signatures")
 
 
 # The released restrictions decide which field of the request holds the rule.
