@@ -133,9 +133,7 @@ def set_(
     document = _with_lists({"path": path, "ref_pattern": ref_pattern, **given})
     sentence = f"set the rule {ref_pattern} on {path}: {_as_options(given)}"
     emit_change(change, document, settings.output, sentence)
-    if change.matched_refs is None:
-        note("warning: this node is too old to tell whether the rule matches any ref")
-    elif count := change.matched_refs:
+    if count := change.matched_refs:
         about = "at least " if change.may_match_more else ""
         note(f"the rule matches {about}{count} {'ref' if count == 1 else 'refs'}")
     if any(given[key] for key in _QUOTA):
@@ -217,7 +215,7 @@ def _with_lists(given: dict[str, Any]) -> dict[str, Any]:
 
 
 def _as_options(given: Mapping[str, Any]) -> str:
-    # Only file patterns are quoted, because scripts may read the rest as older releases print it.
+    # Only file patterns are quoted, because they may have spaces.
     quoted = {"protected_files": list(map(shlex.quote, given["protected_files"]))}
     return " ".join(_options({**given, **quoted}))
 

@@ -62,7 +62,7 @@ class CommandGroup(click.Group):
     def _listed(self, ctx: click.Context) -> list[tuple[str, click.Command]]:
         """Returns the names and commands that the help shows."""
         found = ((name, self.get_command(ctx, name)) for name in self.list_commands(ctx))
-        return [(name, command) for name, command in found if command and not command.hidden]
+        return [(name, command) for name, command in found if command]
 
     def _hint(self, ctx: click.Context, typed: str) -> str:
         """Suggests commands with this word or a similar name, or else lists this group's."""

@@ -56,7 +56,7 @@ class SavedLogin:
         """Replaces the file atomically. The caller holds the lock."""
         from quorepo.storage.disk.layout import write_durably
 
-        # On several lines, so that an older quorepo refuses to send the file as a token.
+        # On several lines, so that a copy under another name is refused as a token, and not sent.
         write_durably(path, json.dumps(dataclasses.asdict(self), indent=2).encode(), 0o600)
 
 

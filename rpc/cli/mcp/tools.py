@@ -286,8 +286,7 @@ class Writes:
 
         Hunks need exact counts of lines. For an edit by hand, commit is simpler.
         """
-        send = functools.partial(
-            self.client.operations.apply_patch,
+        made = self.client.operations.apply_patch(
             repository,
             branch,
             patch.removesuffix("\n") + "\n",
@@ -296,15 +295,9 @@ class Writes:
             start=start,
             expected_oid=expected_oid,
             request_id=request_id,
+            unambiguous=True,
         )
-        try:
-            return committed(self.client, repository, send(unambiguous=True))
-        except ApiError as error:
-            is_too_old = error.reason == "NODE_TOO_OLD" or "needs_level" in error.metadata
-            if not is_too_old or error.conclusion == "unknown":
-                raise
-        warning = "the cluster is too old to refuse an ambiguous hunk; check the result with diff"
-        return committed(self.client, repository, send(), warning)
+        return committed(self.client, repository, made)
 
     def merge(
         self,

@@ -107,7 +107,7 @@ class ObjectPush:
         zero = objects.object_format.zero.hex()
         # Without `agent`, the node accepts the ref names that it refuses from git.
         options = f"\0report-status object-format={objects.object_format.value}"
-        options += f" restore-to={quote(self._final_path)}"  # older nodes ignore it
+        options += f" restore-to={quote(self._final_path)}"
         options += " atomic" if atomic else ""
         request = FetchRequest(version=2, wants=wants, done=True, ofs_delta=True)
         negotiation = Negotiation(common=self._common)

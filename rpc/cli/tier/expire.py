@@ -245,8 +245,7 @@ def _require_same_key(place: TierPlace, store: TierStore) -> None:
 
 def _await_check(client: Client, place: TierPlace, location: str) -> str:
     """Waits until a check of this epoch has found or written every file. Returns what to print."""
-    if not (epoch := _page(client, place, _AFTER_ALL_FILES).place.epoch):
-        raise Failure("this node is too old for --wait", next_step="upgrade all nodes")
+    epoch = _page(client, place, _AFTER_ALL_FILES).place.epoch
     reported: set[str] = set()
     while True:
         tier = client.tier.status()

@@ -309,8 +309,5 @@ class TestDuringAnUpgrade:
         patch = {"message": "M", "patch": "--- a/dos\n+++ b/dos\n@@ -2,2 +2 @@\n a\r\n-b\r"}
         async with in_process(client) as agent:
             call = caller(agent, app)
-            place, level = (await call("apply_patch", branch="side", **patch))["warnings"]
-            assert "also fits at line 4" in place
-            assert "too old" in level
             raise_level(api.under_test)
             assert "is ambiguous" in await call("apply_patch", branch="main", fails=True, **patch)

@@ -81,10 +81,9 @@ def test_the_commands_and_a_new_credential(api, old, cli, tmp_path):
     (empty := tmp_path / "empty").write_text("\n")
     assert "is empty" in cli("resume", old.path, "--authorization-file", str(empty)).stderr
     assert old.synced() == {}
-    for removal in ("--no-authorization", "--authorization-file=/dev/null"):
-        assert cli("resume", old.path, removal).exit_code == 0
-        assert stored(api, "hush-2") == 0
-        assert cli("resume", old.path, "--authorization-file", str(header)).exit_code == 0
+    assert cli("resume", old.path, "--no-authorization").exit_code == 0
+    assert stored(api, "hush-2") == 0
+    assert cli("resume", old.path, "--authorization-file", str(header)).exit_code == 0
     assert cli("remove", old.path).exit_code == 0
     assert stored(api, "hush-2") == 0
     old.work.commit("open again")

@@ -67,7 +67,7 @@ class Sites:
         config = str(self.demo.directory / "config" / f"{name}.toml")
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("QUOREPO_BACKUP__URL", self.archive.as_uri())
-            return self.demo.cli("cluster", "promote", "--config", config, *flags, check=check)
+            return self.demo.cli("cluster", "take-over", "--config", config, *flags, check=check)
 
     def health(self, name: str) -> str:
         return self.demo.cli("cluster", "health", node=name, check=False).stdout

@@ -67,7 +67,6 @@ def test_hints_of_status_fit_80_columns_and_keep_commands_whole(run: Run) -> Non
     [
         (NotFound("no x", missing="repository"), "next: quorepo repo list"),
         (NotFound("repository x lacks y", missing="ref"), "next: quorepo ref list PATH"),
-        (NotFound("repository 'x' does not exist"), "next: quorepo repo list"),  # an older node
         (NotFound("no x; nothing was changed"), "quorepo: no x"),
     ],
 )

@@ -71,11 +71,10 @@ def test_yaml_and_json_are_the_same_document(run: Run, command: tuple[str, ...])
     assert run("-o", "yaml", *command).stdout == as_yaml.stdout
 
 
-def test_a_group_lists_whole_sentences_and_no_hidden_command(run: Run) -> None:
+def test_a_group_lists_whole_sentences(run: Run) -> None:
     listed = " ".join(run("cluster", "--help").stdout.partition("Commands:")[2].split())
     assert "events and audited changes." in listed
     assert "..." not in listed
-    assert "promote" not in listed + run("cluster", "xyz").stderr
 
 
 def test_nothing_is_coloured_where_nobody_looks(run: Run) -> None:

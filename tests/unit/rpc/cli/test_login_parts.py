@@ -83,6 +83,7 @@ def serve(tmp_path, monkeypatch):
 
 def describe(server, prefix="", **fields):
     usual = {"git_url": server.url + prefix, "api_address": "n:1", "api_tls": True, "providers": []}
+    usual |= {"has_public_url": False, "header_characters_max": 7168}
     server.answers[prefix + LOGIN_PATH] = [(200, usual | fields)]
 
 
@@ -170,7 +171,7 @@ def test_no_secret_follows_a_redirect_or_leaves_the_machine_without_tls(serve, m
     server.answers = {"/token": [(302, {})], "/elsewhere": [(200, {})]}
     with pytest.raises(Failure, match="HTTP 302"):
         oidc.post(f"{server.url}/token", "client")
-    described = discovery.Description("", "127.0.0.1:7421", False, [])
+    described = discovery.Description("", "127.0.0.1:7421", False, [], False, 7168)
     options = api_options(discovery.Cluster("https://git.test", b"CA", described), ())
     assert (options.endpoints, options.ca_pem) == (("git.test:7421",), b"CA")
     monkeypatch.setattr(http_json, "is_loopback", lambda _: False)
@@ -281,7 +282,7 @@ def test_behind_a_public_url_its_host_is_saved_if_it_has_the_api(monkeypatch, re
         )
 
     monkeypatch.setattr(api_access.Client, "with_options", connect)
-    described = discovery.Description("", "n1:7421", True, [], has_public_url=True)
+    described = discovery.Description("", "n1:7421", True, [], True, 7168)
     cluster = discovery.Cluster("https://git.test", b"CA", described)
     accepted = api_access.check_token(cluster, api_options(cluster, ()), SavedLogin("", "token"))
     assert accepted.endpoints == (reachable[0],)

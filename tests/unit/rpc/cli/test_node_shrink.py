@@ -103,8 +103,8 @@ def test_a_voter_that_restarts_is_waited_for(seven, monkeypatch):
 
 @pytest.mark.parametrize(
     "metadata",
-    [None, {"override": "force"}, {"next_step": "or, to do it anyway, use --force"}],
-    ids=["by the command", "by a node", "by a node of 0.6.0"],
+    [None, {"override": "force"}],
+    ids=["by the command", "by a node"],
 )
 def test_a_refused_removal_does_not_advise_force(seven, metadata):
     kind = Failure if metadata else NeedsForce
