@@ -9,10 +9,6 @@ modules:
     breaking:
       use:
         - FILE
-      except:
-        # Releases up to 0.2.0 state neither, and stating them changes nothing on the wire.
-        - FILE_SAME_GO_PACKAGE
-        - RPC_SAME_IDEMPOTENCY_LEVEL
   # Nodes of two versions talk by it, and the log holds it.
   - path: protos
     includes:

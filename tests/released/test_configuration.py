@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from released.program import OURS, Program
+from released.program import OURS, Program, only_the_last_release
 
 # How a node gets into its cluster, as `quorepo init` is asked. No file has the keys of two of them.
 WAYS = {
@@ -161,6 +161,7 @@ def settings(program: Program, file: Path) -> dict[str, Any]:
     }
 
 
+@only_the_last_release
 def test_a_released_configuration_means_the_same(released: Program, files: list[Path]) -> None:
     for file in files:
         meant = settings(released, file)

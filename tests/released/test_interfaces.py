@@ -1,4 +1,4 @@
-"""Scripts and applications of a release find what they use: commands, options, Python names."""
+"""Scripts and applications of the last release find their commands, options and Python names."""
 
 from __future__ import annotations
 
@@ -8,9 +8,11 @@ from typing import Any
 
 from released.comparison import lost
 from released.outputs import commands_of
-from released.program import OURS, Program, Release
+from released.program import OURS, Program, Release, only_the_last_release
 
 SURFACE = str(Path(__file__).with_name("surface.py"))
+# Each has its upgrade step in the changelog. Empty this list when a version begins.
+INTENDED_BREAKS = ["commands: no 'quorepo cluster promote' any more"]
 
 
 def surface(program: Program) -> dict[str, Any]:
@@ -18,13 +20,15 @@ def surface(program: Program) -> dict[str, Any]:
     return told
 
 
+@only_the_last_release
 def test_everything_that_was_offered_still_is(released: Program) -> None:
     was = surface(released)
     assert "quorepo node list" in was["commands"]
     assert "commit_files" in was["python"]["a client"]["members"]["operations"]["members"]
-    assert lost(was, surface(OURS)) == []
+    assert lost(was, surface(OURS)) == INTENDED_BREAKS
 
 
+@only_the_last_release
 def test_the_documents_of_all_commands_are_compared(released: Program, release: Release) -> None:
     """By test_last_release.py, on a cluster."""
     elsewhere = {

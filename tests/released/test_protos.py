@@ -8,7 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from released.program import ROOT, Program
+from released.program import ROOT, Program, only_the_last_release
 
 BUF = Path(sys.executable).parent / "buf"
 
@@ -23,10 +23,12 @@ def breaks(protos: Path, released: Program) -> str:
     return process.stdout
 
 
+@only_the_last_release
 def test_nothing_breaks(released: Program) -> None:
     assert breaks(ROOT, released) == ""
 
 
+@only_the_last_release
 def test_a_break_is_noticed(released: Program, tmp_path: Path) -> None:
     """Made in the release's own protos: whatever stands in the present ones."""
     shutil.copytree(released.tree / "protos", tmp_path / "protos")
