@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import uuid
 
 import pytest
@@ -143,7 +144,7 @@ def test_resolutions_complete_only_the_conflict_that_the_caller_saw(
         run()
     assert (conflict.value.our_commit_oid, conflict.value.commit_oid) == (ours, theirs)
     (found,), line = checked().conflicts, "one" if operation == "revert" else "theirs"
-    assert found == conflict.value.conflicts[0]
+    assert dataclasses.replace(found, text=b"") == conflict.value.conflicts[0]
     assert found.text.decode() == f"<<<<<<< {ours}\nours\n=======\n{line}\n>>>>>>> {theirs}\ntwo\n"
     for branch, side in (("main", "our"), ("topic", "their")):
         seen = checked()
