@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Gets the clients that the tests drive beside the machine's own git: go-git, connect-go, grpcurl and the checker
+# Gets the clients that the tests drive beside the machine's own git: go-git, connect-go, grpc-go, grpcurl and the checker
 # Porcupine through the Go module proxy, the TypeScript package's dependencies, isomorphic-git and oidc-provider from npm, JGit from
 # Maven Central, an old and a new git from conda-forge, git-lfs from there and from Debian, and nginx, wget, HAProxy and libfaketime from Debian.
 # `make clients` calls it. A registry has bad moments and is asked three times. What can't be had is named, and its tests
@@ -50,12 +50,13 @@ program_in_go() { # NAME PACKAGE
 }
 
 # Only the modules: the test generates the client from the protos of its own checkout.
-connectgo() {
-    rm -f "$target/connectgo/.complete"
-    needs connectgo go || return 0
-    download connectgo env GOMODCACHE="$target/connectgo" go -C "$here/connectgo" mod download -modcacherw || return 0
-    touch "$target/connectgo/.complete"
-    ready connectgo
+go_modules() { # NAME
+    local name=$1
+    rm -f "$target/$name/.complete"
+    needs "$name" go || return 0
+    download "$name" env GOMODCACHE="$target/$name" go -C "$here/$name" mod download -modcacherw || return 0
+    touch "$target/$name/.complete"
+    ready "$name"
 }
 
 # Only the dependencies of the package in FOLDER.
@@ -129,7 +130,8 @@ if [ "${1:-}" = --sample ]; then exit; fi
 from_debian haproxy 2.6.12 liblua5.3-0 libopentracing-c-wrapper0 libopentracing1
 program_in_go hookreceiver .
 program_in_go grpcurl github.com/fullstorydev/grpcurl/cmd/grpcurl
-connectgo
+go_modules connectgo
+go_modules grpcgo
 from_npm typescript "$here/../../protos/typescript"
 from_maven jgit
 from_maven jgit-library

@@ -46,18 +46,19 @@ def typescript_project(tmp_path_factory):
     return project
 
 
-def go_blocks():
-    return dict(blocks(chapter("api-clients.md", "Go")))
+def go_blocks(client="connectgo"):
+    connect, grpc = chapter("api-clients.md", "Go").split("### Use several nodes over gRPC")
+    return dict(blocks({"connectgo": connect, "grpcgo": grpc}[client]))
 
 
-def build_go(project, sources):
+def build_go(project, sources, client="connectgo"):
     """Generates the client in a new folder, and builds `app` there."""
-    modules = installed("connectgo/.complete").parent
+    modules = installed(f"{client}/.complete").parent
     project.mkdir()
     for name, text in sources.items():
         (project / name).write_text(text, encoding="utf-8")
     run(
-        project, go_blocks()["sh"] + BUILD,
+        project, go_blocks(client)["sh"] + BUILD,
         PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}", SOURCE=str(ROOT),
         GOMODCACHE=str(modules), GOPROXY=(modules / "cache/download").as_uri(),
         GOSUMDB="off",  # the download has been checked against go.sum

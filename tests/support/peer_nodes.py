@@ -238,6 +238,7 @@ class Proxy:
         self._writers: set[asyncio.StreamWriter] = set()
         self._pumps: set[asyncio.Task[None]] = set()
         self.silent = asyncio.Event()
+        self.drops_answers = asyncio.Event()
         self.forwarded_bytes = 0
         self.cut_after_bytes = 0
 
@@ -252,14 +253,15 @@ class Proxy:
             writer.close()
             return
         self._writers |= {writer, inner_writer}
-        for source, sink in ((reader, inner_writer), (inner_reader, writer)):
-            pump = asyncio.get_running_loop().create_task(self._pump(source, sink))
-            self._pumps.add(pump)
+        self._pumps.add(asyncio.create_task(self._pump(reader, inner_writer, is_answer=False)))
+        self._pumps.add(asyncio.create_task(self._pump(inner_reader, writer, is_answer=True)))
 
-    async def _pump(self, source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
+    async def _pump(
+        self, source: asyncio.StreamReader, sink: asyncio.StreamWriter, *, is_answer: bool
+    ) -> None:
         with contextlib.suppress(OSError):
             while data := await source.read(65536):
-                if self.silent.is_set():
+                if self.silent.is_set() or (is_answer and self.drops_answers.is_set()):
                     continue
                 self.forwarded_bytes += len(data)
                 if 0 < self.cut_after_bytes < self.forwarded_bytes:
