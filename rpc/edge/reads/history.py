@@ -87,7 +87,8 @@ def resolve(history: History, view: RepositoryView, text: bytes) -> bytes:
         # Short ids would let a caller find objects that only its hidden refs reach.
         return revisions.resolve(history, text, lookup, may_abbreviate=not view.hides_refs)
     except NotFound as error:
-        raise NotFound(f"{error.message}, in repository {view.path!r}") from None
+        message = f"{error.message}, in repository {view.path!r}"
+        raise NotFound(message, unchanged=False, **error.metadata) from None
 
 
 def commit_named(history: History, view: RepositoryView, revision: bytes) -> bytes:

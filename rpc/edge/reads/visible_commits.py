@@ -195,4 +195,5 @@ def _is_id(view: RepositoryView, name: bytes) -> bool:
 def _unknown(name: bytes) -> NotFound:
     if name == b"HEAD":
         return NotFound("the default branch does not exist yet")
-    return NotFound(f"this repository has no branch, tag or commit {revisions.shown(name)}")
+    message = f"this repository has no branch, tag or commit {revisions.shown(name)}"
+    return NotFound(message, missing="revision")

@@ -101,7 +101,8 @@ class ForeignRevisions:
             revision = await self._commits.fetchable(source, name)
             return JoinedView(view, source, revision)
         except NotFound as error:
-            raise NotFound(f"in the source {source.path!r}: {error.message}") from None
+            message = f"in the source {source.path!r}: {error.message}"
+            raise NotFound(message, unchanged=False, **error.metadata) from None
 
 
 def has_foreign(request: Any) -> bool:
