@@ -5,9 +5,13 @@
 
 from __future__ import annotations
 
+import atexit
 import dataclasses
+import functools
+import shutil
 import subprocess
 import sys
+import tempfile
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
@@ -52,18 +56,27 @@ def _released_git(version: str) -> Callable[[Path], list[str]]:
     return lambda _home: [str(installed(f"git-{version}/.complete").parent / "bin/git")]
 
 
+@functools.cache
+def _jgit_class_path() -> str:
+    """Compiles the driver once: Java's launcher for source files would do that at each start."""
+    jars = installed("jgit/.complete").with_name("*")
+    classes = tempfile.mkdtemp()
+    atexit.register(shutil.rmtree, classes)
+    source = _DRIVERS / "jgit/GitCommands.java"
+    subprocess.run(["javac", "-cp", jars, "-d", classes, source], check=True)
+    return f"{classes}:{jars}"
+
+
 def _jgit(home: Path) -> list[str]:
-    jars = installed("jgit/.complete").parent
     # Short-lived: compiled no further than the first tier, with little memory, and without loading
     # hundreds of ciphers for SSH.
     options = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx256m"]
     settings = {
         "user.home": home,
-        "java.awt.headless": "true",
         "org.apache.sshd.security.provider.BC.enabled": "false",
     }
     options += [f"-D{name}={value}" for name, value in settings.items()]
-    return ["java", *options, "-cp", f"{jars}/*", "org.eclipse.jgit.pgm.Main"]
+    return ["java", *options, "-cp", _jgit_class_path(), "GitCommands"]
 
 
 def _isomorphic_git(_home: Path) -> list[str]:
@@ -71,8 +84,8 @@ def _isomorphic_git(_home: Path) -> list[str]:
     return ["env", f"NODE_PATH={modules}", "node", str(_DRIVERS / "isomorphic-git/main.mjs")]
 
 
-def _python(*arguments: str) -> Callable[[Path], list[str]]:
-    return lambda _home: [sys.executable, *arguments]
+def _python(driver: str) -> Callable[[Path], list[str]]:
+    return lambda _home: [sys.executable, str(_DRIVERS / driver)]
 
 
 _NO_SUCH = "repository 'no/such' does not exist"  # these two are the server's own words
@@ -88,23 +101,27 @@ CLIENTS = (
     ),
     Client(
         "jgit", _jgit,
-        "! [rejected]        main -> main (non-fast forward)", "no/such does not exist",
-        "HeadlessException",  # it asks the user for another one, in a window
+        "refs/heads/main: REJECTED_NONFASTFORWARD", _NO_SUCH, "Authentication is required",
     ),
     Client(
-        "libgit2", _python(str(_DRIVERS / "libgit2.py")),
+        "libgit2", _python("libgit2.py"),
         "contains commits that are not present locally", "unexpected http status code: 404",
         "the server does not take the credential",
     ),
     Client(
-        "dulwich", _python("-m", "dulwich"),
-        "Diverged branches", "NotGitRepository", "No valid credentials provided",
+        "dulwich", _python("dulwich_porcelain.py"),
+        "DivergedBranches", "NotGitRepository", "No valid credentials provided",
     ),
     Client(
         "isomorphic-git", _isomorphic_git,
         "PushRejectedError", _NO_SUCH, _UNKNOWN, ways=("http",),
     ),
 )  # fmt: skip
+BY_NAME = {client.name: client for client in CLIENTS}
+# It reads another form of a push's report, in a side band.
+GO_GIT_WITH_PROGRESS = dataclasses.replace(
+    BY_NAME["go-git"], name="go-git-progress", argv=lambda home: [*_go_git(home), "--progress"]
+)
 
 
 def each_way(clients: Iterable[Client] = CLIENTS) -> pytest.MarkDecorator:

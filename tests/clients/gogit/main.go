@@ -3,7 +3,9 @@
 //	gogit clone [--depth N] URL DIRECTORY
 //	gogit fetch origin
 //	gogit push origin REFSPEC...
+//	gogit --progress ...
 //
+// go-git asks for a side band in a push only if its caller wants the server's progress.
 // The credential stands in the URL; for SSH it is the key in the file QUOREPO_KEY.
 package main
 
@@ -11,6 +13,7 @@ import (
 	"errors"
 	"flag"
 	"fmt"
+	"io"
 	"os"
 
 	"github.com/go-git/go-git/v5"
@@ -20,8 +23,16 @@ import (
 	crypto "golang.org/x/crypto/ssh"
 )
 
+var progress io.Writer
+
 func main() {
-	if err := run(os.Args[1], os.Args[2:]); err != nil {
+	wantsProgress := flag.Bool("progress", false, "show the server's messages")
+	flag.Parse()
+	if *wantsProgress {
+		progress = os.Stderr
+	}
+	err := run(flag.Arg(0), flag.Args()[1:])
+	if err != nil && !errors.Is(err, git.NoErrAlreadyUpToDate) {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)
 	}
@@ -41,13 +52,9 @@ func run(command string, arguments []string) error {
 	}
 	switch command {
 	case "fetch":
-		err = repository.Fetch(&git.FetchOptions{RemoteName: arguments[0], Auth: auth})
-		if errors.Is(err, git.NoErrAlreadyUpToDate) {
-			return nil
-		}
-		return err
+		return repository.Fetch(&git.FetchOptions{RemoteName: arguments[0], Auth: auth, Progress: progress})
 	case "push":
-		options := &git.PushOptions{RemoteName: arguments[0], Auth: auth}
+		options := &git.PushOptions{RemoteName: arguments[0], Auth: auth, Progress: progress}
 		for _, specification := range arguments[1:] {
 			options.RefSpecs = append(options.RefSpecs, config.RefSpec(specification))
 		}
@@ -74,7 +81,7 @@ func clone(auth transport.AuthMethod, arguments []string) error {
 	if err := flags.Parse(arguments); err != nil {
 		return err
 	}
-	options := &git.CloneOptions{URL: flags.Arg(0), Auth: auth, Depth: *depth}
+	options := &git.CloneOptions{URL: flags.Arg(0), Auth: auth, Progress: progress, Depth: *depth}
 	_, err := git.PlainClone(flags.Arg(1), false, options)
 	return err
 }

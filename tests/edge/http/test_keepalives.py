@@ -91,7 +91,7 @@ def test_every_client_clones_and_pushes_after_keepalives(url, work, lag, client,
     assert work.head() in git("ls-remote", url, "copy").stdout
     lag(0.2, Unavailable("the link broke"))
     done = run("clone", url, tmp_path / "none", check=False)
-    assert done.returncode or "the link broke" in done.stdout  # dulwich always exits with 0
+    assert done.returncode != 0, done.stdout
 
 
 @slow
