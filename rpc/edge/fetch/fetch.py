@@ -82,6 +82,7 @@ from quorepo.storage.git.protocol.fetch_answer import (
     fetch_preamble,
     pack_frames,
     progress_frames,
+    refusal,
     request_error,
     sends_pack,
     warning_frames,
@@ -461,7 +462,7 @@ class Fetches:
         self.metrics.errors.labels(error.reason).inc()
         if not await incoming.drain(self.limits.fetch_request_bytes_max):
             reply.close_after()
-        await reply.write(error_packet(str(error)))
+        await reply.write(refusal(str(error)))
 
 
 class _CredentialWanted(Unauthenticated):

@@ -63,7 +63,8 @@ from quorepo.storage.errors import (
     Unauthenticated,
     Unavailable,
 )
-from quorepo.storage.git.protocol.pktline import FLUSH, encode, error_packet
+from quorepo.storage.git.protocol.fetch_answer import refusal
+from quorepo.storage.git.protocol.pktline import FLUSH, encode
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.moments import normalize_address
 from quorepo.storage.names import normalize_path
@@ -457,7 +458,7 @@ class HttpReply(FileReply):
 
     async def refuse(self, error: QuorepoError, preamble: bytes) -> None:
         """Ends keepalives with an error that git shows, and closes the connection."""
-        await self.write(preamble + error_packet(str(error)))
+        await self.write(preamble + refusal(str(error)))
         await (await self.finish()).write_eof()
         self.request.protocol.force_close()
 

@@ -9,7 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from quorepo.storage.git.protocol.fetch_request import FetchRequest, MultiAck, Negotiation
-from quorepo.storage.git.protocol.pktline import DELIM, FLUSH, encode, error_packet
+from quorepo.storage.git.protocol.pktline import (
+    DELIM,
+    FLUSH,
+    PACKET_BYTES_MAX,
+    encode,
+    error_packet,
+)
 
 BAND_PACK = 1
 BAND_PROGRESS = 2
@@ -19,6 +25,8 @@ BAND_ERROR = 3
 KEEPALIVE = b"0005\x01"
 # With sideband-all, band 1 carries lines before the pack, and git takes an empty line for an error.
 EARLY_KEEPALIVE = b"0005\x02"
+
+_NOT_A_PACK = b"ERR "  # neither the signature of a pack, nor the length of a packet
 
 
 def sends_pack(request: FetchRequest, negotiation: Negotiation) -> bool:
@@ -98,7 +106,22 @@ def error_frames(request: FetchRequest, message: str) -> bytes:
     if not request.side_band:
         return b""
     text = message.encode("utf-8", "replace")[: request.side_band - 6]
+    if request.agent.startswith("git/isomorphic-git"):
+        # It takes band 3 for the end of the pack, keeps the part, and reports a success. Only a
+        # broken packet makes it fail, which would hide the message from other libraries.
+        return sideband(text + b"\n", BAND_PROGRESS, request.side_band) + _NOT_A_PACK
     return sideband(text + b"\n", BAND_ERROR, request.side_band) + FLUSH
+
+
+def refusal(message: str) -> bytes:
+    """Encodes an `ERR` packet in place of the answer to a fetch.
+
+    isomorphic-git takes that packet for a NAK, and a missing pack for a success. So the message
+    follows again as progress, and then an invalid pack. Other clients stop reading at `ERR`.
+    """
+    error = error_packet(message)
+    progress = sideband(error[4:] + b"\n", BAND_PROGRESS, PACKET_BYTES_MAX)
+    return error + progress + sideband(_NOT_A_PACK, BAND_PACK, PACKET_BYTES_MAX)
 
 
 def request_error(request: FetchRequest, message: str) -> bytes:
@@ -107,7 +130,7 @@ def request_error(request: FetchRequest, message: str) -> bytes:
     It is an `ERR` packet, or side-band 3 if the client asked for `sideband-all`.
     """
     if not request.sideband_all:
-        return error_packet(message)
+        return refusal(message)
     text = " ".join(message.split()).encode("utf-8", "replace")
     return sideband(text[: request.side_band - 5], BAND_ERROR, request.side_band)
 

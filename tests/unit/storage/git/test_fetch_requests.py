@@ -480,7 +480,7 @@ def test_v2_sideband_all_frames_every_line_and_no_marker() -> None:
     assert fetch_answer.request_error(request, "no") == encode(b"\x03no")
     plain = fetch_parser.parse_v2_request(v2(b"fetch", b"want " + AX))
     assert isinstance(plain, FetchRequest)
-    assert fetch_answer.request_error(plain, "no") == encode(b"ERR no")
+    assert fetch_answer.request_error(plain, "no").startswith(encode(b"ERR no"))
 
 
 def test_v2_object_info_request_and_answer() -> None:
