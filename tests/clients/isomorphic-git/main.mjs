@@ -15,11 +15,12 @@ const http = require("isomorphic-git/http/node");
 
 const { values, positionals } = parseArgs({ options: { depth: { type: "string" } }, allowPositionals: true });
 const [command, remote, ...rest] = positionals;
-const common = { fs, http, dir: ".", onMessage: (line) => console.error(`remote: ${line.trimEnd()}`) };
+const common = { fs, http, dir: "." };
+const onMessage = (line) => console.error(`remote: ${line.trimEnd()}`); // why a clone or fetch failed
 
 const commands = {
-  clone: () => git.clone({ ...common, url: remote, dir: rest[0], depth: values.depth && Number(values.depth) }),
-  fetch: () => git.fetch({ ...common, remote, tags: true }),
+  clone: () => git.clone({ ...common, onMessage, url: remote, dir: rest[0], depth: values.depth && Number(values.depth) }),
+  fetch: () => git.fetch({ ...common, onMessage, remote, tags: true }),
   async push() {
     // One call pushes one ref.
     for (const refspec of rest) {
@@ -33,7 +34,6 @@ try {
   await commands[command]();
 } catch (error) {
   console.error(`${error.name}: ${error.message}`);
-  // The message has neither the body of an HTTP error nor the status of a pack.
-  console.error(error.data?.response ?? error.data?.result?.error ?? "");
+  console.error(error.data?.response ?? ""); // the body of an HTTP error
   process.exitCode = 1;
 }
