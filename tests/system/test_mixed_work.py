@@ -20,7 +20,9 @@ def test_every_answer_and_every_restore_is_right_whatever_happens(tmp_path: Path
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2, 12))
 def test_and_for_longer(tmp_path: Path, seed: int) -> None:
-    mixed_work.work(tmp_path, seed, seconds=120, owners=3, backup=seed % 2 == 1)
+    mixed_work.work(
+        tmp_path, seed, seconds=120, owners=3, backup=seed % 2 == 1, libraries=seed % 2 == 0
+    )
 
 
 @pytest.mark.skipif(not can_make_machines(), reason="needs root and namespaces")

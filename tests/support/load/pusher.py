@@ -8,9 +8,12 @@ import subprocess
 import threading
 import time
 from collections.abc import Iterable
+from pathlib import Path
 
+from quorepo.storage.certainty import NOTHING_CHANGED
 from support.demo import Demo
-from support.git import WorkTree, through_the_api
+from support.git import WorkTree, through_the_api, use_ref_files
+from support.other_clients import Client, Program
 from support.waiting import eventually
 
 
@@ -43,7 +46,7 @@ class Pusher(threading.Thread):
             if process.returncode == 0:
                 self.acknowledged[ref] = oid
                 self.acknowledged_at.append(time.monotonic())
-            elif "[remote rejected]" in process.stderr:
+            elif self._is_refusal(process):
                 self.refused[ref] = oid
             else:
                 self.unknown[ref] = oid
@@ -54,6 +57,9 @@ class Pusher(threading.Thread):
             url = f"cluster:{self._path}"
             environment = through_the_api(self._demo.nodes[node].grpc, self._demo.token)
         return self._work.git("push", url, change, check=False, environment=environment)
+
+    def _is_refusal(self, process: subprocess.CompletedProcess[str]) -> bool:
+        return "[remote rejected]" in process.stderr
 
     def finish(self) -> None:
         self._stop_requested.set()
@@ -70,6 +76,29 @@ class Pusher(threading.Thread):
             assert refs.get(ref) == oid, f"acknowledged {ref} is missing"
         for ref in self.refused:
             assert ref not in refs, f"refused {ref} appeared"
+
+
+class LibraryPusher(Pusher):
+    """Pushes with a git library to all nodes in turn, into a repository of its own."""
+
+    def __init__(self, demo: Demo, client: Client, folder: Path) -> None:
+        self.path = f"libraries/{client.name}"
+        work = WorkTree(folder / self.path)
+        super().__init__(demo, work, self.path, list(demo.nodes))
+        self._run = Program(client, folder / "home")
+
+        use_ref_files(work.path / ".git")
+        for name in demo.nodes:
+            work.git("remote", "add", name, demo.url(name, self.path))
+        work.commit("first")
+        work.git("push", self._nodes[0], "main")
+
+    def _push(self, node: str, change: str) -> subprocess.CompletedProcess[str]:
+        refspec = f"refs/heads/main:{change.partition(':')[2]}"  # not every library takes an id
+        return self._run("push", node, refspec, cwd=self._work.path, check=False)
+
+    def _is_refusal(self, process: subprocess.CompletedProcess[str]) -> bool:
+        return NOTHING_CHANGED in process.stdout
 
 
 @dataclasses.dataclass(frozen=True)
