@@ -116,12 +116,13 @@ def error_frames(request: FetchRequest, message: str) -> bytes:
 def refusal(message: str) -> bytes:
     """Encodes an `ERR` packet in place of the answer to a fetch.
 
-    isomorphic-git takes that packet for a NAK, and a missing pack for a success. So the message
-    follows again as progress, and then an invalid pack. Other clients stop reading at `ERR`.
+    Most clients stop there, but two skip it and expect a pack. isomorphic-git takes a missing pack
+    for a success, so an invalid one follows. dulwich would wait for more until the SSH session
+    times out, so the error follows again in side-band 3.
     """
     error = error_packet(message)
-    progress = sideband(error[4:] + b"\n", BAND_PROGRESS, PACKET_BYTES_MAX)
-    return error + progress + sideband(_NOT_A_PACK, BAND_PACK, PACKET_BYTES_MAX)
+    pack = sideband(_NOT_A_PACK, BAND_PACK, PACKET_BYTES_MAX)
+    return error + pack + sideband(error[4:] + b"\n", BAND_ERROR, PACKET_BYTES_MAX)
 
 
 def request_error(request: FetchRequest, message: str) -> bytes:
