@@ -1,9 +1,9 @@
 """What the commands of a program print with `-o json`, as one JSON document on standard output.
 
-Run as a script by a released program and by ours: `outputs.py CONFIG FOLDER PREFIX LEVEL URL`,
+Run as a script by a released program and by ours: `outputs.py CONFIG FOLDER PREFIX URL`,
 with the cluster in the environment. All commands run in one process: each alone would begin with
 half a second of imports. What is made in the cluster lies below PREFIX, and FOLDER is for files.
-LEVEL is the release's, and URL the cluster's for git.
+URL is the cluster's for git. The cluster has a backup and a tier, and nothing listens on port 1.
 """
 
 from __future__ import annotations
@@ -78,9 +78,6 @@ repo prune {prefix}/a
 repo import {prefix}/e http://127.0.0.1:1/e.git
 repo imports
 repo cancel-import operations/none
-"""
-# For a cluster with a backup.
-SINCE_LEVEL_6 = """
 node wait n1
 repo default-branch {prefix}/a
 ref log {prefix}/a
@@ -127,17 +124,11 @@ backup verify
 backup expire --keep 30d --dry-run
 backup purge {prefix}/c --dry-run
 restore --from {archive} --repository {prefix}/a --as {prefix}/f --yes
-"""
-SINCE_LEVEL_7 = """
 node demote n3 --dry-run
 api GetRepository '{{"path": "{prefix}/a"}}'
-"""
-SINCE_LEVEL_8 = """
 lfs files team/lfs
 lfs locks team/lfs
 lfs unlock team/lfs {prefix}.bin
-"""
-SINCE_LEVEL_9 = """
 repo create {prefix}/g --default-branch main
 ref fetch {prefix}/g refs/heads/main --from {prefix}/a:main
 file put {prefix}/a README {folder}/README --branch main --message Third --author {ada}
@@ -146,9 +137,6 @@ repo expire {prefix}/g --in 30d
 repo usage {prefix}/
 top --once
 profile n1 --for 0.2s --file {folder}/profile.json
-"""
-# For a cluster with a tier. Nothing listens on port 1.
-SINCE_LEVEL_10 = """
 node clear-disk-error --config {config} --yes
 node shrink --to 3 --prefix n --dry-run
 access issuer add {prefix}-jobs --url https://127.0.0.1:1/{prefix} --key {folder}/key.pem
@@ -175,16 +163,10 @@ tier status
 tier expire --dry-run
 tier refill --dry-run
 tier forget none --dry-run
-"""
-SINCE_LEVEL_12 = """
 access rule keys {prefix}/a
-"""
-SINCE_LEVEL_13 = """
 cluster finish-upgrade --dry-run
 log {prefix}/a --path README --follow
 repo prune {prefix}/a --erase --dry-run
-"""
-SINCE_LEVEL_14 = """
 certificate extend-ca --config {config}
 cluster check
 cluster rewind-time --dry-run
@@ -197,24 +179,13 @@ mirror resume evicting/ --wait 5s
 login {url} --with-token --no-git
 whoami
 logout
-"""
-SINCE_LEVEL_15 = """
 access rule set {prefix}/ release --protect-file .github/ --file-editor {prefix}-saved
 access rule list {prefix}/a
 access rule remove {prefix}/ release
-"""
-SINCE_LEVEL_16 = """
 repo create {prefix}/h
 repo info {prefix}/h
 repo create {prefix}/h --exist-ok --object-format sha256
 """
-
-
-def commands_of(level: int) -> str:
-    later = {6: SINCE_LEVEL_6, 7: SINCE_LEVEL_7, 8: SINCE_LEVEL_8, 9: SINCE_LEVEL_9}
-    later |= {10: SINCE_LEVEL_10, 12: SINCE_LEVEL_12, 13: SINCE_LEVEL_13, 14: SINCE_LEVEL_14}
-    later |= {15: SINCE_LEVEL_15, 16: SINCE_LEVEL_16}
-    return COMMANDS + "".join(lines.lstrip() for since, lines in later.items() if level >= since)
 
 
 def write_secrets(folder: Path) -> None:
@@ -227,7 +198,7 @@ def write_secrets(folder: Path) -> None:
     (folder / "secret").write_text("s" * 40)
 
 
-def run(config: str, folder: str, prefix: str, level: str, url: str) -> dict[str, Any]:
+def run(config: str, folder: str, prefix: str, url: str) -> dict[str, Any]:
     """Each command with its exit code and its document."""
     from quorepo.rpc.cli.main import root
     from quorepo.storage.errors import FatalError
@@ -238,7 +209,7 @@ def run(config: str, folder: str, prefix: str, level: str, url: str) -> dict[str
     words = {"config": config, "folder": folder, "prefix": prefix, "url": url, "oid": ""}
     words["ada"] = "'Ada <ada@example.org>'"
     words["archive"] = Path(folder).with_name("archive").as_uri()
-    for line in commands_of(int(level)).strip().splitlines():
+    for line in COMMANDS.strip().splitlines():
         words["now"] = datetime.now(UTC).isoformat()
         arguments = [*shlex.split(line.format(**words)), "-o", "json"]
         typed = os.environ["QUOREPO_TOKEN"] if line.startswith("login") else None

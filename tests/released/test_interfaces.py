@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from released.comparison import lost
-from released.outputs import commands_of
-from released.program import OURS, Program, Release, only_the_last_release
+from released.outputs import COMMANDS
+from released.program import OURS, Program, only_the_last_release
 
 SURFACE = str(Path(__file__).with_name("surface.py"))
 # Each has its upgrade step in the changelog. Empty this list when a version begins.
@@ -29,7 +29,7 @@ def test_everything_that_was_offered_still_is(released: Program) -> None:
 
 
 @only_the_last_release
-def test_the_documents_of_all_commands_are_compared(released: Program, release: Release) -> None:
+def test_the_documents_of_all_commands_are_compared(released: Program) -> None:
     """By test_last_release.py, on a cluster."""
     elsewhere = {
         "cluster recover",  # needs a lost majority: system/cluster/members/test_recover.py
@@ -44,8 +44,7 @@ def test_the_documents_of_all_commands_are_compared(released: Program, release: 
         for name, known in surface(released)["commands"].items()
         if "--output" in known["options"] and name != "quorepo"
     }
-    compared = commands_of(release.level)
-    assert {name for name in printing if f"\n{name}" not in compared} == elsewhere & printing
+    assert {name for name in printing if f"\n{name}" not in COMMANDS} == elsewhere & printing
 
 
 def test_a_loss_is_noticed() -> None:
