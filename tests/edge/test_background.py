@@ -303,7 +303,7 @@ def test_an_idle_job_reads_no_state_until_the_next_change(node, part, monkeypatc
 
 def test_health_names_an_overdue_job_until_it_has_run(node, client):
     data_dir, runs = node.edge.config.node.data_dir, []
-    for name in "weekly", "tier-check":  # the node no longer has a tier
+    for name in "weekly", "tier-check", "comparison":  # the node no longer has the last two
         Schedule(data_dir, name, 7 * 86400, clock=lambda: time.time() - 8 * 86400).start()
 
     def problems():

@@ -88,8 +88,9 @@ class NodeReports:
 
         async def step() -> None:
             names = await asyncio.to_thread(overdue_jobs, self._node.data_dir, time.time())
-            # Without a tier, no process would ever finish a check that was under way.
-            self._overdue = [name for name in names if self._has_tier or name != "tier-check"]
+            # Nothing would ever finish these runs. `comparison` was a job up to 0.14.0.
+            abandoned = {"comparison"} if self._has_tier else {"comparison", "tier-check"}
+            self._overdue = [name for name in names if name not in abandoned]
 
         return BackgroundJob("overdue jobs", step, _OVERDUE_INTERVAL_S)
 

@@ -30,7 +30,6 @@ def client_of(monkeypatch: pytest.MonkeyPatch, module: str) -> MagicMock:
     [
         ({"healed": True}, 0, "pack ab of repository r of group 1 was corrupt; healed"),
         ({"lfs_file": True}, 6, "LFS file ab of repository r of group 1 was corrupt; NOT healed"),
-        ({"kind": "diverged"}, 6, "repository r of group 1 DIVERGED: why; n1 stops serving"),
         ({"kind": "diverged", "repository_id": ""}, 6, "FAILED: why; see quorepo cluster health"),
         ({"kind": "diverged", "repository_id": "", "healed": True}, 0, "FAILED: why; repaired"),
     ],
