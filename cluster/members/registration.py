@@ -14,7 +14,7 @@ from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.members.formation import FormationPlan
 from quorepo.cluster.state.levels import Registration, Wait
 from quorepo.cluster.state.machine.commands import COMMAND_VERSION
-from quorepo.internal.v1 import log_pb2
+from quorepo.internal.v1 import log_pb2, peer_pb2
 
 
 class Reachable(Protocol):
@@ -44,6 +44,15 @@ async def form_before(forming: Coroutine[Any, Any, object], stopping: asyncio.Ev
         return False
     task.result()
     return True
+
+
+def first_wait(identity: NodeIdentity, boot: peer_pb2.BootRecord, *, holds: bool) -> Wait:
+    """Returns the wait with which a node registers when it starts."""
+    founders = identity.founding.replicas if identity.founding else ()
+    is_founder = any(one.replica_id == identity.replica_id for one in founders)
+    if is_founder and not any(group.term for group in boot.groups):
+        return Wait.NONE  # a new cluster has no release to go back to
+    return Wait.HELD if holds else Wait.STARTING
 
 
 def registration(

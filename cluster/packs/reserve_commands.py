@@ -17,6 +17,7 @@ _ALWAYS = frozenset({
     "delete_repository", "bury_repository", "release_path", "purge_repository",
     "empty_tombstones", "cut_history",
     "enable_tier", "stored", "release",  # a node evicts only what the log calls stored
+    "raise_level",  # older data needs it before any other command
     "revoke_join_token", "set_node_draining", "end_membership_change",
 })  # fmt: skip
 _REVOCATIONS = frozenset({"remove_user", "remove_credential", "revoke_issued", "revoke_below"})

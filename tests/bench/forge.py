@@ -23,7 +23,6 @@ from pathlib import Path
 from support.demo import Demo
 from support.git import WorkTree, git
 from support.gitea import Gitea
-from support.waiting import eventually
 
 from bench.raw_fetch import cpu_seconds
 
@@ -99,7 +98,6 @@ def compare_first_clones(
 
 def add_cache(gitea: Gitea, demo: Demo, *, job_tokens: bool) -> dict[str, UrlOf]:
     """Puts the nodes in front of Gitea, and returns the two sides."""
-    eventually(lambda: demo.status()["level"] >= 13, what="level 13")
     kind = "--forge-decides" if job_tokens else "--on-demand"
     options = "--pull", kind, "--refuse-stale", "--only", "*", "--wait", "1m"
     demo.cli("mirror", "add", "forge/", gitea.page(""), *options)

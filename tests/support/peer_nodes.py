@@ -24,7 +24,7 @@ from quorepo.cluster.peer.certificates import Credentials
 from quorepo.cluster.peer.clients import Keepalive, PeerAddress, PeerClients
 from quorepo.cluster.peer.link import TransportLimits
 from quorepo.cluster.peer.peer_server import PeerServer
-from quorepo.cluster.peer.raft_transport import PeerTransport
+from quorepo.cluster.peer.raft_transport import PeerLevels, PeerTransport
 from quorepo.cluster.peer.roster import Roster
 from quorepo.cluster.raft.poller import Connection, Poller
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
@@ -146,8 +146,10 @@ class Node:
         limits: TransportLimits | None = None,
         pack_limits: PackLimits | None = None,
         direct: bool = False,
+        levels: PeerLevels | None = None,
     ) -> None:
         self.name = name
+        self.levels = levels
         self.direct = direct
         self.replica_id = f"{name}@{disk}"
         self.credentials = credentials or credentials_of(name)
@@ -212,6 +214,7 @@ class Node:
             on_wrong_disk=lambda reason, detail, peer: None,
             limits=self.limits,
             on_connected=self.clients.revive,
+            levels=self.levels,
         )
         self.clients.route = self.transport.route
         self.transport.start(self.inbox)
@@ -331,6 +334,7 @@ class Lab:
         served_as: str = "",
         limits: TransportLimits | None = None,
         pack_limits: PackLimits | None = None,
+        levels: PeerLevels | None = None,
     ) -> Node:
         """A running node; `served_as` is the name it thinks it has."""
         node = Node(
@@ -343,6 +347,7 @@ class Lab:
             limits=limits,
             pack_limits=pack_limits,
             direct=self._direct,
+            levels=levels,
         )
         self._nodes.append(node)
         await node.start()

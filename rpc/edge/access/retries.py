@@ -185,7 +185,7 @@ class Retries:
     async def first_attempt_ms(self, origin: Origin, view: RepositoryView) -> int:
         """Returns the log time of a request's first attempt, which marks it in the log.
 
-        Raises MembersTooOld, RequestExpired, Unavailable.
+        Raises RequestExpired, Unavailable.
         """
         # Without its context, so that the request can still be cancelled afterwards.
         command = dataclasses.replace(origin, ctx=None).step("first attempt").command()

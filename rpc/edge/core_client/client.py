@@ -327,7 +327,7 @@ class CoreClient:
         """Copies small LFS files, or what has arrived of a large file; see core.proto.
 
         Raises:
-            Unavailable, StorageFull, MembersTooOld: harmless, nothing refers to the files yet.
+            Unavailable, StorageFull: harmless, nothing refers to the files yet.
         """
 
         async def call(deadline: _Deadline) -> core_pb2.ReplicateLfsResponse:

@@ -76,7 +76,7 @@ class TransferTokens:
     async def header_for(
         self, identity: Identity, resource: Resource, operation: Operation
     ) -> Ticket:
-        """The ticket of a caller whose right was checked. Raises Unavailable, MembersTooOld."""
+        """The ticket of a caller whose right was checked. Raises Unavailable."""
         proof, guest = identity.proof, credential_of(identity)
         path, moment = split_address(resource.path)
         resource = Resource(path, resource.repository_id)

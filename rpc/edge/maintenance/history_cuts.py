@@ -65,7 +65,7 @@ class HistoryCuts:
         """Deletes each group's history before `before_ms`. Returns the number of rows removed, and
         the cut's time, which the retentions may have made earlier.
 
-        Raises: Unavailable, OutcomeUnknown, MembersTooOld.
+        Raises: Unavailable, OutcomeUnknown.
         """
         settings, rows = self._storage_config, 0
         # The directory is last, because its history has the former paths of the transactions.

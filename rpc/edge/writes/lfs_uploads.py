@@ -86,7 +86,7 @@ class LfsUploads:
         """Returns once the repository has the file, on a majority. Repeating is harmless.
 
         Raises:
-            WrongContent, StorageFull, MembersTooOld: no node keeps anything of the file.
+            WrongContent, StorageFull: no node keeps anything of the file.
             Unavailable, NotFound, Rejected: the repository did not get the file.
             OutcomeUnknown: the repository may have got the file.
         """

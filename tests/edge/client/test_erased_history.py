@@ -303,7 +303,6 @@ def test_only_revisions_before_the_branch_point_work(api, client, tag, run):
 
 def test_only_cursors_before_the_branch_point_go_on(api, client, tag):
     _created, old = events(client, 2)
-    assert old.cursor.hex() == f"0100000001{old.index:016x}ffffffff", "the released form"
     begin_timeline(api, 3)
     tag("a")
     tag("b")
@@ -311,6 +310,12 @@ def test_only_cursors_before_the_branch_point_go_on(api, client, tag):
     assert [str(event.revision) for event in seen] == ["1.1", "3.2", "3.3"]
     assert events(client, 2, old.cursor) == seen[1:]
     assert events(client, 1, seen[1].cursor) == seen[2:]
+
+    # Users have stored the shorter forms that releases up to 0.14.0 wrote.
+    assert events(client, 2, bytes.fromhex(f"0100000001{old.index:016x}ffffffff")) == seen[1:]
+    with_timeline = bytes.fromhex(f"0200000001{seen[1].index:016x}ffffffff00000003")
+    assert events(client, 1, with_timeline) == seen[2:]
+
     for timeline, index in (1, old.index + 1), (2, seen[1].index), (4, seen[1].index):
         with pytest.raises(errors.CursorOutOfRange, match=f"of timeline {timeline}"):
             events(client, 1, Cursor(Mark(index, WHOLE, timeline)).packed())

@@ -64,7 +64,7 @@ def test_a_watcher_resumes_after_every_message(client, monkeypatch):
     assert [one.revision.counter for one in seen] == [0, 1, 2, 3, 3, 4, 5, 6]
     for number, event in enumerate(seen[:-1], 1):
         assert events(client, len(seen) - number, event.cursor) == seen[number:]
-    assert seen[5].cursor == Cursor(Mark(seen[2].index)).packed(), "as a released node spells it"
+    assert seen[5].cursor == Cursor(Mark(seen[2].index)).packed()
 
 
 def test_the_audit_pages_through_an_entry(client, monkeypatch):

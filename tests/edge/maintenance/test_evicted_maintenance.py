@@ -50,7 +50,6 @@ def test_only_a_repository_with_too_many_packs_is_loaded_and_a_warm_one_is_not_l
 def test_a_merge_waits_for_space_in_the_backlog(api, work):
     server, edge = api.under_test, api.under_test.edge
     command = edge.origins.new("admin").command()
-    command.level = 10
     command.enable_tier.CopyFrom(log_pb2.EnableTier(tier_id=b"t" * 16))
     server.do(server.core.propose(1, command, 10.0))
     push_many(api, work, "r", 4)

@@ -323,7 +323,6 @@ def test_replicas_check_a_prune_in_advance(client, repository, has_new_pack):
         [pack.digest for pack in command.prune.added] if has_new_pack else command.prune.removed
     )
     assert [pack.digest for pack in core.replicated] == checked
-    assert not command.level, "without LFS files, any release can apply it"
 
 
 def test_no_prune_is_proposed_after_a_deletion(client, repository, dead, monkeypatch):

@@ -327,7 +327,6 @@ def test_a_node_rolls_back_from_a_checkout_and_upgrades_from_release_files(site,
         run_steps(machines, [install], GROUPS)
     site.push()
 
-    site.on(node, f"sed -i /^lfs_over_ssh/d {STATE}/quorepo.toml")  # as "Rolling back" says
     for version, source, collect in (
         (previous.version, provide(previous, cache.mkdir("released")).tree, from_checkout),
         (__version__, dist, from_files),

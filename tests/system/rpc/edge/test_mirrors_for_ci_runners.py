@@ -15,7 +15,6 @@ from support.forge_page import code_under
 from support.git import ENVIRONMENT
 from support.git_lfs import LfsTree, with_git_lfs
 from support.gitea import Gitea
-from support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("runner", RUNNERS)]  # installs Gitea
 
@@ -44,7 +43,6 @@ class Team:
             self._create(owner, name).path.rename(self.work.path / name)
             self.work.git("submodule", "add", url, name)
         self.push("main")
-        eventually(lambda: demo.status()["level"] >= 14, what="level 14")
         admin = {"QUOREPO_ENDPOINT": demo.nodes["n1"].grpc, "QUOREPO_TOKEN": demo.token}
         done = self._run(code_under("Add the cache"), **admin)
         assert done.returncode == 0, done.stderr

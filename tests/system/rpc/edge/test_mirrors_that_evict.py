@@ -30,7 +30,6 @@ def demo(tmp_path_factory):
         *("storage.sweep_interval_s=2", f"backup.url=file://{folder}/archive"),
     )
     with Demo(folder / "demo", *(f"--set={each}" for each in settings)) as demo:
-        eventually(lambda: demo.status()["level"] >= 14, what="level 14")
         yield demo
 
 

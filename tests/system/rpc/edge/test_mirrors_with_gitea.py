@@ -72,7 +72,6 @@ def test_every_node_serves_what_was_just_pushed_to_the_forge(tmp_path):
         work.git("push", "--no-verify", old, "main")
         header = f"Basic {base64.b64encode(urlsplit(old).netloc.split('@')[0].encode()).decode()}"
         cluster = demo.url("n1", "x").rpartition("/")[0], demo.nodes["n1"].grpc, demo.token
-        eventually(lambda: demo.status()["level"] >= 14, what="level 14")
         follow_the_page(tmp_path, gitea.page("").rstrip("/"), header, *cluster)
         demo.cli("mirror", "add", "complete/bench/", gitea.page(""), "--pull")
         for name in demo.nodes:

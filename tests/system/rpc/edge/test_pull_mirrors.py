@@ -32,7 +32,6 @@ def source(work, tmp_path):
 
 
 def connect(demo):
-    eventually(lambda: demo.status()["level"] >= 14, what="level 14")
     return Client([node.grpc for node in demo.nodes.values()], token=demo.token)
 
 

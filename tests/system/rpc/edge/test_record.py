@@ -394,7 +394,7 @@ def test_every_method_that_changes_something_is_tried_here() -> None:
     )} | {"ImportService/CancelOperation", "LfsService/UploadLfsFile"}  # fmt: skip
     tried.add("ObservationService/CancelRequest")  # in tests/edge/health/test_activity.py
     tried.add("ClusterService/RewindTime")  # in tests/system/cluster/raft/test_wrong_time.py
-    tried.add("ClusterService/FinishUpgrade")  # in tests/released/test_going_back.py
+    tried.add("ClusterService/FinishUpgrade")  # in test_mixed_versions.py
     # They need a receiver, which tests/edge/webhooks/test_deliveries.py has.
     tried |= {"WebhookService/SendDelivery", "WebhookService/SkipDelivery"}
     # They need a tier, which tests/system/cluster/tier/test_tier_commands.py has.

@@ -15,6 +15,7 @@ from quorepo.cluster.members.membership import Membership
 from quorepo.cluster.peer.roster import Roster, node_of_replica
 from quorepo.cluster.raft.configuration import describe_change
 from quorepo.cluster.raft.interface import GroupStatus, Outcome, Proposal
+from quorepo.cluster.state.levels import LEVEL
 from quorepo.cluster.state.member_levels import Levels
 from quorepo.internal.v1 import log_pb2, peer_pb2
 
@@ -76,7 +77,9 @@ def membership(host: LeadingHost) -> Membership:
 
 
 def rejoin_as(replica_id: str) -> peer_pb2.RejoinRequest:
-    return peer_pb2.RejoinRequest(node="n2", replica_id=replica_id, peer_address="n2:1")
+    return peer_pb2.RejoinRequest(
+        node="n2", replica_id=replica_id, peer_address="n2:1", level=LEVEL
+    )
 
 
 async def test_emptied_disk_comes_back_and_leaves_a_record() -> None:

@@ -469,17 +469,14 @@ class Ignored:
         pass
 
 
-@pytest.mark.parametrize(
-    ("reached", "bytes_max", "stays_inside"),
-    [(LEVEL, 1 << 20, True), (1, 1 << 20, True), (LEVEL, 1000, False)],
-)
+@pytest.mark.parametrize(("bytes_max", "stays_inside"), [(1 << 20, True), (1000, False)])
 async def test_a_pack_leaves_a_command_that_must_not_hold_it(
-    reached: int, bytes_max: int, stays_inside: bool
+    bytes_max: int, stays_inside: bool
 ) -> None:
     host: Any = Host()
     stager = Stager()
     levels = Levels()
-    levels.cluster = reached
+    levels.cluster = LEVEL
     driver = ProposalDriver(host, stager, stager, "n1@a", Ignored(), levels, bytes_max)
     answer = await driver.propose(GROUP, command(push(1)), 10.0)
     assert answer.outcome is Outcome.APPLIED

@@ -50,6 +50,7 @@ def test_nothing_that_adds_objects_refs_or_credentials_is_accepted():
     accepted = {kind for kind, one in commands.items() if may_use_reserve(log_pb2.Command(**one))}
 
     assert accepted >= {"delete_repository", "release_path", "purge_repository", "remove_user"}
+    assert "raise_level" in accepted  # without it, older data on full disks could never be deleted
     assert not accepted & {
         "transaction", "shared_entry", "replace_packs", "prune", "add_lfs_files", "set_head",
         "create_repository", "fork_repository", "undelete_repository", "reserve_path",
