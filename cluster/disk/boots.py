@@ -3,9 +3,6 @@
 Each start adds a nonce, durably, before the node says anything. Peers remember the last start that
 they heard of (`peer/known_disks.py`): a disk that was restored from a copy, or runs twice, has
 another history, or an older history. Owns the file; must not know how records are compared.
-
-The file is separate from `node.json`, so older programs leave it alone. A downgrade followed by an
-upgrade therefore does not look like a wrong disk.
 """
 
 from __future__ import annotations

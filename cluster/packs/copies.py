@@ -56,7 +56,7 @@ class Copies:
         self.running: dict[str, Copy] = {}
         self.failures: dict[str, BaseException] = {}
         self._sources: dict[str, str] = {}  # replicas that wait, and whom each will pull from
-        self._pulling: set[str] = set()  # each tries that once: an older node cannot pull
+        self._pulling: set[str] = set()  # each tries that once, and is then sent the file
         self._advanced_at = 0.0
 
     def start(self, replica: log_pb2.Replica, send: Send) -> None:

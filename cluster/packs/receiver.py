@@ -290,7 +290,7 @@ class PackReceiver:
         timeout_s = self._limits.silence_s + FETCH_BATCH_BYTES_MAX / UNARY_BYTES_PER_S_MIN
         try:
             contents = list((await self._links.watchdog(peer.node, timeout_s).wait(call)).contents)
-        except aio.AioRpcError as error:  # an older peer, too
+        except aio.AioRpcError as error:
             log.info("fetching packs one by one", extra=fields(why=error.details(), peer=peer.node))
             return None
         finally:

@@ -41,11 +41,10 @@ class Header(TypedDict):
     """The fields of every message."""
 
     term: int  # the sender's current term, except in PreVoteGranted and Reminder
-    # The sender's Unix time; 0 from a release that sends none. It is present only in transit:
-    # `Engine.send` adds it, and `RaftGroup.receive` removes it.
+    # The sender's Unix time. It is present only in transit: `Engine.send` adds it, and
+    # `RaftGroup.receive` removes it.
     clock_ms: NotRequired[int]
-    # The end of the sender's log, in transit too. An append names its previous entry instead, and
-    # releases up to 0.13.0 send none.
+    # The end of the sender's log, in transit too. An append names its previous entry instead.
     last_entry: NotRequired[EntryId]
 
 
@@ -89,7 +88,7 @@ class TermNotice(Header):
 class Reminder(Header):
     """Names the `term` and the entries that the receiver has promised to the sender.
 
-    It travels as a term notice, which older releases ignore: the receiver already has that term.
+    It travels as a term notice with a term that the receiver already has.
     """
 
     type: Literal["reminder"]
@@ -116,12 +115,12 @@ class AppendEntries(Header):
     commit_index: int  # the leader's; it may lie beyond `entries`
     prev_log_index: int  # of the entry before `entries`; at least 1, which all logs share
     prev_log_term: int  # of that entry
-    prev_checksum: int  # of that entry; 0: unknown, as from releases up to 0.13.0
+    prev_checksum: int  # of that entry; 0: unknown
     # Empty in a heartbeat. Indexes are consecutive; terms never fall, and none is above `term`.
     entries: list[LogEntry]
     quiet: bool  # only the commit index is new: the follower replies only to reject the append
     # The oldest entry that some member needs to catch up. Followers keep it too, because they may
-    # lead next. 0: none, as from releases up to 0.8.0.
+    # lead next. 0: none.
     needed_index: int
 
 

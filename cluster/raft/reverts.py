@@ -11,7 +11,7 @@ Peers only report facts, and a replica judges itself. It was reverted if:
 - it has less than it promised to a peer (cluster/raft/promises.py).
 
 Neither can ever become true of a replica that was not reverted. So a late or repeated message
-proves nothing, and neither does an older release, which reports no such facts.
+proves nothing.
 """
 
 from __future__ import annotations

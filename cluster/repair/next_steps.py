@@ -18,7 +18,7 @@ class Action(enum.Enum):
     """What the operator does with the nodes of a step."""
 
     START = "start them"
-    UPGRADE = "upgrade or restart them, so that they have sums"
+    RESTART = "restart them, so that they have sums"
     WAIT = "wait until one of them can be the source"
     CHOOSE = "trust one of them, and move aside the states that differ from it"
     ACCEPT = "accept the state of one; the first is the best"
@@ -34,7 +34,7 @@ class Step(NamedTuple):
 def next_step(states: States, voters: Collection[str]) -> Step:
     """Returns the step for a group in which a state is disputed, or damaged without a source.
 
-    `states` has the reports of all members that answer; an empty one from an older release.
+    `states` has the reports of all members that answer; an empty one from a node that is starting.
     """
     absent = sorted(set(voters).difference(states))
     if absent or not voters:  # a node whose state does not open knows no voters
@@ -42,7 +42,7 @@ def next_step(states: States, voters: Collection[str]) -> Step:
 
     undamaged = {name: state for name, state in sorted(states.items()) if not state.damage}
     if silent := _without_sums(undamaged, voters):
-        return Step(Action.UPGRADE, silent)
+        return Step(Action.RESTART, silent)
 
     if disputed := [name for name, state in undamaged.items() if state.differs_from]:
         return Step(Action.CHOOSE, disputed)

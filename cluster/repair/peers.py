@@ -58,7 +58,7 @@ class Peers:
     async def recount(
         self, peer: Peer, request: core_pb2.Recount, timeout_s: float
     ) -> core_pb2.Recount | None:
-        """Has a peer take one step of a recount; None if it cannot, or is an older node."""
+        """Has a peer take one step of a recount; None if it cannot."""
         wrapped = core_pb2.CoreVerifyRequest(recount=request)
         try:
             answer = await self._clients.verify(peer.address, wrapped, timeout_s)

@@ -145,7 +145,7 @@ class StagedSnapshot:
         fsync_dir(self._folder)
         try:
             position = self._position()
-            check_file(self.database)  # an older release sends its state unchecked
+            check_file(self.database)  # the sender's disk may have damaged its checked copy
         except DamagedState as error:
             self.discard()
             raise CorruptPack(f"the sender's state is damaged: {error.finding}") from error

@@ -39,12 +39,11 @@ def both_ways(pairs):
 class Model:
     """`broken` has the pairs (caller, called) whose connections fail."""
 
-    def __init__(self, voters, broken=(), *, learners=(), preferred=(), older=()):
+    def __init__(self, voters, broken=(), *, learners=(), preferred=()):
         self.voters = list(voters)
         self.nodes = [*voters, *learners]
         self.broken = set(broken)
         self.noticed = self.broken  # a node needs some seconds to notice a change
-        self.older = set(older)  # they run 0.12.0
         self.preferred = preferred
         self.conditions = collections.defaultdict(dict)  # faults, by node
         self.leaders = dict.fromkeys(GROUPS, "")
@@ -124,15 +123,11 @@ class Model:
         status = core_pb2.CoreStatus(node=node, replica_id=node, phase="serving")
         status.groups.extend(core_pb2.CoreGroupStatus(group=group) for group in GROUPS)
 
-        if node not in self.older:
-            condition.unheard_peers[:] = [one for one, called in self.noticed if called == node]
-            condition.reports_unheard = True
-            reports = {name: one.status.condition for name, one in fresh.items()}
-            condition.lacks_majority = lacks_majority(
-                node, reports | {node: condition}, self.voters
-            )
-            for group in status.groups:
-                self.placements[node, group.group].describe(group)
+        condition.unheard_peers[:] = [one for one, called in self.noticed if called == node]
+        reports = {name: one.status.condition for name, one in fresh.items()}
+        condition.lacks_majority = lacks_majority(node, reports | {node: condition}, self.voters)
+        for group in status.groups:
+            self.placements[node, group.group].describe(group)
 
         status.condition.CopyFrom(condition)
         self.reports[node] = status
@@ -154,7 +149,7 @@ class Model:
         """Takes one step of a node's placement, and returns the target of its handover, if any."""
         placement, status = self.placements[node, group], self.group_status(node, group)
         move = placement.next_move(status, placement.assess(status, now), now)
-        if move is None or node in self.older:
+        if move is None:
             return None
 
         self.moves.append((now, group, node, move.target))

@@ -295,7 +295,7 @@ class CoreBackupGroup(_message.Message):
     behind_entries: _builtins.int
     segment_full: _builtins.bool
     unknown_ms: _builtins.int
-    """For how long the group has had a leader, but no progress is known. Older nodes do not set it."""
+    """For how long the group has had a leader, but no progress is known."""
     @_builtins.property
     def progress(self) -> Global___ArchiveProgress:
         """the leader's last report"""

@@ -140,7 +140,7 @@ class PeerServicer:
         raise NotImplementedError('Method not implemented!')
 
     def FetchPacks(self, request, context):
-        """Reads many small packs from their repositories. Nodes before 0.9.0 lack this call.
+        """Reads many small packs from their repositories.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -43,7 +43,7 @@ class PeerStub:
     FetchPack: _grpc.UnaryStreamMultiCallable[_peer_pb2.FetchPackRequest, _peer_pb2.FetchPackResponse]
     """Reads a pack and its index by digest, from quarantine or from a repository."""
     FetchPacks: _grpc.UnaryUnaryMultiCallable[_peer_pb2.FetchPacksRequest, _peer_pb2.FetchPacksResponse]
-    """Reads many small packs from their repositories. Nodes before 0.9.0 lack this call."""
+    """Reads many small packs from their repositories."""
     PullPack: _grpc.UnaryStreamMultiCallable[_peer_pb2.PullPackRequest, _peer_pb2.PullPackResponse]
     """Makes the receiver fetch a pack from a third node. It answers at once and as bytes arrive, and
     ends the call with OK once the pack is durable.
@@ -81,7 +81,7 @@ class PeerAsyncStub(PeerStub):
     FetchPack: _aio.UnaryStreamMultiCallable[_peer_pb2.FetchPackRequest, _peer_pb2.FetchPackResponse]  # type: ignore[assignment]
     """Reads a pack and its index by digest, from quarantine or from a repository."""
     FetchPacks: _aio.UnaryUnaryMultiCallable[_peer_pb2.FetchPacksRequest, _peer_pb2.FetchPacksResponse]  # type: ignore[assignment]
-    """Reads many small packs from their repositories. Nodes before 0.9.0 lack this call."""
+    """Reads many small packs from their repositories."""
     PullPack: _aio.UnaryStreamMultiCallable[_peer_pb2.PullPackRequest, _peer_pb2.PullPackResponse]  # type: ignore[assignment]
     """Makes the receiver fetch a pack from a third node. It answers at once and as bytes arrive, and
     ends the call with OK once the pack is durable.
@@ -146,7 +146,7 @@ class PeerServicer(metaclass=_abc_1.ABCMeta):
         request: _peer_pb2.FetchPacksRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_peer_pb2.FetchPacksResponse, _abc.Awaitable[_peer_pb2.FetchPacksResponse]]:
-        """Reads many small packs from their repositories. Nodes before 0.9.0 lack this call."""
+        """Reads many small packs from their repositories."""
 
     @_abc_1.abstractmethod
     def PullPack(

@@ -152,8 +152,7 @@ def _limited_to_owner(
     if any(names_an_owner(each, issuer_url) for each in conditions):
         return conditions
 
-    # A GitLab group suffices for people, but not for jobs. The added condition is stored, so that
-    # nodes of 0.9.0 enforce it too.
+    # A GitLab group suffices for people, but not for jobs. So a condition is added and stored.
     if has_people and any(names_a_gitlab_group(each, issuer_url) for each in conditions):
         return [*conditions, ONLY_PEOPLE]
 

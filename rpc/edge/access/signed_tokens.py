@@ -31,6 +31,7 @@ Operation = Literal["read", "write", "create", "delete"]
 OPERATIONS: tuple[Operation, ...] = get_args(Operation)
 
 _OWN_ALGORITHM = "HS256"
+# Releases up to 0.14.0 signed those with a key of their own, and a token may live for 100 years.
 _WITH_REFS = b"tokens limited to refs"
 # RFC 9864 gives EdDSA on this curve the name Ed25519, which PyJWT does not know.
 _FOR_ED25519, _FOR_P256, _FOR_RSA = ("EdDSA", "Ed25519"), ("ES256",), ("RS256",)
@@ -154,8 +155,7 @@ def checked_operations(operations: Sequence[str]) -> tuple[str, ...]:
 class MintedAccessClaims(AccessClaims):
     """The permissions of one token that the cluster minted.
 
-    `also` grants access to further repositories. Releases before 0.7.0 ignore that field, so they
-    grant less access.
+    `also` grants access to further repositories.
     """
 
     also: AccessClaims | None = None
@@ -255,10 +255,7 @@ def check_minted(token: bytes, keys: Sequence[bytes]) -> Minted:
 
 
 def sign(claims: Minted, key: bytes) -> str:
-    """The token with these claims. A release before 0.5.0 would let a token with `refs` fork all
-    refs, so such a token gets a key that those releases do not know."""
-    if any(reach.refs is not None for reach in claims.reach):
-        key = derived_key(key, _WITH_REFS)
+    """Returns the token with these claims."""
     return jwt.encode(claims.model_dump(mode="json", exclude_defaults=True), key, _OWN_ALGORITHM)
 
 

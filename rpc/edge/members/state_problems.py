@@ -150,8 +150,8 @@ def _advice(step: Step, guide: str) -> str:
             if not nodes:  # the asked node has not asked the others, or does not know them
                 return f"start the nodes that are down, and ask another node; else {guide}"
             return f"start {nodes}; if that is not possible, {guide}"
-        case Action.UPGRADE:
-            return f"{nodes} cannot show a sound state: upgrade or restart it; else {guide}"
+        case Action.RESTART:
+            return f"{nodes} cannot show a sound state: restart it; else {guide}"
         case Action.WAIT:
             return f"wait until the state of {nodes} can be copied; if this lasts, {guide}"
         case Action.CHOOSE:

@@ -29,6 +29,7 @@ from support.waiting import eventually
 
 from quorepo.cluster.peer.certificates import Credentials, load_credentials
 from quorepo.cluster.peer.clients import Keepalive, PeerAddress, open_channel
+from quorepo.cluster.state.levels import LEVEL
 from quorepo.internal.v1 import peer_pb2
 from quorepo.rpc.cli.demo.demo_folder import prepare
 
@@ -70,8 +71,13 @@ class Attacked:
         return open_channel(self.addresses[to], credentials, Keepalive(), unlimited)
 
     def first_frame(self, speaker: str, to: str, **changes: Any) -> peer_pb2.RaftFrame:
+        boots = json.loads((self.demo.nodes[speaker].data_dir / "boots.json").read_text())
         frame = peer_pb2.RaftFrame(
-            from_replica=self.replica_id(speaker), cluster_id=self.cluster_id, to_node=to
+            from_replica=self.replica_id(speaker),
+            cluster_id=self.cluster_id,
+            to_node=to,
+            boot={"counter": boots["counter"], "nonce": bytes.fromhex(boots["nonces"][-1])},
+            level=LEVEL,
         )
         frame.MergeFrom(peer_pb2.RaftFrame(**changes))
         return frame

@@ -24,8 +24,8 @@ class Disks:
     `sync_s(node, now)` says how long a sync takes that begins now.
     """
 
-    def __init__(self, tmp_path, sync_s, seed, voters=3, older=()):
-        self.model = Model(names(voters), older=older)
+    def __init__(self, tmp_path, sync_s, seed, voters=3):
+        self.model = Model(names(voters))
         self.model.leaders = {0: "n1", 1: "n1"}
         self.now = 0.0
         self.first_stalled_at = {}  # when each node's first slow probe began
@@ -74,8 +74,7 @@ class Disks:
         self.model.report(node, self.now)
         condition = self.model.reports[node].condition
         condition.write_stalled_ms = int(self._probes[node].stalled_s() * 1000)
-        if node not in self.model.older:
-            self._probes[node].describe(condition)
+        self._probes[node].describe(condition)
 
 
 @pytest.mark.parametrize("sync_s", [3.1, 3.5, 9, 20, math.inf])
@@ -92,14 +91,10 @@ def test_a_stall_on_all_disks_moves_no_leader_from_its_start_to_its_end(tmp_path
         assert not Disks(tmp_path, takes, seed).run(60), f"seed {seed}"
 
 
-@pytest.mark.parametrize(
-    ("sync_s", "older"), [(3.5, ()), (9, ()), (math.inf, ()), (math.inf, ("n2", "n3"))]
-)
-def test_a_stall_of_the_leaders_disk_alone_moves_it_within_five_more_seconds(
-    tmp_path, sync_s, older
-):
+@pytest.mark.parametrize("sync_s", [3.5, 9, math.inf])
+def test_a_stall_of_the_leaders_disk_alone_moves_it_within_five_more_seconds(tmp_path, sync_s):
     for seed in range(5):
-        disks = Disks(tmp_path, stall_of(["n1"], sync_s), seed, older=older)
+        disks = Disks(tmp_path, stall_of(["n1"], sync_s), seed)
         (moved_at,) = disks.run(25)
         assert moved_at <= disks.first_stalled_at["n1"] + OVERDUE_S + 5, f"seed {seed}"
 

@@ -59,7 +59,7 @@ class Peer:
         record.groups.add(group=1, term=term, last_index=last)
         first = peer_pb2.RaftFrame(from_replica=REPLICA, from_address=address, boot=record)
         verdict = await self.disks.check_boot(first, another_is_here=here)
-        assert verdict.passes_soon == verdict.problem.endswith("; try again")  # 0.6.0 goes by that
+        assert verdict.passes_soon == ("still connected" in verdict.problem)
         return verdict.wrong or ("later" if verdict.problem else "")
 
 
@@ -206,8 +206,11 @@ async def test_promises_that_a_full_disk_did_not_take_are_saved_later(
     assert await peer.hear(start(tmp_path / "disk"), term=3, last=100) == "forgotten"
 
 
-async def test_version_without_boot_records_is_let_in(peer: Peer) -> None:
-    assert await peer.hear(Boot(0, b"")) == ""
+async def test_a_stream_needs_a_boot_record_but_a_request_to_join_does_not(
+    peer: Peer, tmp_path: Path
+) -> None:
+    assert await peer.hear(Boot(0, b"")) == "later"
+    await peer.hear(start(tmp_path / "disk"))
     assert peer.disks.is_last_start(REPLICA, peer_pb2.BootRecord())
 
 

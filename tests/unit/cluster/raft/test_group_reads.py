@@ -201,7 +201,7 @@ def test_late_read_index_reply_still_completes_the_read() -> None:
 @pytest.mark.parametrize("leader_lists", [True, False])
 def test_partial_read_lists_the_scopes_of_missing_entries(monkeypatch, leader_lists) -> None:
     monkeypatch.setattr(lacked_changes, "_ENTRIES_MAX", 2)
-    if not leader_lists:  # as 0.7.0
+    if not leader_lists:
         monkeypatch.setattr(read_index, "list_changes", lambda *_: ({}, 0))
     cluster = Cluster(4)
     cluster.pack_fetch_fails = 1.0

@@ -3,13 +3,10 @@ clock that is far ahead would end every retention."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import pytest
 from support.raft.raft_cluster import Cluster, Node, voter
 
 from quorepo.cluster.raft.interface import Outcome
-from quorepo.internal.v1 import peer_pb2
 
 DAY_S = 24 * 3600
 SLACK_S = 1.5
@@ -26,18 +23,6 @@ def off_by_s(cluster: Cluster, node: Node) -> float:
     """How far log time is from the right one after a write."""
     index = cluster.apply(node, f"written at {cluster.now}").index
     return max(entry.time_ms for entry in node.disk.state[1][:index]) / 1000 - cluster.now
-
-
-def from_before(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The node runs the version before: it does not tell its clock."""
-    send = node.send
-
-    def silent(to_replica: str, messages: Sequence[peer_pb2.GroupMessage]) -> None:
-        for message in messages:
-            message.ClearField("clock_ms")
-        send(to_replica, messages)
-
-    monkeypatch.setattr(node, "send", silent)
 
 
 @pytest.mark.parametrize("step_s", [15 * DAY_S, -15 * DAY_S, 3600, -3600])
@@ -96,19 +81,6 @@ def test_log_time_catches_up_after_all_machines_were_suspended() -> None:
         node.clock_step_s = 7 * DAY_S
     cluster.run(2 * cluster.config.heartbeat_interval_s)
     assert abs(off_by_s(cluster, leader) - 7 * DAY_S) < SLACK_S
-
-
-@pytest.mark.parametrize("old", [1, 2])
-def test_followers_that_send_no_clock_count_as_agreeing_with_the_leader(
-    old: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    cluster, leader, others = begin(7)
-    for node in others[:old]:
-        from_before(node, monkeypatch)
-    cluster.run(0.5)
-    assert abs(off_by_s(cluster, leader)) < SLACK_S
-    leader.clock_step_s = 3600
-    assert abs(off_by_s(cluster, leader) - 3600) < SLACK_S
 
 
 def test_a_single_voter_trusts_its_clock() -> None:

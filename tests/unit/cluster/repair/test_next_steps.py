@@ -12,7 +12,7 @@ def state(**report):
 
 
 DAMAGED = state(damage="rows", applied_index=5)
-OLDER_RELEASE = CoreState()
+WITHOUT_SUMS = CoreState()
 UNCONFIRMED = state()
 SOUND = state(confirmed=True)
 STUCK = state(confirmed=True, snapshot_error="refused")  # it cannot catch up
@@ -24,9 +24,9 @@ DISPUTED = state(confirmed=True, differs_from=["other"])
     [
         ([DAMAGED, DAMAGED], "abc", Action.START, "c"),
         ([DAMAGED], "", Action.START, ""),
-        ([DAMAGED, OLDER_RELEASE, DISPUTED], "abc", Action.UPGRADE, "b"),
+        ([DAMAGED, WITHOUT_SUMS, DISPUTED], "abc", Action.RESTART, "b"),
         ([DAMAGED, CoreState(damage="it does not open")], "ab", Action.ACCEPT, "ab"),
-        ([DAMAGED, DAMAGED, OLDER_RELEASE], "ab", Action.ACCEPT, "ab"),  # c is a learner
+        ([DAMAGED, DAMAGED, WITHOUT_SUMS], "ab", Action.ACCEPT, "ab"),  # c is a learner
         ([DAMAGED, DISPUTED, DISPUTED, SOUND], "abcd", Action.CHOOSE, "bc"),
         ([DAMAGED, SOUND, UNCONFIRMED], "abc", Action.WAIT, "b"),
         ([DAMAGED, state(accepted=True), DAMAGED], "abc", Action.WAIT, "b"),

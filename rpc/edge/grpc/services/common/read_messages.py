@@ -101,7 +101,7 @@ def decoded_page(
             values = value[name] if isinstance(value[name], list) else [value[name]]
             for text in values:
                 bytes.fromhex(text)
-        seen = value.get("seen", [0, 0])  # older nodes name none
+        seen = value["seen"]
         counts = [*(value[name] for name in numbers), *seen]
         if len(seen) == 2 and all(isinstance(count, int) and count >= 0 for count in counts):
             return dict(value)

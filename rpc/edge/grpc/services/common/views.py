@@ -106,7 +106,7 @@ class Views:
         token: Mapping[str, Any] | None,
     ) -> RepositoryView:
         """Opens a repository for one page of a listing. `token` is the decoded page token."""
-        seen = None if token is None else token.get("seen")
+        seen = None if token is None else token["seen"]
         is_preview = isinstance(caller().revalidator, PreviewReader)
         if not seen or is_preview:
             return await self.open(context, path, consistency)

@@ -195,7 +195,7 @@ class DeletionCalls:
         """Returns a page of deleted repositories, sorted by id."""
         if caller().reads_all:
             await self._guard.authorize("delete")
-        key = PageKey("deleted")  # without `below`, so that an older node accepts the token
+        key = PageKey("deleted")  # its position is valid for any `below`
         token = key.key(request.page_token)
         size = page_size(request.page_size, PAGE_SIZE, PAGE_SIZE_MAX)
         after = await self._views.confirm_page(context, request.consistency, token)

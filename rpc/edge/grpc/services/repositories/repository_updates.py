@@ -99,7 +99,7 @@ class UpdateCalls:
         await self._guard.authorize("admin", request.path)
         has_setting = request.HasField("description") or request.HasField("read_only")
         if request.HasField("past_open"):
-            if has_setting:  # an older node would drop `past_open` in silence
+            if has_setting:  # the two are in different logs, so only one of them might be applied
                 raise InvalidArgument("set past_open in a request of its own")
             return await self._open_past(request, context)
         if not has_setting:

@@ -1,5 +1,6 @@
 """The keys, claims and cache of signed tokens, without a cluster."""
 
+import hmac
 from unittest import mock
 
 import jwt
@@ -51,17 +52,15 @@ def test_only_write_includes_read():
     assert AccessClaims(operations=("create", "delete")).limit().actions == {"create", "delete"}
 
 
-def test_only_a_token_limited_to_refs_is_invalid_for_releases_that_ignore_the_limit():
+def test_a_token_limited_to_refs_is_valid_with_the_key_of_each_release():
     key = b"k" * 32
     claims = {"iss": "quorepo", "sub": "ada", "exp": 1, "maker": "ada", "maker_id": "0" * 16}
-    unlimited, limited = (
-        sign(Minted(reach=[reach], **claims), key).encode() for reach in ({}, {"refs": []})
-    )
+    limited = Minted(reach=[{"refs": []}], **claims)
+    former_key = hmac.digest(key, b"quorepo tokens limited to refs", "sha256")  # up to 0.14.0
 
-    assert check_minted(limited, (key,)).reach[0].refs == ()
-    assert jwt.api_jws.decode(unlimited, key, ["HS256"])
-    with pytest.raises(jwt.InvalidSignatureError):
-        jwt.api_jws.decode(limited, key, ["HS256"])
+    for token in sign(limited, key), sign(limited, former_key):
+        assert check_minted(token.encode(), (key,)).reach[0].refs == ()
+    assert jwt.api_jws.decode(sign(limited, key), key, ["HS256"])  # one key signs all new tokens
 
 
 def test_the_audit_text_of_a_refusal_names_an_actor_only_if_there_is_one():
