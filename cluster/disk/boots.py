@@ -20,6 +20,7 @@ from quorepo.storage.failpoints import failpoint
 
 # How many starts a peer may miss and still recognize the history.
 FORMER_MAX = 512
+_FILE_NAME = "boots.json"
 _NONCE_BYTES = 8
 FORMAT_VERSION = 1
 
@@ -49,8 +50,7 @@ def begin_boot(data_dir: Path, replica_id: str, *, new: bool = False) -> Boot:
 
     Raises FatalError (EXIT_CONFIG) when the file is damaged, of another replica or newer.
     """
-    path = data_dir / "boots.json"
-    before = None if new else _read(path, replica_id)
+    before = None if new else last_boot(data_dir, replica_id)
     nonce = secrets.token_bytes(_NONCE_BYTES)
     former = () if before is None else (*before.former, before.nonce)[-FORMER_MAX:]
     boot = Boot(1 if before is None else before.counter + 1, nonce, former)
@@ -61,12 +61,14 @@ def begin_boot(data_dir: Path, replica_id: str, *, new: bool = False) -> Boot:
         "nonces": [one.hex() for one in (*boot.former, boot.nonce)],
     }
     failpoint("boots.before_write")
-    write_durably(path, encode_checked(content))
+    write_durably(data_dir / _FILE_NAME, encode_checked(content))
     failpoint("boots.after_write")
     return boot
 
 
-def _read(path: Path, replica_id: str) -> Boot | None:
+def last_boot(data_dir: Path, replica_id: str) -> Boot | None:
+    """Returns the last start of this disk, if it had one. Raises as `begin_boot`."""
+    path = data_dir / _FILE_NAME
     try:
         raw = path.read_bytes()
     except FileNotFoundError:

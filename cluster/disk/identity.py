@@ -72,6 +72,8 @@ class NodeIdentity:
         except FileNotFoundError:
             _refuse_state_without_identity(data_dir)
             identity = cls.new(node)
+            if not start:
+                return identity
             identity.save(data_dir)
             return identity._started(data_dir, new=True)
         try:

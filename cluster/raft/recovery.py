@@ -49,6 +49,8 @@ CREATE = "journal.create"
 RECOVER = "journal.recover"
 ROLL = "journal.roll"
 
+_HEADER_BYTES_MAX = 4096  # far more than the header of two groups
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Segment:
@@ -140,6 +142,14 @@ def recover(directory: Path) -> Recovered:
     for log in logs.values():
         log.durable_index = log.last_index
     return Recovered(logs, segments, last_bytes, last_batch)
+
+
+def check_headers(directory: Path) -> None:
+    """Checks the header of each segment, and changes nothing. Raises OSError, and as `recover`."""
+    for path in directory.iterdir():
+        if (number := segment_number(path.name)) is not None:
+            with path.open("rb") as file:
+                _read_header(path, number, file.read(_HEADER_BYTES_MAX))
 
 
 def _segment_numbers(directory: Path) -> list[int]:

@@ -163,6 +163,17 @@ def connect_reader(path: Path, busy_timeout_s: float) -> StateConnection:
     return connection
 
 
+def connect_untouched(path: Path) -> StateConnection:
+    """Opens a state file of a stopped node for reading, and leaves its side files as they are."""
+    # Immutable, so that SQLite creates no side files; with a write-ahead log they already exist.
+    mode = "ro" if path.with_name(f"{path.name}-wal").exists() else "ro&immutable=1"
+    if path.with_name(f"{path.name}-shm").exists():
+        mode += "&readonly_shm=1"  # else even a reader rebuilds that file
+    return sqlite3.connect(
+        _uri(path, mode), uri=True, isolation_level=None, factory=StateConnection
+    )
+
+
 @contextlib.contextmanager
 def finding_damage(state_dir: Path | None = None) -> Iterator[None]:
     """Turns SQLite's errors about a file's content into DamagedState.

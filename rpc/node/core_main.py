@@ -84,14 +84,14 @@ def _run() -> int:
             limits=config.limits,
             preferred_leaders=config.cluster.preferred_leaders,
             serve_without_majority=config.git.serve_without_majority,
-            holds_level=_holds_level(),
+            holds_level=holds_level(),
             fence=_fence_settings(config),
             changes=changes,
         )
     )
 
 
-def _holds_level() -> bool:
+def holds_level() -> bool:
     """Reads QUOREPO_HOLD_LEVEL. It is no key, because the release to go back to would refuse one.
     An unclear value holds, since only a rise cannot be undone."""
     return os.environ.get("QUOREPO_HOLD_LEVEL", "").lower() not in ("", "0", "false", "no", "off")

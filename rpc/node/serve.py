@@ -1,7 +1,7 @@
 """`quorepo serve`: one node in the foreground, as systemd, a container or the demo runs it.
 
-Owns the order of start: configuration, note of a disk error, machine, pid file, runtime folder,
-supervisor. Must not know what the processes do.
+Owns the order of start: configuration, note of a disk error, machine, data directory, pid file,
+runtime folder, supervisor. Must not know what the processes do.
 """
 
 from __future__ import annotations
@@ -120,6 +120,7 @@ def _serve(config_argument: str, stops_on_hangup: bool, last: contextlib.ExitSta
     name = config.node.name
     _refuse_noted_disk(name, config.node.data_dir, path)
     warnings = check_machine(config.node.data_dir)
+    _refuse_unusable_disk(config)
 
     start_logging("supervisor", name, config.log)
     last.enter_context(relayed_stderr(config.node.data_dir))
@@ -240,6 +241,16 @@ def _refuse_noted_disk(name: str, data_dir: Path, config: Path) -> None:
     except OSError as error:
         why = f"{error}; check the permissions of the data directory, and its disk"
     raise FatalError(f"node {name!r} was not started: {why}", exit_code=FatalError.EXIT_IO_ERROR)
+
+
+def _refuse_unusable_disk(config: NodeConfig) -> None:
+    """Raises ConfigError or FatalError before any process has written to the data directory."""
+    from quorepo.cluster.disk.usable_disk import refuse_unusable_disk
+    from quorepo.rpc.node.core_main import holds_level
+    from quorepo.rpc.node.stored_identity import refuse_new_host_name
+
+    refuse_new_host_name(config)  # first, because it explains why a disk seems to be another's
+    refuse_unusable_disk(config.node.data_dir, config.node.name, holds_level=holds_level())
 
 
 def _own_argument(config: str) -> str:

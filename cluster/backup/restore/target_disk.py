@@ -22,6 +22,7 @@ from quorepo.cluster.members.formation import voter
 from quorepo.cluster.raft.durable import DirectoryLock
 from quorepo.cluster.raft.entries import is_command, payload_of
 from quorepo.cluster.raft.journal import Journal
+from quorepo.cluster.state.database import connect_untouched
 from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, has_format
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import fsync_dir, write_durably
@@ -186,12 +187,8 @@ class TargetDisk:
 
 
 def _state_has_data(path: Path) -> bool:
-    # Immutable, so that SQLite creates no side files; with a write-ahead log they already exist.
-    mode = "mode=ro" if path.with_name(f"{path.name}-wal").exists() else "immutable=1"
-    if path.with_name(f"{path.name}-shm").exists():
-        mode += "&readonly_shm=1"  # else even a reader rebuilds that file
     try:
-        with contextlib.closing(sqlite3.connect(f"{path.as_uri()}?{mode}", uri=True)) as state:
+        with contextlib.closing(connect_untouched(path)) as state:
             tables = [
                 "repositories",
                 "paths",

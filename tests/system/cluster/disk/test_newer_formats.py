@@ -1,5 +1,5 @@
 """A node that meets what a newer release wrote in its journal, votes, or state: it ends, says which
-file and what to do, and leaves it alone.
+file and what to do, and leaves the whole disk alone.
 
 The identity's and the boots' formats are in test_wrong_disk.py, a snapshot's in
 unit/cluster/snapshot/test_snapshot_receiver.py.
@@ -15,6 +15,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from support.backup.lost_cluster import contents
 from support.demo import Demo
 from support.git import WorkTree, git, refs_of
 from support.waiting import eventually
@@ -76,7 +77,7 @@ def test_disk_that_a_newer_release_wrote_is_refused_and_left_alone(
                 connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
         before = path.read_bytes()
         make_newer(path)
-        written = path.read_bytes()
+        written = contents(folder)
         told = log.stat().st_size if log.exists() else 0
         demo.restart(victim)
         # Not started again by itself: another start of the same program would not help.
@@ -85,7 +86,7 @@ def test_disk_that_a_newer_release_wrote_is_refused_and_left_alone(
         assert path.name in said
         assert str(NEWER) in said
         assert words in said
-        assert path.read_bytes() == written
+        assert contents(folder) == written
         path.write_bytes(before)
     oid = work.commit("second")
     work.git("push", "-q", demo.url(others[0], PATH), "main")

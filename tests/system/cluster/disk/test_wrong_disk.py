@@ -126,7 +126,7 @@ SAME_START = """
 import sys
 if "quorepo.rpc.node.core_main" in sys.orig_argv:
     from quorepo.cluster.disk import boots
-    boots.begin_boot = lambda data, replica, new=False: boots._read(data / "boots.json", replica)
+    boots.begin_boot = lambda data, replica, new=False: boots.last_boot(data, replica)
 """
 
 

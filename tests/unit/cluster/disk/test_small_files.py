@@ -31,7 +31,7 @@ def test_a_vital_file_is_right_or_refused(tmp_path, name):
     FenceRecord("cluster", "file:///archive", 1).save(tmp_path)
     read = {
         "node.json": lambda: NodeIdentity.open(tmp_path, "n1", start=False),
-        "boots.json": lambda: boots._read(tmp_path / name, replica_id),
+        "boots.json": lambda: boots.last_boot(tmp_path, replica_id),
         "standing.json": lambda: FenceRecord.read(tmp_path, "cluster"),
     }[name]
     right = read()

@@ -1,0 +1,73 @@
+"""Checks that this program can use a data directory, before a start writes anything to it.
+
+A start records itself, removes leftovers, and indexes the states. The release that has to use the
+disk instead should find it as it was. Damage is left to the start, which may repair it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sqlite3
+from collections.abc import Iterator
+from pathlib import Path
+
+from quorepo.cluster.disk.boots import last_boot
+from quorepo.cluster.disk.identity import NodeIdentity
+from quorepo.cluster.groups import GROUPS
+from quorepo.cluster.raft.recovery import check_headers
+from quorepo.cluster.raft.votes import VoteFile
+from quorepo.cluster.state.database import check_format, connect_untouched, finding_damage
+from quorepo.cluster.state.generations import current_generation, refuse_out_of_service, state_path
+from quorepo.cluster.state.levels import LEVEL, cluster_level
+from quorepo.cluster.state.machine.schema.row_checks import check_rows
+from quorepo.cluster.state.member_levels import refuse_other_level
+from quorepo.cluster.state.sums.checks import check_head
+from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.errors import DamagedState, FatalError
+
+
+def refuse_unusable_disk(data_dir: Path, node: str, *, holds_level: bool) -> None:
+    """Raises FatalError (EXIT_CONFIG) if the disk is another node's, has a newer format or level,
+    or has a level that this program cannot hold."""
+    with _ignoring_damage():
+        identity = NodeIdentity.open(data_dir, node, start=False)
+        if identity.formed:
+            last_boot(data_dir, identity.replica_id)
+
+    for group in GROUPS:
+        with _ignoring_damage():
+            refuse_other_level(_level_in(GroupLayout(data_dir, group)), LEVEL, holds=holds_level)
+
+    with _ignoring_damage():
+        check_headers(data_dir / "journal")
+    for path in (data_dir / "votes").glob("*.vote"):
+        with _ignoring_damage():
+            VoteFile(path)
+
+
+def _level_in(layout: GroupLayout) -> int:
+    """Checks the format of a group's state, and returns its level; 0 if there is no state."""
+    if (generation := current_generation(layout)) is None:
+        return 0
+    refuse_out_of_service(layout)
+
+    path = state_path(layout, generation)
+    if path.stat().st_size <= 1:  # SQLite would take it for a new database
+        return 0
+    with finding_damage(), contextlib.closing(connect_untouched(path)) as state:
+        state.execute("BEGIN")
+        check_head(state)  # first, or a flipped bit could look like a newer format
+        check_format(state, path, layout.group)
+        check_rows(state, "cluster_level")
+        return cluster_level(state)
+
+
+@contextlib.contextmanager
+def _ignoring_damage() -> Iterator[None]:
+    """Ignores the errors that the start meets again, and then reports or repairs."""
+    try:
+        with contextlib.suppress(DamagedState, sqlite3.Error, OSError):
+            yield
+    except FatalError as error:
+        if error.exit_code == FatalError.EXIT_CONFIG:
+            raise

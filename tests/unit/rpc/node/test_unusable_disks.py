@@ -1,0 +1,114 @@
+"""A node that cannot use its data directory says so, and has changed no byte of it."""
+
+import contextlib
+import shutil
+import sqlite3
+
+import pytest
+from support.backup.lost_cluster import contents
+from support.state.state_log import Log, RecordingFiles
+
+from quorepo.cluster.disk.identity import NodeIdentity
+from quorepo.cluster.disk.usable_disk import refuse_unusable_disk
+from quorepo.cluster.state.levels import BASE_LEVEL, LEVEL, LEVEL_MIN
+from quorepo.cluster.state.store import StateStore
+from quorepo.cluster.state.sums.head import schema_crc
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.node import serve as serve_module
+from quorepo.rpc.node.init import InitPlan, initialize
+from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.errors import FatalError
+
+PLAN = InitPlan(
+    bootstrap=True, expect=None, join=(), name="n1", advertise="localhost", base_port=7420
+)
+
+
+def write_disk(data_dir, level, *, node="n1", is_killed=False):
+    """Writes a node's disk. A killed node has its level only in the write-ahead log."""
+    running = data_dir.with_name("running")
+    layout, log = GroupLayout(running, 0), Log(0)
+    layout.create()
+    log.command(log_pb2.RaiseLevel(level=level))
+    with contextlib.closing(StateStore.open(layout)) as store:
+        store.apply_batch(log.entries, RecordingFiles())
+        if not is_killed:
+            store.close()
+        shutil.copytree(running, data_dir, dirs_exist_ok=True)
+    NodeIdentity.new(node).save(data_dir)
+
+
+def edit_state(data_dir, statement, *, is_damage):
+    (path,) = data_dir.glob("groups/0/state.*.sqlite3")
+    with contextlib.closing(sqlite3.connect(path, isolation_level=None)) as state:
+        state.execute(statement)
+        if not is_damage:
+            state.execute("UPDATE local_sums_head SET schema_crc = ?", (schema_crc(state),))
+
+
+@pytest.fixture
+def data_dir(tmp_path):
+    return tmp_path / "node" / "data"
+
+
+@pytest.fixture
+def refusal(data_dir, monkeypatch, capfd):
+    """Returns a function that starts the node, and returns why it has exited."""
+    config = initialize(data_dir.parent, PLAN).config
+    monkeypatch.setattr(serve_module, "prepare", lambda *_: pytest.fail("the node starts"))
+
+    def refusal():
+        before = contents(data_dir.parent)
+        assert serve_module.serve(str(config)) == FatalError.EXIT_CONFIG
+        assert contents(data_dir.parent) == before
+        return capfd.readouterr().err
+
+    return refusal
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_newer_level_is_refused(data_dir, refusal, is_killed):
+    write_disk(data_dir, LEVEL + 1, is_killed=is_killed)
+    assert "start the newer quorepo again" in refusal()
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_hold_below_the_base_is_refused(data_dir, refusal, monkeypatch, is_killed):
+    write_disk(data_dir, BASE_LEVEL - 1, is_killed=is_killed)
+    monkeypatch.setenv("QUOREPO_HOLD_LEVEL", "1")
+    assert "From an older release" in refusal()
+
+
+def test_a_newer_format_is_refused(data_dir, refusal):
+    write_disk(data_dir, LEVEL)
+    edit_state(data_dir, "PRAGMA user_version=99", is_damage=False)
+    assert "newer state format 99" in refusal()
+
+
+def test_the_disk_of_another_node_is_refused(data_dir, refusal):
+    write_disk(data_dir, LEVEL, node="n2")
+    assert "belongs to node 'n2'" in refusal()
+
+
+@pytest.mark.parametrize(
+    ("level", "holds"), [(4, False), (LEVEL_MIN, True), (BASE_LEVEL, True), (LEVEL, False)]
+)
+def test_the_check_changes_nothing_on_a_usable_disk(data_dir, level, holds):
+    write_disk(data_dir, level, is_killed=True)
+    before = contents(data_dir)
+    refuse_unusable_disk(data_dir, "n1", holds_level=holds)
+    assert contents(data_dir) == before
+
+
+def test_an_empty_disk_is_usable_and_stays_empty(tmp_path):
+    refuse_unusable_disk(tmp_path, "n1", holds_level=True)
+    assert not contents(tmp_path)
+
+
+@pytest.mark.parametrize("damage", ["PRAGMA user_version=99", "UPDATE cluster_level SET level=99"])
+def test_damage_that_looks_like_a_newer_release_is_left_to_the_repair(data_dir, damage):
+    write_disk(data_dir, LEVEL)
+    edit_state(data_dir, damage, is_damage=True)
+    before = contents(data_dir)
+    refuse_unusable_disk(data_dir, "n1", holds_level=False)
+    assert contents(data_dir) == before
