@@ -343,6 +343,29 @@ def test_the_cost_of_a_command_grows_only_with_its_own_size(tmp_path, monkeypatc
     assert push < 1.5
 
 
+@pytest.mark.parametrize("group", [0, 1])
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_state_that_got_all_tables_early_agrees_with_one_that_migrates(tmp_path, group, seed):
+    with opened(tmp_path / "early", group) as store, store._transaction():
+        for statement in itertools.chain(*migrations._MIGRATIONS.values()):
+            if "removed_packs_by_digest" not in statement:  # it has sums, so only the log adds it
+                store._connection.execute(statement)
+        store._sums.rebuild(Trust.CONFIRMED)
+
+    entries = random_log(random.Random(seed), group, 200)
+    with opened(tmp_path / "early", group) as early, opened(tmp_path / "usual", group) as usual:
+        for start in range(0, len(entries), 10):
+            batch = entries[start : start + 10]
+            assert apply(early, *batch) == apply(usual, *batch)
+            assert checked_total(early) == checked_total(usual)
+        assert early.export() == usual.export()
+
+        for store in early, usual:  # the log may not have needed the newest format
+            with editing(store) as connection:
+                migrate(connection, NEWEST_FORMAT)
+        assert checked_total(early) == checked_total(usual)
+
+
 @pytest.fixture
 def ninth_format(monkeypatch):
     """A format that adds a column to `refs`, and fills it in some rows."""
