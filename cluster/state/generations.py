@@ -40,7 +40,7 @@ class Origin(enum.Enum):
     """Where a generation's rows came from, until the voters have confirmed them.
 
     The value is the suffix of an empty file beside the state. Inside it, the mark would travel
-    with snapshots, also to older releases.
+    with snapshots.
     """
 
     COPIED = "-copied"  # from another replica
