@@ -121,6 +121,11 @@ class Kind(enum.StrEnum):
         "archive, and refuses writes.",
         stops_service=True,
     )
+    TOO_OLD = "too_old", Properties(
+        Subject.CLUSTER,
+        "A member has [a release that this one refuses](upgrading.md#from-an-older-release), so "
+        "they do not replicate to each other.",
+    )
     VERSIONS = "versions", Properties(
         Subject.CLUSTER,
         "Nodes run [different versions](upgrading.md#mixed-versions).",

@@ -24,7 +24,7 @@ from quorepo import Client, __version__, errors
 from quorepo.cluster.members.formation import SHARE_ONE_INIT
 from quorepo.cluster.peer.certificates import MEMBER_DNS_NAME, node_dns_name
 from quorepo.cluster.peer.sockets import listening_sockets
-from quorepo.cluster.state.levels import Registration
+from quorepo.cluster.state.levels import Registration, is_too_old
 from quorepo.cluster.state.reader import StateReader
 from quorepo.rpc.cli.doctor.findings import Finding, Machine, Severity
 from quorepo.rpc.client.options import ClientOptions
@@ -34,7 +34,7 @@ from quorepo.rpc.common.loopback import stays_here
 from quorepo.rpc.config.config_types import is_wildcard, split_address
 from quorepo.rpc.edge.access.tls import trusted_by
 from quorepo.rpc.edge.health.assessment import assess
-from quorepo.rpc.edge.health.member_problems import name_advice
+from quorepo.rpc.edge.health.member_problems import name_advice, too_old_advice
 from quorepo.rpc.edge.health.url_probe import answered_marker, is_behind_proxy, probe_url
 from quorepo.rpc.edge.health.url_problems import url_problem
 from quorepo.rpc.node.healthcheck import own_endpoint
@@ -54,7 +54,7 @@ _SEVERITIES: dict[str, Severity] = {"critical": "error", "warning": "warning", "
 
 
 class Other:
-    """A peer node's name, addresses and version. Values that this node lacks are empty."""
+    """A peer node's name, addresses and release. Values that this node lacks are empty."""
 
     def __init__(self, name: str, peer: str, row: Any = None) -> None:
         self.name = name
@@ -63,6 +63,7 @@ class Other:
         self.grpc: str = row.grpc_address if row else ""
         self.http: str = row.http_url if row else ""
         self.version: str = Registration.decode(row.version).version if row else ""
+        self.level: int = Registration.decode(row.version).level if row else 0
 
 
 def other_nodes(machine: Machine) -> list[Other]:
@@ -360,7 +361,10 @@ def _client(machine: Machine, address: str, timeout_s: float, server_name: str =
 def check_versions(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]:
     """Compares this program's version with those that the other nodes last registered."""
     different = [other for other in others if other.version and other.version != __version__]
-    if different:
+    if old := [(other.name, other.version) for other in others if is_too_old(other.level)]:
+        what, step = too_old_advice(old)
+        yield Finding(9, "warning", f"as far as this disk knows, {what}", step)
+    elif different:
         listed = ", ".join(f"{other.name} {other.version}" for other in different)
         yield Finding(
             9,

@@ -27,6 +27,7 @@ class _NodeState(NamedTuple):
     serves: bool = False
     awaits_voter: bool = False
     url_failure: str = ""
+    next_step: str = ""  # if waiting alone cannot help
 
 
 @click.command("wait", cls=ReadCommand)
@@ -79,12 +80,14 @@ def wait(settings: Settings, node: str, limit_s: float) -> None:
             what = "still waits" if state.awaits_voter else "does not serve"
             raise Failure(
                 f"{node} {what} after {limit_s:g} s: {state.text}",
-                next_step="quorepo cluster health",
+                next_step=state.next_step or "quorepo cluster health",
                 exit_code=EXIT_UNAVAILABLE,
             )
 
         if state.text != last_text:
             note(f"{node}: {state.text}")
+            if state.next_step:
+                note(f"next step: {state.next_step}")
             last_text = state.text
         time.sleep(_POLL_INTERVAL_S)
 
@@ -112,6 +115,7 @@ def _node_state(settings: Settings, node: str) -> _NodeState:
     """Asks the cluster about the node. Raises Failure when waiting cannot help."""
     from quorepo.rpc.cli.status import ask_status, node_state, status_document
     from quorepo.rpc.edge.health.group_problems import awaited_voters
+    from quorepo.rpc.edge.health.member_problems import too_old_members
 
     try:
         status = ask_status(settings)
@@ -125,8 +129,10 @@ def _node_state(settings: Settings, node: str) -> _NodeState:
     if found.ready and found.member == "voter" and (awaited := awaited_voters(status)):
         text = f"ready, but no node may stop while a voter is behind ({', '.join(awaited)})"
         return _NodeState(text, is_member=True, serves=found.reachable, awaits_voter=True)
+
     document = status_document(status)
     (text,) = [node_state(one, document) for one in document["nodes"] if one["name"] == node]
-    return _NodeState(
-        text, is_member=True, serves=found.reachable and found.ready, url_failure=found.url_failure
-    )
+    serves = found.reachable and found.ready
+    if not serves and (old := too_old_members(status)):
+        return _NodeState(f"{text}; {old.what}", is_member=True, next_step=old.next_step)
+    return _NodeState(text, is_member=True, serves=serves, url_failure=found.url_failure)

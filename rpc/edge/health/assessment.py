@@ -52,7 +52,7 @@ from quorepo.v1 import cluster_pb2
 Verdict = Literal["healthy", "degraded", "unavailable"]
 
 # They explain other problems, and so come before those of their severity.
-_CAUSES = (Kind.ENTRY_FAILS, Kind.CORE_FAILED)
+_CAUSES = (Kind.ENTRY_FAILS, Kind.CORE_FAILED, Kind.TOO_OLD)
 
 _MEANINGS = {
     "healthy": "everything is served, every node answers",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from quorepo.cluster.backup.site.fence_record import superseded_text
 from quorepo.cluster.members.cluster_record import FIND_THE_CLUSTER, FIX_THE_RECORD
@@ -11,6 +11,7 @@ from quorepo.cluster.members.fitness import Sign
 from quorepo.cluster.members.lag import LAG_MS_MAX
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.problem_kinds import Kind
+from quorepo.cluster.state.levels import BASE_RELEASE, OLDER_RELEASE_GUIDE, is_too_old
 from quorepo.cluster.wrong_disk import OTHER_LOG, REVERTED, SNAPSHOTS_GUIDE
 from quorepo.cluster.wrong_disk import next_step as wrong_disk_step
 from quorepo.rpc.common.loopback import stays_here
@@ -50,7 +51,9 @@ def membership_problems(status: cluster_pb2.GetStatusResponse) -> Iterator[Probl
     for node in status.nodes:
         if node.version and is_member(node):
             versions.setdefault(node.version, []).append(node.name)
-    if len(versions) > 1:
+    if problem := too_old_members(status):
+        yield problem
+    elif len(versions) > 1:
         listed = "; ".join(f"{', '.join(names)}: {v}" for v, names in sorted(versions.items()))
         yield Problem(
             Kind.VERSIONS,
@@ -58,6 +61,33 @@ def membership_problems(status: cluster_pb2.GetStatusResponse) -> Iterator[Probl
             f"nodes run different versions ({listed})",
             "install the same version on every node, one node at a time",
         )
+
+
+def too_old_members(status: cluster_pb2.GetStatusResponse) -> Problem | None:
+    """Returns the problem that members have a release whose Raft streams this one refuses."""
+    old = [node for node in status.nodes if is_member(node) and is_too_old(node.level)]
+    if not old:
+        return None
+
+    # An old node never learns that a peer was upgraded, and its own majority may still work.
+    if asked := [node for node in old if node.name == status.answered_by]:
+        old, is_cause = asked, False
+    else:
+        is_cause = any(node.reachable for node in old) and not has_working_majority(status)
+
+    what, step = too_old_advice([(node.name, node.version) for node in old])
+    return Problem(Kind.TOO_OLD, "critical" if is_cause else "warning", what, step)
+
+
+def too_old_advice(nodes: Sequence[tuple[str, str]]) -> tuple[str, str]:
+    """Returns what is wrong with these nodes, each a name and a version, and the next step."""
+    listed = ", ".join(f"{name} ({version})" for name, version in nodes)
+    names = ", ".join(name for name, _ in nodes)
+    return (
+        f"too old for this release, which refuses peers before {BASE_RELEASE}: {listed}",
+        f"keep every disk; install this release on {names}, and on any other old node, without "
+        f"waiting for each to serve; see {OLDER_RELEASE_GUIDE}",
+    )
 
 
 def own_removal(status: cluster_pb2.GetStatusResponse) -> Problem | None:

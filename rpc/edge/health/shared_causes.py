@@ -29,7 +29,7 @@ _NEED_A_MAJORITY = frozenset({
     Kind.DRAINED, Kind.LEARNER, Kind.LEADER_MISPLACED, Kind.MIRROR_STUCK, Kind.WEBHOOK_STUCK,
     Kind.CALLBACK_STOPPED, Kind.LOG_TIME_AHEAD,
 })  # fmt: skip
-# What cores that keep exiting, or that all apply one entry, look like from outside.
+# What cores that keep exiting, refuse each other, or all apply one entry, look like from outside.
 _SYMPTOMS = frozenset({
     Kind.NO_MAJORITY, Kind.NO_LEADER, Kind.NO_GROUP, Kind.NEXT_FAILURE, Kind.NODE_SILENT,
     Kind.NODE_NOT_READY, Kind.NODE_SLOW, Kind.REPLICA_BEHIND, Kind.DISCONNECTED, Kind.LINK_UNSTABLE,
@@ -100,6 +100,8 @@ def with_safe_advice(problems: Sequence[Problem], status: GetStatusResponse) -> 
     causes = [Kind.SLOW_ENTRY] if has_majority else [Kind.ENTRY_FAILS, Kind.CORE_FAILED]
     if problems and problems[0].kind in causes and problems[0].severity == "critical":
         postponed |= _SYMPTOMS
+    elif problems and problems[0].kind == Kind.TOO_OLD:
+        postponed |= _SYMPTOMS - {Kind.NODE_SILENT}
 
     steps = dict.fromkeys(postponed, _AFTER_THE_FIRST)
     if Kind.NODE_SILENT in steps and problems[0].kind == Kind.ENTRY_FAILS:

@@ -150,8 +150,9 @@ def _add_view(
     node.serves_without_majority = view.serves_without_majority
 
     node.ssh_address = node.ssh_address or view.ssh_address
-    node.version = node.version or view.version
-    node.level = node.level or view.level
+    # An upgraded node registers again only when it has a majority.
+    node.version = view.version or node.version
+    node.level = view.level or node.level
 
     node.packs_missing = sum(group.packs_missing for group in view.groups)
     node.packs_total = sum(group.packs_total for group in view.groups)

@@ -23,6 +23,7 @@ from quorepo import __version__
 from quorepo.cluster.last_failure import FailureRecord
 from quorepo.cluster.peer.certificates import issue_certificate
 from quorepo.cluster.state.failing_entry import FailingEntry
+from quorepo.cluster.state.levels import LEVEL
 from quorepo.cluster.state.rows import NodeRow
 from quorepo.cluster.wrong_disk import record_wrong_disk
 from quorepo.rpc.cli.demo.demo_folder import DemoLayout, prepare
@@ -297,7 +298,7 @@ def test_another_version(demo: DemoLayout) -> None:
 def test_the_level_that_a_node_registers_with_its_version_is_no_other_version() -> None:
     """Every node of a healthy cluster was warned of."""
     row = NodeRow(
-        "n2", "n2@1", "a:3", "http://a:1", "a:2", "http://a:4", f"{__version__}+level.7", 0
+        "n2", "n2@1", "a:3", "http://a:1", "a:2", "http://a:4", f"{__version__}+level.{LEVEL}", 0
     )
     machine: Any = None
     (finding,) = network.check_versions(machine, [network.Other("n2", "127.0.0.1:1", row)])

@@ -9,7 +9,7 @@ import pytest
 from support.cli import runner
 from support.kubernetes_api import in_a_pod
 
-from quorepo.cluster.state.levels import LEVEL
+from quorepo.cluster.state.levels import BASE_LEVEL, LEVEL, LEVEL_MIN
 from quorepo.errors import ApiError
 from quorepo.rpc.cli.common.failures import EXIT_PARTLY, EXIT_REFUSED, Failure, NeedsForce
 from quorepo.rpc.cli.node import shrink as module
@@ -35,8 +35,13 @@ def test_only_a_larger_statefulset_needs_the_cluster(tmp_path, monkeypatch, repl
     assert "HTTP 401" in refused.stderr
 
 
-@pytest.mark.parametrize(("level", "code"), [(LEVEL, 0), (LEVEL + 1, EXIT_REFUSED)])
-def test_the_hook_refuses_an_image_below_the_clusters_level(tmp_path, monkeypatch, level, code):
+@pytest.mark.parametrize(
+    ("level", "code"),
+    [(LEVEL_MIN, 0), (BASE_LEVEL - 1, EXIT_REFUSED), (LEVEL, 0), (LEVEL + 1, EXIT_REFUSED)],
+)
+def test_the_hook_refuses_an_image_that_cannot_serve_at_the_level(
+    tmp_path, monkeypatch, level, code
+):
     client = Mock(**{"cluster.status.return_value.level": level})
     monkeypatch.setattr(module, "api_client", lambda _: contextlib.nullcontext(client))
     with in_a_pod(tmp_path / "account", monkeypatch) as api:

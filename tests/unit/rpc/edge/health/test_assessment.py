@@ -10,6 +10,7 @@ from support.cli import Run
 
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.problem_kinds import Kind
+from quorepo.cluster.state.levels import BASE_LEVEL
 from quorepo.cluster.wrong_disk import OTHER_LOG, REVERTED
 from quorepo.rpc.edge.health.assessment import assess
 from quorepo.rpc.edge.health.group_problems import group_problems
@@ -358,6 +359,33 @@ def test_a_removed_member_is_never_to_be_started_as_it_is():
 
 def steps(status, kind):
     return " ".join(p.next_step for p in assess(status).problems if p.kind == kind)
+
+
+def too_old(position):
+    return node(position, version="0.13.0", level=BASE_LEVEL - 1)
+
+
+def test_a_running_node_that_is_too_old_comes_before_the_lost_majority():
+    all_of(too_old(1), too_old(2), down(2), leaderless)(status := picture())
+    replica(1, connected=False, reachable=False)(status)
+
+    first = assess(status).problems[0]
+    assert (first.kind, first.severity) == ("too_old", "critical")
+    assert "n2 (0.13.0), n3 (0.13.0)" in first.what
+    assert "install this release on n2, n3" in first.next_step
+    assert steps(status, "no_majority") == "no action until the first problem is solved"
+    assert "systemctl start" in steps(status, "node_silent")
+
+
+def test_dead_nodes_that_are_too_old_do_not_hide_how_to_recover():
+    all_of(too_old(1), too_old(2), down(1, 2), leaderless)(status := picture())
+    assert "cluster recover" in steps(status, "no_majority")
+    assert "install this release on n2, n3" in steps(status, "too_old")
+
+
+def test_a_node_that_is_too_old_cannot_tell_which_peers_were_upgraded():
+    all_of(too_old(0), too_old(1), too_old(2))(status := picture())
+    assert "install this release on n1, and on any other old node" in steps(status, "too_old")
 
 
 def second_site(status):
