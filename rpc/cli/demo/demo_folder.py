@@ -254,14 +254,15 @@ def _provide_host_keys(folder: Path) -> str:
     )
     keys = derive_host_keys(tls)
     write_durably(path := folder / "ssh-host-key", keys["ed25519"], 0o600)
-    section = f"\n[ssh]\nhost_key_file = {_toml_string(path)}\n"
+    files = [_toml_string(path)]
+    section = "\n[ssh]\n"
     if "ecdsa" in keys:
         write_durably(path := folder / "ssh-host-key-ecdsa", keys["ecdsa"], 0o600)
-        section += f"host_key_files = [{_toml_string(path)}]\n"
+        files.append(_toml_string(path))
         # These nodes lack the CA's key, from which others learn their default algorithms.
         for key, names in offered_algorithms(SshSection(), tls)._asdict().items():
             section += f"{key} = {json.dumps(names)}\n"
-    return section
+    return f"{section}host_key_files = [{', '.join(files)}]\n"
 
 
 def _shape(root: Path, nodes: int | None, base_port: int | None, ephemeral: bool) -> dict[str, int]:
