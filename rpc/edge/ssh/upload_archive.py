@@ -18,8 +18,8 @@ from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.reply import Reply
-from quorepo.storage.errors import InvalidArgument, NotFound
-from quorepo.storage.git.protocol.fetch_answer import sideband
+from quorepo.storage.errors import InvalidArgument, NotFound, QuorepoError
+from quorepo.storage.git.protocol.fetch_answer import BAND_ERROR, sideband
 from quorepo.storage.git.protocol.pktline import FLUSH, PktLineReader, encode
 from quorepo.storage.history import streams
 from quorepo.storage.history.archive import FORMATS
@@ -37,7 +37,7 @@ async def send_archive(
     """Serves `git archive --remote`: parses the client's arguments, and streams the archive.
 
     Raises:
-        NotFound, InvalidArgument, LimitExceeded, Unavailable: nothing was sent yet.
+        NotFound, InvalidArgument, LimitExceeded, Unavailable, DamagedPack
     """
     view = await reads.open_alone(path)
     arguments = _arguments(request)
@@ -50,13 +50,18 @@ async def send_archive(
         view, lambda read: archive.stream(read, view, api.archive_bytes_max)
     )
     parts = history.stream(view, streams.Archive, lambda _: stream, api.read_timeout_s)
-    async with contextlib.aclosing(parts):
-        begin = _ACK
-        async for part in parts:
-            assert isinstance(part, bytes)
-            with Phase("send"):
-                await reply.write(begin + sideband(part, _BAND_DATA, _PACKET_BYTES_MAX))
-            begin = b""
+    begin = _ACK
+    try:
+        async with contextlib.aclosing(parts):
+            async for part in parts:
+                assert isinstance(part, bytes)
+                with Phase("send"):
+                    await reply.write(begin + sideband(part, _BAND_DATA, _PACKET_BYTES_MAX))
+                begin = b""
+    except QuorepoError as error:
+        if not begin:  # git now reads only side-bands, and would not show the session's `ERR`
+            await reply.write(sideband(f"{error}\n".encode(), BAND_ERROR, _PACKET_BYTES_MAX))
+        raise
     await reply.write(begin + FLUSH)
 
 

@@ -10,6 +10,9 @@ from support.git import ENVIRONMENT
 from support.repositories.packing import git_bytes
 from support.ssh import needs_openssh, with_key
 
+from quorepo.rpc.edge.reads.history import HistoryReads
+from quorepo.storage.errors import Unavailable
+
 pytestmark = needs_openssh
 
 
@@ -81,6 +84,17 @@ def test_what_is_not_there_is_named(ssh, pushed, arguments, words):
     refused = remote(ssh, pushed, *arguments)
     assert refused.returncode != 0
     assert words in refused.stderr.decode()
+
+
+def test_a_failure_after_the_first_bytes_is_named(ssh, pushed, monkeypatch):
+    async def break_off(*_):
+        yield b"the start"
+        raise Unavailable("the disk has failed")
+
+    monkeypatch.setattr(HistoryReads, "stream", break_off)
+    failed = remote(ssh, pushed, "main")
+    assert failed.returncode != 0
+    assert "the disk has failed" in failed.stderr.decode()
 
 
 @pytest.mark.parametrize("arguments", [("v2",), ("main", "src"), ("main:src",), ("main:",)])
