@@ -28,6 +28,7 @@ from quorepo.rpc.cli.restore.live_access import restrict
 from quorepo.rpc.cli.restore.live_repository import in_batches, live_repository
 from quorepo.rpc.cli.restore.object_push import ObjectPush
 from quorepo.rpc.cli.restore.repository_plan import Plan, compare
+from quorepo.storage.certainty import without_conclusion
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.lfs_files import lfs_oid
 from quorepo.storage.errors import Rejected, Unavailable
@@ -102,11 +103,18 @@ class Restorer:
             if left.path != path:  # it has the objects of another moment
                 self._drop(left.path)
         try:
-            self._fill(path, folder)
-            renamed = repositories.rename(path, self.plan.path)
-            self.plan.notes += [f"warning: {warning}" for warning in renamed.warnings]
+            self._fill_and_rename(path, folder)
         except _BREAKS:
             self.plan.notes.append(f"the next run resumes from the partial copy at {path!r}")
+            raise
+
+    def _fill_and_rename(self, path: str, folder: Path) -> None:
+        """Makes the copy at a temporary path, and deletes it after a refusal."""
+        try:
+            self._fill(path, folder)
+            renamed = self.client.repositories.rename(path, self.plan.path)
+            self.plan.notes += [f"warning: {warning}" for warning in renamed.warnings]
+        except _BREAKS:
             raise
         except (Rejected, errors.ApiError):
             self._drop(path)
@@ -163,8 +171,11 @@ class Restorer:
         try:
             if live_repository(self.client, path):
                 self.client.repositories.delete(path)
+        except _BREAKS:  # a push's report does not tell an outage from a refusal, but this does
+            raise
         except errors.ApiError as error:
-            self.plan.notes.append(f"the unfinished repository {path!r} is left: {error}")
+            cause = without_conclusion(str(error))
+            self.plan.notes.append(f"the unfinished repository {path!r} is left: {cause}")
 
     def _set_refs(self, path: str, changes: Sequence[RefChange]) -> Revision:
         updates = [RefUpdate(one.name, one.new_oid, one.old_oid) for one in changes]

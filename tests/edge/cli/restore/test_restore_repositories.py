@@ -242,6 +242,24 @@ def test_a_moment_within_a_creation_or_deletion_has_no_repository(site, app, mon
     assert "it was deleted at" in site.refusal(app, moments[2])
 
 
+def test_a_copy_that_an_outage_leaves_behind_is_resumed(site, app, oids, monkeypatch):
+    at, send = site.moment(), ObjectPush.send
+
+    def send_without_majority(push, **options):
+        monkeypatch.setattr(site.core, "has_leader", False)
+        return send(push, **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(ObjectPush, "send", send_without_majority)
+        options = "--repository", app, "--at", at, "--as", f"{app}2", "--yes", "--timeout=1s"
+        done = site.command(*options, code=3)
+    assert "resumes from the partial copy" in done.stdout
+
+    monkeypatch.setattr(site.core, "has_leader", True)
+    site.restore(app, at, "--as", f"{app}2")
+    assert site.picture(f"{app}2") == site.picture(app)
+
+
 def test_before_a_revision(site, app, oids):
     then = site.picture(app)
     deletion = site.client.repositories.delete(app).revision
