@@ -32,7 +32,7 @@ def main() -> int:
         porcelain.fetch(".", arguments.remote)
         return 0
     result = porcelain.push(".", arguments.remote, arguments.rest)
-    return int(any((result.ref_status or {}).values()))
+    return 3 if any((result.ref_status or {}).values()) else 0  # 1 is for an exception
 
 
 if __name__ == "__main__":

@@ -5,6 +5,7 @@
     libgit2.py push origin REFSPEC…
 
 The credential stands in the URL; for SSH it is the key in the file QUOREPO_KEY.
+Exit code 3: the call returned normally, but a ref was refused.
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ def main() -> int:
         remote.fetch(callbacks=callbacks)
     else:
         remote.push(arguments.rest, callbacks=callbacks)
-    return int(callbacks.refused)
+    return 3 if callbacks.refused else 0
 
 
 if __name__ == "__main__":

@@ -215,7 +215,9 @@ def test_a_push_fails_without_a_majority(user, monkeypatch, since):
         lose_majority()
     else:
         before_transactions(user, monkeypatch, lose_majority)
-    assert_failed(user.push(A))
+    done = user.push(A)
+    assert_failed(done)
+    assert done.returncode != 3, "a caller that does not check each ref would miss the outage"
     monkeypatch.setattr(user.server.core, "has_leader", True)
     assert user.stored() == set()
 

@@ -58,6 +58,14 @@ class PushOutcome:
             self.statuses[positions[0]] = Ng(f"{_UNPACKER_ERROR}: {cause}")
         self.settle(Ng(_UNPACKER_ERROR))
 
+    def note_outage(self, cause: str) -> None:
+        """Makes the whole push an error if an outage kept a ref from being set.
+
+        Some libraries return normally after `ng`, and a caller without rules expects none.
+        """
+        if self.unpack == "ok" and any(isinstance(one, Ng) for one in self.statuses.values()):
+            self.unpack = cause
+
     def mark_unknown(self, cause: str) -> None:
         """Marks the outcome of all open refs as unknown."""
         self.unpack = without_conclusion(cause)

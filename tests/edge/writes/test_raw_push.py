@@ -262,7 +262,7 @@ def test_garbage_instead_of_commands_is_an_error_in_the_protocol(
     assert not exists(server, path)
 
 
-def test_without_a_leader_a_push_that_began_is_told_per_ref(
+def test_without_a_leader_a_push_that_began_fails_as_a_whole(
     server: EdgeUnderTest, path: str
 ) -> None:
     server.core.has_leader = False
@@ -270,7 +270,7 @@ def test_without_a_leader_a_push_that_began_is_told_per_ref(
         answer = push(server, path, GOOD)
     finally:
         server.core.has_leader = True
-    assert answer.report()[0] == "unpack ok"
+    assert answer.report()[0].startswith("unpack no leader")
     assert answer.report()[1].startswith(f"ng {TAG_REF} no leader")
 
 
@@ -484,7 +484,7 @@ def test_a_busy_node_says_so(small: EdgeUnderTest, small_path: str) -> None:
         connection.sendall(GOOD)
         eventually(small.core.holding.is_set, what="the first push is proposed")
         answer = push(small, small_path, GOOD)
-        assert answer.report()[0] == "unpack ok"
+        assert answer.report()[0].startswith("unpack this node is busy")
         assert "busy: the push waited 0.05 s in the queue (push.wait_s)" in answer.report()[1]
         small.loop.call_soon_threadsafe(small.core.hold.set)
         assert connection.recv(4096).startswith(b"HTTP/1.1 200")
