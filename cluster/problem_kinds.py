@@ -126,6 +126,12 @@ class Kind(enum.StrEnum):
         "A member has [a release that this one refuses](upgrading.md#from-an-older-release), so "
         "they do not replicate to each other.",
     )
+    LEVEL_HELD = "level_held", Properties(
+        Subject.CLUSTER,
+        "Members hold [a level at which upgraded nodes cannot write]"
+        "(upgrading.md#an-unfinished-upgrade).",
+        headline=Headline(0, "upgraded nodes refuse every write"),
+    )
     VERSIONS = "versions", Properties(
         Subject.CLUSTER,
         "Nodes run [different versions](upgrading.md#mixed-versions).",

@@ -13,14 +13,14 @@ from pathlib import Path
 
 from quorepo.cluster.disk.boots import last_boot
 from quorepo.cluster.disk.identity import NodeIdentity
-from quorepo.cluster.groups import GROUPS
+from quorepo.cluster.groups import GROUP_DIRECTORY, GROUPS
 from quorepo.cluster.raft.recovery import check_headers
 from quorepo.cluster.raft.votes import VoteFile
 from quorepo.cluster.state.database import check_format, connect_untouched, finding_damage
 from quorepo.cluster.state.generations import current_generation, refuse_out_of_service, state_path
 from quorepo.cluster.state.levels import LEVEL, cluster_level
 from quorepo.cluster.state.machine.schema.row_checks import check_rows
-from quorepo.cluster.state.member_levels import refuse_other_level
+from quorepo.cluster.state.member_levels import refuse_held_level, refuse_other_level
 from quorepo.cluster.state.sums.checks import check_head
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import DamagedState, FatalError
@@ -28,7 +28,7 @@ from quorepo.storage.errors import DamagedState, FatalError
 
 def refuse_unusable_disk(data_dir: Path, node: str, *, holds_level: bool) -> None:
     """Raises FatalError (EXIT_CONFIG) if the disk is another node's, has a newer format or level,
-    or has a level that this program cannot hold."""
+    or has a level that this program cannot hold or that others hold too low for it."""
     with _ignoring_damage():
         identity = NodeIdentity.open(data_dir, node, start=False)
         if identity.formed:
@@ -36,7 +36,7 @@ def refuse_unusable_disk(data_dir: Path, node: str, *, holds_level: bool) -> Non
 
     for group in GROUPS:
         with _ignoring_damage():
-            refuse_other_level(_level_in(GroupLayout(data_dir, group)), LEVEL, holds=holds_level)
+            _check_state(GroupLayout(data_dir, group), node, holds_level=holds_level)
 
     with _ignoring_damage():
         check_headers(data_dir / "journal")
@@ -45,21 +45,24 @@ def refuse_unusable_disk(data_dir: Path, node: str, *, holds_level: bool) -> Non
             VoteFile(path)
 
 
-def _level_in(layout: GroupLayout) -> int:
-    """Checks the format of a group's state, and returns its level; 0 if there is no state."""
+def _check_state(layout: GroupLayout, node: str, *, holds_level: bool) -> None:
+    """Checks the format and the level of a group's state, if there is one."""
     if (generation := current_generation(layout)) is None:
-        return 0
+        return
     refuse_out_of_service(layout)
 
     path = state_path(layout, generation)
     if path.stat().st_size <= 1:  # SQLite would take it for a new database
-        return 0
+        return
     with finding_damage(), contextlib.closing(connect_untouched(path)) as state:
         state.execute("BEGIN")
         check_head(state)  # first, or a flipped bit could look like a newer format
         check_format(state, path, layout.group)
         check_rows(state, "cluster_level")
-        return cluster_level(state)
+        if layout.group == GROUP_DIRECTORY:
+            with _ignoring_damage():
+                refuse_held_level(state, node)
+        refuse_other_level(cluster_level(state), LEVEL, holds=holds_level)
 
 
 @contextlib.contextmanager

@@ -370,7 +370,8 @@ def check_versions(machine: Machine, others: Sequence[Other]) -> Iterator[Findin
             9,
             "warning",
             f"this program is {__version__}, but other nodes last ran: {listed}",
-            "install the same version on every node, one node at a time",
+            "if quorepo cluster health names no held level, install the same version on every "
+            "node, one node at a time",
         )
     else:
         known = sum(bool(other.version) for other in others)

@@ -115,7 +115,7 @@ def _node_state(settings: Settings, node: str) -> _NodeState:
     """Asks the cluster about the node. Raises Failure when waiting cannot help."""
     from quorepo.rpc.cli.status import ask_status, node_state, status_document
     from quorepo.rpc.edge.health.group_problems import awaited_voters
-    from quorepo.rpc.edge.health.member_problems import too_old_members
+    from quorepo.rpc.edge.health.member_problems import held_level, stopped_by_hold, too_old_members
 
     try:
         status = ask_status(settings)
@@ -126,6 +126,8 @@ def _node_state(settings: Settings, node: str) -> _NodeState:
     found = next((one for one in status.nodes if one.name == node), None)
     if found is None:
         return _NodeState("the cluster does not know it yet")
+    if found in stopped_by_hold(status) and (held := held_level(status)):
+        return _NodeState(held.what, is_member=True, next_step=held.next_step)
     if found.ready and found.member == "voter" and (awaited := awaited_voters(status)):
         text = f"ready, but no node may stop while a voter is behind ({', '.join(awaited)})"
         return _NodeState(text, is_member=True, serves=found.reachable, awaits_voter=True)

@@ -29,10 +29,11 @@ from quorepo.rpc.edge.health.member_problems import (
     membership_problems,
     node_problems,
     own_removal,
+    stopped_by_hold,
 )
 from quorepo.rpc.edge.health.problem import SEVERITIES, Problem, is_member
 from quorepo.rpc.edge.health.procedures import leave_old_cluster
-from quorepo.rpc.edge.health.services import CUT_OFF, Service, service_of
+from quorepo.rpc.edge.health.services import CUT_OFF, LEVEL_TOO_LOW, Service, service_of
 from quorepo.rpc.edge.health.setting_problems import (
     access_problems,
     setting_problems,
@@ -52,7 +53,7 @@ from quorepo.v1 import cluster_pb2
 Verdict = Literal["healthy", "degraded", "unavailable"]
 
 # They explain other problems, and so come before those of their severity.
-_CAUSES = (Kind.ENTRY_FAILS, Kind.CORE_FAILED, Kind.TOO_OLD)
+_CAUSES = (Kind.ENTRY_FAILS, Kind.CORE_FAILED, Kind.LEVEL_HELD, Kind.TOO_OLD)
 
 _MEANINGS = {
     "healthy": "everything is served, every node answers",
@@ -165,6 +166,7 @@ def _services(
     url_down = nodes_with_url_down(members)
     is_log_time_ahead = is_refused(-log_time_ahead_s(status))
     over_backlog_limit = refusing_pushes(status.tier)
+    below_base = {node.name for node in stopped_by_hold(status)}
 
     services = []
     for node in members:
@@ -177,6 +179,8 @@ def _services(
 
         if service.pushes and is_log_time_ahead:
             service = dataclasses.replace(service, pushes=False, why="log time is ahead")
+        elif service.pushes and node.name in below_base:
+            service = dataclasses.replace(service, pushes=False, why=LEVEL_TOO_LOW)
         elif service.pushes and node.name in over_backlog_limit:
             why = "the tier's backlog is above its limit"
             service = dataclasses.replace(service, pushes=False, why=why)

@@ -11,7 +11,14 @@ from quorepo.cluster.members.fitness import Sign
 from quorepo.cluster.members.lag import LAG_MS_MAX
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.problem_kinds import Kind
-from quorepo.cluster.state.levels import BASE_RELEASE, OLDER_RELEASE_GUIDE, is_too_old
+from quorepo.cluster.state.levels import (
+    BASE_LEVEL,
+    BASE_RELEASE,
+    OLDER_RELEASE_GUIDE,
+    Wait,
+    is_below_base,
+    is_too_old,
+)
 from quorepo.cluster.wrong_disk import OTHER_LOG, REVERTED, SNAPSHOTS_GUIDE
 from quorepo.cluster.wrong_disk import next_step as wrong_disk_step
 from quorepo.rpc.common.loopback import stays_here
@@ -51,8 +58,8 @@ def membership_problems(status: cluster_pb2.GetStatusResponse) -> Iterator[Probl
     for node in status.nodes:
         if node.version and is_member(node):
             versions.setdefault(node.version, []).append(node.name)
-    if problem := too_old_members(status):
-        yield problem
+    if problems := [one for one in (held_level(status), too_old_members(status)) if one]:
+        yield from problems
     elif len(versions) > 1:
         listed = "; ".join(f"{', '.join(names)}: {v}" for v, names in sorted(versions.items()))
         yield Problem(
@@ -61,6 +68,35 @@ def membership_problems(status: cluster_pb2.GetStatusResponse) -> Iterator[Probl
             f"nodes run different versions ({listed})",
             "install the same version on every node, one node at a time",
         )
+
+
+def stopped_by_hold(status: cluster_pb2.GetStatusResponse) -> list[cluster_pb2.NodeStatus]:
+    """Returns the members that refuse writes because others hold the level below the base."""
+    if not _holders(status):
+        return []
+    admitted = (node for node in status.nodes if is_member(node) and node.level >= BASE_LEVEL)
+    return [node for node in admitted if node.reachable and node.version != BASE_RELEASE]
+
+
+def _holders(status: cluster_pb2.GetStatusResponse) -> list[str]:
+    nodes = status.nodes if is_below_base(status.level) else ()
+    return [one.name for one in nodes if one.level_wait == Wait.HELD and one.level >= BASE_LEVEL]
+
+
+def held_level(status: cluster_pb2.GetStatusResponse) -> Problem | None:
+    """Returns the problem that nodes were upgraded before the last upgrade was finished."""
+    if not (stopped := stopped_by_hold(status)):
+        return None
+    # Through such a node, because the base release does not finish while a member is stopped.
+    through = max(stopped, key=lambda node: node.ready)
+    return Problem(
+        Kind.LEVEL_HELD,
+        "critical",
+        f"level {status.level} is held by {', '.join(_holders(status))}, so every write fails on "
+        f"{', '.join(node.name for node in stopped)}",
+        f"upgrade no other node; run quorepo --endpoint {through.grpc_address} cluster "
+        f"finish-upgrade, which rules out a rollback to a release before {BASE_RELEASE}",
+    )
 
 
 def too_old_members(status: cluster_pb2.GetStatusResponse) -> Problem | None:

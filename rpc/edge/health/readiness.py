@@ -20,13 +20,14 @@ from collections.abc import Awaitable, Callable, Sequence
 from quorepo.cluster.groups import GROUP_STORAGE, GROUPS
 from quorepo.cluster.members.fitness import Sign, own_signs
 from quorepo.cluster.raft.interface import EVERY_SCOPE
+from quorepo.cluster.state.levels import is_below_base
 from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
 from quorepo.rpc.edge.health.node_reports import NodeReports
 from quorepo.rpc.edge.health.own_status import OwnStatus
-from quorepo.rpc.edge.health.services import Service, service_of
+from quorepo.rpc.edge.health.services import LEVEL_TOO_LOW, Service, service_of
 from quorepo.rpc.edge.health.slow_service import SlowService
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
@@ -240,7 +241,7 @@ class Readiness:
             is_ready = self._alone_checks >= _ALONE_CHECKS_MIN
         elif asked == "best" and not service.clones:
             is_ready = self._stays_although_slow()
-        elif asked == "best" and not service.pushes:
+        elif asked == "best" and not service.pushes and service.why != LEVEL_TOO_LOW:
             # Equal disks fill together. If all nodes left the balancer then, reads would end too.
             is_ready = not (service.may_be_old or self.are_others_better)
         else:
@@ -278,6 +279,8 @@ class Readiness:
             return found
         if why := await self._try_read():
             return Service(name, clones=False, pushes=False, why=why)
+        if is_below_base(status.cluster_level):
+            return Service(name, clones=True, pushes=False, why=LEVEL_TOO_LOW)
         return found
 
     async def _try_read(self) -> str:

@@ -10,6 +10,7 @@ from quorepo.rpc.edge.health.clock_problems import clock_text, is_refused
 from quorepo.v1 import cluster_pb2
 
 CUT_OFF = "it answers other nodes, but not the asked one"
+LEVEL_TOO_LOW = "the level is too low; if it is held: quorepo cluster finish-upgrade"
 _MAY_BE_OLD = "there is no majority: they may be old"
 _LEARNER_MAY_BE_OLD = "this learner is behind, or has no majority: clones may be old"
 _DRAINED = "it is drained"

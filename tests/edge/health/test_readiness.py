@@ -5,6 +5,7 @@ from support.raw_http import request
 from support.waiting import eventually
 
 from quorepo.cluster.problem_kinds import Kind
+from quorepo.cluster.state.levels import BASE_LEVEL
 from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.edge.health.services import Service
 from quorepo.storage.errors import Unavailable
@@ -30,6 +31,21 @@ def test_a_node_with_a_leader_is_ready_and_one_without_is_not(server):
     finally:
         server.core.has_leader = True
     assert ready(server)[0] == 200
+
+
+def test_a_node_below_the_base_level_is_ready_only_for_clones(server, monkeypatch):
+    ask = server.core.status
+
+    async def below_the_base(*args, **kwargs):
+        status = await ask(*args, **kwargs)
+        status.cluster_level = BASE_LEVEL - 1
+        return status
+
+    monkeypatch.setattr(server.core, "status", below_the_base)
+    status, why = ready(server)
+    assert (status, "finish-upgrade" in why) == (503, True)
+    assert ready(server, "?service=best")[0] == 503
+    assert ready(server, "?service=git-upload-pack")[0] == 200
 
 
 @pytest.mark.parametrize(("is_copying", "status"), [(True, 200), (False, 503)])

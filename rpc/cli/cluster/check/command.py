@@ -238,6 +238,8 @@ def _require_addresses(nodes: Sequence[NodeStatus]) -> None:
 
 
 def _setup_failure(error: ApiError, settings: Settings, path: str) -> Failure:
+    from quorepo.cluster.state.levels import FINISH_UPGRADE
+
     failure = failure_of(error, settings)
     cause = f"cannot set up the scratch repository {path!r}: {failure.cause}"
     if failure.exit_code in (failures.EXIT_UNAVAILABLE, failures.EXIT_UNKNOWN):
@@ -247,6 +249,8 @@ def _setup_failure(error: ApiError, settings: Settings, path: str) -> Failure:
             next_step="quorepo cluster health",
             exit_code=failures.EXIT_UNAVAILABLE,
         )
+    if failure.next_step == FINISH_UPGRADE:
+        return Failure(cause, next_step="quorepo cluster health")
     return Failure(cause, next_step="pass a --folder whose grants, rules and quotas let you push")
 
 

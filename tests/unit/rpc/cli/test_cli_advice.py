@@ -7,6 +7,9 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from quorepo import errors
+from quorepo.cluster.state.levels import FINISH_UPGRADE
+from quorepo.rpc.cli.cluster.check.command import _setup_failure
 from quorepo.rpc.cli.cluster.check.scratch_repository import ScratchRepository
 from quorepo.rpc.client import codecs
 from quorepo.rpc.client.by_name import taken
@@ -65,6 +68,11 @@ def test_finish_upgrade_fails_if_the_level_did_not_rise_as_planned(run, monkeypa
     ]
     result = run("cluster", "finish-upgrade", "--yes")
     assert (result.exit_code, result.stdout) == (1, "")
+
+
+def test_check_does_not_blame_the_folder_for_a_held_level():
+    error = errors.ApiError("level 15 is held by n2", metadata={"next_step": FINISH_UPGRADE})
+    assert _setup_failure(error, MagicMock(), "check").next_step == "quorepo cluster health"
 
 
 @pytest.mark.parametrize(("problem", "code"), [("", 0), ("is not reachable", 7)])

@@ -8,6 +8,7 @@ from unittest.mock import Mock
 import pytest
 from support.cli import Run, Stub, runner
 
+from quorepo.cluster.state.levels import BASE_LEVEL
 from quorepo.rpc.cli.common.failures import EXIT_UNAVAILABLE, Failure
 from quorepo.rpc.cli.node import wait as node_wait
 from quorepo.rpc.node.default_paths import DEFAULT_CONFIG
@@ -125,6 +126,16 @@ def test_wait_holds_a_rolling_restart_while_another_voter_lags(run, monkeypatch)
     held = run("node", "wait", "n2", "--for", "0")
     assert (held.exit_code, "is behind (n3)" in held.stderr) == (3, True)
     status.nodes[2].condition.lag_ms = 0
+    assert run("node", "wait", "n2", "--for", "0").exit_code == 0
+
+
+def test_wait_fails_for_a_node_that_cannot_write_at_the_held_level(run, monkeypatch):
+    held = node("n2", version="0.14.0", level=BASE_LEVEL, level_wait="held")
+    status = answer(node("n1", version="1.0", level=BASE_LEVEL), held)
+    status.level = BASE_LEVEL - 1
+    tell(monkeypatch, status)
+    waited = run("node", "wait", "n1", "--for", "0")
+    assert (waited.exit_code, "cluster finish-upgrade" in waited.stderr) == (3, True)
     assert run("node", "wait", "n2", "--for", "0").exit_code == 0
 
 

@@ -10,7 +10,7 @@ from support.state.state_log import Log, RecordingFiles
 
 from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.disk.usable_disk import refuse_unusable_disk
-from quorepo.cluster.state.levels import BASE_LEVEL, LEVEL, LEVEL_MIN
+from quorepo.cluster.state.levels import BASE_LEVEL, LEVEL, LEVEL_MIN, Registration, Wait
 from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.state.sums.head import schema_crc
 from quorepo.internal.v1 import log_pb2
@@ -23,13 +23,19 @@ PLAN = InitPlan(
     bootstrap=True, expect=None, join=(), name="n1", advertise="localhost", base_port=7420
 )
 
+HELD = Registration("0.14.0", BASE_LEVEL, Wait.HELD).encode()
 
-def write_disk(data_dir, level, *, node="n1", is_killed=False):
+
+def write_disk(data_dir, level, *, node="n1", is_killed=False, registered=(), removed=()):
     """Writes a node's disk. A killed node has its level only in the write-ahead log."""
     running = data_dir.with_name("running")
     layout, log = GroupLayout(running, 0), Log(0)
     layout.create()
     log.command(log_pb2.RaiseLevel(level=level))
+    for name, stored in registered:
+        log.command(log_pb2.RegisterNode(name=name, replica_id=f"{name}@a", version=stored))
+    if removed:
+        log.configuration(log_pb2.Configuration(removed_replica_ids=removed))
     with contextlib.closing(StateStore.open(layout)) as store:
         store.apply_batch(log.entries, RecordingFiles())
         if not is_killed:
@@ -77,6 +83,32 @@ def test_a_hold_below_the_base_is_refused(data_dir, refusal, monkeypatch, is_kil
     write_disk(data_dir, BASE_LEVEL - 1, is_killed=is_killed)
     monkeypatch.setenv("QUOREPO_HOLD_LEVEL", "1")
     assert "From an older release" in refusal()
+
+
+@pytest.mark.parametrize("hold", ["0", "1"])
+def test_a_level_below_the_base_that_others_hold_is_refused(data_dir, refusal, monkeypatch, hold):
+    write_disk(data_dir, BASE_LEVEL - 1, registered=[(n, HELD) for n in ("n1", "n2", "n3")])
+    monkeypatch.setenv("QUOREPO_HOLD_LEVEL", hold)
+    said = refusal()
+    assert "is held by n2, n3" in said
+    assert "quorepo cluster finish-upgrade" in said
+
+
+@pytest.mark.parametrize(
+    ("level", "name", "stored", "removed"),
+    [
+        (BASE_LEVEL, "n2", HELD, []),
+        (BASE_LEVEL - 1, "n1", HELD, []),
+        (BASE_LEVEL - 1, "n2", HELD, ["n2@a"]),
+        (BASE_LEVEL - 2, "n2", Registration("0.13.0", BASE_LEVEL - 1, Wait.HELD).encode(), []),
+    ],
+    ids=["finished", "own", "removed", "too old"],
+)
+def test_a_hold_that_stops_no_write_is_no_obstacle(data_dir, level, name, stored, removed):
+    write_disk(data_dir, level, registered=[(name, stored)], removed=removed)
+    before = contents(data_dir)
+    refuse_unusable_disk(data_dir, "n1", holds_level=False)
+    assert contents(data_dir) == before
 
 
 def test_a_newer_format_is_refused(data_dir, refusal):

@@ -388,6 +388,33 @@ def test_a_node_that_is_too_old_cannot_tell_which_peers_were_upgraded():
     assert "install this release on n1, and on any other old node" in steps(status, "too_old")
 
 
+def held_below_the_base(*upgraded):
+    status = picture()
+    status.level = BASE_LEVEL - 1
+    for position, one in enumerate(status.nodes):
+        one.level = BASE_LEVEL
+        if position not in upgraded:
+            one.version, one.level_wait = "0.14.0", "held"
+    return status
+
+
+def test_a_level_held_below_the_base_stops_the_pushes_of_upgraded_nodes():
+    assert assess(held_below_the_base()).verdict == "healthy"
+
+    found = assess(held_below_the_base(1))
+    assert [service.pushes for service in found.services] == [True, False, True]
+    (problem,) = found.problems
+    assert (problem.severity, "held by n1, n3" in problem.what) == ("critical", True)
+    assert "quorepo --endpoint n2:7421 cluster finish-upgrade" in problem.next_step
+    assert "everything is served" not in found.meaning
+
+
+def test_a_stopped_node_that_holds_the_level_below_the_base_is_an_outage():
+    down(2)(status := held_below_the_base(0, 1))
+    found = assess(status)
+    assert (found.verdict, found.problems[0].kind) == ("unavailable", "level_held")
+
+
 def second_site(status):
     """n1 and n2 are learners, and the only voter is gone."""
     all_of(down(2), leaderless)(status)
