@@ -8,6 +8,7 @@ from collections.abc import Iterator
 
 from quorepo.cluster.members.links import Links
 from quorepo.cluster.problem_kinds import Kind
+from quorepo.cluster.state.levels import is_too_old
 from quorepo.rpc.edge.health.problem import Problem
 from quorepo.rpc.edge.members.state_problems import returning_from_repair
 from quorepo.v1 import cluster_pb2
@@ -73,8 +74,8 @@ def _unconnected(status: cluster_pb2.GetStatusResponse) -> set[str]:
 
 
 def _taking_part(status: cluster_pb2.GetStatusResponse, links: Links) -> list[str]:
-    """Returns the members that run Raft. The links of the others are down for that reason."""
-    out_of_service = {node.name for node in status.nodes if node.problem}
+    """Returns the members that may join in Raft. The links of the others are down anyway."""
+    out_of_service = {node.name for node in status.nodes if node.problem or is_too_old(node.level)}
     running = {
         replica.node
         for group in status.groups

@@ -107,9 +107,10 @@ def too_old_members(status: cluster_pb2.GetStatusResponse) -> Problem | None:
 
     # An old node never learns that a peer was upgraded, and its own majority may still work.
     if asked := [node for node in old if node.name == status.answered_by]:
-        old, is_cause = asked, False
+        old, peers = asked, [node for node in status.nodes if is_member(node) and node not in asked]
     else:
-        is_cause = any(node.reachable for node in old) and not has_working_majority(status)
+        peers = old
+    is_cause = any(node.reachable for node in peers) and not has_working_majority(status)
 
     what, step = too_old_advice([(node.name, node.version) for node in old])
     return Problem(Kind.TOO_OLD, "critical" if is_cause else "warning", what, step)

@@ -388,6 +388,24 @@ def test_a_node_that_is_too_old_cannot_tell_which_peers_were_upgraded():
     assert "install this release on n1, and on any other old node" in steps(status, "too_old")
 
 
+def test_the_network_is_not_blamed_for_a_node_that_is_too_old():
+    all_of(too_old(2), replica(2, connected=False))(status := picture())
+    kinds = [problem.kind for problem in assess(status).problems]
+    assert ("too_old" in kinds, "disconnected" in kinds) == (True, False)
+
+
+def test_an_old_node_that_its_running_peers_refuse_names_that_cause_first():
+    all_of(too_old(0), too_old(1), too_old(2), leaderless)(status := picture())
+    all_of(replica(1, connected=False), replica(2, connected=False))(status)
+    assert assess(status).problems[0].kind == "too_old"
+    assert steps(status, "no_leader") + steps(status, "no_majority") == (
+        "no action until the first problem is solved"
+    )
+
+    down(1, 2)(status)
+    assert "cluster recover" in steps(status, "no_majority")
+
+
 def held_below_the_base(*upgraded):
     status = picture()
     status.level = BASE_LEVEL - 1
