@@ -82,7 +82,9 @@ def test_a_newer_level_is_refused(data_dir, refusal, is_killed):
 def test_a_hold_below_the_base_is_refused(data_dir, refusal, monkeypatch, is_killed):
     write_disk(data_dir, BASE_LEVEL - 1, is_killed=is_killed)
     monkeypatch.setenv("QUOREPO_HOLD_LEVEL", "1")
-    assert "From an older release" in refusal()
+    said = refusal()
+    assert f"level {BASE_LEVEL} or more for the cluster, remove QUOREPO_HOLD_LEVEL" in said
+    assert "From an older release" in said
 
 
 @pytest.mark.parametrize("hold", ["0", "1"])
