@@ -295,6 +295,8 @@ def check_heard(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]:
                 "or belong to another cluster; keep every disk, and run quorepo cluster health",
             )
         if not all(replica.connected for replica in replicas):
+            if old := [(one.name, one.version) for one in status.nodes if is_too_old(one.level)]:
+                return Finding(12, "error", *too_old_advice(old))
             return Finding(
                 12,
                 "error",

@@ -97,14 +97,8 @@ def node_list(settings: Settings) -> None:
             for n, node in zip(nodes, answer.nodes, strict=True)
         ]  # fmt: skip
         print_table("", ("node", "member", "state", "peer", "version", "level"), rows)
-        # The level of a node that has never answered is 0, which means unknown.
-        older = [n["name"] for n in nodes if 0 < n["level"] < max(m["level"] for m in nodes)]
-        if older:
-            click.echo(
-                f"the cluster is at level {answer.level}: {', '.join(older)} run an older quorepo, "
-                "so newer features are refused",
-                err=True,
-            )
+        if remark := _older_releases(answer):
+            click.echo(remark, err=True)
         if running is not None:
             click.echo(f"under way: {running['kind']} {running['node']}", err=True)
 
@@ -181,6 +175,31 @@ def _info_rows(document: dict[str, Any], *, is_reachable: bool) -> dict[str, Any
         for key in ("packs_missing", "packs_total", "missing_bytes"):
             rows[key] = "not known"
     return rows
+
+
+def _older_releases(answer: Any) -> str:
+    """Says what follows from the members that run an older release; empty if none does."""
+    from quorepo.cluster.state.levels import is_too_old
+    from quorepo.rpc.edge.health.member_problems import too_old_advice
+
+    # The level of a node that has never answered is 0, which means unknown.
+    members = [node for node in answer.nodes if node.level and node.member != "removed"]
+    old = [(node.name, node.version) for node in members if is_too_old(node.level)]
+    if old and len(old) == len(members):
+        return (
+            "a node that is too old has answered, and cannot see which peers were upgraded; ask an "
+            "upgraded node with --endpoint"
+        )
+    if old:
+        return "; ".join(too_old_advice(old))
+
+    older = [node.name for node in members if node.level < max(one.level for one in members)]
+    if not older:
+        return ""
+    return (
+        f"the cluster is at level {answer.level}: {', '.join(older)} run an older quorepo, "
+        "so newer features are refused"
+    )
 
 
 def _phase(node: Any) -> str:

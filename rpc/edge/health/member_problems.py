@@ -105,9 +105,11 @@ def too_old_members(status: cluster_pb2.GetStatusResponse) -> Problem | None:
     if not old:
         return None
 
-    # An old node never learns that a peer was upgraded, and its own majority may still work.
-    if asked := [node for node in old if node.name == status.answered_by]:
-        old, peers = asked, [node for node in status.nodes if is_member(node) and node not in asked]
+    # An old node never learns that a peer was upgraded, but such a peer does not connect to it.
+    if (asked := status.answered_by) in (node.name for node in old):
+        connected = {one.node for group in status.groups for one in group.replicas if one.connected}
+        old = [node for node in old if node.name in {asked, *connected}]
+        peers = [node for node in status.nodes if is_member(node) and node not in old]
     else:
         peers = old
     is_cause = any(node.reachable for node in peers) and not has_working_majority(status)

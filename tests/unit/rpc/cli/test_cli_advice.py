@@ -8,7 +8,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from quorepo import errors
-from quorepo.cluster.state.levels import FINISH_UPGRADE
+from quorepo.cluster.state.levels import BASE_LEVEL, FINISH_UPGRADE
 from quorepo.rpc.cli.cluster.check.command import _setup_failure
 from quorepo.rpc.cli.cluster.check.scratch_repository import ScratchRepository
 from quorepo.rpc.client import codecs
@@ -68,6 +68,23 @@ def test_finish_upgrade_fails_if_the_level_did_not_rise_as_planned(run, monkeypa
     ]
     result = run("cluster", "finish-upgrade", "--yes")
     assert (result.exit_code, result.stdout) == (1, "")
+
+
+@pytest.mark.parametrize(
+    ("levels", "words"),
+    [
+        ((0, 0, -1), "refuses peers before 0.14.0: n3 (0.1)"),
+        ((-1, -1, -1), "ask an upgraded node with --endpoint"),
+        ((1, 1, 0), "n3 run an older quorepo, so newer features are refused"),
+    ],
+)
+def test_node_list_says_what_an_older_release_means(run, monkeypatch, levels, words):
+    answer = cluster_pb2.ListNodesResponse()
+    for number, level in enumerate(levels, 1):
+        answer.nodes.add(name=f"n{number}", member="voter", version="0.1", level=BASE_LEVEL + level)
+    client_of(monkeypatch, "node.command").call.return_value = answer
+    (line,) = run("node", "list").stderr.splitlines()
+    assert words in line
 
 
 def test_check_does_not_blame_the_folder_for_a_held_level():

@@ -12,6 +12,7 @@ import socket
 import subprocess
 from pathlib import Path
 from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
 from support.cli import TOKEN, Run, Stub
@@ -23,7 +24,7 @@ from quorepo import __version__
 from quorepo.cluster.last_failure import FailureRecord
 from quorepo.cluster.peer.certificates import issue_certificate
 from quorepo.cluster.state.failing_entry import FailingEntry
-from quorepo.cluster.state.levels import LEVEL
+from quorepo.cluster.state.levels import BASE_LEVEL, LEVEL
 from quorepo.cluster.state.rows import NodeRow
 from quorepo.cluster.wrong_disk import record_wrong_disk
 from quorepo.rpc.cli.demo.demo_folder import DemoLayout, prepare
@@ -34,6 +35,7 @@ from quorepo.rpc.cli.doctor.findings import CHECKS, Machine
 from quorepo.rpc.config.node_config import load_config
 from quorepo.rpc.node import requirements
 from quorepo.storage.disk.disk_error import note_of, write_note
+from quorepo.v1 import cluster_pb2
 
 
 @pytest.fixture
@@ -326,6 +328,26 @@ def test_the_token_is_sent_to_nobody_who_may_not_have_it(
     assert bool(stub.requests) == asked, finding
     assert (finding.severity == "skipped") == (not asked), finding
     assert asked or "n2" in finding.next_step
+
+
+@pytest.mark.parametrize(
+    ("level", "words"), [(BASE_LEVEL - 1, "too old"), (BASE_LEVEL, "has no connection")]
+)
+def test_a_missing_connection_is_blamed_on_a_peer_that_is_too_old(demo, monkeypatch, level, words):
+    file = demo.nodes[0].config
+    machine = Machine(load_config(file), file, os.getpid(), TOKEN)
+    other = network.Other("n2", "127.0.0.1:1")
+    other.grpc, other.level = other.peer, BASE_LEVEL - 1  # as it last registered
+
+    client = MagicMock()
+    client.return_value.__enter__.return_value.cluster.status.return_value = (
+        cluster_pb2.GetStatusResponse(
+            nodes=[{"name": "n2", "level": level}], groups=[{"replicas": [{"node": "n1"}]}]
+        )
+    )
+    monkeypatch.setattr(network, "_client", client)
+    (finding,) = network.check_heard(machine, [other])
+    assert (finding.severity, words in finding.what) == ("error", True)
 
 
 def test_a_failed_connection_is_not_blamed_on_the_token(demo: DemoLayout) -> None:

@@ -383,9 +383,9 @@ def test_dead_nodes_that_are_too_old_do_not_hide_how_to_recover():
     assert "install this release on n2, n3" in steps(status, "too_old")
 
 
-def test_a_node_that_is_too_old_cannot_tell_which_peers_were_upgraded():
-    all_of(too_old(0), too_old(1), too_old(2))(status := picture())
-    assert "install this release on n1, and on any other old node" in steps(status, "too_old")
+def test_a_node_that_is_too_old_names_only_the_old_peers_that_it_is_connected_to():
+    all_of(too_old(0), too_old(1), too_old(2), replica(1, connected=False))(status := picture())
+    assert "install this release on n1, n3, and on any other old node" in steps(status, "too_old")
 
 
 def test_the_network_is_not_blamed_for_a_node_that_is_too_old():
