@@ -58,7 +58,8 @@ Global___BranchExpectation: _TypeAlias = BranchExpectation  # noqa: Y015
 @_typing.final
 class Destination(_message.Message):
     """Takes the place of a request's `branch`, so that a node that does not know it refuses the call. The
-    request's `expected` applies to `ref`.
+    request's `expected` applies to `ref`. Unless it names the old value, a tag does not move, and with `start`
+    a branch only moves forward; else FAILED_PRECONDITION.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -70,7 +71,7 @@ class Destination(_message.Message):
     """a full name, such as refs/merge-requests/1/merge; gets the result"""
     start: _builtins.bytes
     """A branch, else a revision, to build on: the first parent, or the last of the commits to rebase.
-    `ref` is created or replaced then. Not set: the call builds on `ref` as on a branch.
+    `ref` need not exist then. Not set: the call builds on `ref` as on a branch.
     """
     @_builtins.property
     def resolved(self) -> Global___Resolved:

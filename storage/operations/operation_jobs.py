@@ -15,6 +15,7 @@ from quorepo.storage.errors import CorruptPack, LimitExceeded, Rejected
 from quorepo.storage.git.tables.fork_reach import RefValues, Without, reached_in_worker
 from quorepo.storage.history.history_source import Caches, History
 from quorepo.storage.history.merge_base import merge_bases
+from quorepo.storage.history.revisions import shown
 from quorepo.storage.history.signed_commits import Signer
 from quorepo.storage.lfs_pointer import Pointer
 from quorepo.storage.limits import StorageLimits
@@ -128,17 +129,8 @@ class Fetch(Struct, tag=True):
     """The operation that points a ref at an object of a source repository. It creates no object."""
 
     oid: bytes
-    keeps: bytes | None = None  # a commit that `oid` must reach
 
     def make(self, objects: NewObjects) -> tuple[bytes, Answer]:
-        history = History(objects.packs, Caches())
-        if self.keeps and self.keeps not in merge_bases(history, self.keeps, [self.oid]):
-            raise Rejected(
-                f"this is no fast-forward: the branch is at {self.keeps.hex()}, which the "
-                "revision does not contain",
-                unchanged=True,
-                next_step="merge the revision; force would drop commits of the branch",
-            )
         return self.oid, {"oid": self.oid.hex()}
 
 
@@ -171,6 +163,7 @@ class Operate(Job[Made | Conflicts]):
     reserve_bytes: int = 0  # of the disk, which the objects of a source must leave free
     signer: Signer | None = None
     file_rules: Sequence[FileRule] = ()  # of `ref`
+    keeps: bytes | None = None  # the value of `ref`, if a tag must stay and a branch only advance
 
     def run(self, context: JobContext) -> Made | Conflicts:
         objects = NewObjects(context.repository.open(), self.signer)
@@ -183,6 +176,8 @@ class Operate(Job[Made | Conflicts]):
             if isinstance(combined, Conflicts):
                 return combined
             made = Made(*combined)
+        self._check_kept(objects, made.oid)
+
         # The pack is verified against the repository alone, so it never depends on the source.
         own = dataclasses.replace(context, repository=replace(context.repository, source=None))
         try:
@@ -199,6 +194,25 @@ class Operate(Job[Made | Conflicts]):
         finally:
             self.upload.unlink(missing_ok=True)
         return made
+
+    def _check_kept(self, objects: NewObjects, new: bytes) -> None:
+        """Raises Rejected if the value `new` would move the tag, or drop commits of the branch."""
+        if self.keeps is None or self.keeps == new:
+            return
+        option = "force" if isinstance(self.operation, Fetch) else "that id as expected_oid"
+        if self.ref.startswith(b"refs/tags/"):
+            raise Rejected(
+                f"the tag {shown(self.ref)} exists with another value, {self.keeps.hex()}",
+                unchanged=True,
+                next_step=f"use another name; {option} would move a tag that clones may have",
+            )
+        if not _reaches(objects, new, self.keeps):
+            raise Rejected(
+                f"this is no fast-forward: the branch is at {self.keeps.hex()}, which the "
+                "result does not contain",
+                unchanged=True,
+                next_step=f"merge into the branch; {option} would drop commits of the branch",
+            )
 
     def _usable(self, own: JobContext) -> PackSet:
         """Returns the stored objects, without the commits and tags that a fork never reached."""
@@ -265,6 +279,18 @@ def make_small(
             raise TooMuchWork
         _pass_on_warnings(made.pack, made.answer)
     return made
+
+
+def _reaches(objects: NewObjects, tip: bytes, ancestor: bytes) -> bool:
+    """Returns whether a commit, which may be new, has a stored commit in its history."""
+    stored, pending = [], [tip]
+    while pending:
+        if objects.is_new(oid := pending.pop()):
+            pending += objects.parents_of(oid)
+        else:
+            stored.append(oid)
+    history = History(objects.packs, Caches())
+    return any(ancestor in merge_bases(history, ancestor, [oid]) for oid in stored)
 
 
 def _pass_on_warnings(pack: IngestResult | None, answer: Answer) -> None:

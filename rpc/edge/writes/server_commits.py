@@ -347,20 +347,25 @@ class Operations:
         operation: Operation,
         reserve_bytes: int,
         caller: Identity,
+        keeps: bytes | None = None,
     ) -> Made | Conflicts:
-        """Makes objects, in a worker unless they are small. Only a worker's job needs a slot."""
+        """Makes objects, in a worker unless they are small. Only a worker's job needs a slot.
+
+        `keeps`: see `Operate`.
+        """
         self._push_slots.check_open()
         self._transactions.backlog.check()
         with Phase("build", self._metrics.operation_phase("build")):
             keys = self._commit_keys
             signs = not isinstance(operation, Fetch | MakeTag) and keys.signs(view, ref)
-            if isinstance(operation, CommitFiles | MakeTag) and not signs:
+            if isinstance(operation, CommitFiles | MakeTag) and not (signs or keeps):
                 with contextlib.suppress(TooMuchWork):
                     return self._make_at_once(view, ref, operation)
             async with self._push_slots.take():
                 fsck = self._fsck.policy(view.path).overrides
                 job = Operate(operation, ref, view.layout.new_upload(), self._merge_folder(), fsck)
                 job.reserve_bytes = reserve_bytes
+                job.keeps = keeps
                 job.file_rules = self._file_rules(view)
                 if signs:
                     job.signer = await keys.signer(view, caller_name(caller), _copied(operation))

@@ -94,8 +94,50 @@ def test_a_ref_that_names_no_commit_is_replaced_but_not_built_on(client, path, w
     )
     with pytest.raises(errors.InvalidArgument, match="not a commit"):
         client.call(on_tag)
-    made = client.operations.merge(path, "v1", "topic", author=ADA, to_ref="refs/tags/v1")
+    tag = {"to_ref": "refs/tags/v1", "expected_oid": refs()["refs/tags/v1"]}
+    made = client.operations.merge(path, "v1", "topic", author=ADA, **tag)
     assert refs()["refs/tags/v1"] == made.commit_oid
+
+
+@pytest.mark.parametrize("ref", ["refs/heads/kept", "refs/tags/kept"])
+def test_a_branch_loses_commits_and_a_tag_moves_only_if_the_old_value_is_named(
+    client, path, write, refs, ref
+):
+    calls, new = client.operations, [FileAction("write", "new", b"n\n")]
+    diff = b"--- /dev/null\n+++ b/new\n@@ -0,0 +1 @@\n+n\n"
+    by = {"author": ADA, "message": "m"}
+    own = calls.commit_files(path, "main", [FileAction("write", "own", b"o")], to_ref=ref, **by)
+    old = own.commit_oid
+
+    for call, arguments, options in (
+        (calls.merge, ("main", "topic"), by),
+        (calls.merge, ("main~1", "topic"), {}),  # a fast-forward, which makes no commit
+        (calls.cherry_pick, ("main", "topic"), {"committer": BOT}),
+        (calls.revert, ("topic", "topic"), {"author": BOT}),
+        (calls.rebase, ("topic", "main"), {"committer": BOT}),
+        (calls.commit_files, ("main", new), by),
+        (calls.apply_patch, ("topic", diff), by),
+    ):
+        with pytest.raises(errors.ApiError, match=f"{old}.*expected_oid"):
+            call(path, *arguments, to_ref=ref, **options)
+        call(path, *arguments, to_ref=ref, expected_oid=old, **options)
+        old = refs()[ref]
+
+
+def test_a_destination_advances_a_branch_but_no_tag(client, path, write, refs):
+    calls, by = client.operations, {"author": ADA, "message": "m"}
+    calls.create_tag(path, "v1", "main")
+    tagged, new = refs()["refs/tags/v1"], [FileAction("write", "new", b"n\n")]
+
+    for start in "main", "":
+        with pytest.raises(errors.ApiError, match="tag 'refs/tags/v1' exists"):
+            calls.commit_files(path, start, new, to_ref="refs/tags/v1", **by)
+    assert calls.merge(path, "main", "main~1", to_ref="refs/tags/v1").commit_oid == tagged
+
+    merged = calls.merge(path, "topic", "main", to_ref="refs/heads/main", **by).commit_oid
+    assert refs()["refs/heads/main"] == merged
+    made = calls.commit_files(path, "main", new, to_ref="refs/heads/topic", **by).commit_oid
+    assert refs()["refs/heads/topic"] == made
 
 
 def test_the_conflict_of_a_fork_is_resolved_into_a_ref(api, client, path, write, refs, tmp_path):

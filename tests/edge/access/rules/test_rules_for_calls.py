@@ -65,7 +65,7 @@ def test_no_force(admin, app, work):
     with denied("non-fast-forward"):
         admin.refs.update(app, [RefUpdate(OTHER, work.head(), None)])
     with denied("non-fast-forward"):
-        commit(admin, app, "main", b"x", to_ref=OTHER)
+        commit(admin, app, "main", b"x", to_ref=OTHER, expected_oid=admin.refs.get(app, OTHER).oid)
     with denied("deletion"):
         admin.refs.delete(app, [OTHER])
     with pytest.raises(ReferenceMismatch):

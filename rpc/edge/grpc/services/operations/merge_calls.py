@@ -21,7 +21,11 @@ from quorepo.rpc.edge.grpc.services.operations.conflict_messages import (
     conflict_message,
     resolved_of,
 )
-from quorepo.rpc.edge.grpc.services.operations.operation_steps import OperationSteps, expected_value
+from quorepo.rpc.edge.grpc.services.operations.operation_steps import (
+    OperationSteps,
+    expected_value,
+    value_to_keep,
+)
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.writes.server_commits import Built, Done, Operations
 from quorepo.storage.errors import (
@@ -104,7 +108,7 @@ class MergeCalls:
                 request.allow_unrelated_histories,
                 resolved_of(request.destination, ours, theirs),
             )
-            return await self._build_on_tip(view, branch, spec, request.expected)
+            return await self._build_on_tip(view, branch, spec, request)
 
         try:
             done = await self._steps.change(request, branch, build, context, request.expected)
@@ -191,7 +195,7 @@ class MergeCalls:
             commits_max = self._api.rebase_commits_max
             ours = await self._start(view, branch, request.destination)
             spec = merging.Rebase(ours, onto, upstream, committer, commits_max)
-            return await self._build_on_tip(view, branch, spec, request.expected)
+            return await self._build_on_tip(view, branch, spec, request)
 
         try:
             done = await self._steps.change(request, branch, build, context, request.expected)
@@ -224,7 +228,7 @@ class MergeCalls:
                 request.allow_empty,
                 resolved_of(request.destination, ours, commit),
             )
-            return await self._build_on_tip(view, branch, spec, request.expected)
+            return await self._build_on_tip(view, branch, spec, request)
 
         return await self._steps.change(request, branch, build, context, request.expected)
 
@@ -233,11 +237,12 @@ class MergeCalls:
         view: RepositoryView,
         branch: bytes,
         spec: merging.Merge | merging.Pick | merging.Rebase,
-        expected: PB.BranchExpectation,
+        request: Any,
     ) -> Built:
         actual = view.refs.get(branch)
-        wanted = expected_value(view, branch, actual, expected)
-        new, answer, packs = await self._steps.make(view, branch, spec)
+        wanted = expected_value(view, branch, actual, request.expected)
+        keeps = value_to_keep(view, branch, request)
+        new, answer, packs = await self._steps.make(view, branch, spec, keeps)
         if new == actual == spec.ours:
             raise _UpToDate(new, revision_message(view))
         return Built(new, wanted, answer, packs)

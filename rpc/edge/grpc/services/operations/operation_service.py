@@ -26,7 +26,11 @@ from quorepo.rpc.edge.grpc.services.common.conversions import (
 from quorepo.rpc.edge.grpc.services.common.views import Views
 from quorepo.rpc.edge.grpc.services.operations.commit_stream import CommitStream
 from quorepo.rpc.edge.grpc.services.operations.merge_calls import MergeCalls
-from quorepo.rpc.edge.grpc.services.operations.operation_steps import OperationSteps, expected_value
+from quorepo.rpc.edge.grpc.services.operations.operation_steps import (
+    OperationSteps,
+    expected_value,
+    value_to_keep,
+)
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.history import HistoryReads, resolve
 from quorepo.rpc.edge.reads.reads import Reads
@@ -153,7 +157,8 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
                     tip = view.refs.get(branch)
                     parents = await self._parents(view, tip, header, stream.parents)
                     files = stream.operation(parents, spool, author, committer, message)
-                    new, answer, packs = await self._steps.make(view, branch, files)
+                    keeps = value_to_keep(view, branch, header)
+                    new, answer, packs = await self._steps.make(view, branch, files, keeps)
                     answer["created"] = tip is None
                     return Built(
                         new, expected_value(view, branch, tip, header.expected), answer, packs
@@ -260,15 +265,9 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
             wanted = expected_value(view, ref, view.refs.get(ref), request.expected)
             is_branch = ref.startswith(b"refs/heads/")
             oid = await self._steps.commit(view, b"") if is_branch else view.foreign.oid
-            old = None if request.force or request.expected.oid else wanted
-            if old not in (None, oid) and ref.startswith(_TAGS):
-                raise Rejected(
-                    f"the tag {_text(ref)!r} exists with another value",
-                    unchanged=True,
-                    next_step="use another name; force would move a tag that clones may have",
-                )
-            fetch = Fetch(oid, keeps=old if is_branch else None)
-            new, answer, packs = await self._steps.make(view, ref, fetch)
+            is_free = request.force or request.expected.oid
+            keeps = wanted if (is_branch or ref.startswith(_TAGS)) and not is_free else None
+            new, answer, packs = await self._steps.make(view, ref, Fetch(oid), keeps)
             return Built(new, wanted, answer, packs)
 
         done = await self._steps.change(request, ref, build, context, request.expected)

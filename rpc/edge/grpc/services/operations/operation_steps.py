@@ -101,7 +101,7 @@ class OperationSteps:
         if tip and not ref.startswith(b"refs/heads/") and await self.commit(view, ref) != tip:
             raise InvalidArgument(
                 f"{shown(ref)} is an annotated tag, not a commit",
-                next_step="set destination.start to replace the tag",
+                next_step="set destination.start and the expected value to replace the tag",
             )
         return tip
 
@@ -181,13 +181,14 @@ class OperationSteps:
         return b"%b <%b> %d %b" % (person.name.strip(), person.email.strip(), seconds, zone)
 
     async def make(
-        self, view: RepositoryView, ref: bytes, operation: Operation
+        self, view: RepositoryView, ref: bytes, operation: Operation, keeps: bytes | None = None
     ) -> tuple[bytes, merging.Answer, list[log_pb2.PackAddition]]:
         if view.foreign:
             await self._disk.await_space()
         if isinstance(operation, CommitFiles) and operation.apply_attributes:
             operation.own_urls = await self._lfs_checker.own_urls()
-        made = await self._operations.make(view, ref, operation, self._disk.reserve_bytes, caller())
+        reserve_bytes = self._disk.reserve_bytes
+        made = await self._operations.make(view, ref, operation, reserve_bytes, caller(), keeps)
         if isinstance(made, merging.Conflicts):
             assert isinstance(operation, merging.Merge | merging.Pick | merging.Rebase)
             raise MergeConflicted(conflict_message(made, operation.ours))
@@ -216,6 +217,18 @@ def _as_branch(view: RepositoryView, target: bytes) -> bytes:
     branch = b"refs/heads/" + target
     is_short = not (is_id or target == b"HEAD" or target.startswith(b"refs/"))
     return branch if is_short and branch in view.refs else target
+
+
+def value_to_keep(view: RepositoryView, ref: bytes, request: Any) -> bytes | None:
+    """Returns the value of a tag that must stay, or of a branch that may only advance.
+
+    None: any result is allowed, because the caller has named the old value, builds on the branch
+    itself, or writes to another kind of ref.
+    """
+    if request.expected.WhichOneof("kind") == "oid":
+        return None
+    may_drop_commits = ref.startswith(b"refs/heads/") and request.destination.HasField("start")
+    return view.refs.get(ref) if may_drop_commits or ref.startswith(b"refs/tags/") else None
 
 
 def expected_value(
