@@ -67,7 +67,7 @@ class RuleServiceServicer:
 
     def SetRule(self, request, context):
         """Sets a rule; it replaces the rule with the same path and pattern. Needs an admin of the path or above, and of the
-        replaced rule's `set_from`. A rule without protected files cannot replace one that has them; remove that first.
+        replaced rule's `set_from`. FAILED_PRECONDITION if it omits a restriction of that rule, unless `replace` is set.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

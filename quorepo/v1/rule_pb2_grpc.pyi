@@ -37,7 +37,7 @@ class RuleServiceStub:
     def __new__(cls, channel: _aio.Channel) -> RuleServiceAsyncStub: ...
     SetRule: _grpc.UnaryUnaryMultiCallable[_rule_pb2.SetRuleRequest, _access_pb2.AccessChange]
     """Sets a rule; it replaces the rule with the same path and pattern. Needs an admin of the path or above, and of the
-    replaced rule's `set_from`. A rule without protected files cannot replace one that has them; remove that first.
+    replaced rule's `set_from`. FAILED_PRECONDITION if it omits a restriction of that rule, unless `replace` is set.
     """
     RemoveRule: _grpc.UnaryUnaryMultiCallable[_rule_pb2.RemoveRuleRequest, _access_pb2.AccessChange]
     """Removes the rule with exactly this path and pattern. Needs the same admin as SetRule."""
@@ -53,7 +53,7 @@ class RuleServiceAsyncStub(RuleServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     SetRule: _aio.UnaryUnaryMultiCallable[_rule_pb2.SetRuleRequest, _access_pb2.AccessChange]  # type: ignore[assignment]
     """Sets a rule; it replaces the rule with the same path and pattern. Needs an admin of the path or above, and of the
-    replaced rule's `set_from`. A rule without protected files cannot replace one that has them; remove that first.
+    replaced rule's `set_from`. FAILED_PRECONDITION if it omits a restriction of that rule, unless `replace` is set.
     """
     RemoveRule: _aio.UnaryUnaryMultiCallable[_rule_pb2.RemoveRuleRequest, _access_pb2.AccessChange]  # type: ignore[assignment]
     """Removes the rule with exactly this path and pattern. Needs the same admin as SetRule."""
@@ -72,7 +72,7 @@ class RuleServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.AccessChange, _abc.Awaitable[_access_pb2.AccessChange]]:
         """Sets a rule; it replaces the rule with the same path and pattern. Needs an admin of the path or above, and of the
-        replaced rule's `set_from`. A rule without protected files cannot replace one that has them; remove that first.
+        replaced rule's `set_from`. FAILED_PRECONDITION if it omits a restriction of that rule, unless `replace` is set.
         """
 
     @_abc_1.abstractmethod

@@ -107,14 +107,21 @@ def rule() -> None:
 @click.argument("path", shell_complete=complete_repository)
 @click.argument("ref_pattern")
 @_restrictions(hidden=False)
+@click.option("--replace", is_flag=True, help="Drop the existing rule's options that you omit.")
 @request_id_option
 @common_options
 def set_(
-    path: str, ref_pattern: str, request_id: str | None, settings: Settings, **given: Any
+    path: str,
+    ref_pattern: str,
+    replace: bool,
+    request_id: str | None,
+    settings: Settings,
+    **given: Any,
 ) -> None:
     """Sets a rule for the refs that match a pattern.
 
-    It replaces the rule with the same path and pattern. A short pattern matches branches and tags.
+    To change the rule with the same path and pattern, repeat all its options, or give --replace.
+    A short pattern matches branches and tags.
     The number of matching refs is printed to standard error. Admins of narrower paths than yours
     cannot change a rule with a size, a quota, a ban or protected files.
 
@@ -129,7 +136,9 @@ def set_(
     """
     given |= {key: given[key] or 0 for key in _NUMBERS}
     with api_client(settings) as client:
-        change = client.rules.set(path, ref_pattern, request_id=request_id, **given)
+        change = client.rules.set(
+            path, ref_pattern, replace=replace, request_id=request_id, **given
+        )
     document = _with_lists({"path": path, "ref_pattern": ref_pattern, **given})
     sentence = f"set the rule {ref_pattern} on {path}: {_as_options(given)}"
     emit_change(change, document, settings.output, sentence)
@@ -148,6 +157,7 @@ def set_(
 @click.argument("path", shell_complete=complete_repository)
 @click.argument("ref_pattern")
 @_restrictions(hidden=True)
+@click.option("--replace", is_flag=True, hidden=True)
 @request_id_option
 @common_options
 def remove(

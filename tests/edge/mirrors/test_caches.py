@@ -323,7 +323,7 @@ def test_rules_and_quotas_hold_also_for_a_fetch_by_id(old, cache, team, work):
     assert "cannot take refs/heads/topic" in refusal(work, old.here, "topic")
     bare_clone(old.bare, old.served.root / "other.git")
     assert "rule '*'" in refusal(work, old.here.replace("sha1", "other"))
-    old.client.rules.set(f"{team}/", "*", max_total_bytes=10**9)
+    old.client.rules.set(f"{team}/", "*", max_total_bytes=10**9, replace=True)
     work.git("fetch", old.here, "topic")
 
 

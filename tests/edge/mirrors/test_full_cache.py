@@ -353,9 +353,9 @@ def test_without_eviction_a_full_cache_serves_and_warns(cache, old, a_minute_pas
     assert "passed to the forge" in cache.warning()
     eventually(lambda: cache.folder in edge.mirror_runner.troubled_paths)
     for rule in {"max_file_bytes": 10**6}, {"require_signatures": True}:
-        cache.client.rules.set(cache.folder, "release", **rule)
+        cache.client.rules.set(cache.folder, "release", **rule, replace=True)
         assert not any(map(cache.fetch, "ab"))
-    cache.client.rules.set(cache.folder, "*", max_repositories=9)
+    cache.client.rules.set(cache.folder, "*", max_repositories=9, replace=True)
     monkeypatch.setattr(cache_space, "_TICK_S", 0.02)
     with cache.node.running(edge.cache_space.job(lambda: edge.mirror_runner.troubled_paths)):
         eventually(lambda: not cache.warning())

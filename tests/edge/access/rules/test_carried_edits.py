@@ -215,7 +215,7 @@ def test_an_admins_merge_carries_nothing_past_a_lock_a_size_or_signatures(
     admin.rules.set(app, "main", max_file_bytes=len(NEWER))
     check_refused(f"file '{CI}'")
 
-    admin.rules.set(app, "main", require_signatures=True, pushers="admin")
+    admin.rules.set(app, "main", require_signatures=True, pushers="admin", replace=True)
     check_refused("no signature")
 
     admin.rules.remove(app, "main")

@@ -1,16 +1,22 @@
 """Each restriction of a rule survives the client and the node, and no older node can drop it."""
 
+import asyncio
 import dataclasses
+import uuid
 from unittest.mock import Mock
 
 import pytest
+from support.edge import TOKEN
 from support.grpc_api import serving_api
+from support.levels import starting_at
 from support.ssh import make_key
 
+import quorepo
 from quorepo import errors
-from quorepo.cluster.state.levels import LEVEL
+from quorepo.cluster.state.levels import BASE_LEVEL, LEVEL
 from quorepo.rpc.common import option_levels
 from quorepo.rpc.edge.access.rule_fields import RESTRICTIONS
+from quorepo.rpc.edge.grpc.services.access.rule_service import RuleService
 from quorepo.v1.rule_pb2 import ListRulesRequest, Rule, SetRuleRequest
 
 # Every release that has rules knows these.
@@ -161,14 +167,62 @@ def test_an_older_client_cannot_drop_a_new_field_by_listing_and_setting(
     assert list(admin.rules.list(team)) == before
 
 
-def test_a_client_that_knows_a_new_field_can_change_and_remove_its_rule(admin, team, make_new):
-    make_new("no_delete", LEVEL)
-    make_new("max_push_bytes", LEVEL)
-    admin.rules.set(team, "*", no_delete=True)
+@pytest.mark.parametrize("name", RESTRICTIONS)
+def test_a_restriction_is_dropped_only_on_request(admin, team, name):
+    kept = {"no_force" if name == "no_delete" else "no_delete": True} | NEEDS.get(name, {})
+    admin.rules.set(team, "*", **{name: example(name)}, **kept)
+    before = listed(admin, team)
 
-    admin.rules.set(team, "*", max_push_bytes=5000)  # a field of the same level
-    [rule] = [rule for rule in admin.rules.list(team) if rule.path == team]
-    assert (rule.no_delete, rule.max_push_bytes) == (False, 5000)
+    with pytest.raises(errors.ApiError, match=f"has {name}.*replace"):
+        admin.rules.set(team, "*", **kept)
+    assert listed(admin, team) == before
 
-    admin.rules.remove(team, "*")
-    admin.rules.set(team, "*", no_force=True)
+    change = admin.rules.set(team, "*", **kept, replace=True)
+    assert f"drops: {name}" in "".join(change.warnings)
+    assert not getattr(listed(admin, team), name)
+
+
+def test_changed_values_and_a_retry_need_no_option(admin, team):
+    first = {"max_file_bytes": 1, "pushers": "a", "protected_files": "a"}
+    first["request_id"] = str(uuid.uuid4())
+    admin.rules.set(team, "*", **first)
+
+    admin.rules.set(team, "*", max_file_bytes=2, pushers="b", protected_files="b", no_force=True)
+    admin.rules.set(team, "*", **first)
+
+    rule = listed(admin, team)
+    assert (rule.max_file_bytes, rule.pushers, rule.protected_files) == (2, ["b"], ["b"])
+
+
+def test_a_restriction_that_is_set_during_the_check_is_not_dropped(admin, team, monkeypatch):
+    reach = RuleService._reach
+
+    async def overtaken(*arguments):
+        monkeypatch.setattr(RuleService, "_reach", reach)
+        await asyncio.to_thread(admin.rules.set, team, "*", no_force=True)
+        return await reach(*arguments)
+
+    monkeypatch.setattr(RuleService, "_reach", overtaken)
+    with pytest.raises(errors.ApiError, match="changed meanwhile"):
+        admin.rules.set(team, "*", max_file_bytes=1)
+
+    assert listed(admin, team).no_force
+
+
+def test_a_rule_is_replaced_on_request_before_the_upgrade_is_finished(tmp_path, monkeypatch):
+    with (
+        starting_at(BASE_LEVEL),
+        serving_api(tmp_path) as api,
+        quorepo.Client(api.under_test.edge.config.listen.grpc, token=TOKEN) as admin,
+    ):
+        admin.rules.set("team/", "*", no_force=True, protected_files="a")
+        with pytest.raises(errors.ApiError, match="protected_files"):
+            admin.rules.set("team/", "*", no_force=True)
+        unary = Mock(wraps=admin._calls.unary)
+        monkeypatch.setattr(admin._calls, "unary", unary)
+
+        admin.rules.set("team/", "*", no_force=True, replace=True)
+
+        assert unary.call_args.args[0].HasField("rule_with_files")  # as 0.14.0 needs it
+        assert not listed(admin, "team/").protected_files
+        assert max(command.level for command in api.under_test.core.commands) == BASE_LEVEL

@@ -118,7 +118,10 @@ def test_the_commands(api, admin, team, tmp_path):
     given = [team, "main", True, True, ["@a", "b:*"], 1, 2, 3, 0, 0]
     others = [False, False, False, False, "admin", "/", False, False, [], []]
     assert list(listed.values()) == [*given, *others]
-    run("set", team, "main", "--no-delete")
+    refusal = " ".join(run("set", team, "main", "--no-delete", code=1).split())
+    assert "no_force" in refusal
+    assert "--replace" in refusal
+    run("set", team, "main", "--no-delete", "--replace")
     assert [word for word in run("list", team).split() if "--no" in word] == ["--no-delete"]
     assert "restricts nothing" in run("set", team, "main", code=1)
     run("remove", team, "main", *contract)

@@ -87,7 +87,7 @@ def test_sizes(admin, app):
     ):
         with denied("over 1000"):
             change()
-    admin.rules.set(app, "main", max_push_bytes=1000)
+    admin.rules.set(app, "main", max_push_bytes=1000, replace=True)
     commit(admin, app, "main", b"small")
     with denied("push of"):
         commit(admin, app, "main", os.urandom(1000))
@@ -230,7 +230,7 @@ def test_a_repository_that_arrives_is_checked(admin, team, app, after_job, way):
     admin.rules.set(strict, "main", pushers="boss")
     with denied("by this user"):
         arrive(app, f"{strict}app")
-    admin.rules.set(strict, "main", max_file_bytes=1000)
+    admin.rules.set(strict, "main", max_file_bytes=1000, replace=True)
     after_job("rules", lambda: commit(admin, app, "main", bytes(1001)))
     with denied("over 1000"):
         arrive(app, f"{strict}app")
