@@ -29,12 +29,14 @@ from quorepo.storage.operations.carried_edits import FileRule
 from quorepo.storage.operations.conflicts import Conflict, first_warnings
 from quorepo.storage.operations.content_merges import Contents
 from quorepo.storage.operations.merging import Conflicts, Merge, combine
+from quorepo.storage.operations.moves import revived_folder
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.operations.portability import unportable_paths
 from quorepo.storage.operations.replays import Growth, Replay
 from quorepo.storage.operations.threeway import ThreeWay
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import COMMIT, TREE
+from quorepo.storage.packs.read_budget import TooMuchWork
 from quorepo.storage.verify.ingest import IngestResult, index_in_progress
 from quorepo.storage.verify.ingest_job import Ingest
 from quorepo.storage.workers.jobs import Job, JobContext
@@ -89,11 +91,14 @@ class NotLanded(Struct, tag=True):
 
 
 class _Conflicted(Rejected):
-    def __init__(self, commit: bytes, first: Sequence[Conflict], count: int) -> None:
-        paths = sorted(conflict.path for conflict in first)[:_NAMED_MAX]
-        more = f" and {count - len(paths)} more" if count > len(paths) else ""
-        names = ", ".join(map(shown, paths))
-        super().__init__(f"commit {_short(commit)} conflicts in {names}{more}", next_step=_REBASE)
+    """Raised when a push conflicts with the branch."""
+
+
+def _conflicted(commit: bytes, first: Sequence[Conflict], count: int) -> _Conflicted:
+    paths = sorted(conflict.path for conflict in first)[:_NAMED_MAX]
+    more = f" and {count - len(paths)} more" if count > len(paths) else ""
+    names = ", ".join(map(shown, paths))
+    return _Conflicted(f"commit {_short(commit)} conflicts in {names}{more}", next_step=_REBASE)
 
 
 _OF_ONE_PUSH = (Rejected, _Conflicted, CorruptPack, LimitExceeded, PermissionDenied)
@@ -330,9 +335,11 @@ class _Chain:
             trees = ThreeWay(objects, self._contents, self._job.file_rules)
             tree = replay.apply(trees, index, objects.tree_of(tip))
             if isinstance(tree, list):
-                raise _Conflicted(oid, tree, len(tree))
+                raise _conflicted(oid, tree, len(tree))
             warnings += trees.warnings
             if tree is not None:  # else the branch has the change
+                _check_not_undone(replay, oid)
+                _check_folders(objects, oid, objects.parents_of(oid), tip, tree)
                 header, gap, message = objects.get(oid)[1].partition(b"\n\n")
                 start = b"tree %b\nparent %b" % (tree.hex().encode(), tip.hex().encode())
                 rest = _COMMITTER.sub(self._dated, header[len(start) :], count=1)
@@ -367,16 +374,17 @@ class _Chain:
             spec = Merge(self._tip, theirs, "commit", who, who, message)
             merged = combine(objects, spec, self._job.folder / "crossed", self._job.file_rules)
             if isinstance(merged, Conflicts):
-                raise _Conflicted(theirs, merged.first, merged.count)
+                raise _conflicted(theirs, merged.first, merged.count)
             tree, warnings = objects.tree_of(merged[0]), merged[1].get("warnings", [])
         else:
             trees = ThreeWay(objects, self._contents, self._job.file_rules)
             tree_of = objects.tree_of
             made = trees.merge(tree_of(bases[0]), tree_of(self._tip), tree_of(theirs))
             if not isinstance(made, bytes):
-                raise _Conflicted(theirs, made, len(made))
+                raise _conflicted(theirs, made, len(made))
             trees.check_carried()
             tree, warnings = made, first_warnings(trees.warnings)
+        _check_folders(objects, theirs, bases, self._tip, tree)
         parents = [self._tip, theirs]
         tip = objects.add_commit(
             tree, parents, who, who, message, encoding[1] if encoding else b"", is_derived=True
@@ -450,6 +458,40 @@ def _check_replayable(objects: NewObjects, oid: bytes) -> None:
             "moved; the server does not rewrite such a commit",
             next_step=f"push with `-o land=merge`, or {_REBASE}",
         )
+
+
+def _check_not_undone(replay: Replay, oid: bytes) -> None:
+    """Raises Rejected if a replayed commit brings back a change that the branch has undone.
+
+    git would skip the commit, but only its author knows whether the change is wanted again.
+    """
+    try:
+        original = replay.undone_original(oid)
+    except TooMuchWork:
+        raise Rejected(
+            f"commit {_short(oid)} is too far behind the branch to check that it undoes no revert",
+            next_step=_REBASE,
+        ) from None
+    if original:
+        raise Rejected(
+            f"commit {_short(oid)} undoes a revert, or repeats what has moved: the branch had its "
+            f"change in {_short(original)}, and no longer has it at that place",
+            next_step=f"{_REBASE}; git then skips an exact copy, which you can cherry-pick again",
+        )
+
+
+def _check_folders(
+    objects: NewObjects, oid: bytes, bases: Sequence[bytes], tip: bytes, merged: bytes
+) -> None:
+    """Raises Rejected if the tree `merged`, of `tip` and `oid`, has new files in a moved folder."""
+    ours, theirs = objects.tree_of(tip), objects.tree_of(oid)
+    for base in map(objects.tree_of, bases):
+        if folder := revived_folder(objects.history, base, ours, theirs, merged):
+            raise _Conflicted(
+                f"commit {_short(oid)} conflicts: one side moved the folder {shown(folder)}, and "
+                "the other side added files there",
+                next_step=_REBASE,
+            )
 
 
 def _mark(objects: NewObjects, oid: bytes) -> bytes:

@@ -1,9 +1,10 @@
 """Finds which commits of a rebase or a landing the target has already, or once had.
 
 git skips a commit if the target ever had its patch, and so drops a change that is made again on
-purpose. Here only the target's present tree decides what is skipped; its history gives a warning,
-and shows where a new file has moved. Only a rebase that conflicts is tried again without
-the `copies`, and only if it `may_skip` each of them.
+purpose. Here only the target's present tree decides what is skipped. Its history shows where a new
+file has moved, and which commits undo a revert: a rebase warns of those, and a landing refuses
+them. Only a rebase that conflicts is tried again without the `copies`, and only if it `may_skip`
+each of them.
 """
 
 from __future__ import annotations
@@ -27,9 +28,12 @@ from quorepo.storage.operations.threeway import ThreeWay
 from quorepo.storage.packs.packfile import TREE
 from quorepo.storage.packs.read_budget import TooMuchWork
 
-# The search for a reverted change gives only a warning, so it must not hold up a landing.
+# The search for squashed or moved changes goes beyond git's, so it may end early.
 _SEARCH_STEPS_MAX = 10_000
 _SEARCH_MERGES_MAX = 20
+# The search for what git would skip must be complete, but must not hold up the other landings.
+_FULL_SEARCH_STEPS_MAX = 1_000_000
+_STEPS_PER_MERGE = 100
 
 # The bytes that a change adds, by changed path. Equal patches have equal growth.
 Growth = dict[bytes, int]
@@ -45,6 +49,7 @@ class Replay:
         """Prepares to replay `commits` on `onto`. The search for reverts skips what commit `known`
         reaches. `growths` is a cache by commit, which replays onto one branch share."""
         self.warnings: list[str] = []
+        self._undone: dict[bytes, bytes] = {}  # the target's commit, by the one that repeats it
         self._objects = objects
         self._trials = ThreeWay(objects, contents)
         self._commits = commits
@@ -96,6 +101,36 @@ class Replay:
             trees.check_carried()
             self._warn_of_revert(commit)
         return made
+
+    def undone_original(self, commit: bytes) -> bytes | None:
+        """Returns the target's commit that had the change of an applied commit, if it was undone.
+
+        Unlike the warning, this covers all commits that git compares. Raises TooMuchWork.
+        """
+        if commit in self._undone or not (growth := self._growth(commit)):
+            return self._undone.get(commit)
+        tree_of = self._objects.tree_of
+        before, after = self._before(commit), tree_of(commit)
+        for old in self._by_growth.get(frozenset(growth.items()), ()):
+            self._full_search.spend(_STEPS_PER_MERGE)
+            if self._has(tree_of(old), before, after):
+                return None if self._has(tree_of(self._onto), before, after) else old
+        return None
+
+    @functools.cached_property
+    def _full_search(self) -> History:
+        return History(self._objects.packs, budget=_FULL_SEARCH_STEPS_MAX)
+
+    @functools.cached_property
+    def _by_growth(self) -> dict[frozenset[tuple[bytes, int]], list[bytes]]:
+        """The target's commits, also of merged branches, by their growth at the replayed paths."""
+        history, only = self._full_search, ExactPaths(list(self._moves.versions))
+        found = defaultdict(list)
+        for old in commits_of(history, LogQuery((self._onto,), (self._known,), parents_max=1)):
+            history.spend()
+            growth = self._growths.get(old) or self._measured(self._changes(old, history, only))
+            found[frozenset(growth.items())].append(old)
+        return found
 
     def may_skip(self, commit: bytes, tree: bytes) -> bool:
         """Returns whether one of the `copies` can be left out of `tree` without losing its change.
@@ -177,6 +212,7 @@ class Replay:
                 self._merges_left -= 1
                 had = self._has(tree_of(old), before, after)
                 if had and not self._has(tree_of(self._onto), before, after):
+                    self._undone[commit] = old
                     self.warnings.append(
                         f"commit {commit.hex()[:12]} undoes a revert, or repeats what has moved: "
                         f"the target had its change in {old.hex()[:12]}, and no longer has it at "
