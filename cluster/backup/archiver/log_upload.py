@@ -19,7 +19,7 @@ from quorepo.cluster.backup.archive.faults import (
 )
 from quorepo.cluster.backup.archive.rivals import POLL_INTERVAL_S, OtherHistory
 from quorepo.cluster.backup.archiver.archiver_node import OwnNode
-from quorepo.cluster.state.lookups.purges import purged_after
+from quorepo.cluster.state.lookups.purges import last_erasure_index, purged_after
 from quorepo.cluster.state.lookups.timelines import timeline_starts
 from quorepo.cluster.state.machine.apply import load_position
 from quorepo.cluster.state.machine.rewind_records import rewinds
@@ -152,13 +152,16 @@ class LogUpload:
 
     def _append(self, chain: Chain, index: int) -> None:
         group, first = self.log.group, chain.last_index + 1
+        # The journal and the disk keep erased and purged packs until the next sweep. A new archive
+        # begins after their entries, with a base.
+        erased_index = self._node.read(group, last_erasure_index) if first == 1 else 0
         entries = None
         # The entries before a later timeline belong to its parent.
-        if first > 1 or self.log.timeline == FIRST_TIMELINE:
+        if first > 1 or (self.log.timeline == FIRST_TIMELINE and not erased_index):
             entries = self._node.entries(group, first, min(index, first + SEGMENT_ENTRIES_MAX - 1))
         if entries is None:
             self._on_gap()
-            chain.skip_to(index)
+            chain.skip_to(max(index, erased_index))
         else:
             for digest in chain.append(entries):  # the next check of the archive asks for a base
                 logger.warning(

@@ -12,7 +12,7 @@ import pytest
 from support.backup.archives import flip_byte
 from support.backup.played_core import Node, back_up
 from support.every_failpoint import at_every_failpoint
-from support.state.state_log import REPOSITORY, Machine
+from support.state.state_log import REPOSITORY, Machine, pruning
 
 from quorepo.cluster.backup.archive import bases
 from quorepo.cluster.backup.archive.archive import Archive
@@ -88,6 +88,28 @@ def test_an_upload_that_ends_at_any_failpoint_is_completed(node, root, fault):
         *("archive.create.before", "archive.create.after", "archive.segment.after_packs"),
         *("archive.receipt.before", "archive.base.after_packs", "archive.base.before_record"),
     }
+
+
+@pytest.mark.parametrize("how", ["erased", "purged"])
+@pytest.mark.parametrize("is_view_old", [False, True])
+def test_a_new_archive_gets_no_pack_that_was_erased_or_purged(node, root, how, is_view_old):
+    led, machine, secret = node.lead(), node.machine, node.push()
+    led.view.applied_index = node.read_index(1)
+    if how == "erased":
+        prune = pruning([], [], computed_from=2, before_ms=machine.log.now_ms)
+        prune.removed.append(secret)
+        assert not machine.rejection(prune)
+        assert not machine.rejection(log_pb2.EndRetention(repository_id=REPOSITORY))
+    else:
+        assert not machine.rejection(log_pb2.DeleteRepository(repository_id=REPOSITORY))
+        assert not machine.rejection(log_pb2.PurgeRepository(repository_id=REPOSITORY))
+
+    if is_view_old:
+        led.upload()
+    back_up(led)
+
+    assert not list(root.rglob(f"{secret.hex()}*"))
+    node.check_restores()
 
 
 def test_two_uploaders_write_one_log(node, log):
@@ -293,6 +315,7 @@ def test_when_a_base_is_due(node, log, monkeypatch):
 
 
 def test_a_purge_is_noted_before_its_segment(node):
+    back_up(node.lead())
     node.machine.apply(log_pb2.DeleteRepository(repository_id=REPOSITORY))
     node.machine.apply(log_pb2.PurgeRepository(repository_id=REPOSITORY))
     noted = {}
