@@ -112,7 +112,7 @@ class Kind(enum.StrEnum):
     SUPERSEDED = "superseded", Properties(
         Subject.CLUSTER,
         "Another cluster [has taken over](second-site.md#the-first-site-returns), and this one "
-        "refuses writes.",
+        "refuses reads and writes.",
         stops_service=True,
     )
     NO_LEASE = "no_lease", Properties(

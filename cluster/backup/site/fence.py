@@ -16,7 +16,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
-from quorepo.cluster.backup.site.fence_record import SUPERSEDED_STEP, FenceRecord, superseded_text
+from quorepo.cluster.backup.site.fence_record import FenceRecord, superseded_error
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.errors import QuorepoError, Unavailable
 from quorepo.storage.processes.logs import fields
@@ -89,7 +89,7 @@ class Fence:
     def obstacle(self) -> Unavailable | None:
         """Why no write may begin or be acknowledged now."""
         if self.superseded_by:
-            return Unavailable(superseded_text(self.superseded_by), next_step=SUPERSEDED_STEP)
+            return superseded_error(self.superseded_by)
         if self.lease_problem():  # it names the store, which is not for every client to see
             return Unavailable(
                 "this node has no lease from the archive (backup.lease_s) and takes no writes",

@@ -7,15 +7,26 @@ from pathlib import Path
 
 from quorepo.storage.disk.checked_json import decode_checked, encode_checked
 from quorepo.storage.disk.layout import write_durably
-from quorepo.storage.errors import FatalError
+from quorepo.storage.errors import FatalError, Unavailable
 
 REHEARSAL_FILE = "rehearsal"  # in the data directory of a node that must send nothing
-SUPERSEDED_STEP = "use the new cluster, and tell the operator: quorepo cluster health"
 _FILE = "standing.json"
 
 
 def superseded_text(timeline: int) -> str:
-    return f"this cluster was superseded by timeline {timeline} of its archive and takes no writes"
+    return (
+        f"this cluster was superseded by timeline {timeline} of its archive, and refuses reads "
+        "and writes"
+    )
+
+
+def superseded_error(timeline: int) -> Unavailable:
+    """Returns the refusal that the clients of a superseded cluster get."""
+    return Unavailable(
+        superseded_text(timeline),
+        next_step="use the new cluster: ask the operator for its URL, and set it with git remote "
+        "set-url; quorepo cluster health has the operator's steps",
+    )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -71,7 +71,7 @@ def command(
     Without them it restores everything into the empty data directory of the stopped node of
     --config, which becomes the only member of a new cluster. Later revocations and purges remain in
     effect. If that node's backup.url names the archive, the old cluster is superseded and stops
-    accepting writes; otherwise the archive is only read.
+    serving; otherwise the archive is only read.
 
     Without --from, the archive is the backup.url of --config, or else of the running cluster.
 

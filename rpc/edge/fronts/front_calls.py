@@ -68,7 +68,7 @@ class FrontCalls:
 
     async def _report(self, asked: messages.Report, _call: Call) -> None:
         self.stale_reads.is_learner = asked.is_learner
-        self.stale_reads.is_superseded = asked.is_superseded
+        self.stale_reads.superseded_by = asked.superseded_by
         self.reads.loads.is_on |= asked.has_tier
         if asked.is_shedding:
             self.shedding.set()

@@ -148,7 +148,7 @@ class Report(Message[None]):
     """Tells a front the node's role, and makes it send its `Records`."""
 
     is_learner: bool
-    is_superseded: bool
+    superseded_by: int
     has_tier: bool
     is_shedding: bool
 

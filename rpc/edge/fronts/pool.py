@@ -259,7 +259,7 @@ class Fronts:
     def _report(self) -> messages.Report:
         return messages.Report(
             self.stale_reads.is_learner,
-            self.stale_reads.is_superseded,
+            self.stale_reads.superseded_by,
             self.loads.is_on,
             self.shedding.is_set(),
         )

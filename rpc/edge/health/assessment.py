@@ -162,7 +162,6 @@ def _services(
 ) -> list[Service]:
     """Returns what each member serves, given its own condition and that of the cluster."""
     members = list(filter(is_member, status.nodes))
-    has_leaders = all(group.leader for group in status.groups)
     url_down = nodes_with_url_down(members)
     is_log_time_ahead = is_refused(-log_time_ahead_s(status))
     over_backlog_limit = refusing_pushes(status.tier)
@@ -170,7 +169,7 @@ def _services(
 
     services = []
     for node in members:
-        service = service_of(node, offsets_s.get(node.name, 0.0), has_leaders=has_leaders)
+        service = service_of(node, offsets_s.get(node.name, 0.0))
         if is_cut_off(node, status):
             service = dataclasses.replace(service, why=CUT_OFF)
         elif node.name in url_down and not service.why:

@@ -163,7 +163,7 @@ class Readiness:
                 is_known = self._monotonic() >= self._ready_at + self._node.stop_delay_s
                 self._push_slots.drained = status.draining and is_known
                 self._stale_reads.is_learner = status.kept_learner
-                self._stale_reads.is_superseded = bool(status.condition.superseded_by)
+                self._stale_reads.note_fence(status)
                 await self._node_reports.report_to_core(status, stopping=self.is_leaving)
                 ready = status.ready and not self.is_leaving
                 # A new leader serves nothing until a majority has its whole log.
@@ -269,8 +269,6 @@ class Readiness:
         # Asks no other node, so that a hanging node delays no caller here.
         status = await self._own_status.core_status(CORE_TIMEOUT_S, this_node_only=True)
         own = self._own_status.message(status, caught_up=self.caught_up)
-        if own.condition.superseded_by:  # it answers clones, but no balancer may send them here
-            return Service(name, clones=False, pushes=False, why="its cluster was superseded")
         if status.ready and self._stale_reads.is_copying:  # such a learner still takes pushes
             own.serves_without_majority = False
         own.condition.read_failure = ""  # this call finds out for itself

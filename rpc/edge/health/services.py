@@ -14,7 +14,6 @@ LEVEL_TOO_LOW = "the level is too low; if it is held: quorepo cluster finish-upg
 _MAY_BE_OLD = "there is no majority: they may be old"
 _LEARNER_MAY_BE_OLD = "this learner is behind, or has no majority: clones may be old"
 _DRAINED = "it is drained"
-_SUPERSEDED = "its cluster was superseded: they lack the pushes to the new cluster"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -41,20 +40,17 @@ class Service:
     @property
     def may_be_old(self) -> bool:
         """Whether its clones may lack acknowledged pushes."""
-        return self.why in (_MAY_BE_OLD, _LEARNER_MAY_BE_OLD, _SUPERSEDED)
+        return self.why in (_MAY_BE_OLD, _LEARNER_MAY_BE_OLD)
 
 
-def service_of(
-    node: cluster_pb2.NodeStatus, clock_offset_s: float = 0.0, *, has_leaders: bool = True
-) -> Service:
+def service_of(node: cluster_pb2.NodeStatus, clock_offset_s: float = 0.0) -> Service:
     """What git clients get from a node.
 
     Args:
         clock_offset_s: its clock against those of most members.
     """
-    can_read = has_leaders or node.serves_without_majority
-    if node.condition.superseded_by and can_read and not _is_unfit(node):
-        return Service(node.name, clones=True, pushes=False, why=_SUPERSEDED)
+    if node.condition.superseded_by:
+        return Service(node.name, clones=False, pushes=False, why="its cluster was superseded")
     if node.serves_without_majority and not _is_unfit(node):
         why = _LEARNER_MAY_BE_OLD if node.ready else _MAY_BE_OLD  # a ready node knows a leader
         return Service(node.name, clones=True, pushes=False, why=why)

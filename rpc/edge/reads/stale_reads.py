@@ -3,6 +3,8 @@
 Owns when a git client is given what this node has, and what it is told of its age. The core decides
 whether this replica is fit for that. Must not know how anything is sent to a client.
 
+A superseded cluster serves nothing: it will never learn of the new cluster's pushes or revocations.
+
 Pushes and the API use `Reads`, which refuses possibly stale data. Callers of the API choose their
 consistency themselves.
 
@@ -16,6 +18,8 @@ import asyncio
 import logging
 from typing import Any
 
+from quorepo.cluster.backup.site.fence_record import superseded_error
+from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.common.units import age_text
 from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.config.sections import NodeSection
@@ -36,6 +40,7 @@ _PATIENCE_S = 3.0
 _PATIENCE_AGAIN_S = 0.5  # while the majority is missing; a live majority answers in 0.01 s
 _INTERVAL_S = 5.0
 _LEARNER_INTERVAL_S = 1.0
+_ARCHIVE_POLL_S = 0.05
 
 
 class StaleReads:
@@ -63,7 +68,29 @@ class StaleReads:
         self._seen_ms = 0
         self._is_old = False
         self.is_learner = False  # and kept so, as the core last said
-        self.is_superseded = False  # likewise
+        self.superseded_by = 0  # a later timeline; likewise
+        self._is_fence_settled = False  # the core has asked the archive, or has given up
+
+    def note_fence(self, status: core_pb2.CoreStatus) -> None:
+        """Records whether the core reports its cluster as superseded."""
+        self.superseded_by = status.condition.superseded_by
+        # The core starts its fence together with its groups.
+        self._is_fence_settled = bool(status.groups) and not status.condition.awaits_archive
+
+    async def refuse_if_superseded(self) -> None:
+        """Raises Unavailable if another cluster has taken over from this one.
+
+        A returning site learns that only after its start. So the first requests wait until the core
+        has asked the archive, or has given up after a few seconds.
+        """
+        while self.superseded_by or not self._is_fence_settled:
+            status = await self._core.status(CORE_TIMEOUT_S, this_node_only=True)
+            self.note_fence(status)
+            if self.superseded_by:
+                raise superseded_error(self.superseded_by)
+            if not status.condition.awaits_archive:
+                return
+            await asyncio.sleep(_ARCHIVE_POLL_S)
 
     async def open(self, path: str) -> RepositoryView:
         """Opens the repository at a normalized path: linearizably, or else from local state.
@@ -91,11 +118,6 @@ class StaleReads:
 
     def warning(self) -> str:
         """The warning for a client that is served now; empty if it gets the latest writes."""
-        if self.is_superseded:
-            return (
-                "warning: this cluster was superseded: what you get lacks all that was pushed to "
-                "the new cluster\n"
-            )
         age_ms = self.age_ms
         if age_ms is None:
             return ""

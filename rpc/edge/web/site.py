@@ -326,6 +326,7 @@ class Site:
         if path and asked.endswith(".git"):
             return front
         async with self._request_context(page, "page"), self._share(page):
+            await self._guard.refuse_if_superseded()
             if not asked:
                 return await self._list.page(page, "")
             if not path:

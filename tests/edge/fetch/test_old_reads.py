@@ -59,25 +59,30 @@ def test_over_ssh_ls_remote_says_so_too(ssh, lost, tmp_path):
 
 
 @needs_openssh
-def test_a_superseded_cluster_warns_and_is_kept_from_balancers(ssh, work, path, tmp_path):
-    server, warning = ssh.server, "remote: warning: this cluster was superseded"
+def test_a_superseded_cluster_refuses_even_if_it_may_serve_without_majority(ssh, work, path):
+    server = ssh.server
     work.commit("first")
     work.git("push", "--quiet", server.url(path), "main")
-    assert git("clone", "--quiet", server.url(path), str(tmp_path / "cached")).stderr == ""
-
-    def readiness():
-        return request(server, "GET", "/readyz?service=git-upload-pack")
+    targets = (
+        "/",
+        f"/{path}.git/",
+        f"/{path}.git/raw/main/file",
+        "/readyz?service=git-upload-pack",
+    )
 
     server.core.condition = core_pb2.CoreCondition(superseded_by=2)
     try:
-        eventually(lambda: b"superseded" in readiness().body)
-        assert readiness().status == 503
-        assert warning in git("clone", "--quiet", server.url(path), str(tmp_path / "old")).stderr
-        reader = with_key(ssh.keys["read"])
-        assert warning in git("ls-remote", ssh.url(path), environment=reader).stderr
+        eventually(lambda: request(server, "GET", targets[-1]).status == 503)
+        for target in targets:
+            answer = request(server, "GET", target)
+            assert (answer.status, b"superseded" in answer.body) == (503, True), target
+        for url in (server.url(path), ssh.url(path)):
+            listed = git("ls-remote", url, environment=with_key(ssh.keys["read"]), check=False)
+            assert (listed.returncode, listed.stdout) == (128, "")
+            assert "use the new cluster" in listed.stderr
     finally:
         server.core.condition = None
-        eventually(lambda: b"superseded" not in readiness().body)
+    assert refs_of(server.url(path))
 
 
 def test_nobody_is_warned_once_a_majority_is_back(server, lost, tmp_path):

@@ -77,6 +77,10 @@ _OPEN_SERVICES = frozenset(
         "grpc.reflection.v1alpha.ServerReflection",
     }
 )
+# A superseded cluster serves only these, which its operator needs.
+_OPERATOR_SERVICES = frozenset(
+    {"AuditService", "BackupService", "ClusterService", "ObservationService", "TierService"}
+)
 _WAITING_METHODS = frozenset({"WaitOperation", "Watch"})  # long on purpose
 _DOWNLOAD_MESSAGE_BYTES = 16 * 1024
 _WRITE_TIMEOUT_S = 60.0  # a client that reads nothing for so long loses its stream
@@ -116,6 +120,7 @@ class _Facts:
     needs_open_slots: bool = False
     audited_as_read: bool = True
     may_need_level: bool = False
+    is_for_operators: bool = True
 
 
 def _facts(path: str) -> _Facts:
@@ -135,6 +140,7 @@ def _facts(path: str) -> _Facts:
         needs_open_slots,
         method.audited_as_read,
         may_need_level,
+        method.descriptor.containing_service.name in _OPERATOR_SERVICES,
     )
 
 
@@ -374,6 +380,9 @@ class Methods(grpc.GenericRpcHandler):
         """
         if self._stopping.is_set():
             raise Unavailable("this node is stopping", next_step="use another node")
+
+        if not facts.is_for_operators:
+            await self._guard.refuse_if_superseded()
 
         arrived = time.perf_counter()
         metadata = dict(context.invocation_metadata() or ())

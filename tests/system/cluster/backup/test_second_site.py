@@ -127,17 +127,24 @@ def _lose_the_first_site(sites: Sites) -> None:
 def _old_site_returns(sites: Sites) -> None:
     sites.start("n1", lease_s=3)
     sites.until(lambda: "superseded by timeline 2" in sites.refusal("n1", "refused"))
-    assert "refs/heads/archived" in sites.refs("n1")
-    assert "refs/heads/refused" not in sites.refs("n1")
+    listed = git("ls-remote", sites.demo.url("n1", PATH), check=False)
+    assert (listed.stdout, "superseded by timeline 2" in listed.stderr) == ("", True)
     assert "superseded by timeline 2" in sites.health("n1")
     node = sites.demo.status("n1")["nodes"][0]
     assert (node["ready"], node["phase"]) == (False, "superseded")
     sites.until(lambda: 'problems{kind="superseded"} 1' in sites.demo.metrics("n1"))
 
+    sites.demo.kill("n1")
+    saved = sites.archive.with_name("saved")
+    config = sites.demo.directory / "config" / "n1.toml"
+    sites.demo.cli("node", "export", "--config", str(config), str(saved))
+    exported = git("ls-remote", str(saved / f"{PATH}.git")).stdout
+    assert "refs/heads/archived" in exported
+    assert "refs/heads/refused" not in exported
+
 
 def _hand_back(sites: Sites) -> None:
     demo = sites.demo
-    demo.kill("n1")
     wipe(demo, "n1")
     sites.add_learner("n1", "n2")
     demo.kill("n1")

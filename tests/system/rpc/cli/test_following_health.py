@@ -61,11 +61,9 @@ def test_from_a_learner_whose_first_site_is_gone_and_from_the_old_site(tmp_path,
 
         return_as_it_was(machines, "a")
         eventually(
-            lambda: (
-                "clones only at a" in machines.cli("cluster", "health", at="a", check=False).stdout
-            )
+            lambda: "superseded" in machines.cli("cluster", "health", at="a", check=False).stdout
         )
-        assert "warning: this cluster was superseded" in machines.git("clone", "a", "old").stderr
+        assert "was superseded" in machines.git("clone", "a", "old", check=False).stderr
         follower.heal("a")
         machines.cli("node", "wait", "a", at="b")  # the steps waited at a alone
         assert machines.health("b")["verdict"] == "healthy"

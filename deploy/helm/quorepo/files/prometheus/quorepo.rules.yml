@@ -257,7 +257,7 @@ groups:
         expr: max by (job) (quorepo_health_problems{kind="superseded"}) > 0
         labels: {severity: critical}
         annotations:
-          summary: "nodes of {{ $labels.job }} refuse writes: a take-over, recovery or restore has superseded their cluster"
+          summary: "nodes of {{ $labels.job }} refuse reads and writes: a take-over, recovery or restore has superseded their cluster"
           action: "send clients to the new cluster; quorepo cluster health on each old node names the commands that save its repositories and add it there"
       - alert: QuorepoNoLease
         expr: max by (job) (quorepo_health_problems{kind="no_lease"}) > 0

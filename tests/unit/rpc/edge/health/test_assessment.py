@@ -472,11 +472,9 @@ def test_a_restored_node_is_told_how_to_add_nodes(voters, verdict):
     assert "set cluster.peers" in steps(status, "next_failure")
 
 
-def test_a_superseded_cluster_serves_clones_only_with_a_leader():
+def test_a_superseded_cluster_serves_nothing():
     condition(0, superseded_by=2)(status := picture(1))
-    assert assess(status).served.startswith("clones only at n1 (its cluster was superseded")
-    all_of(leaderless, node(0, ready=False, phase="superseded"))(status)
-    assert assess(status).served.startswith("nothing at n1")
+    assert assess(status).served.startswith("nothing at n1 (its cluster was superseded")
 
 
 def test_nodes_of_the_version_before_are_assessed_without_their_condition():
