@@ -61,7 +61,10 @@ class Mirrors:
             options["repositories"] = codecs.texts(options["repositories"])
             mirror.folder.CopyFrom(pb.MirrorFolder(**options))
         request = pb.AddMirrorRequest(
-            request_id=codecs.request_uuid(request_id), mirror=mirror, authorization=authorization
+            request_id=codecs.request_uuid(request_id),
+            mirror=mirror,
+            authorization=authorization,
+            serve_stale=folder is not None and not folder.refuse_stale,
         )
         return taken(AccessChange, await self._calls.unary(request))
 

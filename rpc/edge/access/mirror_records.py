@@ -14,6 +14,7 @@ from quorepo.cluster.state.machine.schema.policy_kinds import MIRROR
 from quorepo.rpc.edge.access.ref_patterns import compile_patterns
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import Resource
+from quorepo.storage.names import last_argument
 
 PULL = "pull"  # the name of a repository's only pull mirror
 NOT_FOLLOWED = "it is outside the folder's --only, or has characters that cannot be mirrored"
@@ -38,6 +39,12 @@ class FolderOptions(msgspec.Struct, frozen=True):
     on_demand: bool = False
     forge_decides: bool = False
     evict: bool = False
+
+    @property
+    def advice_to_serve_stale(self) -> str:
+        """The next step that lets this folder serve its last known refs."""
+        command = f"quorepo mirror resume --no-refuse-stale {last_argument(self.path)}"
+        return f"an admin can allow old refs with: {command}"
 
 
 class MirrorRecord(msgspec.Struct, frozen=True):

@@ -191,6 +191,8 @@ class CacheRead:
                 reported = error_for_reader(session.mirror, error)
                 if isinstance(reported, Unauthenticated) and session.mirror.record.authorization:
                     reported = PermissionDenied(str(reported))  # git hides the text of a 401 by now
+                if error.is_outage and not (options.forge_decides or session.refusal):
+                    reported.next_step = f"try again later; {options.advice_to_serve_stale}"
                 raise reported from error
             session.warning = f"warning: this mirror may be behind {mirror.url}: {error.message}\n"
         if session.warning:  # over HTTP, only the fetch after a listing can show it

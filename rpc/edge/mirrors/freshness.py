@@ -164,7 +164,10 @@ class Freshness:
             checks.fresh_at = max(checks.fresh_at, arrived)
         elif not state.success_ms or (is_old and options.refuse_stale):
             self.metrics.mirror_reads.labels("refused").inc()
-            raise Unavailable(_behind(mirror, problem), next_step="meanwhile, use that URL")
+            advice = f"; {options.advice_to_serve_stale}" if state.success_ms else ""
+            raise Unavailable(
+                _behind(mirror, problem), next_step=f"meanwhile, use that URL{advice}"
+            )
 
         if notify and (warning := self.warning(path)):
             notify(warning)

@@ -36,7 +36,8 @@ def cache(api, old, team, monkeypatch):
     old.git("config", "uploadpack.allowFilter", "true")
 
     def add(refs=(), **options):
-        folder = MirrorFolder(**{"wait_s": PATIENCE_S, "on_demand": True, **options})
+        defaults = {"wait_s": PATIENCE_S, "on_demand": True, "refuse_stale": False}
+        folder = MirrorFolder(**defaults | options)
         old.client.mirrors.add(f"{team}/", old.served.url(""), "pull", refs=refs, folder=folder)
 
     return add

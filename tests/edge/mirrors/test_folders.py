@@ -3,6 +3,8 @@
 import asyncio
 import functools
 import json
+import re
+import shlex
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -35,12 +37,13 @@ MAIN = "refs/heads/main"
 
 @pytest.fixture
 def follow(api, old, team):
-    """Adds the folder, in which `old.path` names the source's repository."""
+    """Adds the folder, in which `old.path` names the source's repository. Unless the test says
+    otherwise, it serves through outages."""
     old.path = f"{team}/{old.bare.stem}"
     old.here = api.under_test.url(old.path)
 
     def add(client=old.client, refs=(), interval_s=None, **options):
-        folder = MirrorFolder(**{"wait_s": PATIENCE_S, **options})
+        folder = MirrorFolder(**{"wait_s": PATIENCE_S, "refuse_stale": False, **options})
         client.mirrors.add(
             f"{team}/", old.served.url(""), "pull", refs=refs, interval_s=interval_s, folder=folder
         )
@@ -246,6 +249,25 @@ def test_without_the_source_readers_get_a_warning_or_a_refusal(old, follow, team
     assert advance(old) == refs_of(old.here)[MAIN]
 
 
+@pytest.mark.parametrize("kind", [(), ("--on-demand",)], ids=["folder", "cache"])
+def test_a_new_folder_refuses_in_an_outage_and_says_how_to_serve(
+    old, follow, team, endpoint, tmp_path, kind
+):
+    run = functools.partial(cli_runner(tmp_path, endpoint), QUOREPO_TOKEN=TOKEN)
+    add = ["mirror", "add", f"{team}/", old.served.url(""), "--pull", "--wait=1m", "--exist-ok"]
+    add += kind
+    assert not run(*add).exit_code
+    git("clone", "--quiet", old.here, str(tmp_path / "clone"))
+
+    fail(old)
+    advice = re.search(r"with: quorepo (.*)", refusal(old.here))
+    assert not run(*shlex.split(advice[1])).exit_code
+
+    old.work.git("fetch", "--no-tags", old.here, "main")
+    assert not run(*add).exit_code
+    assert "--refuse-stale is no, not yes" in run(*add, "--refuse-stale").stderr
+
+
 @pytest.mark.parametrize("fails", [False, True])
 def test_http_sends_keepalives_during_the_first_run(old, follow, tmp_path, monkeypatch, fails):
     monkeypatch.setattr(fetch, "Liveness", functools.partial(fetch.Liveness, interval_s=0.05))
@@ -419,6 +441,11 @@ def test_an_unread_mirror_expires_unless_it_has_a_grant(api, old, follow, team, 
     [
         (("x/", "--push"), "is a folder"),
         (("x", "--pull", "--max-age=0"), "only for a folder"),
+        (("x", "--pull", "--no-refuse-stale"), "only for a folder"),
+        (
+            ("x/", "--pull", "--forge-decides", "--only=a", "--no-refuse-stale"),
+            "cannot serve stale",
+        ),
         (("x/", "--pull", "--only=a,b"), "not a valid repository pattern"),
         (("x/", "--pull", "--only=a.git"), "not a valid repository pattern"),
         (("x/", "--pull", "--expire=1s"), "between an hour"),
