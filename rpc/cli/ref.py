@@ -12,7 +12,7 @@ import click
 
 from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.command_groups import CommandGroup
-from quorepo.rpc.cli.common.commit_options import Source, from_option
+from quorepo.rpc.cli.common.commit_options import Source, accept_option, from_option
 from quorepo.rpc.cli.common.completers import complete_repository
 from quorepo.rpc.cli.common.confirm import confirm
 from quorepo.rpc.cli.common.failures import EXIT_UNKNOWN, Failure, ReadCommand
@@ -129,6 +129,7 @@ def update(
 @click.option("--expect", metavar="OID", help="The value that the ref must have now.")
 @click.option("--create", is_flag=True, help="The ref must not exist.")
 @click.option("--force", is_flag=True, help="Ignore the ref's current value.")
+@accept_option
 @request_id_option
 @common_options
 def fetch(
@@ -138,6 +139,7 @@ def fetch(
     expect: str | None,
     create: bool,
     force: bool,
+    accept_protected_files: bool,
     request_id: str | None,
     settings: Settings,
 ) -> None:
@@ -160,6 +162,7 @@ def fetch(
             source_repository=source.path,
             expected_oid="" if create else expect,
             force=force,
+            accept_protected_files=accept_protected_files,
             request_id=request_id,
         )
     document = {"name": name, "oid": result.oid, "revision": str(result.revision)}

@@ -35,6 +35,13 @@ def from_option(*, needs_path: bool) -> Callable[[Callable[..., Any]], Callable[
     return click.option("--from", "source", required=True, callback=parse, metavar=form, help=words)
 
 
+accept_option = click.option(
+    "--accept-protected-files",
+    is_flag=True,
+    help="As a file editor, take another repository's changes of protected files.",
+)
+
+
 def _parse_person(
     _context: click.Context, _parameter: click.Parameter, value: str | None
 ) -> Signature | None:

@@ -308,13 +308,14 @@ class Writes:
         mode: MergeMode = "",
         message: str = "",
         resolutions: Choices | None = None,
+        accept_protected_files: bool = False,
         expected_oid: str | None = None,
         request_id: str | None = None,
     ) -> Answer:
         """Merges the revision source, also of a fork, into a branch. A conflict changes nothing.
 
         resolutions must cover each conflicting path. Their old_text is a conflict with its markers,
-        as the error shows it.
+        as the error shows it. Set accept_protected_files only if the user has approved them.
         """
         check = functools.partial(
             self.client.operations.merge_check, repository, source_repository=source_repository
@@ -340,6 +341,7 @@ class Writes:
                 source_repository=source_repository,
                 mode=mode,
                 resolved=resolved,
+                accept_protected_files=accept_protected_files,
                 message=message,
                 author=self.author,
                 expected_oid=expected_oid,

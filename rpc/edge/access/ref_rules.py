@@ -48,6 +48,7 @@ class RefRule:
     pushers: frozenset[str] = frozenset()
     protected_files: tuple[str, ...] = ()
     may_edit: bool = True  # the protected files
+    needs_acceptance: bool = False  # the caller is an editor, but not of this change
     shown_pushers: str = ""  # for refusals; empty if the caller may not see them
     shown_editors: str = ""  # likewise
     set_from: str = ""  # the folder or repository whose admins may change a stored rule
@@ -179,8 +180,20 @@ def _is_delegated(identity: Identity) -> bool:
     return bool(identity.minted_by) or any(one.is_minted or one.parts for one in identity.limits)
 
 
+def for_unreviewed(rule: RefRule) -> RefRule:
+    """Returns a rule as it applies to others' commits, for which its caller is no file editor."""
+    if rule.protected_files and rule.may_edit:
+        return dataclasses.replace(rule, may_edit=False, needs_acceptance=True)
+    return rule
+
+
 def who_can_edit(rule: RefRule) -> str:
     """Returns the end of a refusal that names the way to change a rule's protected files."""
+    if rule.needs_acceptance:
+        return (
+            ": the call takes commits from another repository; review their changes of protected "
+            "files, and then repeat it with --accept-protected-files"
+        )
     if not rule.shown_editors:
         return ": only the rule's file editors can change it; an admin adds one with --file-editor"
     return f": only {rule.shown_editors} can change it, and not with a minted or CI token"

@@ -425,9 +425,12 @@ class RuleChecks:
         job = FindProtectedChanges(self._packs, moves, accepted, rule.protected_files, commits_max)
         files = await self._run(job)
 
-        who = who_can_edit(rule)
+        def advice(file: FileChange, move: RefMove) -> str:
+            who = who_can_edit(rule)
+            return who if rule.needs_acceptance else f"{who}; {_way_out(file, move)}"
+
         return [
-            _Fault(_file_fault(file), f"{who}; {_way_out(file, move)}") if file else None
+            _Fault(_file_fault(file), advice(file, move)) if file else None
             for move, file in zip(moves, files, strict=True)
         ]
 

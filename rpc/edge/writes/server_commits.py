@@ -77,6 +77,7 @@ class Built:
     expected: bytes | None  # None: the ref must not exist
     answer: Answer
     packs: Sequence[log_pb2.PackAddition] = ()
+    is_unreviewed: bool = False  # see `Verified`
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -328,9 +329,10 @@ class Operations:
                 "objects were pruned concurrently", next_step="retry with the same request id"
             )
 
+        target = Target(view.path, view, view.object_format)
         with Phase("commit", self._metrics.operation_phase("commit")):
             return await self._transactions.commit(
-                Verified(Target(view.path, view, view.object_format), built.packs),
+                Verified(target, built.packs, is_unreviewed=built.is_unreviewed),
                 [change],
                 atomic=True,
                 origin=step,

@@ -23,7 +23,7 @@ from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.schema.paths import is_temporary
 from quorepo.cluster.state.machine.transactions import first_head
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.access.ref_rules import RefRule, rules_for
+from quorepo.rpc.edge.access.ref_rules import RefRule, for_unreviewed, rules_for
 from quorepo.rpc.edge.callbacks.previews import Previews
 from quorepo.rpc.edge.callbacks.records import Callback, callbacks_on
 from quorepo.rpc.edge.callbacks.ref_changes import Callbacks, PendingRefChange
@@ -211,6 +211,8 @@ class Gate:
         resource = _authorize(ctx, proposal, path)
         callbacks = callbacks_on(self._directory, resource.scopes)
         rules = rules_for(self._directory, ctx.identity, resource, is_import=is_import)
+        if proposal.verified.is_unreviewed:
+            rules = tuple(map(for_unreviewed, rules))
         quotas = self._quotas.on(resource.path)
 
         # The advertisement's read index is not enough in two cases. git-lfs uploads after it, maybe

@@ -87,6 +87,7 @@ class Verified:
     lost_lfs_files: frozenset[bytes] = frozenset()  # that a mirror's source lacks too
     is_restore: bool = False  # the refs go back to values that they had
     is_for_cache: bool = False  # its LFS files come when a reader asks for them
+    is_unreviewed: bool = False  # taken from another repository, so the caller is no file editor
     largest_file_bytes: int | None = None  # no file that the new values reach is larger
 
 

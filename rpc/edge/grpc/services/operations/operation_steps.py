@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import math
 import re
 from collections.abc import Awaitable, Callable
@@ -111,7 +112,9 @@ class OperationSteps:
     ) -> Done:  # fmt: skip
         async def joined(view: RepositoryView) -> Built:
             """Opens the source late, so a retry gets its stored result even if that is gone."""
-            return await build(await self._foreign.join(context, view, request))
+            view = await self._foreign.join(context, view, request)
+            built = await build(view)
+            return dataclasses.replace(built, is_unreviewed=_is_unreviewed(view, request))
 
         await self._guard.authorize("write", request.repository)
         # Without an expectation of the client's a creation expects nothing to be there.
@@ -196,6 +199,14 @@ class OperationSteps:
             await self._committed_files.upload(view, ref, made, operation)
         await self._committed_files.bring(view, ref, made)
         return made.oid, made.answer, [] if made.pack is None else [pack_addition(made.pack)]
+
+
+def _is_unreviewed(view: RepositoryView, request: Any) -> bool:
+    """Whether a request takes commits from another repository without accepting their changes of
+    protected files. A fork trusts its own source, from which it has all its first files."""
+    if view.foreign is None or request.accept_protected_files:
+        return False
+    return view.foreign.source.repository_id not in (view.repository_id, view.row.forked_from)
 
 
 def _raise_refusal(done: Done) -> None:
