@@ -378,7 +378,7 @@ def test_a_passed_fetch_leaves_neither_a_pack_nor_an_earlier_refusal(cache):
     cache.commit(200_000)
     assert not cache.fetch("a")
     assert any(refused())
-    cache.client.rules.set(cache.folder, "*", max_total_bytes=5000)
+    cache.client.rules.set(cache.folder, "*", max_total_bytes=5000, replace=True)
     assert cache.fetch("a")
     assert not any(refused())
     files = cache.node.edge.states.layout(1).quarantine.iterdir()

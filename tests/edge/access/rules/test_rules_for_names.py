@@ -54,7 +54,8 @@ def test_a_rule_for_all_refs_leaves_ordinary_names_free(admin, app, create):
 
 @pytest.fixture
 def protect_files(api, admin):
-    return functools.partial(admin.rules.set, protected_files="/ci/", file_editors="admin")
+    options = {"protected_files": "/ci/", "file_editors": "admin", "replace": True}
+    return functools.partial(admin.rules.set, **options)
 
 
 def test_a_rule_for_files_lets_its_own_refs_share_a_name(admin, team, app, create, protect_files):
