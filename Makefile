@@ -11,7 +11,7 @@ PYTEST = $(WHOLE) $(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadf
 # Where `make promtool` puts it.
 export PATH := $(PATH):$(CURDIR)/build/prometheus/usr/bin
 LOCK := deploy/lock.txt
-EXTRAS := dev,mcp,otel
+EXTRAS := dev,mcp,otel,sha1dc
 LOWEST := build/lowest
 LOWEST_LOCK := tests/lock-lowest.txt
 NEWEST := build/newest
@@ -76,7 +76,7 @@ COMPILE = build/uv/bin/uv pip compile --quiet --universal --python build/uv/bin/
 lock:
 	test -x build/uv/bin/pip || $(PYTHON) -m venv build/uv
 	build/uv/bin/python -m pip install --quiet --disable-pip-version-check uv==0.13.15
-	$(COMPILE) --extra dev --extra markdown --extra mcp --extra otel pyproject.toml --output-file $(LOCK)
+	$(COMPILE) --extra dev --extra markdown --extra mcp --extra otel --extra sha1dc pyproject.toml --output-file $(LOCK)
 	build/uv/bin/python tests/support/lowest_versions.py > build/uv/lowest.in
 	$(COMPILE) build/uv/lowest.in --output-file $(LOWEST_LOCK)
 	$(COMPILE) docs/site/requirements.in --output-file $(DOCS_LOCK)

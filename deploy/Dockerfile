@@ -7,8 +7,8 @@ COPY . .
 # Their bytecode is checked by hash, because buildah's COPY changes the times of files.
 RUN rm -rf build \
     && python -m pip install --no-cache-dir -c deploy/lock.txt setuptools cffi \
-    && python -m pip wheel --no-cache-dir -c deploy/lock.txt --no-build-isolation --wheel-dir /wheels '.[otel]' \
-    && python -m pip install --no-cache-dir --no-index --find-links /wheels --ignore-installed --no-compile --prefix /installed 'quorepo[otel]' \
+    && python -m pip wheel --no-cache-dir -c deploy/lock.txt --no-build-isolation --wheel-dir /wheels '.[otel,sha1dc]' \
+    && python -m pip install --no-cache-dir --no-index --find-links /wheels --ignore-installed --no-compile --prefix /installed 'quorepo[otel,sha1dc]' \
     && python -m compileall -q --invalidation-mode checked-hash /installed/lib
 
 FROM python:3.12-slim-bookworm

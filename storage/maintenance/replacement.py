@@ -129,6 +129,7 @@ def _checked_objects(
                 _ignore,
                 _ignore,
                 progress,
+                is_stored=True,
             )
             resolver.run(contents, count)
 

@@ -13,6 +13,7 @@ from quorepo.storage.git.objects.tree_modes import KIND_OF
 from quorepo.storage.git.tables.commit_graph import parse_commit
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.signed_commits import Signer
+from quorepo.storage.packs.object_ids import detecting_hasher
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import COMMIT, TAG, TREE, TYPE_NAMES
 from quorepo.storage.packs.read_budget import charge, is_limited
@@ -72,10 +73,7 @@ class NewObjects:
         """Adds an object, unless the repository has it, and returns its id."""
         # Hashed here, then compressed, inflated, checked and hashed again: more than a read.
         charge(4 * len(content))
-        hasher = self._packs.object_format.new_hash()
-        hasher.update(b"%b %d\0" % (TYPE_NAMES[type_num], len(content)))
-        hasher.update(content)
-        oid = hasher.digest()
+        oid = detecting_hasher(self._packs.object_format)(type_num, content)
         if oid not in self._packs:
             self._new.setdefault(oid, (type_num, content))
         return oid

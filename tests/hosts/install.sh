@@ -55,7 +55,7 @@ wheels() {
     "${pip[@]}" wheel "${locked[@]}" --use-pep517 --wheel-dir wheels pysyncobj # it is published only as source
     for version in "${image_python%.*}" "$guest_python"; do
         "${pip[@]}" download "${locked[@]}" --dest wheels --find-links wheels --python-version "$version" --only-binary :all: \
-            setuptools "${checkout}[otel]"
+            setuptools "${checkout}[otel,sha1dc]"
     done
 }
 

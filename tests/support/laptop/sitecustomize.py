@@ -15,7 +15,7 @@ from types import SimpleNamespace
 
 PLATFORM = os.environ["SIMULATED_PLATFORM"]
 STUBS = Path(importlib.util.find_spec("mypy").origin).parent / "typeshed/stdlib"
-ABSENT = {"uvloop", "cmarkgfm", "re2", "pysequoia", "zlib_ng"}
+ABSENT = {"uvloop", "cmarkgfm", "re2", "pysequoia", "zlib_ng", "sha1dc"}
 REDUCED = {"os": "os/__init__"} | {one: one for one in ("errno", "signal", "time", "mmap")}
 real_import = builtins.__import__
 

@@ -57,8 +57,7 @@ def test_the_lock_pins_the_indirect_dependencies():
     """pip takes the newest version of a package that the constraints do not name."""
     pins = lines_of("deploy/lock.txt")
     names = {pin.name for pin in applying(pins, {})}
-    if not find_spec("cmarkgfm"):  # optional where it has no wheel
-        names.remove("cmarkgfm")
+    names -= {name for name in ("cmarkgfm", "sha1dc") if not find_spec(name)}  # they are optional
     needed = [need for name in names for need in metadata.requires(name) or []]
     assert needed
     assert unsatisfied(needed, pins, {"extra": ""}) == []

@@ -1,0 +1,96 @@
+"""New objects are hashed with collision detection. A stand-in library reports the attacks."""
+
+import collections.abc
+import sys
+from importlib.util import find_spec
+from types import SimpleNamespace
+
+import pygit2
+import pytest
+from support.repositories.packing import PackStore, PackWriter
+
+from quorepo.rpc.cli.doctor.library_checks import check_libraries
+from quorepo.storage import packs
+from quorepo.storage.errors import CorruptPack
+from quorepo.storage.limits import StorageLimits
+from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.operations.new_objects import NewObjects
+from quorepo.storage.packs import libgit2_sha1
+from quorepo.storage.packs.object_ids import detecting_hasher, plain_hasher
+from quorepo.storage.packs.packfile import BLOB, TYPE_NAMES
+from quorepo.storage.verify import resolve
+
+FAST = "quorepo.storage.packs.fast_sha1"
+MARKED = b"an ordinary text, which the stand-in takes for an attack"
+ATTACK = f"blob {ObjectFormat.SHA1.object_id(b'blob', MARKED).hex()} appears to be part of a SHA-1"
+
+
+@pytest.fixture(params=["libgit2", "sha1dc"] if find_spec("sha1dc") else ["libgit2"])
+def library(request, monkeypatch):
+    if request.param == "libgit2":
+        monkeypatch.delattr(packs, "fast_sha1", raising=False)
+        monkeypatch.setitem(sys.modules, FAST, None)
+    detecting_hasher.cache_clear()
+    yield request.param
+    detecting_hasher.cache_clear()
+
+
+@pytest.fixture
+def detects(library, monkeypatch):
+    """Makes the library fail for `MARKED` as it does for an attack."""
+    if library == "libgit2":
+        objects = libgit2_sha1._of_thread.objects
+
+        def write(type_num, content):
+            if content == MARKED:
+                raise pygit2.GitError("SHA1 collision attack detected")
+            return objects.write(type_num, content)
+
+        monkeypatch.setattr(libgit2_sha1._of_thread, "objects", SimpleNamespace(write=write))
+        return
+
+    from quorepo.storage.packs import fast_sha1
+
+    class Sha1(bytearray):
+        update, real = bytearray.extend, staticmethod(fast_sha1.sha1)
+
+        def digest(self):
+            if self.endswith(MARKED):
+                raise fast_sha1.Sha1CollisionError
+            return self.real(bytes(self)).digest()
+
+    monkeypatch.setattr(fast_sha1, "sha1", Sha1)
+
+
+@pytest.mark.parametrize("object_format", ObjectFormat)
+def test_ordinary_objects_keep_their_ids(library, object_format):
+    for number, name in TYPE_NAMES.items():
+        for content in (b"", b"text\0", bytes(100_000)):
+            expected = object_format.object_id(name, content)
+            assert detecting_hasher(object_format)(number, content) == expected
+    assert hasattr(collections.abc, "Buffer") == (sys.version_info >= (3, 12))
+    is_missing = any("because sha1dc" in one.what for one in check_libraries())
+    assert is_missing == (library == "libgit2")
+
+
+@pytest.mark.usefixtures("detects")
+def test_a_pushed_attack_is_refused(tmp_path):
+    store, writer = PackStore(tmp_path), PackWriter()
+    writer.whole(BLOB, b"harmless")
+    writer.whole(BLOB, MARKED)
+    with pytest.raises(CorruptPack, match=ATTACK):
+        store.ingest(writer.finish(), limits=StorageLimits())
+    assert store.quarantined() == set()
+
+
+@pytest.mark.usefixtures("detects")
+def test_a_stored_attack_stays_readable_but_no_new_commit_takes_it(tmp_path):
+    store, writer = PackStore(tmp_path), PackWriter()
+    writer.whole(BLOB, MARKED)
+    with pytest.MonkeyPatch.context() as before:
+        before.setattr(resolve, "detecting_hasher", plain_hasher)
+        store.add(writer.finish())
+
+    assert store.packs.get_checked(ObjectFormat.SHA1.object_id(b"blob", MARKED)) == (BLOB, MARKED)
+    with pytest.raises(CorruptPack, match=ATTACK):
+        NewObjects(store.packs).add(BLOB, MARKED)
